@@ -68,7 +68,7 @@ def record_everything(record: Record) -> None:
         await write(self, data)
 
     def noted_send(self: Any, data: bytes) -> None:
-        record.write("bulk", id(self), _host(self._tls.getpeername()), data)
+        record.write("bulk", id(self), _host(self._plain.getpeername()), data)
         send(self, data)
 
     BaseNoiseMsgReadWriter.write_msg = noted_message

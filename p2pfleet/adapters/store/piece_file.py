@@ -110,15 +110,14 @@ class FilePieces:
         return True
 
     def _hash_on(self, piece: int, data: bytes | memoryview) -> None:
-        """Hash a piece while it is at hand, if it is its turn, and a few that had to wait for it;
+        """Hash a piece while it is at hand, if it is its turn, and a few that had to wait;
         one thread at a time, the others go on."""
         if not self._hashing.acquire(blocking=False):
             return
         try:
-            if self._hashed != piece:
-                return
-            self._hash.update(data)
-            self._hashed += 1
+            if self._hashed == piece:
+                self._hash.update(data)
+                self._hashed += 1
             self._catch_up(_HASHED_AT_ONCE)
         finally:
             self._hashing.release()

@@ -144,18 +144,17 @@ def test_a_ticket_is_good_once_in_time_and_for_its_owner_only(acts: list[Any]) -
 
 def pair() -> tuple[TlsSocket, Any]:
     """A dialler for threads, and the server's end of it."""
-    ours, theirs = socket.socketpair()
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        ours = socket.create_connection(listening.getsockname())
+        theirs, _ = listening.accept()
     own = OwnCertificate(*identity(1))
     ends: list[Any] = []
     thread = threading.Thread(
         target=lambda: ends.append(own.context.wrap_socket(theirs, server_side=True))
     )
     thread.start()
-    # A socket pair has no Nagle's algorithm to switch off.
-    tls = TlsSocket.__new__(TlsSocket)
-    tls._tls = dialling_context().wrap_socket(ours)
-    tls._tls.settimeout(5)
-    tls._buffer, tls._working, tls._over = None, False, False
+    tls = TlsSocket(ours, dialling_context(), False, 5)
+    tls.handshake()
     thread.join(10)
     return tls, ends[0]
 
@@ -195,7 +194,7 @@ def test_blocks_come_whole_and_in_order_however_the_bytes_come(
         assert all(len(one) == block for one in blocks[:-1])
     assert b"".join(blocks) == data
     thread.join(10)
-    reader._tls.close()
+    reader._plain.close()
 
 
 @given(said=st.binary(max_size=300))
@@ -214,7 +213,7 @@ def test_whatever_is_said_a_message_is_read_refused_or_missing(said: bytes) -> N
         assert len(said) < 4 or len(said) < 4 + length
     else:
         assert message == said[4 : 4 + length]
-    reader._tls.close()
+    reader._plain.close()
 
 
 def test_a_request_says_what_it_wants_in_the_form_of_the_stream() -> None:

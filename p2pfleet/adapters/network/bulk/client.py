@@ -11,6 +11,7 @@ import socket
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from typing import Any
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -67,6 +68,7 @@ class BulkCarrier:
         self._idle: dict[PeerId, list[tuple[float, TlsSocket]]] = {}
         self._used: Counter[PeerId] = Counter()
         self._not_before: OrderedDict[PeerId, float] = OrderedDict()
+        self._turns: WeakValueDictionary[PeerId, trio.Semaphore] = WeakValueDictionary()
         self.taken_bytes = 0
 
     async def receive(self, source: PeerId, request: BlobRequest, block: int, sink: Sink) -> bool:
@@ -76,7 +78,13 @@ class BulkCarrier:
             self.taken_bytes += len(arrived)
             sink(arrived)
 
-        return await self._receive_by_any(source, request, block, counted)
+        if request.length < self._config.bulk_from_bytes:
+            return await self._receive_by_any(source, request, block, counted)
+        # A peer serves no more at a time. Waiting there instead takes a new connection for each,
+        # and when those are used up a stream of libp2p, at five times the processor time.
+        turn = self._turns.setdefault(source, trio.Semaphore(self._config.serves_per_peer))
+        async with turn:
+            return await self._receive_by_any(source, request, block, counted)
 
     async def small(self, source: PeerId, request: RangesRequest) -> tuple[bytes, ...]:
         """See :class:`Carrier`: what is small comes over libp2p."""
@@ -105,15 +113,12 @@ class BulkCarrier:
         self._used[source] += 1
         clean = False
         try:
-            await connection.run(
-                self._threads, self._config.blob_answer_s, _ask, connection, request
-            )
             found: bool = await connection.run(
                 self._threads,
                 self._config.blob_answer_s + SLOWEST_S + request.length / SLOWEST_BYTES_PER_S,
                 _receive,
                 connection,
-                request.length,
+                request,
                 block,
                 sink,
             )
@@ -249,15 +254,10 @@ class _NotEvenAsked(StreamFailed):
     """The request could not be sent, or was not answered at all."""
 
 
-def _ask(connection: TlsSocket, request: BlobRequest) -> None:
+def _receive(connection: TlsSocket, request: BlobRequest, block: int, sink: Sink) -> bool:
+    length = request.length
     try:
         connection.send(encoded(request))
-    except StreamFailed as error:
-        raise _NotEvenAsked(str(error)) from error
-
-
-def _receive(connection: TlsSocket, length: int, block: int, sink: Sink) -> bool:
-    try:
         header = connection.receive_message(MAX_HEADER_BYTES)
     except StreamFailed as error:
         raise _NotEvenAsked(str(error)) from error

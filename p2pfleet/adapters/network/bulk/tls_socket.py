@@ -4,6 +4,9 @@ A thread that decrypts into one buffer, hashes and writes moves several times as
 TLS stream in the event loop, and does not hold the loop up. Every call that blocks runs under
 :meth:`TlsSocket.run`: cancelled, or out of time, it shuts the connection down beneath the thread,
 which ends at once.
+
+TLS works on buffers here, not on the socket: there each record of 16 KiB is a call of the kernel
+that wakes the other side, and two more to read it.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ T = TypeVar("T")
 
 SLOWEST_S = 60.0
 SLOWEST_BYTES_PER_S = 16 * 1024
-_SEND_BYTES = 4 * BLOB_CHUNK_BYTES
+_AT_ONCE_BYTES = 4 * BLOB_CHUNK_BYTES
 
 Sink = Callable[[memoryview], None]
 """Takes the next bytes of a transfer, in a worker thread; they are overwritten afterwards."""
@@ -39,15 +42,14 @@ class TlsSocket:
     ) -> None:
         """Take over a connected socket. ``stall_s``: how long a single read or write may wait."""
         try:
-            plain.setblocking(True)
+            plain.settimeout(stall_s)
             plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._tls = context.wrap_socket(
-                plain, server_side=server, do_handshake_on_connect=False
-            )
-            self._tls.settimeout(stall_s)
+            self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+            self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
         except (OSError, ValueError) as error:
             plain.close()
             raise StreamFailed(f"the connection ended: {error}") from error
+        self._plain = plain
         self._working = False
         self._over = False
 
@@ -85,7 +87,7 @@ class TlsSocket:
                 finally:
                     self._working = False
                     if self._over:
-                        self._tls.close()
+                        self._plain.close()
                 nursery.cancel_scope.cancel()
         if failure:
             raise failure[0]
@@ -96,14 +98,17 @@ class TlsSocket:
 
     async def readable(self) -> None:
         """Wait until there is something to read, or the end."""
-        if not self._over and not self._tls.pending():
-            await trio.lowlevel.wait_readable(self._tls)
+        if not self._over and not self._unread():
+            await trio.lowlevel.wait_readable(self._plain)
 
     def quiet(self) -> bool:
         """Whether it stands, and nothing more has come than was read."""
-        if self._over or self._tls.pending():
+        if self._over or self._unread():
             return False
-        return not select.select([self._tls], [], [], 0)[0]
+        return not select.select([self._plain], [], [], 0)[0]
+
+    def _unread(self) -> bool:
+        return bool(self._tls.pending() or self._incoming.pending)
 
     def abort(self) -> None:
         """End the connection now, whatever a thread does with it. Idempotent."""
@@ -111,15 +116,14 @@ class TlsSocket:
             return
         self._over = True
         if self._working:
-            # The plain shutdown: that of ssl would let the thread go on without encryption. The
-            # descriptor is closed by who runs the thread.
+            # The descriptor is closed by who runs the thread.
             try:
-                socket.socket.shutdown(self._tls, socket.SHUT_RDWR)
+                self._plain.shutdown(socket.SHUT_RDWR)
             except OSError:
                 return
         else:
-            trio.lowlevel.notify_closing(self._tls)
-            self._tls.close()
+            trio.lowlevel.notify_closing(self._plain)
+            self._plain.close()
 
     @property
     def over(self) -> bool:
@@ -131,23 +135,52 @@ class TlsSocket:
     def handshake(self) -> bytes | None:
         """Shake hands; the other side's certificate (DER)."""
         try:
-            self._tls.do_handshake()
-            return self._tls.getpeercert(binary_form=True)
+            while True:
+                try:
+                    self._tls.do_handshake()
+                except ssl.SSLWantReadError:
+                    if not self._pull():
+                        raise StreamFailed("no TLS: the connection ended") from None
+                else:
+                    self._push()
+                    return self._tls.getpeercert(binary_form=True)
         except (OSError, ValueError) as error:
             raise StreamFailed(f"no TLS: {_said(error)}") from error
 
     def send(self, data: bytes | memoryview) -> None:
         """Write all of ``data``."""
         try:
-            self._tls.sendall(data)
+            view = memoryview(data)
+            while view:
+                view = view[self._tls.write(view) :]
+            self._push()
         except (OSError, ValueError) as error:
             raise StreamFailed(f"write failed: {_said(error)}") from error
+
+    def _push(self) -> None:
+        left = memoryview(self._outgoing.read())
+        while left:  # not sendall, whose time limit is for the whole
+            left = left[self._plain.send(left) :]
+
+    def _pull(self) -> bool:
+        """Say what TLS has to say, and wait for more; ``False`` at the end."""
+        self._push()
+        return bool(self._incoming.write(self._plain.recv(_AT_ONCE_BYTES)))
+
+    def _read_into(self, view: memoryview) -> int:
+        """Some bytes into ``view``; how many, 0 at the end."""
+        while True:
+            try:
+                return self._tls.read(len(view), view)  # type: ignore[return-value]
+            except ssl.SSLWantReadError:
+                if not self._pull():
+                    return 0
 
     def _fill(self, view: memoryview) -> None:
         at = 0
         try:
             while at < len(view):
-                count = self._tls.recv_into(view[at:])
+                count = self._read_into(view[at:])
                 if not count:
                     raise StreamFailed(
                         "stopped sending" if at else "ended the stream instead of answering"
@@ -177,7 +210,7 @@ class TlsSocket:
         """
         view = memoryview(bytearray(min(block, length)))
         until = time.monotonic() + SLOWEST_S + length / SLOWEST_BYTES_PER_S
-        receive = self._tls.recv_into
+        receive = self._read_into
         while length:
             size = min(block, length)
             at = 0
@@ -200,7 +233,7 @@ class TlsSocket:
 
     def send_file(self, head: bytes, descriptor: int, position: int, length: int) -> None:
         """``head``, then ``length`` bytes of a file from ``position``."""
-        view = memoryview(bytearray(min(_SEND_BYTES, length)))
+        view = memoryview(bytearray(min(_AT_ONCE_BYTES, length)))
         until = time.monotonic() + SLOWEST_S + length / SLOWEST_BYTES_PER_S
         self.send(head)
         while length:
