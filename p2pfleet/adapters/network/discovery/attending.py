@@ -107,6 +107,7 @@ class Attending:
         self._found: dict[bytes, dict[PeerId, list[str]]] = {}
         self._made_room: float | None = None
         self._wake = trio.Event()
+        self._to_provide = trio.Event()
         self.look_ups = 0
         self.provides = 0
 
@@ -132,6 +133,7 @@ class Attending:
             self._found.pop(key, None)
         self._choose()
         self._wake.set()
+        self._to_provide.set()
 
     # ---- room --------------------------------------------------------------------------------
 
@@ -256,6 +258,10 @@ class Attending:
         while True:
             now = trio.current_time()
             mine = [want.key for want in self._wants if want.provide]
+            if not mine:
+                self._to_provide = trio.Event()
+                await self._to_provide.wait()
+                continue
             due = [key for key in mine if self._provided.get(key, self._first[key]) <= now]
             if not due:
                 await trio.sleep(self._config.provide_pause_s)
