@@ -8,6 +8,8 @@ it is happens here: byte order, memory layout, and bools other than 0 and 1 beco
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
+from functools import lru_cache
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -96,46 +98,51 @@ def arrays_from_bundle(bundle: bytes, limit: int) -> dict[str, Array]:
 
 def _tensor(given: Array, spec: TensorSpec) -> Tensor:
     array = _plain_array(given, spec)
+    _check_fit(array.dtype, array.shape, spec)
+    if spec.dtype == "bool":
+        array = array.view(np.uint8) != 0
+    little = array.astype(array.dtype.newbyteorder("<"), copy=False)
+    return Tensor(spec.name, spec.dtype, array.shape, little.tobytes(order="C"))  # type: ignore[arg-type]
+
+
+@lru_cache(maxsize=MAX_TENSORS)  # the units of a job are mostly alike
+def _check_fit(dtype: np.dtype[Any], shape: tuple[int, ...], spec: TensorSpec) -> None:
     name, wants = spec.name, describe(spec.dtype, spec.shape)
-    comes = describe(array.dtype.name, array.shape)
+    comes = describe(dtype.name, shape)
     fault = f"input {name!r} is {comes}, the model wants {wants}"
     if spec.dtype not in ITEM_BYTES:
         raise P2pfleetError(
             f"the model wants {wants} for input {name!r}; no unit can carry this type.",
             f"Units carry {', '.join(ITEM_BYTES)}.",
         )
-    if array.dtype.name not in ITEM_BYTES:
+    if dtype.name not in ITEM_BYTES:
         raise P2pfleetError(
             f"{fault}: this is not an array of numbers.",
             f"Objects, strings, dates and records are not taken. Units carry "
             f"{', '.join(ITEM_BYTES)}.",
         )
-    if array.dtype.name != spec.dtype:
+    if dtype.name != spec.dtype:
         raise P2pfleetError(
             f"{fault}: the types differ.",
             f"Convert it with array.astype({spec.dtype!r}), if that keeps what you mean.",
         )
-    if array.ndim != len(spec.shape):
+    if len(shape) != len(spec.shape):
         raise P2pfleetError(
             f"{fault}: the number of axes differs.",
             "Add an axis with array[None], or take one off with array.reshape(...).",
         )
-    axes = zip(spec.shape, array.shape, strict=True)
+    axes = zip(spec.shape, shape, strict=True)
     if any(want is not None and want != have for want, have in axes):
         raise P2pfleetError(
             f"{fault}: the fixed axes differ.",
             "Reshape or cut it, or cut a file of many into units with --split AXIS:SIZE.",
         )
-    if array.ndim > MAX_RANK or array.nbytes > MAX_TENSOR_BYTES:
+    if len(shape) > MAX_RANK or prod(shape) * dtype.itemsize > MAX_TENSOR_BYTES:
         raise P2pfleetError(
             f"input {name!r} is {comes}: a tensor has at most {MAX_RANK} axes and "
             f"{MAX_TENSOR_BYTES} bytes.",
             "Split it into smaller units: --split AXIS:SIZE.",
         )
-    if spec.dtype == "bool":
-        array = array.view(np.uint8) != 0
-    little = array.astype(array.dtype.newbyteorder("<"), copy=False)
-    return Tensor(name, spec.dtype, array.shape, little.tobytes(order="C"))  # type: ignore[arg-type]
 
 
 def _plain_array(given: Array, spec: TensorSpec) -> Array:
