@@ -7,7 +7,7 @@ bytes whose meaning only the core knows.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Protocol
 
@@ -322,6 +322,11 @@ class BlobReader(Protocol):
         """File, offset and length of the blob ``cid`` (which may be a member of a pack)."""
         ...
 
+    def ranges(self, wanted: Sequence[tuple[Cid, int, int]]) -> Iterator[bytes | None]:
+        """The bytes of each (blob, offset, length), unchecked; ``None`` for what is not here.
+        Looked up together, and read as they are taken."""
+        ...
+
 
 BlobGate = Callable[[PeerId, Cid], bool]
 """Whether a peer may have a blob (or a range of it) from here; must be quick and must not raise."""
@@ -362,8 +367,10 @@ class Packs(BlobReader, Protocol):
         """Keep one blob durably; returns its CID. Raises :class:`P2pfleetError` (quota, disk)."""
         ...
 
-    def add_pack(self, members: Sequence[bytes]) -> list[tuple[Cid, int, int]]:
-        """Keep several blobs durably in one file.
+    def add_pack(
+        self, members: Sequence[bytes], owner: bytes | None = None
+    ) -> list[tuple[Cid, int, int]]:
+        """Keep several blobs durably in one file, which is pinned for ``owner``.
 
         Returns (pack CID, offset, length) of each; each can be located by its own CID as well.
         """
@@ -377,6 +384,15 @@ class Packs(BlobReader, Protocol):
 
     def read(self, cid: Cid) -> bytes:
         """The blob's bytes, verified. Raises KeyError, or :class:`P2pfleetError` if damaged."""
+        ...
+
+    def read_each(self, cids: Sequence[Cid]) -> Iterator[bytes | Exception]:
+        """What :meth:`read` returns or raises for each. Looked up together, and read as they are
+        taken."""
+        ...
+
+    def pin_present(self, owner: bytes, cids: Sequence[Cid]) -> set[Cid]:
+        """Those of these that are here; they are pinned for ``owner``."""
         ...
 
     def pin(self, owner: bytes, cids: Sequence[Cid]) -> None:
@@ -623,6 +639,14 @@ class SandboxJob(Protocol):
 
         Raises :class:`ExecutionFault`; after any fault but ``input`` and ``output`` the child is
         dead. Cancelling kills the child.
+        """
+        ...
+
+    async def execute_some(self, inputs: Sequence[bytes]) -> list[Execution]:
+        """Run the first of these units, and as many after it as fit into one short call.
+
+        Each has its own limits of processor time and output; the wall limit of one holds for all
+        together. Raises as :meth:`execute`, without saying which of them it was.
         """
         ...
 

@@ -460,6 +460,7 @@ class RunningNode:
             "works_on": works_on(node),
             "jobs": states,
             "executed": node.executed,
+            "unwritten": self._workshop.unwritten,
             "traffic": msgspec.to_builtins(self._driver.traffic),
             "sandbox": sandbox_view(self._sandbox),
             "limits": {

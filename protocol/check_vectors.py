@@ -182,10 +182,7 @@ def claims(case: dict[str, Any]) -> Iterator[Any]:
     salt, unit = bytes.fromhex(case["salt"]), case.get("unit")
     if unit is None:
         peer = bytes.fromhex(case["peer"])
-        yield (
-            sorted(range(case["units"]), key=lambda one: rules.rank(salt, one, peer)),
-            case["order"],
-        )
+        yield rules.preference(salt, case["units"], peer), case["order"]
         return
     ranks = {peer: rules.rank(salt, unit, bytes.fromhex(peer)).hex() for peer in case["ranks"]}
     yield ranks, case["ranks"]

@@ -254,8 +254,8 @@ BLOB_MESSAGE = tagged(
     ("want", "BlobRequest", record(network=HASH, cid=CID, offset=SIZE, length=SIZE)),
     ("have", "BlobHeader", record(found=boolean, length=SIZE)),
     ("some", "RangesRequest", record(network=HASH, ranges=many(
-        record(cid=CID, offset=SIZE, length=whole(1, 16_384)), 1, 64))),
-    ("these", "Ranges", record(ranges=many(octets(0, 16_384), 1, 64))),
+        record(cid=CID, offset=SIZE, length=whole(1, 16_384)), 1, 256))),
+    ("these", "Ranges", record(ranges=many(octets(0, 16_384), 1, 256))),
 )  # fmt: skip
 BULK_MESSAGE = tagged(
     ("ticket", "TicketRequest", record(network=HASH)),
@@ -657,12 +657,18 @@ def rank(salt: bytes, unit: int, peer: bytes) -> bytes:
     return hashlib.sha256(salt + struct.pack(">Q", unit) + peer).digest()
 
 
+def preference(salt: bytes, units: int, peer: bytes) -> list[int]:
+    """The order in which a peer walks the units of a job of one shard."""
+    run = max(1, min(128, units // 256))
+    return sorted(range(units), key=lambda unit: (rank(salt, unit - unit % run, peer), unit))
+
+
 def lease_units(mean_ms: int | None, slots: int, remaining: int, volunteers: int) -> int:
     """How many units to hold at once."""
     if mean_ms is None:
         return 2 * slots
     share = ceil(Fraction(remaining, 2 * volunteers))
-    return max(slots, min(256, slots * round(Fraction(2000, mean_ms)), share))
+    return max(slots, min(1024, slots * round(Fraction(4000, mean_ms)), share))
 
 
 # ---- results.md ------------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import sys
@@ -93,6 +94,7 @@ def run_node(
     log_to_stderr("debug" if output.debug else config.log_level)
 
     async def serve(node: RunningNode) -> None:
+        _spare_the_collector()
         _announce(output, config, node)
         await trio.sleep_forever()
 
@@ -120,6 +122,15 @@ def run_node(
             "Nothing is lost; if it happens again, please report it with the end of its log.",
         )
     output.note("stopped")
+
+
+def _spare_the_collector() -> None:
+    """What is loaded by now stays, and one frame makes thousands of objects that go by themselves.
+
+    Only for a process that is a node and nothing else: a researcher's program is not ours to tune.
+    """
+    gc.freeze()
+    gc.set_threshold(10_000, 4, 8)
 
 
 def _announce(output: Output, config: NodeConfig, node: RunningNode) -> None:

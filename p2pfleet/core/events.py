@@ -513,8 +513,19 @@ class BlobFailed(_Event, frozen=True, tag="BlobFailed"):
     reason: str
 
 
+class Several(_Event, frozen=True, tag="Several"):
+    """What came of several units of ``job`` at once: all of it is taken in before anything follows,
+    which takes one round of the job instead of one a unit."""
+
+    job: JobId
+    events: tuple[UnitNews, ...]
+
+
+UnitNews = UnitExecuted | BlobArrived | CommitmentsChecked
+
 Event = (
-    Started
+    Several
+    | Started
     | AddressesChanged
     | RecordsRestored
     | ProofRestored

@@ -29,7 +29,7 @@ class Children:
         self._sandbox = sandbox
         self._governor = governor
         self._slots = Slots(max(1, slots), turns or Turns(), self._warm)
-        self._keep = max(1, slots)
+        self.slots = max(1, slots)
         self._idle: list[tuple[JobId, SandboxJob]] = []
         self._busy: dict[int, tuple[JobId, SandboxJob]] = {}
         self._go = trio.Event()
@@ -40,7 +40,7 @@ class Children:
     async def child(
         self, job: JobId, model: Callable[[], bytes], limits: Limits, publisher: PeerId = NOBODY
     ) -> AsyncIterator[SandboxJob]:
-        """A child with the job's model loaded, for one unit. Raises ExecutionFault.
+        """A child with the job's model loaded, for one call. Raises ExecutionFault.
 
         A child goes back to the shelf only if the unit went well; every fault and every
         cancellation ends it.
@@ -74,7 +74,7 @@ class Children:
                 if healthy and known is not None:
                     child.freeze()
                     self._idle.append((job, child))
-                    while len(self._idle) > self._keep:
+                    while len(self._idle) > self.slots:
                         self._idle.pop(0)[1].kill()
                 else:
                     child.kill()

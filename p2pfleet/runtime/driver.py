@@ -3,6 +3,9 @@
 One task owns the core. It takes whatever events wait, lets the core answer, makes all writes of
 that batch durable in one transaction, and only then acts. A body that the core wants signed comes
 back to it at once as an event, before anything else happens.
+
+What was only heard, and what follows from it, waits for the next transaction as long as nothing is
+said or shown to anybody: a node that is killed meanwhile is one that had not heard it yet.
 """
 
 from __future__ import annotations
@@ -10,7 +13,8 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, assert_never
+from itertools import groupby
+from typing import Any, assert_never, cast, get_args
 
 import trio
 
@@ -34,6 +38,10 @@ from p2pfleet.core.effects import (
     PublishRecord,
     Reconsider,
     Report,
+    SaveEarnings,
+    SaveFrame,
+    SaveMoves,
+    SaveUnits,
     Send,
     SendFrames,
     SendReceipts,
@@ -62,8 +70,10 @@ from p2pfleet.core.events import (
     ReceiptReceived,
     RecordSigned,
     RequirementReceived,
+    Several,
     SnapshotReceived,
     Tick,
+    UnitNews,
 )
 from p2pfleet.core.machines.node import Node
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
@@ -106,14 +116,36 @@ from p2pfleet.runtime.workshop import Workshop
 log = logging.getLogger(__name__)
 
 EVENTS_MAX = 256
+UNWRITTEN_MS = 1_000
 OUTBOX_MAX = 1024
 OUTBOX_MAX_BYTES = 4 * 2**20
 DRAIN_S = 0.02
 DRAIN_STEPS = 50
 
+_WRITES = frozenset(get_args(Write))
+_NEWS = frozenset(get_args(UnitNews))
+_SILENT = frozenset(
+    {SaveFrame, SaveUnits, SaveMoves, SaveEarnings, Fetch, CheckCommitments, Report, Watch}
+)
+"""Effects for whose sake nothing has to be on the disk yet."""
 
 SpentBy = Callable[[JobId], Awaitable[tuple[int, bool]]]
 """How much energy a job took here so far (microjoules), and whether all of it was measured."""
+
+
+def together(events: Sequence[Event]) -> list[Event]:
+    """The same events in their order, neighbouring news of one job's units as one."""
+    found: list[Event] = []
+    for job, run in groupby(events, _news_of):
+        if job is None:
+            found += run
+        else:
+            found.append(Several(job, cast("tuple[UnitNews, ...]", tuple(run))))
+    return found
+
+
+def _news_of(event: Event) -> JobId | None:
+    return cast("UnitNews", event).job if type(event) in _NEWS else None
 
 
 class Driver:
@@ -149,13 +181,19 @@ class Driver:
         self._outboxes: dict[PeerId, trio.MemorySendChannel[bytes]] = {}
         self._outbox_bytes: dict[PeerId, int] = {}
         self._nursery: trio.Nursery | None = None
+        self._unwritten: list[Write] = []
+        self._write_at: Millis | None = None
         self._changed = trio.Event()
 
     # ---- in ----------------------------------------------------------------------------------
 
     async def submit(self, event: Event) -> None:
         """Queue an event; waits while too many are queued."""
-        await self._send_events.send((event, None))
+        try:
+            # Without a pause, so that what is told in one go reaches the core in one go.
+            self._send_events.send_nowait((event, None))
+        except trio.WouldBlock:
+            await self._send_events.send((event, None))
 
     async def carry_out(self, event: Event) -> None:
         """Queue an event and wait until its writes are durable and its acts begun."""
@@ -193,21 +231,30 @@ class Driver:
             while True:
                 batch = await self._wait()
                 effects: list[Effect] = []
-                for event, _ in batch:
+                for event in together([event for event, _ in batch]):
                     effects.extend(self._step(event))
-                writes = [effect for effect in effects if isinstance(effect, Write)]
-                if writes:
-                    await self._make_durable(writes)
+                await self._write(effects, awaited=any(done is not None for _, done in batch))
                 for effect in effects:
-                    if not isinstance(effect, Write):
-                        self._act(effect, nursery)
+                    if type(effect) not in _WRITES:
+                        self._act(cast("Act", effect), nursery)
                 for event, done in batch:
-                    if isinstance(event, PeerDisconnected):
+                    if type(event) is PeerDisconnected:
                         self._forget(event.peer)
                     if done is not None:
                         done.set()
                 self._changed.set()
                 self._changed = trio.Event()
+
+    async def _write(self, effects: Sequence[Effect], awaited: bool) -> None:
+        """Make the writes among ``effects`` durable, and those before them, unless all can wait."""
+        self._unwritten += cast("list[Write]", [each for each in effects if type(each) in _WRITES])
+        if not self._unwritten:
+            return
+        if self._write_at is None:
+            self._write_at = Millis(self._now() + UNWRITTEN_MS)
+        if awaited or self._write_at <= self._now() or not _SILENT.issuperset(map(type, effects)):
+            await self._make_durable(self._unwritten)
+            self._unwritten, self._write_at = [], None
 
     async def _make_durable(self, writes: Sequence[Write]) -> None:
         """Apply one transaction, however long the disk does not take it.
@@ -235,9 +282,8 @@ class Driver:
 
     async def _wait(self) -> list[tuple[Event, trio.Event | None]]:
         deadline = self.node.deadline()
-        seconds = math.inf
-        if deadline is not None:
-            seconds = max(0, deadline - self._now()) / 1000
+        until = min([at for at in (deadline, self._write_at) if at is not None], default=math.inf)
+        seconds = max(0, until - self._now()) / 1000
         batch: list[tuple[Event, trio.Event | None]] = []
         with trio.move_on_after(seconds):
             batch.append(await self._events.receive())
@@ -264,7 +310,7 @@ class Driver:
             self._recorder.after(now, event, effects)
         done: list[Effect] = []
         for effect in effects:
-            if isinstance(effect, Sign):
+            if type(effect) is Sign:
                 done.extend(self._step(self._sign(effect.body)))
             else:
                 done.append(effect)
@@ -302,6 +348,10 @@ class Driver:
     def _act(self, effect: Act, nursery: trio.Nursery) -> None:
         """Begin one act. Nothing here waits: a slow peer or disk must not hold up the core."""
         match effect:
+            case Execute() | CheckCommitments() | Fetch() | OpenJob() | Withdraw() | ShutJob():
+                self._workshop.act(effect)  # first: some of them come once a unit
+            case MakeCommitments() | SetPaused() | Compare() | Challenge() | Unlock():
+                self._workshop.act(effect)
             case Sign():
                 raise AssertionError("signed in _step")
             case Send(peers=peers, message=message):
@@ -330,10 +380,6 @@ class Driver:
                 self._network.attend(wants)
             case Watch(peers=peers):
                 self._network.watch(peers)
-            case OpenJob() | Execute() | Withdraw() | ShutJob() | SetPaused() | Fetch():
-                self._workshop.act(effect)
-            case MakeCommitments() | CheckCommitments() | Compare() | Challenge() | Unlock():
-                self._workshop.act(effect)
             case AskKeys(job=job, peer=peer, units=units):
                 public = self._workshop.key_box.public
                 if peer == self._signer.peer:  # a delegate that runs units itself

@@ -6,14 +6,20 @@ a peer, a thread and a wait for the disk cost the same for one as for sixty.
 
 from __future__ import annotations
 
+import hashlib
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Final, Generic, TypeVar
 
 from p2pfleet.core.events import Event
-from p2pfleet.core.model.ids import JobId
+from p2pfleet.core.model.ids import JobId, PeerId
+from p2pfleet.core.model.job import BlobRef
+from p2pfleet.core.wire.names import RANGES_BYTES, RANGES_MAX, SMALL_RANGE_BYTES
+from p2pfleet.ports import BlobNotFound, Bulk
 
-AT_ONCE: Final = 64
+AT_ONCE: Final = 512
+IN_MEMORY_BYTES: Final = 2**20
+"""Up to this size a blob arrives in memory; a larger one in a file, where it can be resumed."""
 
 T = TypeVar("T")
 Start = Callable[[JobId, Callable[[], Awaitable[None]], Callable[[str], Sequence[Event]]], object]
@@ -21,7 +27,7 @@ Start = Callable[[JobId, Callable[[], Awaitable[None]], Callable[[str], Sequence
 
 
 class Gatherer(Generic[T]):
-    """Hands what is added to ``work``, up to ``AT_ONCE`` at a time, in order; for each job and key
+    """Hands what is added to ``work``, up to ``at_once`` at a time, in order; for each job and key
     one such call is under way at a time. ``lost`` makes the event for what an unforeseen failure
     leaves undone."""
 
@@ -30,10 +36,12 @@ class Gatherer(Generic[T]):
         start: Start,
         work: Callable[[JobId, Sequence[T]], Awaitable[None]],
         lost: Callable[[T, str], Event],
+        at_once: int = AT_ONCE,
     ) -> None:
         self._start = start
         self._work = work
         self._lost = lost
+        self._at_once = at_once
         self._waiting: dict[tuple[JobId, Hashable], deque[T]] = {}
 
     def add(self, job: JobId, item: T, key: Hashable = None) -> None:
@@ -48,7 +56,7 @@ class Gatherer(Generic[T]):
         async def run() -> None:
             try:
                 while queue:
-                    under_way[:] = [queue.popleft() for _ in range(min(AT_ONCE, len(queue)))]
+                    under_way[:] = [queue.popleft() for _ in range(min(self._at_once, len(queue)))]
                     await self._work(job, under_way)
                     under_way.clear()
             finally:
@@ -61,3 +69,78 @@ class Gatherer(Generic[T]):
         """The job is shut, and with it what was under way."""
         for key in [key for key in self._waiting if key[0] == job]:
             del self._waiting[key]
+
+
+class MemoryBlob:
+    """A blob while it arrives: the port ``PartialBlob``, in memory."""
+
+    def __init__(self, ref: BlobRef) -> None:
+        self.ref = ref
+        self.data = bytearray()
+
+    @property
+    def present(self) -> int:
+        """Bytes that are here."""
+        return len(self.data)
+
+    def write(self, data: bytes) -> None:
+        """Append."""
+        assert len(self.data) + len(data) <= self.ref.length
+        self.data += data
+
+    def pieces(self) -> None:
+        """It grows from the front, and nobody else gets it."""
+
+    def restart(self) -> None:
+        """Throw away what is here."""
+        self.data.clear()
+
+    def finish(self) -> bool:
+        """Check the hash; begin anew if it is wrong."""
+        if hashlib.sha256(self.data).digest() == self.ref.sha256:
+            return True
+        self.restart()
+        return False
+
+
+async def fetch_together(
+    bulk: Bulk, refs: Sequence[BlobRef], source: PeerId
+) -> list[tuple[BlobRef, bytes]]:
+    """What ``source`` gives of these ranges, hashes checked, with as few questions as can be.
+
+    A question that brings nothing is the last one: the source may be gone.
+    """
+    found: list[tuple[BlobRef, bytes]] = []
+    for asked in _questions(refs):
+        if asked[0].length <= SMALL_RANGE_BYTES:
+            answers = await bulk.fetch_small(asked, source)
+        else:
+            try:
+                answers = [await fetch_into_memory(bulk, asked[0], (source,))]
+            except BlobNotFound:
+                break
+        if not any(answers):
+            break
+        found += [(ref, data) for ref, data in zip(asked, answers, strict=True) if data is not None]
+    return found
+
+
+async def fetch_into_memory(bulk: Bulk, ref: BlobRef, sources: Sequence[PeerId]) -> bytes:
+    """A range from the first who has it, its hash checked. Raises :class:`BlobNotFound`."""
+    blob = MemoryBlob(ref)
+    await bulk.fetch(blob, sources)
+    return bytes(blob.data)
+
+
+def _questions(refs: Sequence[BlobRef]) -> list[list[BlobRef]]:
+    """Small ranges as many as one answer holds, the others each alone."""
+    questions: list[list[BlobRef]] = []
+    room = 0
+    for ref in refs:
+        size = ref.length if ref.length <= SMALL_RANGE_BYTES else RANGES_BYTES + 1
+        if not questions or size > room or len(questions[-1]) == RANGES_MAX:
+            questions.append([])
+            room = RANGES_BYTES
+        questions[-1].append(ref)
+        room -= size
+    return questions

@@ -114,8 +114,9 @@ class Governor:
             self._standing = standing
             for child in self._children.values():
                 self._tell(child)
-        self._changed.set()
-        self._changed = trio.Event()
+        if self._share < 1.0:  # else there is nothing to time
+            self._changed.set()
+            self._changed = trio.Event()
 
     def _tell(self, child: SandboxJob) -> None:
         if self._standing:

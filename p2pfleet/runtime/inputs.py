@@ -1,15 +1,13 @@
 """The inputs of one job's units, fetched when they are needed.
 
 A unit's input is a range of a pack with a hash of its own, so it can be fetched and checked alone.
-Where a pack is small, the whole of it is fetched once instead; and small inputs of a large one are
-fetched together with others that are wanted at the time, and are not kept.
+Where a pack is small, the whole of it is fetched once instead. Small inputs of a large one are
+fetched together; only what is too large to arrive in memory is kept.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
-from itertools import islice
 
 import trio
 
@@ -19,13 +17,13 @@ from p2pfleet.core.model.ids import Cid, Digest, JobId, PeerId, cid_from_sha256,
 from p2pfleet.core.model.job import BlobRef, PrivateTable, UnitTable
 from p2pfleet.core.rules.shards import shard_of
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.core.wire.names import RANGES_MAX, SMALL_RANGE_BYTES
-from p2pfleet.ports import Packs
+from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
+from p2pfleet.ports import Bulk, Packs
+from p2pfleet.runtime.gathering import IN_MEMORY_BYTES, fetch_into_memory, fetch_together
 
 WHOLE_PACK_BYTES = 2**20
 
 Fetch = Callable[[JobId, BlobRef, Sequence[PeerId]], Awaitable[None]]
-FetchSmall = Callable[[Sequence[BlobRef], PeerId], Awaitable[list[bytes | None]]]
 
 
 def pack_sizes(table: UnitTable) -> dict[int, int]:
@@ -53,133 +51,76 @@ def packs_known(job: JobId, manifest: Manifest, table: UnitTable) -> InputsKnown
     return InputsKnown(job, packs)
 
 
-class _Wish:
-    """A small input that somebody waits for: ``data`` is ``None`` if it did not come."""
-
-    def __init__(self, ref: BlobRef) -> None:
-        self.ref = ref
-        self.data: bytes | None = None
-
-
-class _Together:
-    """Answers what several tasks want with one question."""
-
-    def __init__(self, ask: Callable[[Sequence[BlobRef]], Awaitable[list[bytes | None]]]) -> None:
-        self._ask = ask
-        self._wishes: dict[_Wish, bool] = {}
-        self._asking = trio.Lock()
-
-    async def get(self, ref: BlobRef) -> bytes | None:
-        wish = _Wish(ref)
-        self._wishes[wish] = True
-        try:
-            while wish in self._wishes:
-                async with self._asking:  # whoever comes first asks for the others as well
-                    if wish in self._wishes:
-                        wishes = list(islice(self._wishes, RANGES_MAX))
-                        found = await self._ask([each.ref for each in wishes])
-                        for each, data in zip(wishes, found, strict=True):
-                            each.data = data
-                            self._wishes.pop(each, None)
-        finally:
-            self._wishes.pop(wish, None)
-        return wish.data
-
-
 class Inputs:
-    """Looks inputs up locally, or has them fetched."""
+    """Looks inputs up locally, or has them fetched; ``fetch`` brings a blob to the disk, and
+    without ``bulk`` all come that way."""
 
     def __init__(
-        self,
-        job: JobId,
-        table: UnitTable,
-        packs: Packs,
-        fetch: Fetch,
-        fetch_small: FetchSmall | None = None,
+        self, job: JobId, table: UnitTable, packs: Packs, fetch: Fetch, bulk: Bulk | None = None
     ) -> None:
         self._job = job
         self._table = table
         self._packs = packs
         self._fetch = fetch
-        self._fetch_small = fetch_small
-        self._together: dict[PeerId, _Together] = {}
+        self._bulk = bulk
         self._locks: dict[Cid, trio.Lock] = {}
-        self._here: set[Cid] = set()
         self._sizes = pack_sizes(table)
-        self._last: tuple[Cid, bytes] | None = None
 
-    async def get(self, number: int, sources: Sequence[PeerId]) -> bytes:
-        """The bundle of unit ``number``, its hash checked.
+    def length(self, number: int) -> int:
+        """Bytes of a unit's input."""
+        return self._table.units[number].length
+
+    async def at_hand(self, numbers: Sequence[int], sources: Sequence[PeerId]) -> dict[int, bytes]:
+        """The bundles of those units that can be had together, their hashes checked: what is here,
+        and small ones from the first source. Raises P2pfleetError."""
+        refs = {number: self._ref(number) for number in numbers}
+        found = await trio.to_thread.run_sync(self._here, refs)
+        lacking = {
+            number: ref
+            for number, ref in refs.items()
+            if number not in found and ref.length <= SMALL_RANGE_BYTES and not self._whole(number)
+        }
+        if lacking and sources and self._bulk is not None:
+            came = dict(await fetch_together(self._bulk, list(lacking.values()), sources[0]))
+            found.update({number: came[ref] for number, ref in lacking.items() if ref in came})
+        return found
+
+    async def fetch(self, number: int, sources: Sequence[PeerId]) -> bytes:
+        """The bundle of a unit that was not at hand, its hash checked.
 
         Raises BlobNotFound, P2pfleetError, KeyError if it is gone again, and :class:`Malformed` if
         table and pack disagree.
         """
-        unit = self._table.units[number]
-        pack = self._table.packs[unit.pack]
-        if self._last is not None and self._last[0] == pack:
-            return self._checked(number, self._last[1][unit.offset : unit.offset + unit.length])
-        size = self._sizes[unit.pack]
-        alone = BlobRef(pack, unit.offset, unit.length, bytes(unit.sha256))
-        if size > WHOLE_PACK_BYTES and unit.length <= SMALL_RANGE_BYTES and sources:
-            together = self._together.get(sources[0])
-            if together is None:
-                ask = partial(self._small, sources[0])
-                together = self._together[sources[0]] = _Together(ask)
-            small = await together.get(alone)
-            if small is not None:
-                return small
-        whole = size <= WHOLE_PACK_BYTES or await trio.to_thread.run_sync(self._packs.has, pack)
-        ref = BlobRef(pack, 0, size, cid_sha256(pack)) if whole else alone
-        own_cid = cid_from_sha256(ref.sha256)
-        if own_cid not in self._here:
-            async with self._locks.setdefault(own_cid, trio.Lock()):
-                await self._fetch(self._job, ref, sources)
-            self._here.add(own_cid)
-            self._locks.pop(own_cid, None)
-        start = unit.offset - ref.offset
-        try:
-            if size <= WHOLE_PACK_BYTES:  # its other units are most likely wanted next
-                self._last = pack, await trio.to_thread.run_sync(self._read, pack, 0, size)
-                data = self._last[1][unit.offset : unit.offset + unit.length]
-            else:
-                data = await trio.to_thread.run_sync(self._read, own_cid, start, unit.length)
-        except KeyError:
-            self._here.discard(own_cid)
-            raise
-        return self._checked(number, data)
-
-    async def _small(self, source: PeerId, refs: Sequence[BlobRef]) -> list[bytes | None]:
-        """Several small inputs: those that are here, and what ``source`` has of the others."""
-        found = await trio.to_thread.run_sync(self._small_here, refs)
-        lacking = [ref for ref, data in zip(refs, found, strict=True) if data is None]
-        if not lacking or self._fetch_small is None:
-            return found
-        fetched = iter(await self._fetch_small(lacking, source))
-        return [next(fetched) if data is None else data for data in found]
-
-    def _small_here(self, refs: Sequence[BlobRef]) -> list[bytes | None]:
-        found: list[bytes | None] = []
-        for ref in refs:
-            try:
-                data = self._read(ref.cid, ref.offset, ref.length)
-            except KeyError:
-                data = b""
-            found.append(data if sha256(data) == ref.sha256 else None)
-        return found
-
-    def _checked(self, number: int, data: bytes) -> bytes:
-        if sha256(data) != self._table.units[number].sha256:
-            raise Malformed(f"the input of unit {number} is not what the unit table promises")
-        return data
-
-    def _read(self, cid: Cid, start: int, length: int) -> bytes:
-        place = self._packs.locate(cid)
-        if place is None:
+        ref = kept = self._ref(number)
+        # Who has the pack does not ask others: they would be blamed for the table's mistake.
+        if self._whole(number) or await trio.to_thread.run_sync(self._packs.has, ref.cid):
+            size = self._sizes[self._table.units[number].pack]
+            kept = BlobRef(ref.cid, 0, size, cid_sha256(ref.cid))
+        elif ref.length <= IN_MEMORY_BYTES and self._bulk is not None:
+            return await fetch_into_memory(self._bulk, ref, sources)
+        cid = cid_from_sha256(kept.sha256)
+        async with self._locks.setdefault(cid, trio.Lock()):
+            await self._fetch(self._job, kept, sources)
+        self._locks.pop(cid, None)
+        there = BlobRef(cid, ref.offset - kept.offset, ref.length, ref.sha256)
+        found = await trio.to_thread.run_sync(self._here, {number: there})
+        if found:
+            return found[number]
+        if not await trio.to_thread.run_sync(self._packs.has, cid):
             raise KeyError(cid)
-        path, offset, _ = place
-        try:
-            with path.open("rb") as file:
-                file.seek(offset + start)
-                return file.read(length)
-        except FileNotFoundError:
-            raise KeyError(cid) from None  # evicted in this moment; it is fetched again
+        raise Malformed(f"the input of unit {number} is not what the unit table promises")
+
+    def _ref(self, number: int) -> BlobRef:
+        unit = self._table.units[number]
+        return BlobRef(self._table.packs[unit.pack], unit.offset, unit.length, unit.sha256)
+
+    def _whole(self, number: int) -> bool:
+        return self._sizes[self._table.units[number].pack] <= WHOLE_PACK_BYTES
+
+    def _here(self, refs: dict[int, BlobRef]) -> dict[int, bytes]:
+        read = self._packs.ranges([(ref.cid, ref.offset, ref.length) for ref in refs.values()])
+        return {
+            number: data
+            for (number, ref), data in zip(refs.items(), read, strict=True)
+            if data is not None and sha256(data) == ref.sha256
+        }

@@ -1,6 +1,6 @@
 """Makes outputs durable before the core hears of them.
 
-Those that are ready together become one pack, which is one wait for the disk. From the moment an
+Those handed in together become one pack, which is one wait for the disk. From the moment an
 output is on the disk until the core has taken it in, nobody but this node may have it: only the
 core knows who else may.
 """
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from typing import Final, NamedTuple
 
 import trio
@@ -23,27 +23,23 @@ from p2pfleet.runtime.disk import DiskWatch
 
 log = logging.getLogger(__name__)
 
-OUTPUTS_AT_ONCE: Final = 64
 SALT_BYTES: Final = 32
 
 Submit = Callable[[Event], Awaitable[None]]
 
 
-def keep_together(packs: Packs, outputs: Mapping[Cid, bytes]) -> None:
-    """Keep those outputs that are not here yet in one pack. Raises :class:`P2pfleetError`.
+def keep_together(packs: Packs, job: JobId, outputs: Sequence[bytes]) -> None:
+    """Keep outputs for a job in one pack. Raises :class:`P2pfleetError`.
 
     The pack ends in random bytes, so that nobody can ask for it by the name of the whole: not even
     who guesses every output in it may learn from this node that the guess is right.
     """
-    fresh = [output for cid, output in outputs.items() if not packs.has(cid)]
-    if fresh:
-        packs.add_pack([*fresh, secrets.token_bytes(SALT_BYTES)])
+    packs.add_pack([*outputs, secrets.token_bytes(SALT_BYTES)], bytes(job))
 
 
 class Finished(NamedTuple):
     """A unit that was run: its output bundle, and the milliseconds that it took."""
 
-    job: JobId
     unit: int
     output: bytes
     wall_ms: int
@@ -73,13 +69,13 @@ class Keeper:
         self._carry_out = carry_out
         self._unpin = unpin
         self._untold: frozenset[Cid] = frozenset()
-        self._storing: frozenset[JobId] = frozenset()
-        self._left: set[JobId] = set()
-        self._send, self._receive = trio.open_memory_channel[Finished](OUTPUTS_AT_ONCE)
+        self._storing: JobId | None = None
+        self._left = False
+        self._send, self._receive = trio.open_memory_channel[tuple[JobId, Sequence[Finished]]](0)
 
-    async def hand_in(self, finished: Finished) -> None:
-        """Have an output kept and the core told; waits while too many are waiting."""
-        await self._send.send(finished)
+    async def hand_in(self, job: JobId, finished: Sequence[Finished]) -> None:
+        """Have outputs kept and the core told; waits while others are being kept."""
+        await self._send.send((job, finished))
 
     def is_untold(self, cid: Cid) -> bool:
         """Whether this is an output of which the core has yet to hear."""
@@ -87,35 +83,26 @@ class Keeper:
 
     def leave(self, job: JobId) -> None:
         """Nothing of ``job`` is to stay, not even what is being kept for it right now."""
-        if job in self._storing:
-            self._left.add(job)
+        if job == self._storing:
+            self._left = True
 
     async def run(self) -> None:
         """Run until cancelled."""
-        while True:
-            ready = [await self._receive.receive()]
-            while len(ready) < OUTPUTS_AT_ONCE:
-                try:
-                    ready.append(self._receive.receive_nowait())
-                except trio.WouldBlock:
-                    break
-            ready = [item for item in ready if item.job in self._jobs]  # the others are shut
-            if not ready:
+        async for job, ready in self._receive:
+            if job not in self._jobs:  # it is shut
                 continue
-            self._storing = frozenset(item.job for item in ready)
+            self._storing, self._left = job, False
             try:
-                await self._tell(await self._answers(ready))
+                await self._tell(await self._answers(job, ready))
             finally:
-                self._untold = frozenset()
-            left, self._left, self._storing = self._left, set(), frozenset()
-            for job in sorted(left):
-                if job not in self._jobs:
-                    self._unpin(job)
+                self._storing, self._untold = None, frozenset()
+            if self._left and job not in self._jobs:
+                self._unpin(job)
 
-    async def _answers(self, ready: Sequence[Finished]) -> list[Event]:
+    async def _answers(self, job: JobId, ready: Sequence[Finished]) -> list[Event]:
         """Keep outputs, as soon as the disk takes them; what to tell of them."""
         try:
-            digests = await self._stored(ready)
+            digests = await self._stored(job, ready)
         except P2pfleetError as error:
             log.warning("outputs cannot be kept: %s", error)
             why = str(error)
@@ -124,15 +111,15 @@ class Keeper:
             why = f"{type(error).__name__}: {error}"
         else:
             return [
-                UnitExecuted(item.job, item.unit, digest, len(item.output), item.wall_ms)
+                UnitExecuted(job, item.unit, digest, len(item.output), item.wall_ms)
                 for item, digest in zip(ready, digests, strict=True)
             ]
-        return [UnitUnavailable(item.job, item.unit, why[:300]) for item in ready]
+        return [UnitUnavailable(job, item.unit, why[:300]) for item in ready]
 
-    async def _stored(self, ready: Sequence[Finished]) -> list[Digest]:
+    async def _stored(self, job: JobId, ready: Sequence[Finished]) -> list[Digest]:
         while True:
             try:
-                return await trio.to_thread.run_sync(self._store, ready)
+                return await trio.to_thread.run_sync(self._store, job, ready)
             except DiskTrouble as error:
                 self._disk.report(error)
                 await self._disk.room()
@@ -142,16 +129,13 @@ class Keeper:
             await self._submit(event)
         await self._carry_out(events[-1])  # when the core has taken in the last, it has all
 
-    def _store(self, ready: Sequence[Finished]) -> list[Digest]:
+    def _store(self, job: JobId, ready: Sequence[Finished]) -> list[Digest]:
         """Keep what is not here yet; the digests of all."""
         digests = [digest_of(item.output) for item in ready]
         cids = [cid_from_sha256(digest) for digest in digests]
         self._untold = frozenset(cids)
-        pins: dict[JobId, list[Cid]] = {}
-        for item, cid in zip(ready, cids, strict=True):
-            pins.setdefault(item.job, []).append(cid)
-        for job, wanted in pins.items():
-            self._packs.pin(bytes(job), wanted)
-        outputs = {cid: item.output for item, cid in zip(ready, cids, strict=True)}
-        keep_together(self._packs, outputs)
+        here = self._packs.pin_present(bytes(job), cids)
+        fresh = {cid: item.output for item, cid in zip(ready, cids, strict=True) if cid not in here}
+        if fresh:
+            keep_together(self._packs, job, list(fresh.values()))
         return digests

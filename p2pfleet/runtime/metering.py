@@ -21,7 +21,6 @@ from p2pfleet.core.model.metering import (
     MEASURED,
     UJ_A_KWH,
     UNKNOWN,
-    Amount,
     Circumstances,
     Entry,
     MeterConfig,
@@ -173,7 +172,7 @@ class Metering:
             unit = entry.unit if len(self._waiting) < WAITING_MAX else None
             key = day, entry.kind, entry.method, entry.job, unit
             known = self._waiting.get(key)
-            amount = (Amount() if known is None else known.amount) + entry.amount
+            amount = entry.amount if known is None else known.amount + entry.amount
             self._waiting[key] = Entry(entry.kind, entry.method, amount, entry.job, unit)
         self._total_uj += used_uj
         self._own_w = used_uj / 1_000_000 / span_s if span_s > 0 else 0.0

@@ -7,7 +7,6 @@ it is for is shut.
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import secrets
 from collections.abc import Sequence
@@ -20,11 +19,12 @@ from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.events import CommitmentsChecked, CommitmentsMade, Event, UnitUnavailable
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, NetworkId, PeerId, cid_from_sha256
-from p2pfleet.core.model.job import BlobRef, Exact
+from p2pfleet.core.model.job import Exact
 from p2pfleet.core.rules.commitment import SEED_BYTES, commitment
 from p2pfleet.core.wire.messages import RevealItem
 from p2pfleet.ports import BlobNotFound, Bulk, Packs
 from p2pfleet.runtime.comparison import verdict
+from p2pfleet.runtime.gathering import MemoryBlob
 from p2pfleet.runtime.private_jobs import UnitLock
 
 log = logging.getLogger(__name__)
@@ -35,42 +35,6 @@ PATIENCE_S: Final = 60.0
 SLOWEST_BYTES_PER_S: Final = 16 * 1024
 UNAVAILABLE: Final = "unavailable"
 LOST: Final = "the output was here and is gone; the unit has to be run again"
-
-
-class Candidate:
-    """Another's output while it arrives: the port ``PartialBlob``, in memory.
-
-    It never lies among the blobs that this node serves: it was given to us as one who ran the unit,
-    and is not ours to hand on.
-    """
-
-    def __init__(self, ref: BlobRef) -> None:
-        self.ref = ref
-        self.data = bytearray()
-
-    @property
-    def present(self) -> int:
-        """Bytes that are here."""
-        return len(self.data)
-
-    def write(self, data: bytes) -> None:
-        """Append."""
-        assert len(self.data) + len(data) <= self.ref.length
-        self.data += data
-
-    def pieces(self) -> None:
-        """It grows from the front, and nobody else gets it."""
-
-    def restart(self) -> None:
-        """Throw away what is here."""
-        self.data.clear()
-
-    def finish(self) -> bool:
-        """Check the hash; begin anew if it is wrong."""
-        if hashlib.sha256(self.data).digest() == self.ref.sha256:
-            return True
-        self.restart()
-        return False
 
 
 def unchecked(effect: CheckCommitments) -> CommitmentsChecked:
@@ -102,14 +66,12 @@ class Outputs:
         items: list[RevealItem] = []
         made: list[bytes] = []
         lost: list[Event] = []
-        for item in effect.items:
+        outputs = self._packs.read_each([cid_from_sha256(item.digest) for item in effect.items])
+        for item, output in zip(effect.items, outputs, strict=True):
             trio.from_thread.check_cancelled()
-            try:
-                output = self._packs.read(cid_from_sha256(item.digest))
-            except KeyError:
-                lost.append(UnitUnavailable(job, item.unit, LOST))
-            except P2pfleetError as error:
-                lost.append(UnitUnavailable(job, item.unit, str(error)[:300]))
+            if isinstance(output, Exception):
+                why = LOST if isinstance(output, KeyError) else str(output)[:300]
+                lost.append(UnitUnavailable(job, item.unit, why))
             else:
                 items.append(item)
                 made.append(
@@ -120,16 +82,16 @@ class Outputs:
 
     async def check(self, effects: Sequence[CheckCommitments]) -> list[CommitmentsChecked]:
         """The answer to each effect, also if the output is not here (any more)."""
-        return await trio.to_thread.run_sync(
-            lambda: [self._check(effect) for effect in effects], limiter=self._readers
-        )
+        return await trio.to_thread.run_sync(self._check_all, effects, limiter=self._readers)
 
-    def _check(self, effect: CheckCommitments) -> CommitmentsChecked:
+    def _check_all(self, effects: Sequence[CheckCommitments]) -> list[CommitmentsChecked]:
+        outputs = self._packs.read_each([cid_from_sha256(effect.digest) for effect in effects])
+        return [self._check(*both) for both in zip(effects, outputs, strict=True)]
+
+    def _check(self, effect: CheckCommitments, output: bytes | Exception) -> CommitmentsChecked:
         job, digest = effect.job, effect.digest
-        try:
-            output = self._packs.read(cid_from_sha256(digest))
-        except (KeyError, P2pfleetError) as error:
-            log.info("commitments to %s are not checked: %s", digest.hex()[:16], error)
+        if isinstance(output, Exception):
+            log.info("commitments to %s are not checked: %s", digest.hex()[:16], output)
             return unchecked(effect)
         good: list[tuple[int, int, PeerId]] = []
         bad: list[tuple[int, int, PeerId]] = []
@@ -155,7 +117,8 @@ class Outputs:
         """
         ref = effect.candidate
         async with self._comparing:
-            candidate = Candidate(ref)
+            # Not among the blobs that this node serves: it is not ours to hand on.
+            candidate = MemoryBlob(ref)
             try:
                 if not await trio.to_thread.run_sync(self._packs.has, cid_from_sha256(ref.sha256)):
                     patience_s = PATIENCE_S + ref.length / SLOWEST_BYTES_PER_S
@@ -172,7 +135,7 @@ class Outputs:
 
     def _compare(
         self,
-        candidate: Candidate,
+        candidate: MemoryBlob,
         own: Digest,
         comparison: Exact | Tolerance,
         lock: UnitLock | None,

@@ -20,7 +20,7 @@ from p2pfleet.core.model.ids import cid_from_sha256
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.rules.custody import SAMPLE_BYTES
 from p2pfleet.ports import BlobNotFound, Bulk, Packs
-from p2pfleet.runtime.outputs import Candidate
+from p2pfleet.runtime.gathering import MemoryBlob
 
 log = logging.getLogger(__name__)
 
@@ -29,7 +29,7 @@ PATIENCE_S: Final = 60.0
 AT_ONCE: Final = 2
 
 
-class _Sample(Candidate):
+class _Sample(MemoryBlob):
     """A piece as it comes: what it has to be is known here, and nobody is blamed by the network."""
 
     def finish(self) -> bool:

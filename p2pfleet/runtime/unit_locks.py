@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import trio
-
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.job import PrivateTable, UnitTable
@@ -34,15 +32,6 @@ class Locks:
         self._keeps = isinstance(manifest.comparison, Tolerance)
         self._own = own
         self._here: dict[int, UnitLock] = {}
-        self._wanted: dict[int, trio.Event] = {}
-
-    async def get(self, unit: int) -> UnitLock:
-        """The lock of a unit, as soon as its key is here."""
-        if self._own is not None:
-            return self._own.unit(unit)
-        while unit not in self._here:
-            await self._wanted.setdefault(unit, trio.Event()).wait()
-        return self._here[unit]
 
     def here(self, unit: int) -> UnitLock | None:
         """The lock of a unit, if its key is here."""
@@ -51,15 +40,11 @@ class Locks:
     def put(self, unit: int, key: bytes) -> None:
         """The key of a unit has come."""
         self._here[unit] = UnitLock(key, self._salt, unit)
-        wanted = self._wanted.pop(unit, None)
-        if wanted is not None:
-            wanted.set()
 
     def drop(self, unit: int) -> None:
         """Nobody runs the unit here any more."""
         if not self._keeps:
             self._here.pop(unit, None)
-        self._wanted.pop(unit, None)
 
 
 def may_read(table: UnitTable, peer: PeerId) -> bool:

@@ -201,7 +201,7 @@ async def _blobs(
         data = await trio.to_thread.run_sync(packs.read, manifest.model)
         what = f"input of unit {number}"
         inputs = Inputs(job, units, packs, lambda _, ref, __: fetch(ref))
-        found = await inputs.get(number, ())
+        found = await inputs.fetch(number, ())
         return data, found if lock is None else lock.open("input", found), lock
     except BlobNotFound as error:
         raise P2pfleetError(

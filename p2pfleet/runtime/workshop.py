@@ -1,7 +1,7 @@
 """Where the work is done: fetches blobs, feeds children, keeps outputs.
 
-Carries out the core's acts on jobs and answers with events. Inputs are fetched while other units
-compute; outputs are durable before the core hears of them. A task that fails in an unforeseen way
+Carries out the core's acts on jobs and answers with events. The units of each job go down a
+``lane``; outputs are durable before the core hears of them. A task that fails in an unforeseen way
 becomes the unit's (or job's) bad luck, never the node's end.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -37,7 +38,6 @@ from p2pfleet.core.events import (
     Event,
     JobOpened,
     JobUnavailable,
-    UnitFaulted,
     UnitUnavailable,
 )
 from p2pfleet.core.machines.turns import Turns
@@ -59,29 +59,27 @@ from p2pfleet.core.wire.tables import decode_table
 from p2pfleet.ports import (
     BlobNotFound,
     Bulk,
-    Execution,
-    ExecutionFault,
     Packs,
     Sandbox,
-    SandboxJob,
 )
 from p2pfleet.runtime.children import Children
 from p2pfleet.runtime.disk import DiskWatch
-from p2pfleet.runtime.gathering import Gatherer
+from p2pfleet.runtime.gathering import IN_MEMORY_BYTES, Gatherer, fetch_together
 from p2pfleet.runtime.governor import Governor
 from p2pfleet.runtime.inputs import Inputs, packs_known
-from p2pfleet.runtime.keeping import Finished, Keeper, Submit, keep_together
+from p2pfleet.runtime.keeping import Keeper, Submit, keep_together
+from p2pfleet.runtime.lane import GONE, Lane, Tools, Twist
 from p2pfleet.runtime.metering import Metering
 from p2pfleet.runtime.outputs import UNAVAILABLE, Outputs, unchecked
 from p2pfleet.runtime.private_jobs import KeyBox
 from p2pfleet.runtime.samples import UNASKED, Samples
-from p2pfleet.runtime.unit_locks import Locks, SecretOf, may_read, own_lock, sealed_within
+from p2pfleet.runtime.unit_locks import Locks, SecretOf, may_read, own_lock
 
 log = logging.getLogger(__name__)
 
 FETCHES_AT_ONCE = 8
 NOT_CHOSEN = "the job is private, and its publisher chose other volunteers"
-GONE = "a blob of the job was here and is gone; it will be fetched again"
+MIDDLING_AT_ONCE = 16
 
 Order = (
     OpenJob
@@ -97,23 +95,6 @@ Order = (
     | Unlock
 )
 ManifestOf = Callable[[JobId], Manifest | None]
-Twist = Callable[[bytes], bytes]
-"""What a testnet's liar does to an output bundle before it votes for it."""
-
-
-class _Work:
-    """One job in the workshop: its model and inputs, and the units under way."""
-
-    def __init__(
-        self, manifest: Manifest, inputs: Inputs, children: Children, own: bool, locks: Locks | None
-    ) -> None:
-        self.manifest = manifest
-        self.children = children
-        self.own = own
-        self.inputs = inputs
-        self.locks = locks
-        self.units: dict[int, trio.CancelScope] = {}
-        self.executing: dict[int, trio.CancelScope] = {}
 
 
 class Workshop:
@@ -148,7 +129,6 @@ class Workshop:
         metering: Metering | None = None,
         turns: Turns | None = None,
     ) -> None:
-        self._metering = metering
         self._me = me
         self._packs = packs
         self._bulk = bulk
@@ -156,28 +136,38 @@ class Workshop:
         self._manifest_of = manifest_of
         self._secret_of = secret_of
         self.key_box = KeyBox()
-        self._twist = twist
-        self._slow_s = slow_s
         self._governor = Governor(cpu_percent)
         self._children = Children(sandbox, slots, self._governor, turns)
         self._own_children = Children(own, 1, self._governor)
         self._kept = Outputs(packs, bulk, me, network)
         self._samples = Samples(packs, bulk)
         self._fetches = trio.CapacityLimiter(FETCHES_AT_ONCE)
-        self._fetches_small: Gatherer[Fetch] = Gatherer(
-            self._start, self._fetch_small, lambda each, why: BlobFailed(each.job, each.ref, why)
+        self._fetches_small = Gatherer(self._start, self._fetch_together, not_fetched)
+        self._fetches_middling = Gatherer(
+            self._start, self._fetch_together, not_fetched, MIDDLING_AT_ONCE
         )
         self._checks: Gatherer[CheckCommitments] = Gatherer(
             self._start, self._check, lambda each, why: unchecked(each)
         )
-        self._work: dict[JobId, _Work] = {}
+        self._lanes: dict[JobId, Lane] = {}
         self._scopes: dict[JobId, list[trio.CancelScope]] = {}
         self._leaving: set[JobId] = set()
         self.refused: dict[JobId, str] = {}
         """Why a job's blobs cannot be kept here for now: the disk quota, above all."""
         self._nursery: trio.Nursery | None = None
         self._disk = disk or DiskWatch()
-        self._keeper = Keeper(packs, self._work.keys(), submit, carry_out, self._unpin, self._disk)
+        self._keeper = Keeper(packs, self._lanes.keys(), submit, carry_out, self._unpin, self._disk)
+        self._tools = Tools(
+            start=self._start,
+            submit=submit,
+            packs=packs,
+            children=self._children,
+            governor=self._governor,
+            keeper=self._keeper,
+            metering=metering,
+            twist=twist,
+            slow_s=slow_s,
+        )
 
     async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
         """Run until cancelled; ends every child."""
@@ -197,6 +187,11 @@ class Workshop:
         """The share of the time in which children compute now."""
         return self._governor.percent
 
+    @property
+    def unwritten(self) -> int:
+        """Units that were run, whose outputs wait for others to be written with."""
+        return sum(lane.unwritten for lane in self._lanes.values())
+
     def set_share(self, percent: int) -> None:
         """Let children compute ``percent`` (1 to 100) of the time from now on."""
         self._governor.set_share(percent)
@@ -212,16 +207,22 @@ class Workshop:
         """Begin one act; returns at once."""
         assert self._nursery is not None
         match effect:
+            case Execute():
+                if effect.job in self._lanes:
+                    self._lanes[effect.job].add(effect.unit, effect.sources)
+            case CheckCommitments():
+                self._checks.add(effect.job, effect)
+            case Fetch():
+                self._begin_fetch(effect)
             case OpenJob(job=job):
                 self._start(
                     job,
                     partial(self._open, effect),
                     lambda why: [JobUnavailable(job, why, final=True)],
                 )
-            case Execute(job=job, unit=unit):
-                self._execute(job, unit, effect.sources)
             case Withdraw(job=job):
-                self._withdraw(effect)
+                if job in self._lanes:
+                    self._lanes[job].withdraw(effect.units, effect.kill)
             case ShutJob(job=job, keep=keep):
                 self._shut(job, keep)
             case SetPaused(paused=paused, kill=kill):
@@ -229,10 +230,6 @@ class Workshop:
                 self._own_children.set_paused(paused)
                 if kill:
                     self._children.close()
-            case Fetch(job=job, ref=ref, sources=(source, *_)) if is_small(ref):
-                self._fetches_small.add(job, effect, source)
-            case Fetch():
-                self._fetch_alone(effect)
             case Challenge(job=job):
                 ask = partial(self._samples.ask, effect)
                 lost = ChallengeAnswered(job, effect.digest, effect.peer, UNASKED)
@@ -246,8 +243,6 @@ class Workshop:
                         *(UnitUnavailable(job, item.unit, why) for item in items),
                     ],
                 )
-            case CheckCommitments(job=job):
-                self._checks.add(job, effect)
             case Compare(job=job):
                 self._start(
                     job,
@@ -266,7 +261,7 @@ class Workshop:
         job: JobId,
         work: Callable[[], Awaitable[None]],
         failed: Callable[[str], Sequence[Event]],
-    ) -> trio.CancelScope:
+    ) -> None:
         """Run ``work`` for a job, to be cancelled when the job is shut.
 
         ``failed`` makes the events that tell the core of a failure that nobody foresaw.
@@ -293,7 +288,6 @@ class Workshop:
                     self._unpin(job)
 
         self._nursery.start_soon(run)
-        return scope
 
     # ---- opening a job -----------------------------------------------------------------------
 
@@ -320,12 +314,14 @@ class Workshop:
             why = f"the unit table is malformed: {error}"
             await self._submit(JobUnavailable(effect.job, why, final=True))
             return
-        inputs = Inputs(effect.job, units, self._packs, self.fetch, self._bulk.fetch_small)
-        children = self._own_children if own else self._children
+        inputs = Inputs(effect.job, units, self._packs, self.fetch, self._bulk)
+        tools = self._tools
+        if own:
+            tools = replace(tools, children=self._own_children, twist=None)
         locks = None
         if isinstance(units, PrivateTable):
             locks = await self._locks(effect.job, manifest) if own else Locks(manifest, None)
-        self._work[effect.job] = _Work(manifest, inputs, children, own, locks)
+        self._lanes[effect.job] = Lane(effect.job, manifest, inputs, locks, tools)
         packs = await trio.to_thread.run_sync(packs_known, effect.job, manifest, units)
         await self._submit(packs)
         await self._submit(JobOpened(effect.job))
@@ -347,12 +343,19 @@ class Workshop:
                 blob = await trio.to_thread.run_sync(self._packs.partial, ref)
                 await self._bulk.fetch(blob, sources)
 
+    def _begin_fetch(self, effect: Fetch) -> None:
+        ref = effect.ref
+        whole = ref.cid == cid_from_sha256(ref.sha256)
+        if not (whole and effect.sources and ref.length <= IN_MEMORY_BYTES):
+            self._fetch_alone(effect)
+        elif ref.length <= SMALL_RANGE_BYTES:
+            self._fetches_small.add(effect.job, effect, effect.sources[0])
+        else:
+            self._fetches_middling.add(effect.job, effect, effect.sources[0])
+
     def _fetch_alone(self, effect: Fetch) -> None:
-        self._start(
-            effect.job,
-            partial(self._fetch, effect),
-            lambda why: [BlobFailed(effect.job, effect.ref, why)],
-        )
+        fetch = partial(self._fetch, effect)
+        self._start(effect.job, fetch, lambda why: [not_fetched(effect, why)])
 
     async def _fetch(self, effect: Fetch) -> None:
         try:
@@ -366,16 +369,19 @@ class Workshop:
             self.refused.pop(effect.job, None)
             await self._submit(BlobArrived(effect.job, effect.ref))
 
-    async def _fetch_small(self, job: JobId, effects: Sequence[Fetch]) -> None:
+    async def _fetch_together(self, job: JobId, effects: Sequence[Fetch]) -> None:
         """Have several outputs durably here, from the one whom all of them name first; what it has
         not is fetched one by one, from the others too."""
         wanted = {effect.ref.cid: effect for effect in effects}
         source = effects[0].sources[0]
         try:
-            await trio.to_thread.run_sync(self._packs.pin, bytes(job), list(wanted))
-            found = await self._bulk.fetch_small([each.ref for each in wanted.values()], source)
-            here = {cid: blob for cid, blob in zip(wanted, found, strict=True) if blob is not None}
-            await trio.to_thread.run_sync(keep_together, self._packs, here)
+            here = await trio.to_thread.run_sync(self._packs.pin_present, bytes(job), list(wanted))
+            lacking = [effect.ref for cid, effect in wanted.items() if cid not in here]
+            found = await fetch_together(self._bulk, lacking, source)
+            if found:
+                blobs = [data for _, data in found]
+                await trio.to_thread.run_sync(keep_together, self._packs, job, blobs)
+            here.update([ref.cid for ref, _ in found])
         except P2pfleetError as error:
             if isinstance(error, DiskTrouble):
                 self._disk.report(error)
@@ -413,136 +419,45 @@ class Workshop:
 
     async def _locks(self, job: JobId, manifest: Manifest) -> Locks | None:
         """The locks of a job, ``None`` if it is not private."""
-        work = self._work.get(job)
-        if work is not None:
-            return work.locks
+        lane = self._lanes.get(job)
+        if lane is not None:
+            return lane.locks
         if manifest.publisher != self._me:
             return None
         own = await trio.to_thread.run_sync(own_lock, self._packs, manifest, self._secret_of)
         return None if own is None else Locks(manifest, own)
 
     async def _manifest(self, job: JobId) -> Manifest | None:
-        work = self._work.get(job)
-        if work is not None:
-            return work.manifest
+        lane = self._lanes.get(job)
+        if lane is not None:
+            return lane.manifest
         return await trio.to_thread.run_sync(self._manifest_of, job)
 
     # ---- units -------------------------------------------------------------------------------
 
-    def _execute(self, job: JobId, unit: int, sources: tuple[PeerId, ...]) -> None:
-        work = self._work.get(job)
-        if work is None or unit in work.units:
-            return
-
-        async def run() -> None:
-            outcome: Event | None = None
-            try:
-                outcome = await self._run_unit(job, work, unit, sources, scope)
-            finally:
-                # The unit may have been withdrawn and begun anew since.
-                if work.locks is not None and work.units.get(unit) is scope:
-                    work.locks.drop(unit)
-                for table in (work.units, work.executing):
-                    if table.get(unit) is scope:
-                        del table[unit]
-            # Only now: the core may want the unit run again as soon as it hears of it.
-            if outcome is not None:
-                await self._submit(outcome)
-
-        scope = self._start(job, run, lambda why: [UnitUnavailable(job, unit, why)])
-        work.units[unit] = scope
-
-    async def _run_unit(
-        self,
-        job: JobId,
-        work: _Work,
-        unit: int,
-        sources: tuple[PeerId, ...],
-        scope: trio.CancelScope,
-    ) -> Event | None:
-        """Run a unit and have its output kept; or the event that tells what went wrong."""
-        manifest = work.manifest
-        try:
-            data = await work.inputs.get(unit, sources)
-            lock = None if work.locks is None else await work.locks.get(unit)
-            if lock is not None:
-                data = await trio.to_thread.run_sync(lock.open, "input", data)
-            model = partial(self._packs.read, manifest.model)
-            whose = manifest.publisher
-            async with work.children.child(job, model, manifest.limits, whose) as child:
-                work.executing[unit] = scope
-                execution = await self._metered(job, unit, child, data)
-                if self._slow_s:
-                    await trio.sleep(self._slow_s)
-            output = execution.outputs
-            if self._twist is not None and not work.own:
-                output = self._twist(output)
-            if lock is not None:
-                output = await trio.to_thread.run_sync(sealed_within, lock, output, manifest)
-            # How long a unit takes here decides how many are claimed at a time, and the time in
-            # which the owner's share had the child frozen is part of it.
-            wall_ms = execution.wall_ms * 100 // self._governor.percent + round(1000 * self._slow_s)
-            await self._keeper.hand_in(Finished(job, unit, output, wall_ms))
-        except ExecutionFault as fault:
-            log.info("unit %d of job %s: %s", unit, job.hex()[:8], fault)
-            return UnitFaulted(job, unit, fault.kind, fault.reason[:300])
-        except (BlobNotFound, P2pfleetError, Malformed) as error:
-            log.info("unit %d of job %s: %s", unit, job.hex()[:8], error)
-            return UnitUnavailable(job, unit, str(error)[:300])
-        except KeyError:
-            return UnitUnavailable(job, unit, GONE)
-        return None
-
     async def _unlock(self, effect: Unlock) -> None:
         """Let units go on whose keys have come."""
-        work = self._work.get(effect.job)
-        if work is None or work.locks is None:
+        lane = self._lanes.get(effect.job)
+        if lane is None or lane.locks is None:
             return
         try:
             keys = self.key_box.keys(effect.box, len(effect.units))
         except Malformed as error:
+            lane.withdraw(effect.units, kill=True)
             for unit in effect.units:
-                scope = work.units.pop(unit, None)
-                if scope is not None:
-                    scope.cancel()
                 await self._submit(UnitUnavailable(effect.job, unit, f"no key: {error}"))
             return
         for unit, key in zip(effect.units, keys, strict=True):
-            if unit in work.units:
-                work.locks.put(unit, key)
-
-    async def _metered(self, job: JobId, unit: int, child: SandboxJob, data: bytes) -> Execution:
-        """Run a unit, with what it uses on its account."""
-        if self._metering is None:
-            return await child.execute(data)
-        run = self._metering.began(job, unit)
-        cpu_us: int | None = None
-        try:
-            execution = await child.execute(data)
-            cpu_us = execution.cpu_us
-        finally:
-            self._metering.ended(run, cpu_us)
-        return execution
-
-    def _withdraw(self, effect: Withdraw) -> None:
-        work = self._work.get(effect.job)
-        if work is None:
-            return
-        for unit in effect.units:
-            scope = work.units.get(unit)
-            if scope is not None and (effect.kill or unit not in work.executing):
-                scope.cancel()
-                work.units.pop(unit, None)
-                if work.locks is not None:
-                    work.locks.drop(unit)
+            lane.unlock(unit, key)
 
     def _shut(self, job: JobId, keep: bool) -> None:
         scopes = self._scopes.pop(job, [])
         for scope in scopes:
             scope.cancel()
-        self._fetches_small.forget(job)
-        self._checks.forget(job)
-        self._work.pop(job, None)
+        for gatherer in (self._fetches_small, self._fetches_middling, self._checks):
+            gatherer.forget(job)
+        if job in self._lanes:
+            self._lanes.pop(job).shut()
         self.refused.pop(job, None)
         for children in (self._children, self._own_children):
             children.end(job)
@@ -571,9 +486,9 @@ class Workshop:
                 return
 
 
-def is_small(ref: BlobRef) -> bool:
-    """Whether this is the whole of a blob that can be asked for together with others."""
-    return ref.length <= SMALL_RANGE_BYTES and ref.cid == cid_from_sha256(ref.sha256)
+def not_fetched(effect: Fetch, why: str) -> BlobFailed:
+    """The answer to an effect that failed."""
+    return BlobFailed(effect.job, effect.ref, why)
 
 
 def compared(effect: Compare, verdict: str) -> Compared:

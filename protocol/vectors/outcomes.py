@@ -14,7 +14,7 @@ Case = dict[str, Any]
 
 
 def claiming() -> Iterable[Case]:
-    for signer, units in ((ALICE, 12), (BOB, 12), (CAROL, 40)):
+    for signer, units in ((ALICE, 12), (BOB, 12), (CAROL, 40), (DAVE, 770)):
         yield {
             "about": f"the order of {units} units for one peer",
             "salt": SALT.hex(),
@@ -49,10 +49,10 @@ def leases() -> Iterable[Case]:
     for about, mean_ms, slots, remaining, volunteers in (
         ("nothing known yet", None, 1, 1000, 3),
         ("nothing known yet, four slots", None, 4, 1000, 3),
-        ("two seconds of work", 100, 1, 1000, 3),
-        ("two seconds of work for each slot", 500, 4, 1000, 3),
-        ("never more than 256", 1, 1, 10_000, 3),
-        ("but a unit for each slot", 1, 300, 100_000, 3),
+        ("four seconds of work", 100, 1, 1000, 3),
+        ("four seconds of work for each slot", 500, 4, 1000, 3),
+        ("never more than 1024", 1, 1, 10_000, 3),
+        ("but a unit for each slot", 1, 1100, 100_000, 3),
         ("slow units", 60_000, 2, 1000, 3),
         ("half a fair share", 10, 1, 100, 5),
         ("half a fair share, rounded up", 10, 1, 101, 5),

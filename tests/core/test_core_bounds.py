@@ -155,6 +155,7 @@ def test_the_largest_job_is_left_when_frames_take_too_much_memory(monkeypatch) -
 
 def test_what_was_worked_out_for_a_job_is_forgotten_with_it() -> None:
     bench, known = working()
+    bench.node.jobs[known.job].settlement.eligible_at(0, BOB, bench.now)
     assert sortition.eligible_after_ms.cache_info().currsize > 0
     closure = seal(ms.Closure(known.manifest.network, known.job, PAULA, True, WALL_MS))
     bench.tell(received(PAULA, closure))

@@ -94,7 +94,7 @@ def test_claims_of_a_peer_without_a_vote_do_not_keep_others_away() -> None:
 def test_a_claim_is_renewed_but_not_for_ever() -> None:
     book = leases()
     steps = [number * (LEASE_MS - 1_000) for number in range(HOLD_LEASES + 1)]
-    assert all(book.claim(ALICE, 0, after(step)) for step in steps)
+    assert all(book.claim(ALICE, [0], after(step)) for step in steps)
     assert book.claimants(0, after(HOLD_LEASES * LEASE_MS - 1)) == [ALICE]
     assert book.claimants(0, after(HOLD_LEASES * LEASE_MS)) == [], "others may take it now"
 
@@ -124,9 +124,12 @@ def test_a_hoarder_that_never_answers_loses_the_unit_to_others() -> None:
 
 def test_a_claim_may_be_begun_anew_only_so_often() -> None:
     book = leases()
-    taken = [book.claim(ALICE, 0, after(number * 5 * LEASE_MS)) for number in range(TRIES_MAX + 3)]
+    taken = [
+        bool(book.claim(ALICE, [0], after(number * 5 * LEASE_MS)))
+        for number in range(TRIES_MAX + 3)
+    ]
     assert taken == [True] * TRIES_MAX + [False] * 3
-    assert book.claim(BOB, 0, after(100 * LEASE_MS))
+    assert book.claim(BOB, [0], after(100 * LEASE_MS))
 
 
 # ---- how many --------------------------------------------------------------------------------
@@ -134,7 +137,7 @@ def test_a_claim_may_be_begun_anew_only_so_often() -> None:
 
 def taken(book: Leases, who: PeerId, first: int, now: Millis) -> int:
     """How many units from ``first`` on a peer gets that claims a hundred."""
-    return sum(book.claim(who, unit, now) for unit in range(first, first + 100))
+    return len(book.claim(who, range(first, first + 100), now))
 
 
 def test_a_newcomer_may_hold_a_few_units_and_who_commits_may_hold_more() -> None:
@@ -142,17 +145,17 @@ def test_a_newcomer_may_hold_a_few_units_and_who_commits_may_hold_more() -> None
     assert taken(book, ALICE, 0, NOW) == ALLOWANCE_BASE
     assert taken(book, BOB, 0, NOW) == ALLOWANCE_BASE, "each for itself"
     for unit in range(3):
-        book.committed(ALICE, unit, NOW)
+        book.committed(ALICE, [unit], NOW)
     assert taken(book, ALICE, 200, NOW) == ALLOWANCE_BASE + 2 * 3 - 1
 
 
 def test_each_claim_that_lapses_halves_what_a_peer_may_hold() -> None:
     book = leases()
     for unit in range(3):
-        book.claim(ALICE, unit, NOW)
-        book.committed(ALICE, unit, NOW)
+        book.claim(ALICE, [unit], NOW)
+        book.committed(ALICE, [unit], NOW)
     assert book.room(ALICE, NOW) == 10
-    book.claim(ALICE, 3, NOW)
+    book.claim(ALICE, [3], NOW)
     assert book.room(ALICE, after(LEASE_MS)) == 10 // 2
 
 
@@ -291,7 +294,7 @@ def test_leases_can_be_written_down_and_read_back() -> None:
     book = leases()
     taken(book, ALICE, 0, NOW)
     taken(book, BOB, 2, NOW)
-    book.committed(ALICE, 1, NOW)
+    book.committed(ALICE, [1], NOW)
     book.room(BOB, after(LEASE_MS))
     data = msgspec.msgpack.encode(book)
     assert msgspec.msgpack.decode(data, type=Leases) == book
@@ -302,7 +305,7 @@ def test_leases_can_be_written_down_and_read_back() -> None:
 
 def test_claims_of_a_peer_that_vanished_count_for_a_moment_and_again_when_it_is_back() -> None:
     held = leases()
-    assert held.claim(BOB, 3, NOW)
+    assert held.claim(BOB, [3], NOW)
     held.vanished(BOB, after(GRACE_MS))
     assert held.claimants(3, after(GRACE_MS - 1)) == [BOB]
     assert held.claimants(3, after(GRACE_MS)) == []
@@ -315,12 +318,12 @@ def test_claims_of_a_peer_that_vanished_count_for_a_moment_and_again_when_it_is_
 def test_who_vanished_here_and_is_heard_of_through_others_counts_for_a_while() -> None:
     held = leases()
     held.heard_of(BOB, NOW)
-    assert held.claim(BOB, 3, NOW)
+    assert held.claim(BOB, [3], NOW)
     held.vanished(BOB, after(GRACE_MS))
     held.heard_of(BOB, after(1_000))
     assert held.claimants(3, after(GRACE_MS)) == [BOB]
     held.lease_ms = 10 * HEARSAY_MS
-    assert held.claim(BOB, 3, after(2_000))
+    assert held.claim(BOB, [3], after(2_000))
     assert held.claimants(3, after(HEARSAY_MS + 999)) == [BOB]
     assert held.claimants(3, after(HEARSAY_MS + 1_000)) == []
 

@@ -123,8 +123,9 @@ def test_a_publisher_that_fetches_as_much_as_it_may_waits_without_spinning() -> 
     bench, job, poll = publishing(units=FETCHES_MAX + 1)
     (fetch,) = only(ef.Fetch, bench.effects)
     bench.tell(ev.BlobFailed(job, fetch.ref, "nobody has it"))
-    answers = {unit: digest(f"answer {unit}") for unit in range(1, FETCHES_MAX + 1)}
-    bench.hear(*poll.closed({ALICE: answers, BOB: answers}))
+    for first in range(1, FETCHES_MAX + 1, 256):
+        answers = {unit: digest(f"answer {unit}") for unit in range(first, first + 256)}
+        bench.hear(*poll.closed({ALICE: answers, BOB: answers}))
     assert len(only(ef.Fetch, bench.effects)) == 1 + FETCHES_MAX
     assert only(ef.Fetch, bench.wait(60_000)) == []
     other = only(ef.Fetch, bench.effects)[-1]

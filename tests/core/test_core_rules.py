@@ -99,12 +99,12 @@ def test_of_too_many_claims_exactly_the_lowest_keep(wanted: int) -> None:
     assert sorted(keep) == sorted(lowest)
 
 
-def test_a_lease_is_two_seconds_of_work_within_bounds() -> None:
+def test_a_lease_is_four_seconds_of_work_within_bounds() -> None:
     many = 10**6
     assert lease_units(None, 3, many, 1) == 6
-    assert lease_units(100.0, 1, many, 1) == 20
-    assert lease_units(100.0, 2, many, 1) == 40
-    assert lease_units(0.0, 4, many, 1) == 256
+    assert lease_units(100.0, 1, many, 1) == 40
+    assert lease_units(100.0, 2, many, 1) == 80
+    assert lease_units(0.0, 4, many, 1) == 1024
     assert lease_units(60_000.0, 4, many, 1) == 4
 
 
@@ -381,3 +381,10 @@ def test_a_job_beyond_the_owners_limits_is_left_to_others_with_a_reason(
 
 def test_a_job_at_the_owners_limits_is_taken() -> None:
     assert beyond(OWNER, OWNER) == ""
+
+
+def test_many_units_are_walked_in_runs_of_neighbours_that_differ_from_peer_to_peer() -> None:
+    mine, theirs = (preference(bytes(16), 2_560, peer) for peer in (ALICE, BOB))
+    assert sorted(mine) == sorted(theirs) == list(range(2_560))
+    assert mine == [first + step for first in mine[::10] for step in range(10)]
+    assert len({*mine[:200]} & {*theirs[:200]}) < 100

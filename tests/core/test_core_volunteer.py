@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from core_bench import (
     Bench,
     commits,
@@ -20,9 +21,11 @@ from core_samples import (
     PAULA,
     SAMPLE,
     Poll,
+    Voter,
     frame,
     peer,
     received,
+    unseal,
 )
 
 from p2pfleet.core import effects as ef
@@ -62,14 +65,14 @@ def busy(slots: int = 1) -> tuple[Bench, VerifiedManifest]:
     return bench, job
 
 
-def test_a_volunteer_that_knows_its_speed_claims_two_seconds_of_work() -> None:
+def test_a_volunteer_that_knows_its_speed_claims_four_seconds_of_work() -> None:
     bench, job = busy()
     assert bench.volunteer().mean_ms == 100
-    while len(bench.volunteer().held) > 11:
+    while len(bench.volunteer().held) > 21:
         execute(bench, job, min(bench.volunteer().held))
     told = execute(bench, job, min(bench.volunteer().held))
-    assert len(executed_units(told)) == 10
-    assert len(bench.volunteer().held) == 20
+    assert len(executed_units(told)) == 20
+    assert len(bench.volunteer().held) == 40
 
 
 def test_a_volunteer_commits_after_the_frame_is_saved_and_tells_who_takes_part() -> None:
@@ -320,22 +323,33 @@ def test_a_unit_that_is_too_slow_for_this_machine_is_left_to_others_after_three_
     assert not job.unit(0).failures
 
 
-def test_quick_answers_share_a_commitment_and_none_wakes_a_node_that_left_the_job() -> None:
-    bench, job = working(units=1000)
-    for _ in range(20):
-        execute(bench, job, min(bench.volunteer().held), wall_ms=2)
-        bench.wait(500)
-    volunteer, settlement = bench.volunteer(), bench.node.jobs[job.job].settlement
-    first, second, *others = sorted(volunteer.held)
-    assert others
-    assert only(ef.MakeCommitments, execute(bench, job, first, wall_ms=2)) == []
-    assert only(ef.MakeCommitments, execute(bench, job, second, wall_ms=2)) == []
-    assert volunteer.gathers_until in volunteer.deadlines(paused=False)
-    (made,) = only(ef.MakeCommitments, bench.wait(500))
-    assert [item.unit for item in made.items] == [first, second]
+def test_answers_that_come_together_share_a_commitment_and_the_next_claim_its_frame() -> None:
+    bench, job = busy()
+    bench.wait(6_000)
+    before, units = bench.node.executed, sorted(bench.volunteer().held)
+    news = tuple(ev.UnitExecuted(job.job, unit, GOOD, 100, 100) for unit in units)
+    told = bench.tell(ev.Several(job.job, news)) + bench.wait(60)
+    (made,) = only(ef.MakeCommitments, told)
+    assert [item.unit for item in made.items] == units
+    assert bench.node.executed == before + len(units)
+    assert frames_of(told) == [{ms.Claim, ms.Commit}]
 
-    execute(bench, job, others[0], wall_ms=2)
-    assert volunteer.gathers_until is not None
-    volunteer.leave(settlement)
-    assert volunteer.answers.ready
-    assert volunteer.gathers_until is None
+
+@pytest.mark.parametrize("goes_on", [True, False])
+def test_a_reveal_waits_for_the_next_commitment_but_not_beyond_its_window(goes_on: bool) -> None:
+    bench, job = busy()
+    bench.wait(6_000)
+    first, second, *_ = sorted(bench.volunteer().held)
+    execute(bench, job, first)
+    bench.wait(60)
+    told = bench.tell(ev.FrameReceived(BOB, Voter(BOB, job.job).commits({first: GOOD})))
+    assert frames_of(told + bench.wait(100)) == []
+    told = execute(bench, job, second) + bench.wait(60) if goes_on else bench.wait(5_000)
+    (kinds,) = [kinds for kinds in frames_of(told) if kinds != {ms.Claim}]  # but for renewals
+    assert kinds - {ms.Claim} == ({ms.Reveal, ms.Commit} if goes_on else {ms.Reveal})
+
+
+def frames_of(effects: list[ef.Effect]) -> list[set[type]]:
+    """The kinds of entries in each frame that this node wrote."""
+    saved = [unseal(each.frame).frame for each in only(ef.SaveFrame, effects)]
+    return [set(map(type, body.entries)) for body in saved if body.author != BOB]

@@ -240,12 +240,12 @@ def test_nobody_ever_holds_more_than_its_allowance_and_every_claim_is_counted_on
         if what == "claim":
             room = book.room(who, now)
             before = len(book.holding.get(who, {}))
-            book.claim(who, unit, now)
+            book.claim(who, [unit], now)
             assert len(book.holding.get(who, {})) <= before + min(room, 1)
         elif what == "release":
             book.release(who, unit)
         elif what == "commit":
-            book.committed(who, unit, now)
+            book.committed(who, [unit], now)
         elif what == "clear":
             book.clear(unit)
         else:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import trio
@@ -55,10 +55,17 @@ class FakeChild(SandboxJob):
 
     async def execute(self, inputs: bytes) -> Execution:
         assert self.loaded
+        if inputs == self.sandbox.poison:
+            raise ExecutionFault("memory", "this one is too much")
         if self.sandbox.unit_fault is not None:
             raise self.sandbox.unit_fault
         await self._compute(self.sandbox.unit_s)
         return Execution(inputs, 1, 1)
+
+    async def execute_some(self, inputs: Sequence[bytes]) -> list[Execution]:
+        self.sandbox.calls.append(list(inputs))
+        self.sandbox.on_call()
+        return [await self.execute(data) for data in inputs[: self.sandbox.units_a_call]]
 
     async def _compute(self, seconds: float) -> None:
         end = self.measured() + seconds
@@ -108,7 +115,11 @@ class FakeSandbox:
         self.unit_s = unit_s
         self.load_fault: ExecutionFault | None = None
         self.unit_fault: ExecutionFault | None = None
+        self.poison: bytes | None = None
+        self.units_a_call = 1_000
+        self.calls: list[list[bytes]] = []
         self.started: list[FakeChild] = []
+        self.on_call: Callable[[], Any] = lambda: None
         self.on_start: Callable[[], Any] = lambda: None
 
     @property

@@ -148,9 +148,9 @@ async def test_an_output_waits_until_the_disk_takes_it(tmp_path: Path) -> None:
     bad = BadDisk(None)
     keep = packs.add_pack
 
-    def kept(members: Sequence[bytes]) -> Any:
+    def kept(members: Sequence[bytes], owner: bytes) -> Any:
         bad.touch()
-        return keep(members)
+        return keep(members, owner)
 
     disk = DiskWatch(bad.touch, every_s=0.05)
     told: list[ev.Event] = []

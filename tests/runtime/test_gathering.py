@@ -11,12 +11,13 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.effects import Execute, Fetch, ShutJob
 from p2pfleet.core.events import BlobArrived, BlobFailed, Event, UnitExecuted
 from p2pfleet.core.model.ids import JobId, cid_of
+from p2pfleet.core.wire.names import RANGES_MAX, SMALL_RANGE_BYTES
 from p2pfleet.runtime import inputs
-from p2pfleet.runtime.gathering import AT_ONCE, Gatherer
+from p2pfleet.runtime.gathering import Gatherer
 from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.workbench import JOB, PUBLISHER, Peers, bench, job_of, ref_to
 
-OUTPUTS = tuple(f"output {number}".encode() for number in range(100))
+OUTPUTS = tuple(f"output {number}".encode() for number in range(300))
 
 
 @guarded()
@@ -31,7 +32,7 @@ async def test_small_outputs_are_asked_for_together_and_missing_ones_of_others(
         arrived = [(await there.next(BlobArrived)).ref for _ in OUTPUTS]
         assert arrived == [ref_to(each) for each in OUTPUTS]
         assert (await there.next(BlobFailed)).ref == gone.ref
-    assert peers.together == [AT_ONCE, len(OUTPUTS) + 1 - AT_ONCE]
+    assert peers.together == [RANGES_MAX, len(OUTPUTS) + 1 - RANGES_MAX]
     assert peers.asked == [gone.ref.sha256]
     assert all(packs.read(cid_of(each)) == each for each in OUTPUTS)
     assert packs.owners() == [JOB]
@@ -43,14 +44,11 @@ async def test_small_inputs_of_a_large_pack_come_together_and_are_not_kept(
 ) -> None:
     monkeypatch.setattr(inputs, "WHOLE_PACK_BYTES", 0)
 
-    def gone(*_: object) -> bytes:
-        raise KeyError
-
     peers = Peers(OUTPUTS)
     manifest = job_of(packs, *OUTPUTS)
     async with bench(packs, peers=peers, slots=2) as there:
         await there.open(manifest)
-        monkeypatch.setattr(inputs.Inputs, "_read", gone)
+        monkeypatch.setattr(packs, "ranges", lambda wanted: [None] * len(wanted))
         for unit in range(len(OUTPUTS)):
             there.act(Execute(JOB, unit, (PUBLISHER,)))
         done = {(await there.next(UnitExecuted)).unit for _ in OUTPUTS}
@@ -100,3 +98,30 @@ async def test_an_unforeseen_failure_leaves_nothing_without_an_answer() -> None:
     assert [event.ref for event in lost if isinstance(event, BlobFailed)] == [
         ref_to(each) for each in OUTPUTS
     ]
+
+
+@guarded()
+async def test_no_question_asks_for_more_than_an_answer_holds(packs: FilePacks) -> None:
+    outputs = tuple(bytes([number]) * SMALL_RANGE_BYTES for number in range(40))
+    async with bench(packs, peers=Peers(outputs)) as there:
+        for each in outputs:
+            there.act(Fetch(JOB, ref_to(each), (PUBLISHER,)))
+        for _ in outputs:
+            await there.next(BlobArrived)
+    assert (there.peers.together, there.peers.asked) == ([16, 16, 8], [])
+
+
+@guarded()
+async def test_middling_outputs_share_a_file_and_what_is_here_is_not_fetched(
+    packs: FilePacks,
+) -> None:
+    here, *outputs = (bytes([number]) * 100_000 for number in range(5))
+    packs.add(here)
+    async with bench(packs, peers=Peers(tuple(outputs))) as there:
+        for each in (here, *outputs):
+            there.act(Fetch(JOB, ref_to(each), (PUBLISHER,)))
+        for _ in range(5):
+            await there.next(BlobArrived)
+    assert len(there.peers.asked) == 4
+    assert len({packs.locate(cid_of(each))[0] for each in outputs}) == 1
+    assert packs.remove(JOB) >= 500_000, "all of them were pinned"

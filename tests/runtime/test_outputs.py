@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -31,7 +32,8 @@ from p2pfleet.core.model.job import Exact
 from p2pfleet.core.rules.commitment import commitment
 from p2pfleet.core.wire.messages import RevealItem
 from p2pfleet.runtime import outputs
-from p2pfleet.runtime.outputs import COMPARED_AT_ONCE, Candidate
+from p2pfleet.runtime.gathering import MemoryBlob
+from p2pfleet.runtime.outputs import COMPARED_AT_ONCE
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.adapters.sandbox.models import bundle
 from tests.runtime.workbench import JOB, ME, NETWORK, Bench, Peers, bench, job_of, ref_to
@@ -152,6 +154,7 @@ async def test_what_nobody_foresaw_costs_the_units_and_not_the_node(
         there.known[JOB] = job_of(packs, b"in")
         with monkeypatch.context() as patch:
             patch.setattr(packs, "read", broken)
+            patch.setattr(packs, "read_each", broken)
             there.act(MakeCommitments(JOB, (item_of(1, OWN), item_of(2, OWN))))
             assert (await there.next(CommitmentsMade)).items == ()
             for unit in (1, 2):
@@ -258,7 +261,7 @@ async def test_a_candidate_that_is_here_already_is_not_fetched(packs: FilePacks)
 
 
 def test_a_candidate_begins_anew_when_its_bytes_are_wrong() -> None:
-    candidate = Candidate(ref_to(b"right"))
+    candidate = MemoryBlob(ref_to(b"right"))
     candidate.write(b"wro")
     candidate.write(b"ng")
     assert candidate.present == 5
@@ -316,7 +319,7 @@ async def test_a_job_that_is_shut_in_the_middle_of_reading_is_answered_no_more(
         trio.from_thread.run_sync(there.act, ShutJob(JOB, keep=True))
         return read(cid)
 
-    monkeypatch.setattr(packs, "read", counted)
+    monkeypatch.setattr(packs, "read_each", partial(map, counted))
     async with bench(packs) as there:
         there.act(MakeCommitments(JOB, (item_of(0, OWN), item_of(1, OWN), item_of(2, OWN))))
         await until(lambda: reads and not there.workshop._scopes)
@@ -339,7 +342,7 @@ async def test_only_a_few_threads_read_at_a_time(
         busiest = max(busiest, there.workshop._kept._readers.borrowed_tokens)
         return OWN
 
-    monkeypatch.setattr(packs, "read", watched)
+    monkeypatch.setattr(packs, "read_each", partial(map, watched))
     async with bench(packs) as there:
         for unit in range(20):
             there.act(MakeCommitments(JOB, (item_of(unit, OWN),)))

@@ -207,9 +207,9 @@ async def test_nobody_can_name_the_file_in_which_outputs_lie(
     stored: list[list[bytes]] = []
     add_pack = packs.add_pack
 
-    def noted(members: list[bytes]) -> object:
+    def noted(members: list[bytes], owner: bytes) -> object:
         stored.append(list(members))
-        return add_pack(members)
+        return add_pack(members, owner)
 
     monkeypatch.setattr(packs, "add_pack", noted)
     async with bench(packs, twist=_doubled) as there:
@@ -243,7 +243,7 @@ def _doubled(data: bytes) -> bytes:
 async def test_an_output_that_cannot_be_kept_is_the_units_bad_luck(
     packs: FilePacks, monkeypatch: pytest.MonkeyPatch, failure: Exception
 ) -> None:
-    def broken(members: object) -> object:
+    def broken(members: object, owner: bytes) -> object:
         raise failure
 
     async with bench(packs, twist=_doubled) as there:

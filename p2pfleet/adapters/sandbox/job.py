@@ -6,15 +6,23 @@ import math
 import os
 import signal
 import socket
-from collections.abc import Awaitable, Callable, Iterator
+from bisect import bisect_right
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import accumulate
 
 import msgspec
 import trio
 
 from p2pfleet.adapters.sandbox.arena import Arena
 from p2pfleet.adapters.sandbox.faults import fault_of_exit
-from p2pfleet.adapters.sandbox.inside.terms import INLINE_BYTES, MAX_MESSAGE_BYTES, Terms
+from p2pfleet.adapters.sandbox.inside.bundle import BundleReader
+from p2pfleet.adapters.sandbox.inside.terms import (
+    CALL_UNITS_MAX,
+    INLINE_BYTES,
+    MAX_MESSAGE_BYTES,
+    Terms,
+)
 from p2pfleet.adapters.sandbox.replies import (
     BadReply,
     Counted,
@@ -22,6 +30,7 @@ from p2pfleet.adapters.sandbox.replies import (
     Fault,
     Ready,
     Reply,
+    Several,
     check_outputs,
     loaded,
     parse_reply,
@@ -65,6 +74,7 @@ class ChildJob:
         self._forget = forget
         self._signature = ModelSignature((), ())
         self._stopwatch = Stopwatch()
+        self._reader = BundleReader()
         self._request = 0
         self._ran = False
         self._busy = False
@@ -108,9 +118,17 @@ class ChildJob:
 
     async def execute(self, inputs: bytes) -> Execution:
         """Run one unit; see the port."""
+        return (await self.execute_some([inputs]))[0]
+
+    async def execute_some(self, inputs: Sequence[bytes]) -> list[Execution]:
+        """Run the first units; see the port. Those share a call that fit into its message."""
+        room = min(INLINE_BYTES, self._terms.input_capacity)
+        count = bisect_right(list(accumulate(map(len, inputs[:CALL_UNITS_MAX]))), room)
         with self._occupied():
             try:
-                return await self._execute(inputs)
+                if count > 1:
+                    return await self._execute_several(inputs[:count])
+                return [await self._execute(inputs[0])]
             except ExecutionFault as fault:
                 if fault.kind not in _SURVIVED:
                     await self._end()
@@ -162,8 +180,6 @@ class ChildJob:
                 f"the input of {len(inputs)} bytes is larger than the memory limit of "
                 f"{self._terms.memory_bytes}",
             )
-        self._ran = True
-        self._request += 1
         payload: bytes | int = inputs
         if len(inputs) > INLINE_BYTES:
             payload = len(inputs)
@@ -173,15 +189,34 @@ class ChildJob:
                 raise ExecutionFault(
                     "crash", f"this machine has no memory for the input: {error}"
                 ) from error
-        await self._send(msgspec.msgpack.encode([self._request, payload]))
-        reply = await self._answer(self._wall_ms, self._terms.cpu_ms)
-        wall_ms = math.ceil(self._stopwatch.elapsed() * 1000)
+        reply, wall_ms = await self._call(payload)
         if not isinstance(reply, Done):
             raise await self._misbehaved("an answer to something else")
         outputs = await self._outputs(reply.payload)
         return Execution(outputs, min(reply.cpu_us, wall_ms * 1000), wall_ms)
 
-    async def _answer(self, wall_ms: int, cpu_ms: int) -> Ready | Done | Counted:
+    async def _execute_several(self, inputs: Sequence[bytes]) -> list[Execution]:
+        reply, wall_ms = await self._call(inputs)
+        if not isinstance(reply, Several) or len(reply.units) > len(inputs):
+            raise await self._misbehaved("an answer to something else")
+        if any(isinstance(payload, int) for payload, _ in reply.units[:-1]):
+            raise await self._misbehaved("an output in the arena that is not the last")
+        each_ms, left_us = math.ceil(wall_ms / len(reply.units)), wall_ms * 1000
+        done = []
+        for payload, cpu_us in reply.units:
+            done.append(Execution(await self._outputs(payload), min(cpu_us, left_us), each_ms))
+            left_us -= done[-1].cpu_us
+        return done
+
+    async def _call(self, payload: bytes | int | Sequence[bytes]) -> tuple[Reply, int]:
+        """What the child says to units, and after how many milliseconds."""
+        self._ran = True
+        self._request += 1
+        await self._send(msgspec.msgpack.encode([self._request, payload]))
+        reply = await self._answer(self._wall_ms, self._terms.cpu_ms)
+        return reply, math.ceil(self._stopwatch.elapsed() * 1000)
+
+    async def _answer(self, wall_ms: int, cpu_ms: int) -> Ready | Done | Several | Counted:
         """The child's next message, within its limits; a fault it reports is raised."""
         self._stopwatch.start(wall_ms / 1000)
         with self._stopwatch.scope as scope:
@@ -230,7 +265,7 @@ class ChildJob:
         # A copy first: the child could change the arena between a check and its use.
         bundle = await self._arena.read(size) if isinstance(payload, int) else payload
         try:
-            check_outputs(bundle, self._signature)
+            check_outputs(bundle, self._signature, self._reader)
         except BadReply as error:
             raise await self._misbehaved(str(error)) from error
         return bundle

@@ -7,12 +7,17 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from p2pfleet.adapters.sandbox.inside.bundle import BadBundle, read_bundle
-from p2pfleet.adapters.sandbox.inside.terms import INLINE_BYTES, MAX_REASON_CHARS
+from p2pfleet.adapters.sandbox.inside.bundle import BadBundle, BundleReader, read_bundle
+from p2pfleet.adapters.sandbox.inside.terms import CALL_UNITS_MAX, INLINE_BYTES, MAX_REASON_CHARS
 from p2pfleet.core.wire.tensors import MAX_RANK, MAX_TENSORS, DType
 from p2pfleet.ports import ExecutionFault, ModelSignature, TensorSpec
 
 RequestId = Annotated[int, Meta(ge=0, lt=2**53)]
+Microseconds = Annotated[int, Meta(ge=0, lt=2**50)]
+Payload = (
+    Annotated[bytes, Meta(max_length=INLINE_BYTES)]
+    | Annotated[int, Meta(gt=INLINE_BYTES, lt=2**53)]
+)
 
 
 class BadReply(Exception):
@@ -48,11 +53,19 @@ class Done(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     """A unit ran; ``payload`` is the output bundle, or its size in the arena."""
 
     request: RequestId
-    payload: (
-        Annotated[bytes, Meta(max_length=INLINE_BYTES)]
-        | Annotated[int, Meta(gt=INLINE_BYTES, lt=2**53)]
-    )
-    cpu_us: Annotated[int, Meta(ge=0, lt=2**50)]
+    payload: Payload
+    cpu_us: Microseconds
+
+
+class Several(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="several"
+):
+    """The first units of a call ran; of each what :class:`Done` says."""
+
+    request: RequestId
+    units: Annotated[
+        tuple[tuple[Payload, Microseconds], ...], Meta(min_length=1, max_length=CALL_UNITS_MAX)
+    ]
 
 
 class Counted(
@@ -77,7 +90,7 @@ class Fault(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
         return ExecutionFault(self.kind, f'the child says: "{text}"')
 
 
-Reply = Ready | Done | Counted | Fault
+Reply = Ready | Done | Several | Counted | Fault
 
 
 def loaded(reply: Reply) -> ModelSignature:
@@ -106,13 +119,13 @@ def parse_reply(data: bytes, request: int) -> Reply:
     return reply
 
 
-def check_outputs(bundle: bytes, signature: ModelSignature) -> None:
+def check_outputs(bundle: bytes, signature: ModelSignature, reader: BundleReader) -> None:
     """That ``bundle`` is canonical and holds the model's outputs. Raises :class:`BadReply`.
 
     Shapes are not held against the signature: models may well declare them wrongly.
     """
     try:
-        entries = read_bundle(memoryview(bundle))
+        entries = reader.read(memoryview(bundle))
     except BadBundle as error:
         raise BadReply(f"the outputs are not a canonical bundle: {error}") from None
     if [(entry.name, entry.dtype) for entry in entries] != [

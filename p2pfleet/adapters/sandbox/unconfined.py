@@ -16,7 +16,7 @@ import os
 import signal
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from typing import IO, Annotated, Any
 
@@ -25,6 +25,7 @@ import trio
 from msgspec import Meta
 
 from p2pfleet.adapters.sandbox.config import SandboxConfig
+from p2pfleet.adapters.sandbox.inside.bundle import BundleReader
 from p2pfleet.adapters.sandbox.inside.terms import (
     EXIT_MEMORY,
     Terms,
@@ -35,7 +36,7 @@ from p2pfleet.adapters.sandbox.replies import (
     Counted,
     Done,
     Fault,
-    Ready,
+    Reply,
     check_outputs,
     loaded,
     parse_reply,
@@ -156,6 +157,7 @@ class UnconfinedJob:
         self._load_wall_ms = load_wall_ms
         self._signature = ModelSignature((), ())
         self._stopwatch = Stopwatch()
+        self._reader = BundleReader()
         self._request = 0
         self._ran = False
         self._turn = trio.Lock()
@@ -214,6 +216,10 @@ class UnconfinedJob:
                 await self._child.end()
                 raise
 
+    async def execute_some(self, inputs: Sequence[bytes]) -> list[Execution]:
+        """Run the first unit; see the port. Only a publisher's few audits come this way."""
+        return [await self.execute(inputs[0])]
+
     def freeze(self) -> None:
         """Stop the child at once; its wall limit stands still as well."""
         self._child.suspend()
@@ -271,14 +277,14 @@ class UnconfinedJob:
         if reply.cpu_us > self._terms.cpu_ms * 1000:
             raise _too_slow(self._terms.cpu_ms)
         try:
-            check_outputs(outputs, self._signature)
+            check_outputs(outputs, self._signature, self._reader)
         except BadReply as error:
             raise _misbehaved(str(error)) from error
         return Execution(outputs, min(reply.cpu_us, wall_ms * 1000), wall_ms)
 
     async def _ask(
         self, request: list[Any], payload: bytes, wall_ms: int, cpu_ms: int
-    ) -> tuple[Ready | Done | Counted, bytes]:
+    ) -> tuple[Reply, bytes]:
         """The child's answer within its limits, and its output; a fault it reports is raised."""
         self._stopwatch.start(wall_ms / 1000)
         with self._stopwatch.scope:
@@ -294,7 +300,7 @@ class UnconfinedJob:
                 raise _misbehaved(str(error)) from error
         raise ExecutionFault("wall", f"it took longer than {wall_ms} ms on this machine")
 
-    async def _outputs(self, reply: Ready | Done | Counted) -> bytes:
+    async def _outputs(self, reply: Reply) -> bytes:
         if not isinstance(reply, Done):
             return b""
         payload = reply.payload

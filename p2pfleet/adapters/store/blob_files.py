@@ -11,7 +11,10 @@ import itertools
 import logging
 import os
 from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
+from functools import lru_cache
 from pathlib import Path
+from typing import BinaryIO
 
 from p2pfleet.adapters.store.durable_file import make_folder, sync_folder, write_all
 from p2pfleet.core.errors import Malformed
@@ -20,6 +23,7 @@ from p2pfleet.core.model.ids import Cid, cid_from_sha256, cid_sha256, cid_text, 
 _log = logging.getLogger(__name__)
 
 _READ_BYTES = 2**20
+_OPEN_AT_ONCE = 32
 _DIGITS = "0123456789abcdef"
 
 
@@ -39,8 +43,31 @@ class BlobFiles:
 
     def path_of(self, cid: Cid) -> Path:
         """Where the blob ``cid`` lies if it is here."""
-        digits = cid_sha256(cid).hex()
-        return self._blobs / digits[0] / digits[1] / cid_text(cid)
+        return _path_of(self._blobs, cid)
+
+    def read_spans(self, spans: Iterable[tuple[Cid, int, int] | None]) -> Iterator[bytes | None]:
+        """The bytes of each (blob, offset, length); ``None`` for ``None``, and for what cannot be
+        read. Files stay open from one to the next."""
+        with ExitStack() as stack:
+            files: dict[Cid, BinaryIO] = {}
+            for span in spans:
+                if span is None:
+                    yield None
+                    continue
+                blob, offset, length = span
+                try:
+                    if blob not in files:
+                        if len(files) == _OPEN_AT_ONCE:
+                            stack.close()
+                            files.clear()
+                        files[blob] = stack.enter_context(self.path_of(blob).open("rb"))
+                    files[blob].seek(offset)
+                    data = files[blob].read(length)
+                except OSError as error:  # evicted in this moment, most likely
+                    _log.info("blob %s cannot be read: %s", cid_text(blob), error)
+                    yield None
+                else:
+                    yield data if len(data) == length else None
 
     def write_temporary(self, chunks: Iterable[bytes]) -> Path:
         """Write the chunks, one behind the other, into a new synced file without a name yet."""
@@ -111,6 +138,12 @@ class BlobFiles:
                 return cid_from_sha256(hash_file(file.fileno())) == cid
         except FileNotFoundError:
             return False
+
+
+@lru_cache(maxsize=256)
+def _path_of(blobs: Path, cid: Cid) -> Path:
+    digits = cid_sha256(cid).hex()
+    return blobs / digits[0] / digits[1] / cid_text(cid)
 
 
 def _named(name: str) -> Cid | None:

@@ -14,6 +14,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +38,7 @@ _LOG_KEPT_BYTES = 16 * 2**20
 # A cache that fills soon: what a node takes in memory shows in its first minutes.
 _CACHE_KIB = 512
 _HEAD_BYTES = 512
+_ROWS_AT_ONCE = 64
 _MAGIC = b"SQLite format 3\x00"
 _APPLICATION_ID = slice(68, 72)
 _DAMAGED = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_FORMAT}
@@ -135,6 +137,26 @@ class Database:
             self._reader.close()
         with self._write_lock, suppress(sqlite3.Error):
             self._writer.close()
+
+
+def insert_rows(
+    connection: sqlite3.Connection, statement: str, rows: Sequence[Sequence[Any]]
+) -> None:
+    """Carry out an INSERT, in which ``{}`` stands for its values, for all ``rows`` in their order.
+
+    Many rows a statement: ``executemany`` gives up the interpreter's lock at each, and beside a
+    busy event loop getting it back costs more than the row.
+    """
+    if not rows:
+        return
+    one = f"({', '.join('?' * len(rows[0]))})"
+    start, count = 0, _ROWS_AT_ONCE
+    while start < len(rows):
+        while count > len(rows) - start:
+            count //= 4  # few sizes, so that their statements stay prepared
+        values = list(chain.from_iterable(rows[start : start + count]))
+        connection.execute(statement.format(", ".join([one] * count)), values)
+        start += count
 
 
 def log_path(path: Path) -> Path:

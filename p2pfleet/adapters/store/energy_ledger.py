@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from p2pfleet.adapters.store.database import Database
+from p2pfleet.adapters.store.database import Database, insert_rows
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.metering import Amount, Entry, Kind, Method
 from p2pfleet.ports import EnergyRow
@@ -22,6 +22,7 @@ _FIELDS: Final = Amount.__struct_fields__
 _NAMES: Final = ", ".join(_FIELDS)
 _SUMS: Final = ", ".join(f"sum({name})" for name in _FIELDS)
 _PLACES: Final = ", ".join("?" for _ in _FIELDS)
+_COLUMNS: Final = ", ".join(f"column{5 + place}" for place in range(len(_FIELDS)))
 _GROW: Final = ", ".join(f"{name} = {name} + excluded.{name}" for name in _FIELDS)
 _JOB: Final = "(SELECT number FROM jobs WHERE job = ?)"
 
@@ -35,9 +36,10 @@ _ADD_JOB: Final = (
     f" SELECT ?, number, ?, {_PLACES} FROM jobs WHERE job = ?"
     f" ON CONFLICT (day, job, method) DO UPDATE SET {_GROW}"
 )
-_ADD_UNIT: Final = (
+_ADD_UNITS: Final = (
     f"INSERT INTO energy_units (unit, day, method, job, {_NAMES})"  # noqa: S608
-    f" SELECT ?, ?, ?, number, {_PLACES} FROM jobs WHERE job = ?"
+    f" SELECT column1, column2, column3, number, {_COLUMNS}"
+    " FROM (VALUES {}) CROSS JOIN jobs WHERE job = column4"
     f" ON CONFLICT (job, unit, day, method) DO UPDATE SET {_GROW}"
 )
 
@@ -50,35 +52,27 @@ class SqliteEnergyLedger:
 
     def add(self, day: int, entries: Sequence[Entry]) -> None:
         """See the port."""
-        days: dict[tuple[Kind, Method], Amount] = {}
-        jobs: dict[tuple[JobId, Method], Amount] = {}
-        units: dict[tuple[JobId, int, Method], Amount] = {}
+        days: dict[tuple[Kind, Method], list[Amount]] = {}
+        jobs: dict[tuple[JobId, Method], list[Amount]] = {}
+        units: list[tuple[Any, ...]] = []
         for entry in entries:
-            kind, method = entry.kind, entry.method
-            days[kind, method] = days.get((kind, method), Amount()) + entry.amount
+            days.setdefault((entry.kind, entry.method), []).append(entry.amount)
             if entry.job is None:
                 continue
-            jobs[entry.job, method] = jobs.get((entry.job, method), Amount()) + entry.amount
+            jobs.setdefault((entry.job, entry.method), []).append(entry.amount)
             if entry.unit is not None:
-                key = entry.job, entry.unit, method
-                units[key] = units.get(key, Amount()) + entry.amount
+                units.append((entry.unit, day, entry.method, entry.job, *_values([entry.amount])))
         if not days:
             return
         with self._database.transaction() as connection:
             connection.executemany(
-                _ADD_DAY, [(day, *key, *_values(amount)) for key, amount in days.items()]
+                _ADD_DAY, [(day, *key, *_values(parts)) for key, parts in days.items()]
             )
             connection.executemany(
                 _ADD_JOB,
-                [(day, method, *_values(amount), job) for (job, method), amount in jobs.items()],
+                [(day, method, *_values(parts), job) for (job, method), parts in jobs.items()],
             )
-            connection.executemany(
-                _ADD_UNIT,
-                [
-                    (unit, day, method, *_values(amount), job)
-                    for (job, unit, method), amount in units.items()
-                ],
-            )
+            insert_rows(connection, _ADD_UNITS, units)
 
     def forget_before(self, day: int) -> None:
         """See the port."""
@@ -152,8 +146,8 @@ def _forget_beyond(connection: sqlite3.Connection, table: str, key: str, most: i
             return
 
 
-def _values(amount: Amount) -> tuple[Any, ...]:
-    return msgspec.structs.astuple(amount)
+def _values(amounts: Sequence[Amount]) -> tuple[Any, ...]:
+    return msgspec.structs.astuple(Amount.total(amounts))
 
 
 def _amount(values: Sequence[Any]) -> Amount:

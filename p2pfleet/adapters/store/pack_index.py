@@ -2,19 +2,31 @@
 
 The files are the truth about contents; this says what lies where in them and what may go. A blob
 is *evictable* when no owner has pinned it or any of its members, but for pins that are *spare*.
+
+Members are found by their hashes, so that each new one falls on another page of their table: 20 KB
+written for an output of one. They wait *unsorted* instead, a row for a pack and a copy in memory,
+and go into that table by the ten thousand.
 """
 
 from __future__ import annotations
 
 import sqlite3
+import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cache
+from operator import itemgetter
 from pathlib import Path
 from typing import NamedTuple
 
-from p2pfleet.adapters.store.database import Database, DatabaseKind
+from p2pfleet.adapters.store.database import Database, DatabaseKind, insert_rows
 from p2pfleet.core.model.ids import Cid, cid_from_sha256
 
 _PAGE_ROWS = 256
+UNSORTED_MAX = 16_384
+_MEMBER = struct.Struct(">36sQQ")
+_PIN = (
+    "INSERT INTO pins (owner, cid) VALUES (?, ?) ON CONFLICT (owner, cid) DO UPDATE SET spare = 0"
+)
 
 
 def _first_tables(connection: sqlite3.Connection) -> None:
@@ -49,10 +61,20 @@ def _spare_pins(connection: sqlite3.Connection) -> None:
     connection.execute("ALTER TABLE pins ADD COLUMN spare INTEGER NOT NULL DEFAULT 0")
 
 
+def _unsorted_members(connection: sqlite3.Connection) -> None:
+    """Version 3. The members of the newest packs, which are not in ``members`` yet."""
+    connection.execute(
+        """CREATE TABLE unsorted (
+            pack INTEGER NOT NULL REFERENCES blobs (number) ON DELETE CASCADE,
+            members BLOB NOT NULL
+        )"""
+    )
+
+
 PACK_INDEX = DatabaseKind(
     name="the index of the kept blobs",
     application_id=0x70326602,
-    migrations=(_first_tables, _spare_pins),
+    migrations=(_first_tables, _spare_pins, _unsorted_members),
     if_damaged=(
         "Move it away together with the files of the same name that end in -wal and -shm, then"
         " start again: the blobs themselves stay, are checked and taken up again. Which results"
@@ -78,11 +100,29 @@ class Member(NamedTuple):
     length: int
 
 
+@cache
+def _places_query(count: int) -> str:
+    named = ", ".join(f"?{number + 1}" for number in range(count))
+    return (
+        f"SELECT 0, cid, cid, 0, length, length FROM blobs WHERE cid IN ({named}) UNION ALL"  # noqa: S608
+        " SELECT pack, members.cid, blobs.cid, members.offset, members.length, blobs.length"
+        f" FROM members JOIN blobs ON blobs.number = pack WHERE members.cid IN ({named})"
+    )
+
+
 class PackIndex:
-    """Rows about blobs. Every method may be called from any thread and is durable on return."""
+    """Rows about blobs. For one thread at a time; every method is durable on return."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
+        self._unsorted: dict[Cid, Place] = {}
+        for cid, length, members in database.rows(
+            "SELECT cid, length, members FROM unsorted JOIN blobs ON number = pack ORDER BY pack"
+        ):
+            if len(members) % _MEMBER.size:
+                database.close()
+                raise database.damaged("the list of a pack's members is cut")
+            self._remember(cid, length, _MEMBER.iter_unpack(members))
 
     @classmethod
     def open(cls, path: Path) -> PackIndex:
@@ -100,18 +140,20 @@ class PackIndex:
         """The highest number of use that any blob has."""
         return int(self._database.rows("SELECT coalesce(max(used), 0) FROM blobs")[0][0])
 
-    def place(self, cid: Cid) -> Place | None:
-        """Where ``cid`` lies: as a blob of its own if there is one, else inside a pack."""
-        own = self._database.rows("SELECT length FROM blobs WHERE cid = ?", (cid,))
-        if own:
-            return Place(cid, 0, own[0][0], own[0][0])
-        inside = self._database.rows(
-            "SELECT blobs.cid, members.offset, members.length, blobs.length FROM members"
-            " JOIN blobs ON blobs.number = members.pack WHERE members.cid = ?"
-            " ORDER BY blobs.number LIMIT 1",
-            (cid,),
-        )
-        return Place._make(inside[0]) if inside else None
+    def places(self, cids: Sequence[Cid], any_copy: bool) -> dict[Cid, Place]:
+        """Where those of ``cids`` lie that are known: as a blob of its own if there is one, else
+        inside the oldest pack; or wherever it is found first, if ``any_copy`` will do."""
+        found = {cid: self._unsorted[cid] for cid in cids if cid in self._unsorted}
+        if any_copy:
+            cids = [cid for cid in cids if cid not in found]
+        for start in range(0, len(cids), _PAGE_ROWS):
+            page = list(cids[start : start + _PAGE_ROWS])
+            # Filled up to a power of two, so that a few prepared statements serve all.
+            size = 1 << (len(page) - 1).bit_length()
+            rows = self._database.rows(_places_query(size), page + [None] * (size - len(page)))
+            for _, cid, *place in sorted(rows, key=itemgetter(0), reverse=True):
+                found[cid] = Place._make(place)
+        return found
 
     def blobs_between(self, low: bytes, high: bytes) -> dict[Cid, int]:
         """The lengths of the blobs whose SHA-256 is at least ``low`` and at most ``high``."""
@@ -121,24 +163,56 @@ class PackIndex:
         )
         return {Cid(cid): length for cid, length in rows}
 
-    def add(self, cid: Cid, length: int, members: Sequence[Member], used: int) -> bool:
-        """Enter a blob and its members; ``False`` if the blob was known (members are added)."""
+    def add(
+        self,
+        cid: Cid,
+        length: int,
+        members: Sequence[Member],
+        used: int,
+        owner: bytes | None = None,
+    ) -> bool:
+        """Enter a blob and its members, pinned for ``owner``; ``False`` if the blob was known
+        (members are added)."""
+        if len(self._unsorted) >= UNSORTED_MAX:
+            self._sort_in()
         with self._database.transaction() as connection:
             added = connection.execute(
                 "INSERT INTO blobs (cid, length, used) VALUES (?, ?, ?)"
                 " ON CONFLICT (cid) DO NOTHING",
                 (cid, length, used),
             ).rowcount
-            connection.executemany(
-                "INSERT INTO members (cid, pack, offset, length)"
-                " VALUES (?, (SELECT number FROM blobs WHERE cid = ?), ?, ?)"
-                " ON CONFLICT (cid, pack) DO NOTHING",
-                [(member.cid, cid, member.offset, member.length) for member in members],
-            )
+            if members:
+                connection.execute(
+                    "INSERT INTO unsorted SELECT number, ? FROM blobs WHERE cid = ?",
+                    (b"".join([_MEMBER.pack(*member) for member in members]), cid),
+                )
+            if owner is not None:
+                connection.execute(_PIN, (owner, cid))
+        self._remember(cid, length, members)
         return added == 1
+
+    def _remember(self, pack: Cid, size: int, members: Iterable[tuple[Cid, int, int]]) -> None:
+        for cid, offset, length in members:
+            self._unsorted.setdefault(cid, Place(pack, offset, length, size))
+
+    def _sort_in(self) -> None:
+        """Let ``members`` have all members."""
+        if not self._unsorted:
+            return
+        with self._database.transaction() as connection:
+            packs = connection.execute("SELECT pack, members FROM unsorted").fetchall()
+            insert_rows(
+                connection,
+                "INSERT INTO members (cid, offset, length, pack) VALUES {}"
+                " ON CONFLICT (cid, pack) DO NOTHING",
+                sorted((*row, pack) for pack, rows in packs for row in _MEMBER.iter_unpack(rows)),
+            )
+            connection.execute("DELETE FROM unsorted")
+        self._unsorted.clear()
 
     def remove(self, cids: Iterable[Cid]) -> None:
         """Take out blobs, with their members. Pins stay: they say what is wanted."""
+        self._sort_in()
         with self._database.transaction() as connection:
             connection.executemany("DELETE FROM blobs WHERE cid = ?", [(cid,) for cid in cids])
 
@@ -152,6 +226,7 @@ class PackIndex:
 
     def evictable(self) -> Iterator[tuple[Cid, int]]:
         """(blob, length) of what nobody needs, the least recently used first."""
+        self._sort_in()
         used, number = -1, -1
         while True:
             rows = self._database.rows(
@@ -174,11 +249,7 @@ class PackIndex:
     def pin(self, owner: bytes, cids: Iterable[Cid]) -> None:
         """Add to what ``owner`` needs; a content that is not here yet may be pinned as well."""
         with self._database.transaction() as connection:
-            connection.executemany(
-                "INSERT INTO pins (owner, cid) VALUES (?, ?)"
-                " ON CONFLICT (owner, cid) DO UPDATE SET spare = 0",
-                [(owner, cid) for cid in cids],
-            )
+            connection.executemany(_PIN, [(owner, cid) for cid in cids])
 
     def spare(self, owner: bytes, but: Iterable[Cid]) -> None:
         """From now on ``owner`` can do without all that it pinned, ``but`` for these."""
@@ -200,6 +271,7 @@ class PackIndex:
 
     def only_of(self, owner: bytes) -> list[tuple[Cid, int]]:
         """(blob, length) of what ``owner`` pinned, or a member of it, and nobody else."""
+        self._sort_in()
         rows = self._database.rows(
             "SELECT cid, length FROM blobs WHERE number IN ("
             "  SELECT blobs.number FROM pins JOIN blobs ON blobs.cid = pins.cid WHERE owner = ?1"
@@ -213,5 +285,6 @@ class PackIndex:
 
     def unpin(self, owner: bytes) -> None:
         """Forget what ``owner`` needs."""
+        self._sort_in()
         with self._database.transaction() as connection:
             connection.execute("DELETE FROM pins WHERE owner = ?", (owner,))

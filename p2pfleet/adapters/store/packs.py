@@ -8,7 +8,6 @@ right whatever a crash left between the two.
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import shutil
 import threading
@@ -106,26 +105,28 @@ class FilePacks:
         """Keep one blob durably; returns its CID. Raises :class:`P2pfleetError` (quota, disk)."""
         cid = cid_of(data)
         if self.locate(cid) is None:
-            self._keep_new(cid, len(data), (data,), ())
+            self._keep_new(cid, data, ())
         return cid
 
-    def add_pack(self, members: Sequence[bytes]) -> list[tuple[Cid, int, int]]:
-        """Keep several blobs durably in one file: their bytes, one behind the other.
+    def add_pack(
+        self, members: Sequence[bytes], owner: bytes | None = None
+    ) -> list[tuple[Cid, int, int]]:
+        """Keep several blobs durably in one file: their bytes, one behind the other. The file is
+        pinned for ``owner``, which is one row where its members would be many.
 
         Returns (pack CID, offset, length) of each; each can be located by its own CID as well.
         Raises :class:`P2pfleetError` (quota, disk), and ValueError for no members at all.
         """
         if not members:
             raise ValueError("a pack has at least one member")
-        digest = hashlib.sha256()
         rows: list[Member] = []
         length = 0
         for member in members:
-            digest.update(member)
             rows.append(Member(cid_of(member), length, len(member)))
             length += len(member)
-        pack = cid_from_sha256(digest.digest())
-        self._keep_new(pack, length, members, rows)
+        data = b"".join(members)
+        pack = cid_of(data)
+        self._keep_new(pack, data, rows, owner)
         return [(pack, row.offset, row.length) for row in rows]
 
     def partial(self, ref: BlobRef) -> FilePartial:
@@ -195,6 +196,28 @@ class FilePacks:
                 ExitCode.DAMAGED,
             )
 
+    def read_each(self, cids: Sequence[Cid]) -> Iterator[bytes | Exception]:
+        """What :meth:`read` returns or raises for each; see the port."""
+        with self._lock:
+            places = self._places(cids)
+        spans = [places[cid][:3] if cid in places else None for cid in cids]
+        for cid, data in zip(cids, self._files.read_spans(spans), strict=True):
+            try:
+                yield data if data is not None and cid_of(data) == cid else self.read(cid)
+            except (KeyError, P2pfleetError) as error:
+                yield error
+
+    def ranges(self, wanted: Sequence[tuple[Cid, int, int]]) -> Iterator[bytes | None]:
+        """The bytes of each (blob, offset, length), unchecked; see the port."""
+        with self._lock:
+            places = self._places([cid for cid, _, _ in wanted])
+        return self._files.read_spans(
+            (place.blob, place.offset + offset, length)
+            if (place := places.get(cid)) is not None and offset + length <= place.length
+            else None
+            for cid, offset, length in wanted
+        )
+
     # ---- pins --------------------------------------------------------------------------------
 
     def pin(self, owner: bytes, cids: Sequence[Cid]) -> None:
@@ -205,6 +228,14 @@ class FilePacks:
         """
         with self._lock:
             self._index.pin(owner, cids)
+
+    def pin_present(self, owner: bytes, cids: Sequence[Cid]) -> set[Cid]:
+        """Those of these that are here; they are pinned for ``owner``."""
+        with self._lock:
+            here = self._places(cids)
+            if here:
+                self._index.pin(owner, here)
+        return set(here)
 
     def unpin(self, owner: bytes) -> None:
         """``owner`` needs nothing any more."""
@@ -240,18 +271,19 @@ class FilePacks:
     # ---- keeping (under the lock, but for the writing of bytes) --------------------------------
 
     def _keep_new(
-        self, cid: Cid, length: int, chunks: Iterable[bytes], members: Sequence[Member]
+        self, cid: Cid, data: bytes, members: Sequence[Member], owner: bytes | None = None
     ) -> None:
+        length = len(data)
         with self._lock:
             if self._is_here(cid):
                 self._use(cid)
-                self._index.add(cid, length, members, self._last_use)
+                self._index.add(cid, length, members, self._last_use, owner)
                 return
             self._make_room(length)
             self._reserved_bytes += length
         try:
             with os_errors_explained(self._root):
-                file = self._files.write_temporary(chunks)
+                file = self._files.write_temporary((data,))
         except BaseException:
             with self._lock:
                 self._reserved_bytes -= length
@@ -260,7 +292,7 @@ class FilePacks:
             # Together with counting it as kept, so that nobody sees it counted twice.
             self._reserved_bytes -= length
             try:
-                self._publish(file, cid, length, members)
+                self._publish(file, cid, length, members, owner)
             finally:
                 file.unlink(missing_ok=True)
 
@@ -271,15 +303,22 @@ class FilePacks:
             self._live.pop(path.name, None)
             path.unlink(missing_ok=True)
 
-    def _publish(self, file: Path, cid: Cid, length: int, members: Sequence[Member]) -> None:
+    def _publish(
+        self,
+        file: Path,
+        cid: Cid,
+        length: int,
+        members: Sequence[Member],
+        owner: bytes | None = None,
+    ) -> None:
         self._use(cid)
         if self._is_here(cid):
-            self._index.add(cid, length, members, self._last_use)
+            self._index.add(cid, length, members, self._last_use, owner)
             return
         with os_errors_explained(self._root):
             self._files.publish(file, cid)
         try:
-            self._index.add(cid, length, members, self._last_use)
+            self._index.add(cid, length, members, self._last_use, owner)
         except BaseException:
             with suppress(OSError):
                 self._files.path_of(cid).rename(file)
@@ -302,13 +341,22 @@ class FilePacks:
     # ---- finding (under the lock) --------------------------------------------------------------
 
     def _place(self, cid: Cid) -> Place | None:
-        while (place := self._index.place(cid)) is not None:
-            if self._file_fits(place.blob, place.blob_length):
-                self._use(place.blob)
-                return place
-            _log.warning("the file of blob %s is gone or cut", cid_text(place.blob))
-            self._drop([place.blob])
-        return None
+        return self._places([cid], any_copy=False).get(cid)
+
+    def _places(self, cids: Iterable[Cid], any_copy: bool = True) -> dict[Cid, Place]:
+        wanted = list(dict.fromkeys(cids))
+        while True:
+            places = self._index.places(wanted, any_copy)
+            blobs = {place.blob: place.blob_length for place in places.values()}
+            gone = [blob for blob, length in blobs.items() if not self._file_fits(blob, length)]
+            if not gone:
+                break
+            for blob in gone:
+                _log.warning("the file of blob %s is gone or cut", cid_text(blob))
+            self._drop(gone)
+        for blob in blobs:
+            self._use(blob)
+        return places
 
     def _is_here(self, cid: Cid) -> bool:
         place = self._place(cid)

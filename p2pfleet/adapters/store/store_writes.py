@@ -6,10 +6,11 @@ import itertools
 import sqlite3
 import time
 from collections.abc import Iterable, Sequence
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 import msgspec
 
+from p2pfleet.adapters.store.database import insert_rows
 from p2pfleet.core.effects import (
     CloseJob,
     DropAcceptance,
@@ -129,16 +130,17 @@ def _head(frame: Sealed) -> _FrameHead:
 
 def _save_units(connection: sqlite3.Connection, writes: Sequence[SaveUnits]) -> None:
     now_ms = time.time_ns() // 1_000_000
-    connection.executemany(
-        "INSERT INTO units (job, unit, state, detail, certified_ms, over_ms)"
-        " VALUES ((SELECT number FROM jobs WHERE job = ?), ?, ?, ?, ?, ?)"
+    jobs = _numbers(connection, "job", {write.job for write in writes})
+    insert_rows(
+        connection,
+        "INSERT INTO units (job, unit, state, detail, certified_ms, over_ms) VALUES {}"
         " ON CONFLICT (job, unit)"
         " DO UPDATE SET state = excluded.state, detail = excluded.detail,"
         " certified_ms = coalesce(certified_ms, excluded.certified_ms),"
         " over_ms = coalesce(over_ms, excluded.over_ms)",
         [
             (
-                write.job,
+                jobs[write.job],
                 row.unit,
                 row.state,
                 row.detail,
@@ -172,13 +174,11 @@ def _save_seeds(connection: sqlite3.Connection, writes: Sequence[SaveSeed]) -> N
 
 def _save_moves(connection: sqlite3.Connection, writes: Sequence[SaveMoves]) -> None:
     rows = [(write.job, row) for write in writes for row in write.rows]
-    _number_peers(connection, (row.peer for _, row in rows if row.kind))
     for kept, run in itertools.groupby(rows, key=lambda each: bool(each[1].kind)):
         if kept:
-            connection.executemany(
-                "INSERT INTO moves (job, unit, peer, kind)"
-                " VALUES ((SELECT number FROM jobs WHERE job = ?), ?,"
-                "  (SELECT number FROM peers WHERE peer = ?), ?)"
+            _insert_by_peer(
+                connection,
+                "INSERT INTO moves (job, unit, peer, kind) VALUES {}"
                 " ON CONFLICT (job, unit, peer) DO UPDATE SET kind = excluded.kind",
                 [(job, row.unit, row.peer, row.kind) for job, row in run],
             )
@@ -201,14 +201,11 @@ def _void_moves(connection: sqlite3.Connection, writes: Sequence[VoidMoves]) -> 
 
 
 def _save_withdrawn(connection: sqlite3.Connection, writes: Sequence[SaveWithdrawn]) -> None:
-    rows = [(write.job, row) for write in writes for row in write.rows]
-    _number_peers(connection, (row.peer for _, row in rows))
-    connection.executemany(
-        "INSERT INTO withdrawn (job, unit, peer, attempt)"
-        " VALUES ((SELECT number FROM jobs WHERE job = ?), ?,"
-        "  (SELECT number FROM peers WHERE peer = ?), ?)"
+    _insert_by_peer(
+        connection,
+        "INSERT INTO withdrawn (job, unit, peer, attempt) VALUES {}"
         " ON CONFLICT (job, unit, peer, attempt) DO NOTHING",
-        [(job, row.unit, row.peer, row.attempt) for job, row in rows],
+        [(write.job, row.unit, row.peer, row.attempt) for write in writes for row in write.rows],
     )
 
 
@@ -246,13 +243,10 @@ def _save_records(connection: sqlite3.Connection, writes: Sequence[SaveRecords])
 
 
 def _save_earnings(connection: sqlite3.Connection, writes: Sequence[SaveEarnings]) -> None:
-    rows = [(write.job, row) for write in writes for row in write.rows]
-    _number_peers(connection, (row.peer for _, row in rows))
-    connection.executemany(
-        "INSERT INTO earnings (job, unit, peer, credit)"
-        " VALUES ((SELECT number FROM jobs WHERE job = ?), ?,"
-        "  (SELECT number FROM peers WHERE peer = ?), ?)",
-        [(job, row.unit, row.peer, row.credit) for job, row in rows],
+    _insert_by_peer(
+        connection,
+        "INSERT INTO earnings (job, unit, peer, credit) VALUES {}",
+        [(write.job, row.unit, row.peer, row.credit) for write in writes for row in write.rows],
     )
 
 
@@ -370,6 +364,26 @@ def _forget_jobs(connection: sqlite3.Connection, writes: Sequence[ForgetJob]) ->
             jobs,
         )
     connection.executemany("UPDATE jobs SET state = 'removed' WHERE job = ? AND own <> 0", jobs)
+
+
+def _insert_by_peer(
+    connection: sqlite3.Connection, statement: str, rows: Sequence[tuple[bytes, int, bytes, object]]
+) -> None:
+    """Insert rows of job, unit, peer and a value, with jobs and peers by their numbers."""
+    named = dict.fromkeys([row[2] for row in rows])
+    _number_peers(connection, named)
+    jobs = _numbers(connection, "job", {row[0] for row in rows})
+    peers = _numbers(connection, "peer", named)
+    numbered = [(jobs[job], unit, peers[peer], value) for job, unit, peer, value in rows]
+    insert_rows(connection, statement, numbered)
+
+
+def _numbers(
+    connection: sqlite3.Connection, kind: Literal["job", "peer"], ids: Iterable[bytes]
+) -> dict[bytes, int | None]:
+    """The numbers of jobs or peers; ``None``, which no table takes, for those that have none."""
+    query = f"SELECT (SELECT number FROM {kind}s WHERE {kind} = ?)"  # noqa: S608
+    return {one: connection.execute(query, (one,)).fetchall()[0][0] for one in ids}
 
 
 def _number_peers(connection: sqlite3.Connection, peers: Iterable[bytes]) -> None:

@@ -22,7 +22,6 @@ from p2pfleet.core.effects import (
 from p2pfleet.core.machines import ballots
 from p2pfleet.core.machines.settlement import Settlement
 from p2pfleet.core.machines.units import ATTEMPT_MAX, ATTEMPTS_A_PEER
-from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, FrameHash, Millis, PeerId, cid_from_sha256
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.rules.commitment import seed_hash
@@ -157,7 +156,7 @@ class Answers(msgspec.Struct):
         self.ready = [item for item in self.ready if id(item) not in taken]
         # Attempts as of now: somebody may have revealed since the unit was run.
         self.making = tuple(
-            msgspec.structs.replace(item, attempt=self._attempt(settlement, item.unit))
+            RevealItem(item.unit, self._attempt(settlement, item.unit), item.digest, item.length)
             for item in items
         )
         return [MakeCommitments(settlement.job, self.making)]
@@ -216,13 +215,19 @@ class Answers(msgspec.Struct):
             attempt += 1
         return attempt
 
-    def reveal(self, settlement: Settlement, now: Millis, counts: Counts) -> list[Entry]:
-        """Reveal what enough others have committed to, or what waited long enough for them."""
+    def reveal(
+        self, settlement: Settlement, now: Millis, counts: Counts, patient: bool = False
+    ) -> list[Entry]:
+        """Reveal what enough others have committed to, or what waited long enough for them; who is
+        ``patient`` only the latter."""
         entries: list[Entry] = []
         for batch in self.batches:
             if batch.frame is None or batch.revealed:
                 continue
             waits = batch.reveal_by > now
+            if waits and patient:
+                batch.looked = False
+                continue
             known = batch.looked and not settlement.stirred_all
             if waits and known and batch.units.isdisjoint(settlement.stirred):
                 continue
@@ -238,7 +243,7 @@ class Answers(msgspec.Struct):
             for item in batch.own.items:
                 for peer, commits in settlement.unit(item.unit).commits.items():
                     for each in commits:
-                        if each.attempt == item.attempt and counts(peer):
+                        if each.frame not in seen and each.attempt == item.attempt and counts(peer):
                             seen[each.frame] = settlement.checks(peer)
             # Where there are too many of them, those that weigh most.
             best = sorted(seen, key=lambda frame: (-seen[frame], frame))[:SEEN_MAX]
@@ -293,15 +298,18 @@ class Answers(msgspec.Struct):
         others' answers with ours, and commit again where our vote came too late to count."""
         effects: list[Effect] = []
         by_digest: dict[Digest, list[OpenedCommitment]] = {}
+        committing, written = self._committing(), {batch.frame for batch in self.batches}
+        soft = settlement.soft
         for number in numbers:
             answer = self.known.get(number)
-            unit = settlement.units.get(number)
-            if answer is None or unit is None:
+            if answer is None or (unit := settlement.units.get(number)) is None:
                 continue
             for peer in sorted(unit.votes):
+                if peer == self.me:
+                    continue
                 for vote in unit.votes[peer]:
                     key = (number, vote.attempt, peer)
-                    if vote.digest == answer[0] and peer != self.me and key not in self.opened:
+                    if vote.digest == answer[0] and key not in self.opened:
                         self.opened[key] = False
                         by_digest.setdefault(vote.digest, []).append(
                             OpenedCommitment(number, vote.attempt, peer, vote.seed, vote.commitment)
@@ -311,16 +319,20 @@ class Answers(msgspec.Struct):
                 continue
             mine = unit.last_vote(self.me)
             if mine is None:
-                self._say_anew(settlement, number, now)
+                if number not in committing:
+                    self._say_anew(settlement, number, now, written)
                 continue
-            if self._left_out(settlement, number, now, counts):
+            if number not in committing and self._left_out(settlement, number, now, counts):
                 self.ready.append(RevealItem(number, unit.attempt, *answer))
-            effects.extend(self._compare(settlement, number, now, present))
+            if soft:
+                effects.extend(self._compare(settlement, number, now, present))
         for digest, items in by_digest.items():
             effects.append(CheckCommitments(settlement.job, digest, tuple(items)))
         return effects
 
-    def _say_anew(self, settlement: Settlement, number: int, now: Millis) -> None:
+    def _say_anew(
+        self, settlement: Settlement, number: int, now: Millis, written: set[FrameHash | None]
+    ) -> None:
         """Commit once more to an answer that is here, where our last commitment is one whose seed
         is lost; not before the rest of what we have forgotten may be here, its reveal above all.
         """
@@ -328,7 +340,7 @@ class Answers(msgspec.Struct):
         owed = unit.waiting(self.me)
         if owed is None or len(unit.commits[self.me]) >= ATTEMPTS_A_PEER:
             return
-        if self._committing(number) or any(batch.frame == owed.frame for batch in self.batches):
+        if owed.frame in written:
             return
         at = Millis(owed.seen + settlement.manifest.trust.window_ms)
         if at > now:
@@ -340,11 +352,13 @@ class Answers(msgspec.Struct):
         """Whether our vote does not count together with those of the others who agree."""
         unit = settlement.units[number]
         mine = unit.votes[self.me]
+        if len(unit.votes) == 1 and not unit.endorsed:
+            return False
         if self._attempt(settlement, number) in unit.revealed:  # there is none left
             return False
         if unit.waiting(self.me) is not None:
             return False
-        if len(unit.commits[self.me]) >= ATTEMPTS_A_PEER or self._committing(number):
+        if len(unit.commits[self.me]) >= ATTEMPTS_A_PEER:
             return False
         supported = []
         # Who had not the bytes leaves nobody out.
@@ -370,11 +384,10 @@ class Answers(msgspec.Struct):
             for digest in supported
         )
 
-    def _committing(self, number: int) -> bool:
-        """Whether a commitment to our answer is on its way to the others."""
-        unwritten = [batch.own.items for batch in self.batches if batch.frame is None]
-        on_their_way = (self.ready, self.making, *unwritten)
-        return any(item.unit == number for items in on_their_way if items for item in items)
+    def _committing(self) -> set[int]:
+        """Units for which a commitment to our answer is on its way to the others."""
+        unwritten = [batch.units for batch in self.batches if batch.frame is None]
+        return {item.unit for item in (*self.ready, *self.making)}.union(*unwritten)
 
     def _compare(
         self,
@@ -385,8 +398,7 @@ class Answers(msgspec.Struct):
     ) -> list[Effect]:
         unit = settlement.units[number]
         digest, mine = unit.leading, self.known[number][0]
-        soft = isinstance(settlement.manifest.comparison, Tolerance)
-        if not soft or digest is None or digest == mine:
+        if digest is None or digest == mine:
             return []
         earlier = unit.endorsed.get(self.me, ())
         if len(earlier) >= ATTEMPTS_A_PEER or any(e.attempt >= unit.attempt for e in earlier):

@@ -63,12 +63,14 @@ def beyond(settlement: Settlement, peer: PeerId, now: Millis) -> list[int]:
     return found
 
 
-def executed(settlement: Settlement, author: PeerId, number: int) -> None:
-    """An author says that it has run a unit. Whoever has the same frames counts the same."""
+def executed(settlement: Settlement, author: PeerId, *numbers: int) -> None:
+    """An author says that it has run units. Whoever has the same frames counts the same."""
     if settlement.manifest.effort.budget is None:
         return
     tried = settlement.tried.setdefault(author, {})
-    if number not in tried:
+    for number in numbers:
+        if number in tried:
+            continue
         tried[number] = True
         shard = settlement.shard(number)
         settlement.spent[shard] = settlement.spent.get(shard, 0) + 1

@@ -32,6 +32,7 @@ ROUND_MS = 900_000
 RETRY_MS = 3_000
 RETRY_MAX_MS = 60_000
 FETCHES_MAX = 8
+FETCHING_BYTES = 48 * 2**20
 OUTPUTS_A_LOOK = 512
 INPUTS_A_LOOK = 32
 SLACK = 1
@@ -160,8 +161,9 @@ class Custody(msgspec.Struct):
             unit = settlement.units.get(number)
             if unit is None or unit.certificate is None:
                 continue
-            units = self.outputs.setdefault(unit.certificate.digest, [])
-            self.stirred[unit.certificate.digest] = True
+            units = self.outputs.setdefault(unit.certificate.digest, [number])
+            if self.around:  # else all are looked at, once the publisher is away
+                self.stirred[unit.certificate.digest] = True
             if number not in units:
                 units.append(number)
 
@@ -270,7 +272,7 @@ class Custody(msgspec.Struct):
             self._presence(settlement, near, now)
             self._look(settlement, near, now)
             effects.extend(self._challenge(settlement, near, now))
-        while near.willing and self.todo and len(self.fetching) < FETCHES_MAX:
+        while near.willing and self.todo and self._may_begin():
             effects.extend(self._fetch(settlement, self.todo.pop(), near))
         entries: list[Entry] = []
         waits = self.fetching and not looks and len(self.arrived) < CUSTODY_ITEMS_MAX
@@ -283,6 +285,10 @@ class Custody(msgspec.Struct):
                 self._keep(digest, self._length(settlement, digest))
             self.arrived.clear()
         return entries, effects
+
+    def _may_begin(self) -> bool:
+        """Few large copies at a time: the inputs of units that are to run share the line."""
+        return len(self.fetching) < FETCHES_MAX and sum(self.fetching.values()) < FETCHING_BYTES
 
     def _presence(self, settlement: Settlement, near: Neighbours, now: Millis) -> None:
         for peer in {**self.custodians, **settlement.answered}:
@@ -490,7 +496,7 @@ class Custody(msgspec.Struct):
     def barred(self, number: int, settlement: Settlement) -> bool:
         """Whether this node has (or fetches) another's output for a unit."""
         unit = settlement.units.get(number)
-        if unit is None or not self.outputs:
+        if unit is None or not (unit.votes and self.outputs):
             return False
         digests = {vote.digest for votes in unit.votes.values() for vote in votes}
         return any(map(self.is_here, digests))

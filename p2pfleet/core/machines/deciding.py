@@ -33,8 +33,9 @@ def decide(
     settlement.touched[number] = settlement.stirred[number] = True
     if unit.final:
         return
-    failed = [peer for peer in unit.failures if peer not in unit.votes and counts(peer)]
-    unit.used = len(_answering(unit, now, counts)) + len(failed)
+    unit.used = len(_answering(unit, now, counts))
+    if unit.failures:
+        unit.used += sum(peer not in unit.votes and counts(peer) for peer in unit.failures)
     if unit.state == "open" and not (unit.votes or unit.failures or unit.audit):
         return
     ranking = rule.ranking(
@@ -48,14 +49,18 @@ def decide(
     unit.leading = None if first is None else first.digest
     unit.voters_for = () if first is None else tuple([b.peer for b in first.votes])
     unit.votes_for = () if first is None else first.checks
-    unit.votes_against = () if first is None else tuple(map(tuple, first.others))
+    unit.votes_against = tuple(map(tuple, first.others)) if first and first.against else ()
     settlement.stuck.pop(number, None)
     if unit.audit is not None:
         _audited(settlement, number, ranking, outcome)
         return
     if keep and unit.state == "certified":
         return
-    winner = next((each for each in ranking if each.holds(stop, trusting)), None)
+    winner = None
+    if first is not None and rule.holds(stop, unit.votes_for, unit.votes_against, trusting):
+        winner = first
+    elif len(ranking) > 1:
+        winner = next((each for each in ranking[1:] if each.holds(stop, trusting)), None)
     if winner is not None:
         if (
             unit.state == "certified"
@@ -123,8 +128,8 @@ def _certificate(
         unit=number,
         digest=winner.digest,
         snapshot=settlement.snapshot,
-        votes=tuple(ballot.ref for ballot in winner.votes),
-        against=tuple(ballot.ref for ballot in winner.against),
+        votes=tuple([ballot.ref for ballot in winner.votes]),
+        against=tuple([ballot.ref for ballot in winner.against]),
         audit=audit,
     )
 

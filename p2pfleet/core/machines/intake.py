@@ -5,6 +5,8 @@ Whoever has the same frames has the same votes, in whatever order they came.
 
 from __future__ import annotations
 
+from operator import attrgetter
+
 from p2pfleet.core.machines import budget, deciding
 from p2pfleet.core.machines.settlement import (
     Corner,
@@ -38,6 +40,8 @@ from p2pfleet.core.wire.messages import (
 from p2pfleet.core.wire.verified import VerifiedFrame
 
 PENDING_A_PEER = 256
+_ATTEMPT = attrgetter("attempt")
+_AT_ONCE = Millis(0)
 
 
 def apply(
@@ -108,12 +112,8 @@ def apply(
     return outcome
 
 
-def _full(
-    settlement: Settlement, number: int, author: PeerId, now: Millis, corner: Corner | None
-) -> bool:
+def _full(settlement: Settlement, number: int, author: PeerId, now: Millis, corner: Corner) -> bool:
     """Whether the unit has as many answers from the author's subnet as may count."""
-    if corner is None:
-        return False
     unit = settlement.units.get(number)
     others = {
         *settlement.leases.claimants(number, now),
@@ -129,18 +129,18 @@ def _claimed(
     now: Millis,
     corner: Corner | None,
 ) -> None:
-    debtor = settlement.in_debt(author, now)
+    early = now < settlement.everybody_at
+    allowed = []
     for number in units:
         unit = settlement.units.get(number)
-        if unit is not None and (unit.final or author in unit.failures or author in unit.commits):
+        if unit is not None and (author in unit.commits or author in unit.failures or unit.final):
             continue
-        if settlement.eligible_at(number, author, now) > now:
+        if early and settlement.eligible_at(number, author, now) > now:
             continue
-        if _full(settlement, number, author, now, corner):
-            continue
-        if settlement.leases.claim(author, number, now, debtor):
-            settlement.begun[number] = True
-            settlement.stirred[number] = True
+        if corner is None or not _full(settlement, number, author, now, corner):
+            allowed.append(number)
+    for number in settlement.leases.claim(author, allowed, now, settlement.in_debt(author, now)):
+        settlement.begun[number] = settlement.stirred[number] = True
 
 
 def _committed(
@@ -155,33 +155,33 @@ def _committed(
     corner: Corner | None,
 ) -> None:
     settlement.commits[frame, index] = Known(author, place, entry)
-    for number, item in enumerate(entry.items):
-        unit = settlement.unit(item.unit)
-        budget.executed(settlement, author, item.unit)
+    numbers = [item.unit for item in entry.items]
+    budget.executed(settlement, author, *numbers)
+    settlement.leases.committed(author, numbers, now)
+    early, debt_at = now < settlement.everybody_at, Millis(now + settlement.debt_ms)
+    owed = settlement.owed.setdefault(author, {})
+    for position, item in enumerate(entry.items):
+        number = item.unit
+        unit = settlement.unit(number)
         failed = unit.failures.pop(author, None) is not None
-        settlement.leases.committed(author, item.unit, now)
-        if _full(settlement, item.unit, author, now, corner):
+        if corner is not None and _full(settlement, number, author, now, corner):
             continue
-        mine = unit.commits.setdefault(author, [])
+        mine = unit.commits.get(author)
         # A second commitment in one attempt is nobody's fault (a crash may do that), and the
         # first one stays.
-        if not mine or (
-            len(mine) < ATTEMPTS_A_PEER and all(c.attempt != item.attempt for c in mine)
-        ):
-            counts_from = Millis(max(now, settlement.eligible_at(item.unit, author, now)))
-            if counts_from == now:
-                counts_from = Millis(0)
-            mine.append(
-                Committed(item.attempt, frame, index, number, item.commitment, now, counts_from)
-            )
-            owed = settlement.owed.setdefault(author, {})
-            owed[item.unit, item.attempt] = Millis(now + settlement.debt_ms)
-            mine.sort(key=lambda each: each.attempt)
-            unit.revealing(author)
-            # A commitment alone decides nothing.
-            changed[item.unit] = failed or changed.get(item.unit, False)
-            if unit.state in ("open", "contested"):
-                settlement.begun[item.unit] = True
+        if mine and (len(mine) >= ATTEMPTS_A_PEER or item.attempt in map(_ATTEMPT, mine)):
+            continue
+        counts_from = _AT_ONCE
+        if early and (at := settlement.eligible_at(number, author, now)) > now:
+            counts_from = at
+        made = Committed(item.attempt, frame, index, position, item.commitment, now, counts_from)
+        unit.commits[author] = tuple(sorted((*mine, made), key=_ATTEMPT)) if mine else (made,)
+        owed[number, item.attempt] = debt_at
+        unit.revealing(author)
+        if failed or number not in changed:
+            changed[number] = failed  # a commitment alone decides nothing
+        if unit.state in ("open", "contested"):
+            settlement.begun[number] = True
 
 
 def _heard_first(settlement: Settlement, author: PeerId, place: Place, entry: Commit) -> None:
@@ -189,17 +189,17 @@ def _heard_first(settlement: Settlement, author: PeerId, place: Place, entry: Co
     first: the earlier one, also if this node had lost it and has made another since."""
     for item in entry.items:
         unit = settlement.unit(item.unit)
-        mine = unit.commits.get(author, [])
+        mine = unit.commits.get(author, ())
         for other in [each for each in mine if each.attempt == item.attempt]:
             later = settlement.commits[other.frame, other.index].place
             if (later.incarnation, later.sequence) <= (place.incarnation, place.sequence):
                 continue
-            mine.remove(other)
+            unit.commits[author] = tuple(each for each in mine if each is not other)
             settlement.owed.get(author, {}).pop((item.unit, item.attempt), None)
             vote = unit.vote(author, item.attempt)
             if vote is not None and vote.commit == other.frame:
                 settlement.votes -= 1
-                unit.votes[author].remove(vote)
+                unit.votes[author] = tuple(each for each in unit.votes[author] if each is not vote)
                 if not unit.votes[author]:
                     del unit.votes[author]
                     del settlement.answered[author][item.unit]
@@ -241,7 +241,8 @@ def _revealed(
             if each.attempt == item.attempt:
                 committed = each
                 break
-        earlier = unit.vote(author, item.attempt)
+        mine = unit.votes.get(author)
+        earlier = unit.vote(author, item.attempt) if mine else None
         if earlier is not None:
             same_life = earlier.place.incarnation == place.incarnation
             if earlier.digest != item.digest and same_life:
@@ -249,7 +250,7 @@ def _revealed(
             continue
         if committed is None:
             continue
-        if (committed.frame, committed.index) != (entry.commit, entry.index):
+        if committed.frame != entry.commit or committed.index != entry.index:
             continue  # only the first one of an attempt counts
         vote = Vote(
             item.attempt,
@@ -263,15 +264,14 @@ def _revealed(
             committed.counts_from,
             place,
         )
-        unit.votes.setdefault(author, []).append(vote)
-        settlement.owed.get(author, {}).pop((item.unit, item.attempt), None)
+        unit.votes[author] = tuple(sorted((*mine, vote), key=_ATTEMPT)) if mine else (vote,)
+        settlement.owed[author].pop((item.unit, item.attempt), None)
         # Only what counts as a vote ends an attempt: else one peer alone could use all of them.
-        unit.revealed[item.attempt] = True
+        if item.attempt not in unit.revealed:
+            unit.revealed += (item.attempt,)
         while unit.attempt in unit.revealed and unit.attempt < ATTEMPT_MAX:
             unit.attempt += 1
         settlement.answered.setdefault(author, {})[item.unit] = True
-        if len(unit.votes[author]) > 1:
-            unit.votes[author].sort(key=lambda each: each.attempt)
         unit.revealing(author)
         unit.failures.pop(author, None)
         unit.latest_vote = now

@@ -184,17 +184,14 @@ class Judge(msgspec.Struct):
         settlement: Settlement,
         good: tuple[tuple[int, int, PeerId], ...],
         bad: tuple[tuple[int, int, PeerId], ...],
-    ) -> list[int]:
-        """Note which commitments held the bytes; returns the units concerned."""
-        units: dict[int, bool] = {}
+    ) -> None:
+        """Note which commitments held the bytes."""
         for held, group in ((True, good), (False, bad)):
             for number, attempt, peer in group:
                 self.checking.pop((number, attempt, peer), None)
                 settlement.unit(number).opened[peer, attempt] = held
-                units[number] = True
                 if not held:
                     self.moves.append(Move(number, peer, "false commitment"))
-        return sorted(units)
 
     def commitments_lost(self, digest: Digest, lost: tuple[tuple[int, int, PeerId], ...]) -> None:
         """An output that was here is here no more: what was to be held against it waits for it."""

@@ -11,6 +11,8 @@ those of a peer that is back in time count as before.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 
 from p2pfleet.core.model.ids import Millis, PeerId
@@ -21,9 +23,10 @@ TRIES_MAX = 8
 GRACE_MS = 5_000
 HEARSAY_MS = 30_000
 _NEVER = Millis(2**62)
+_OVER = Millis(0)
 
 
-class Lease(msgspec.Struct, array_like=True):
+class Lease(msgspec.Struct, array_like=True, gc=False):
     """A claim: first seen when, running until when, and how often it was begun anew."""
 
     since: Millis
@@ -102,36 +105,48 @@ class Leases(msgspec.Struct):
         allowed = sortition.allowance(committed, active.lapsed + active.lapsed_before)
         return max(0, allowed - len(held))
 
-    def claim(self, peer: PeerId, unit: int, now: Millis, debtor: bool = False) -> bool:
-        """Take a claim in, new or renewed; ``False`` if it is ignored."""
-        here = self.units.setdefault(unit, {})
-        lease = here.get(peer)
+    def claim(
+        self, peer: PeerId, units: Sequence[int], now: Millis, debtor: bool = False
+    ) -> list[int]:
+        """Take claims in, new or renewed, in their order; those that are not ignored."""
         held = self.holding.setdefault(peer, {})
-        if lease is not None and unit in held and lease.until > now:
-            # Beyond the whole of its time it lapses, and others may take the unit.
-            lease.until = Millis(min(now + self.lease_ms, lease.since + self.hold_ms))
-            return True
-        if lease is not None and lease.until - lease.since >= self.hold_ms:
-            return False  # and it had its time: who comes back for the same unit only blocks it
-        tries = 0 if lease is None else lease.tries
-        if tries >= TRIES_MAX or self.room(peer, now, debtor) < 1:
-            return False
         until = Millis(now + self.lease_ms)
-        self.ends[peer] = min(until, self.ends[peer]) if held else until
-        here[peer] = Lease(now, until, tries + 1)
-        held[unit] = True
-        return True
+        room: int | None = None
+        taken = []
+        for unit in units:
+            here = self.units.get(unit)
+            lease = None if here is None else here.get(peer)
+            if lease is not None:
+                if unit in held and lease.until > now:
+                    # Beyond the whole of its time it lapses, and others may take the unit.
+                    lease.until = Millis(min(until, lease.since + self.hold_ms))
+                    taken.append(unit)
+                    continue
+                if lease.until - lease.since >= self.hold_ms or lease.tries >= TRIES_MAX:
+                    continue  # it had its time: who comes back for the same unit only blocks it
+            if room is None:
+                room = self.room(peer, now, debtor)
+                self.ends[peer] = min(until, self.ends[peer]) if held else until
+            if room:
+                room -= 1
+                if here is None:
+                    here = self.units[unit] = {}
+                here[peer] = Lease(now, until, 1 if lease is None else lease.tries + 1)
+                held[unit] = True
+                taken.append(unit)
+        return taken
 
     def release(self, peer: PeerId, unit: int) -> None:
         """The peer gave the unit back, or has answered."""
         held = self.holding.get(peer)
         if held and held.pop(unit, None):
-            self.units[unit][peer].until = Millis(0)
+            self.units[unit][peer].until = _OVER
 
-    def committed(self, peer: PeerId, unit: int, now: Millis) -> None:
-        """The peer has run the unit."""
-        self.release(peer, unit)
-        self._active(peer, now).committed += 1
+    def committed(self, peer: PeerId, units: Sequence[int], now: Millis) -> None:
+        """The peer has run these units."""
+        for unit in units:
+            self.release(peer, unit)
+        self._active(peer, now).committed += len(units)
 
     def until(self, peer: PeerId, unit: int) -> Millis | None:
         """When the peer's claim on the unit ends, if it has one."""

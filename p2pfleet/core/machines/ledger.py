@@ -50,7 +50,7 @@ Kinds = dict[PeerId, dict[int, str]]
 """What a job's moves say: by peer and unit, as ``rules.reputation`` names it."""
 
 
-class Answer(msgspec.Struct, array_like=True):
+class Answer(msgspec.Struct, array_like=True, gc=False):
     """When a claim was first seen by this node's clock, and after how long the commitment came.
 
     Either is ``None`` where it is not known.

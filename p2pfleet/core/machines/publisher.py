@@ -17,7 +17,7 @@ from p2pfleet.core.model.job import BlobRef
 
 RETRY_MS = 2_000
 RETRY_MAX_MS = 30_000
-FETCHES_MAX = 256
+FETCHES_MAX = 1_024
 FAILURES_LOST = 2
 WANTED_MAX = 1024
 REACH_MS = 180_000

@@ -83,6 +83,7 @@ def publisher_round(job: Job, around: Around, now: Millis) -> list[Effect]:
         if not settlement.touched:
             break
     effects.extend(judge.settle_waiting(settlement))
+    settlement.stirred.clear()  # a volunteer's concern
     effects.extend(judge.sweep(settlement))
     effects.extend(judge.take_over(settlement, publisher.lost_units, now, counting))
     effects.extend(rows(job, _ended_early(job, around, now, counting)))

@@ -182,6 +182,13 @@ class Settlement(msgspec.Struct):
         owed = self.owed.get(peer)
         return owed is not None and next(iter(owed.values()), now + 1) <= now
 
+    @property
+    def everybody_at(self) -> Millis:
+        """From when on everybody may take every unit, so that no ticket has to be drawn."""
+        trust = self.manifest.trust
+        steps = sortition.doublings(-(-trust.crowd // self.manifest.shards), self.of_newcomers)
+        return Millis(self.since + 2 * steps * trust.step_ms)
+
     def eligible_at(self, number: int, peer: PeerId, now: Millis) -> Millis:
         """From when on a peer may take a unit, by this node's clock.
 
@@ -226,6 +233,8 @@ class Settlement(msgspec.Struct):
     def missing(self, number: int, flying: Sequence[PeerId], now: Millis) -> int:
         """How many more replicas the unit wants beside those of ``flying``."""
         unit = self.units.get(number)
+        if unit is None and not flying:
+            return self.at_first
         checks = [self.weights.get(peer, 0) for peer in flying]
         if unit is None:
             return rule.missing(self.manifest.stop, checks, (), self.typical, self.trusting)
@@ -236,7 +245,7 @@ class Settlement(msgspec.Struct):
         if unit.final or number in self.stuck or room <= 0:
             return 0
         votes, against = unit.votes_for, unit.votes_against
-        if self.soft and against and now - unit.latest_vote < ENDORSE_MS:
+        if against and self.soft and now - unit.latest_vote < ENDORSE_MS:
             votes, against = (*votes, *(k for group in against for k in group)), ()
         wanted = rule.missing(
             self.manifest.stop, (*votes, *checks), against, self.typical, self.trusting
@@ -245,6 +254,11 @@ class Settlement(msgspec.Struct):
 
     def crowded_out(self, number: int, peer: PeerId, now: Millis, counts: Counts) -> bool:
         """Whether a peer that holds a claim on a unit should give it up: others will do."""
+        unit = self.units.get(number)
+        if not self.trusting and (unit is None or (unit.state == "open" and not unit.failures)):
+            ever = {peer, *self.leases.units.get(number, ()), *(unit.commits if unit else ())}
+            if len(ever) <= self.at_first:  # as nearly always
+                return False
         others = [each for each in self.flying(number, now, counts) if each != peer]
         if self.missing(number, others, now) > 0:
             return False
@@ -366,6 +380,8 @@ class Settlement(msgspec.Struct):
         unit = self.units[number]
         assert unit.state == "certified"
         self.move(number, "settled")
+        # Only false commitments still matter, and there may be a million units.
+        unit.opened = {key: held for key, held in unit.opened.items() if not held}
         self.leases.clear(number)
         return self.row(number)
 

@@ -1,4 +1,8 @@
-"""One unit of a job as a node sees it: commitments, votes, endorsements, failures."""
+"""One unit of a job as a node sees it: commitments, votes, endorsements, failures.
+
+There may be a million of each, and none is part of a cycle: they are kept from the garbage
+collector (``gc=False``, tuples for lists), which took a seventh of a node's time walking them.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ ATTEMPT_MAX = 255
 ATTEMPTS_A_PEER = 8
 
 
-class Place(msgspec.Struct, frozen=True, array_like=True):
+class Place(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Where a frame stands in its author's sequence, of which it has one a shard."""
 
     incarnation: int
@@ -19,7 +23,7 @@ class Place(msgspec.Struct, frozen=True, array_like=True):
     shard: int = 0
 
 
-class Committed(msgspec.Struct, frozen=True, array_like=True):
+class Committed(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A commitment: where it stands, and from when on it counts by this node's clock."""
 
     attempt: int
@@ -31,7 +35,7 @@ class Committed(msgspec.Struct, frozen=True, array_like=True):
     counts_from: Millis
 
 
-class Vote(msgspec.Struct, frozen=True, array_like=True):
+class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A revealed commitment: the digest, the output's size in bytes, what its author had seen."""
 
     attempt: int
@@ -56,7 +60,7 @@ class Endorsement(msgspec.Struct, frozen=True, array_like=True):
     place: Place = Place(0, 0)
 
 
-class Unit(msgspec.Struct):
+class Unit(msgspec.Struct, gc=False):
     """``state``: open, certified, settled, contested or failed; the last certificate.
 
     Votes, commitments and endorsements by peer, in the order of their attempts; ``unrevealed`` are
@@ -71,12 +75,12 @@ class Unit(msgspec.Struct):
 
     state: str = "open"
     attempt: int = 0
-    revealed: dict[int, bool] = {}
+    revealed: tuple[int, ...] = ()
     asked: int = 0
     used: int = 0
-    commits: dict[PeerId, list[Committed]] = {}
+    commits: dict[PeerId, tuple[Committed, ...]] = {}
     unrevealed: dict[PeerId, Committed] = {}
-    votes: dict[PeerId, list[Vote]] = {}
+    votes: dict[PeerId, tuple[Vote, ...]] = {}
     endorsed: dict[PeerId, list[Endorsement]] = {}
     failures: dict[PeerId, str] = {}
     opened: dict[tuple[PeerId, int], bool] = {}
@@ -112,7 +116,7 @@ class Unit(msgspec.Struct):
     def counting(self, peer: PeerId) -> bool:
         """Whether the peer's answer still counts: it was not withdrawn, and its commitment held
         those bytes as far as is known here."""
-        votes = self.votes.get(peer, [])
+        votes = self.votes.get(peer, ())
         return any(
             (peer, vote.attempt) not in self.withdrawn
             and self.opened.get((peer, vote.attempt)) is not False
@@ -132,10 +136,12 @@ class Unit(msgspec.Struct):
     def revealing(self, peer: PeerId) -> None:
         """Commitments or votes of a peer have changed: see whether it still has to reveal one."""
         commits = self.commits.get(peer)
-        if commits and self.vote(peer, commits[-1].attempt) is None:
+        if commits and (peer not in self.votes or self.vote(peer, commits[-1].attempt) is None):
             self.unrevealed[peer] = commits[-1]
         else:
             self.unrevealed.pop(peer, None)
+            if not self.unrevealed:
+                self.unrevealed.clear()  # gives its table back
 
     def holders(self, digest: Digest) -> list[tuple[PeerId, int]]:
         """Who revealed a digest, and of what length; sorted."""

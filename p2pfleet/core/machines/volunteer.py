@@ -26,7 +26,6 @@ from p2pfleet.core.model.permission import FREE, Permission
 from p2pfleet.core.rules import claims as rule
 from p2pfleet.core.rules import shards
 from p2pfleet.core.wire.messages import (
-    COMMIT_ITEMS_MAX,
     Claim,
     Commit,
     Entry,
@@ -39,8 +38,6 @@ OPEN_RETRY_MS = 2_000
 OPEN_RETRY_MAX_MS = 60_000
 RESCAN_MS = 500
 LISTEN_MS = 500
-GATHER_MS = 400
-QUICK_UNIT_MS = 100
 SCAN_UNITS = 4_096
 YOUNG_CLAIM_MS = 1_000
 GIVE_BACK_MS = 500
@@ -51,7 +48,7 @@ MISHAPS_MAX = 3
 MILLION = 1_000_000
 
 
-class Held(msgspec.Struct, frozen=True, array_like=True):
+class Held(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A claim of our own: since when, until when, and when to renew it if the unit still runs."""
 
     since: Millis
@@ -69,7 +66,7 @@ class Volunteer(msgspec.Struct):
     snapshot of a number and as a debtor or not: ``eligible_by``. Before ``quiet_until`` no claim
     has to be renewed or lapses. ``idle`` says that there was nothing to claim at the last look.
     Until ``listens_until`` others are heard, who may have claimed as much of a budget that is
-    nearly used up. Until ``gathers_until`` answers wait for others with which they share a frame.
+    nearly used up.
     """
 
     me: PeerId
@@ -95,7 +92,6 @@ class Volunteer(msgspec.Struct):
     rescan_at: Millis | None = None
     idle: bool = False
     listens_until: Millis = Millis(0)
-    gathers_until: Millis | None = None
     mean_ms: float | None = None
 
     @classmethod
@@ -118,7 +114,7 @@ class Volunteer(msgspec.Struct):
         for number in sorted(settlement.leases.holding.get(self.me, {})):
             until = settlement.leases.until(self.me, number)
             if until is not None and until > now and number not in self.held:
-                self._hold(number, now, until)
+                self._hold([number], now, until)
                 settlement.stirred[number] = True
                 effects.append(Execute(settlement.job, number, sources))
         return effects
@@ -146,9 +142,12 @@ class Volunteer(msgspec.Struct):
         numbers = [*self.held, *self.answers.owing()]
         return {settlement.shard(number): True for number in numbers}
 
-    def _hold(self, number: int, now: Millis, until: Millis, since: Millis | None = None) -> None:
+    def _hold(
+        self, numbers: Iterable[int], now: Millis, until: Millis, since: Millis | None = None
+    ) -> None:
         renew_at = Millis(until - (until - now) // 3)
-        self.held[number] = Held(now if since is None else since, until, renew_at)
+        held = Held(now if since is None else since, until, renew_at)
+        self.held.update(dict.fromkeys(numbers, held))
         self.quiet_until = min(self.quiet_until, renew_at)
 
     def start_opening(self, settlement: Settlement, sources: tuple[PeerId, ...]) -> list[Effect]:
@@ -201,11 +200,11 @@ class Volunteer(msgspec.Struct):
                 given, withdrawn = self.give_back(settlement, self.held.keys() & beyond)
                 entries, effects = entries + given, effects + withdrawn
         if self.answers.batches:
-            entries.extend(self.answers.reveal(settlement, now, counts))
+            patient = not paused and self._commits_soon()
+            entries.extend(self.answers.reveal(settlement, now, counts, patient))
         settlement.stirred.clear()
         settlement.stirred_all = False
-        if self.answers.ready and (paused or not self._gathers(now)):
-            self.gathers_until = None
+        if self.answers.ready:
             effects.extend(self.answers.commit(settlement))
         if paused:
             # Rather than let claims lapse, which would count against us.
@@ -253,22 +252,17 @@ class Volunteer(msgspec.Struct):
                 until = Millis(now + settlement.manifest.lease_ms)
                 entries.append(Claim(tuple(sorted(picked))))
                 near = sources()
-                for number in picked:
-                    settlement.leases.claim(self.me, number, now, debtor)
-                    self._hold(number, now, until)
-                    effects.append(Execute(settlement.job, number, near))
+                settlement.leases.claim(self.me, picked, now, debtor)
+                self._hold(picked, now, until)
+                effects += [Execute(settlement.job, number, near) for number in picked]
         return entries, effects
 
-    def _gathers(self, now: Millis) -> bool:
-        """Whether more answers come so soon that those that are ready wait for them: a frame costs
-        everybody as much for one answer as for a hundred."""
-        if not self.held or self.mean_ms is None or self.mean_ms >= QUICK_UNIT_MS:
+    def _commits_soon(self) -> bool:
+        """Whether a frame with commitments is to come in a moment, and none is being written now.
+        Reveals go along with it: a frame costs everybody as much for one entry as for ten."""
+        if self.answers.ready or self.answers.making:
             return False
-        if len(self.answers.ready) >= COMMIT_ITEMS_MAX:
-            return False
-        if self.gathers_until is None:
-            self.gathers_until = Millis(now + GATHER_MS)
-        return now < self.gathers_until
+        return len(self.held) > rule.LEASE_UNITS_FIRST * self.slots  # only short units are so many
 
     def _doable(
         self, settlement: Settlement, now: Millis, ends_at: Millis | None, each_ms: float | None
@@ -293,7 +287,7 @@ class Volunteer(msgspec.Struct):
         due = sorted([number for number, held in self.held.items() if held.renew_at <= now])
         for number in due:
             until = Millis(now + settlement.manifest.lease_ms)
-            self._hold(number, now, until, since=self.held[number].since)
+            self._hold([number], now, until, since=self.held[number].since)
         self.quiet_until = min([held.renew_at for held in self.held.values()])
         return [Claim(tuple(due))] if due else []
 
@@ -346,15 +340,18 @@ class Volunteer(msgspec.Struct):
     ) -> list[int]:
         """Units to claim: first those that others have begun, so that answers meet."""
         picked: list[int] = []
+        if room <= 0:
+            return picked
         by = (settlement.snapshot_number, settlement.in_debt(self.me, now))
         if self.eligible_by != by:
             self.eligible_at.clear()
             self.eligible_by = by
+        early = now < settlement.everybody_at
         begun = [number for number in settlement.begun if self._free(number)]
         for number in sorted(begun, key=self.places.__getitem__):
             if len(picked) >= room:
                 return picked
-            if self._wants(settlement, number, now, counts, alone, barred):
+            if self._wants(settlement, number, now, counts, alone, barred, early):
                 picked.append(number)
         total = len(self.order)
         for _ in range(min(total, SCAN_UNITS)):
@@ -365,7 +362,7 @@ class Volunteer(msgspec.Struct):
             if (
                 number not in settlement.begun
                 and self._free(number)
-                and self._wants(settlement, number, now, counts, alone, barred)
+                and self._wants(settlement, number, now, counts, alone, barred, early)
             ):
                 picked.append(number)
         return picked
@@ -384,13 +381,14 @@ class Volunteer(msgspec.Struct):
         counts: Counts,
         alone: bool,
         barred: Callable[[int], bool],
+        early: bool,
     ) -> bool:
         # Asked of every undecided unit again and again (a quarter of a volunteer's time): what
         # costs little is asked first.
         unit = settlement.units.get(number)
         if (unit is not None and unit.final) or not budget.affordable(settlement, number):
             return False
-        at = self.eligible_at.get(number)
+        at = self.eligible_at.get(number) if early else now
         if at is None:
             at = self.eligible_at[number] = settlement.eligible_at(number, self.me, now)
         owed = None if unit is None else unit.waiting(self.me)
@@ -457,7 +455,7 @@ class Volunteer(msgspec.Struct):
     def leave(self, settlement: Settlement) -> list[Entry]:
         """The node leaves the job for now: reveal what is committed to, whoever waits for it."""
         self.open = self.opening = False
-        self.open_at = self.rescan_at = self.gathers_until = None
+        self.open_at = self.rescan_at = None
         return self.answers.leave(settlement)
 
     # ---- own frames --------------------------------------------------------------------------
@@ -549,12 +547,10 @@ class Volunteer(msgspec.Struct):
             times += [Millis(held.until - GIVE_BACK_MS) for held in self.held.values()]
         else:
             if self.held:
-                times += [held.renew_at for held in self.held.values()]
+                times.append(min([held.renew_at for held in self.held.values()]))
             if self.open_at is not None:
                 times.append(self.open_at)
             if self.open and self.rescan_at is not None:
                 times.append(self.rescan_at)
-            if self.open and self.gathers_until is not None and self.answers.ready:
-                times.append(self.gathers_until)
         times += self.answers.reveals()
         return times

@@ -104,7 +104,7 @@ class Effort(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     budget: Annotated[int, Meta(ge=1, le=BUDGET_MAX)] | None = None
 
 
-class UnitInput(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class UnitInput(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """Where a unit's input lies: pack number, offset and length in bytes, and its SHA-256."""
 
     pack: Annotated[int, Meta(ge=0, lt=MAX_PACKS)]
@@ -138,7 +138,7 @@ class PrivateTable(
                 raise ValueError("peers must be in ascending order, each once")
 
 
-class BlobRef(msgspec.Struct, frozen=True, array_like=True):
+class BlobRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A range of a blob that is wanted, and what proves that the right bytes came.
 
     ``cid`` is the blob (a model, a table, a pack, or a single output), ``offset`` and ``length``

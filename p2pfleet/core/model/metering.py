@@ -7,6 +7,7 @@ split among units has to add up again. A kilowatt-hour is 3.6 million joules.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated, Literal
 
 import msgspec
@@ -115,7 +116,7 @@ class Circumstances(msgspec.Struct, frozen=True, kw_only=True):
 UNKNOWN = Circumstances()
 
 
-class Amount(msgspec.Struct, frozen=True, kw_only=True):
+class Amount(msgspec.Struct, frozen=True, gc=False):
     """Energy, and what is known of it. Of ``energy_uj``, the price is known for ``priced_uj``
     (which cost ``cost``), the carbon intensity for ``graded_uj`` (``carbon_g``), the sun's part for
     ``sunlit_uj`` (``solar_uj``), and whether it came out of the battery for ``sourced_uj``
@@ -134,9 +135,14 @@ class Amount(msgspec.Struct, frozen=True, kw_only=True):
     battery_uj: int = 0
 
     def __add__(self, other: Amount) -> Amount:
-        ours, theirs = msgspec.structs.astuple(self), msgspec.structs.astuple(other)
-        names = self.__struct_fields__
-        return Amount(**{name: a + b for name, a, b in zip(names, ours, theirs, strict=True)})
+        return Amount.total((self, other))
+
+    @staticmethod
+    def total(amounts: Sequence[Amount]) -> Amount:
+        """All of them together."""
+        if len(amounts) == 1:
+            return amounts[0]
+        return Amount(*map(sum, zip(*map(msgspec.structs.astuple, amounts), strict=True)))
 
 
 class Entry(msgspec.Struct, frozen=True):

@@ -41,7 +41,7 @@ from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedSnapshot
 VOTES_MAX = 64
 
 
-class Ballot(msgspec.Struct, frozen=True, array_like=True):
+class Ballot(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One revealed vote, and what it is counted for.
 
     ``digest`` is what its author revealed, or what it endorsed instead; ``checks`` what the trust
@@ -112,7 +112,7 @@ def holds(
     ``votes`` are the checks of its voters, ``against`` those of the voters for each other result;
     ``snapshot`` whether the job has a trust snapshot, which limits newcomers.
     """
-    return _holds(stop, tuple(votes), tuple(map(tuple, against)), snapshot)
+    return _holds(stop, tuple(votes), tuple(map(tuple, against)) if against else (), snapshot)
 
 
 @lru_cache(maxsize=4_096)
@@ -148,7 +148,9 @@ def missing(
     snapshot: bool,
 ) -> int:
     """How many more votes for a result would certify it, each of a peer with ``checks``."""
-    return _missing(stop, tuple(votes), tuple(map(tuple, against)), checks, snapshot)
+    return _missing(
+        stop, tuple(votes), tuple(map(tuple, against)) if against else (), checks, snapshot
+    )
 
 
 def tie_break(salt: bytes, unit: int, digest: Digest) -> bytes:
@@ -156,7 +158,7 @@ def tie_break(salt: bytes, unit: int, digest: Digest) -> bytes:
     return hashlib.sha256(salt + unit.to_bytes(8, "big") + digest).digest()
 
 
-class Candidate(msgspec.Struct, frozen=True):
+class Candidate(msgspec.Struct, frozen=True, gc=False):
     """One result of a unit: the votes that count for it together, and those against it."""
 
     digest: Digest
@@ -220,6 +222,8 @@ def ranking(ballots: Sequence[Ballot], stop: StopRule, salt: bytes, unit: int) -
 
     The first one represents the unit where results are compared within a tolerance.
     """
+    if len(ballots) == 1:
+        return [Candidate(ballots[0].digest, tuple(ballots), ())]
     digests = {ballot.digest: True for ballot in ballots}
     if len(digests) < 2:  # by far the most frequent
         return [Candidate(digest, tuple(closed(ballots)), ()) for digest in digests]

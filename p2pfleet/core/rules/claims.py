@@ -13,10 +13,12 @@ from functools import lru_cache
 
 from p2pfleet.core.model.ids import PeerId
 
-LEASE_TARGET_MS = 2_000
-LEASE_UNITS_MAX = 256
+LEASE_TARGET_MS = 4_000
+LEASE_UNITS_MAX = 1_024
 LEASE_UNITS_FIRST = 2
 CLAIM_UNITS_MAX = 4_096
+RUNS_MIN = 256
+RUN_UNITS_MAX = 128
 
 
 @lru_cache(maxsize=4_096)
@@ -31,8 +33,17 @@ def preference(salt: bytes, units: int, peer: PeerId) -> list[int]:
 
 
 def preferred(salt: bytes, units: Iterable[int], peer: PeerId) -> list[int]:
-    """Some units of a job in the order in which ``peer`` would like to take them."""
-    return sorted(units, key=lambda unit: rank.__wrapped__(salt, unit, peer))
+    """Some units of a job in the order in which ``peer`` would like to take them.
+
+    Of many units it takes runs of neighbours, by its rank for the first of each: they lie side by
+    side in packs and in everybody's ledger, where scattered ones cost a page of the disk each.
+    """
+    numbers = sorted(units)
+    length = max(1, min(RUN_UNITS_MAX, len(numbers) // RUNS_MIN))
+    starts = sorted(
+        range(0, len(numbers), length), key=lambda at: rank.__wrapped__(salt, numbers[at], peer)
+    )
+    return [number for start in starts for number in numbers[start : start + length]]
 
 
 def gives_way(salt: bytes, unit: int, peer: PeerId, others: Iterable[PeerId], wanted: int) -> bool:
@@ -42,7 +53,7 @@ def gives_way(salt: bytes, unit: int, peer: PeerId, others: Iterable[PeerId], wa
 
 
 def lease_units(mean_ms: float | None, slots: int, remaining: int, volunteers: int) -> int:
-    """How many units to hold at once: about two seconds of work, at least one a slot.
+    """How many units to hold at once: about four seconds of work, at least one a slot.
 
     Never more than half a fair share of the ``remaining`` replicas among ``volunteers`` (guided
     self-scheduling: Polychronopoulos and Kuck, 1987), so that nobody holds the last units while

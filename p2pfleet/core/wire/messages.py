@@ -253,7 +253,7 @@ class Release(_Entry, frozen=True, tag=2):
     units: Annotated[tuple[UnitIndex, ...], Meta(min_length=1, max_length=4096)]
 
 
-class VoteRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class VoteRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """Points at one entry of one frame, and at one item of it (0 where an entry has no items)."""
 
     frame: FrameHashField
@@ -261,7 +261,9 @@ class VoteRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     item: Annotated[int, Meta(ge=0, lt=COMMIT_ITEMS_MAX)] = 0
 
 
-class RevealItem(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class RevealItem(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
+):
     """One unit's output: its digest, and its size in bytes."""
 
     unit: UnitIndex
@@ -298,7 +300,9 @@ class Failure(_Entry, frozen=True, tag=4):
     reason: ShortText
 
 
-class CommitItem(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class CommitItem(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
+):
     """A commitment to the output of one unit (``core/rules/commitment.py``)."""
 
     unit: UnitIndex
@@ -489,7 +493,9 @@ def frame_hash(frame: Sealed) -> FrameHash:
     return FrameHash(frame.hash)
 
 
-class Certificate(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Certificate(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
+):
     """A closed set of votes that fulfils the job's stop rule for one digest of one unit.
 
     ``votes`` are reveals and endorsements for ``digest``, ``against`` those of others for anything

@@ -6,7 +6,7 @@ import functools
 import hashlib
 import random
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any, TypeVar
@@ -92,6 +92,14 @@ class Shelf:
     def locate(self, cid: Cid) -> tuple[Path, int, int] | None:
         self.looked_up.append(cid)
         return self.places.get(cid)
+
+    def ranges(self, wanted: Sequence[tuple[Cid, int, int]]) -> Iterator[bytes | None]:
+        for cid, offset, length in wanted:
+            place = self.locate(cid)
+            if place is None or offset + length > place[2]:
+                yield None
+            else:
+                yield place[0].read_bytes()[place[1] + offset :][:length]
 
 
 class MemoryPartial:

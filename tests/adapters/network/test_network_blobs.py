@@ -127,7 +127,7 @@ async def test_many_small_ranges_are_answered_at_once(tmp_path: Path) -> None:
 
     async with node(1, blobs=shelf) as a, node(2, a.addresses) as b:
         await meet(a, b)
-        refs = [part(offset * 1000, 1 + offset) for offset in range(RANGES_MAX - 2)]
+        refs = [part(offset * 300, 1 + offset) for offset in range(RANGES_MAX - 2)]
         found = await b.bulk.fetch_small([*refs, ref_of(b"unknown"), part(99_999, 9)], a.peer)
         assert found == [
             *[data[ref.offset : ref.offset + ref.length] for ref in refs], None, None

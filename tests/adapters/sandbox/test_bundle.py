@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import onnx
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -122,3 +123,19 @@ def test_the_warm_up_model_is_a_valid_onnx_model() -> None:
 
     assert [node.op_type for node in proto.graph.node] == ["MatMul"]
     assert proto.SerializeToString() == WARM_MODEL
+
+
+@settings(deadline=None)
+@given(bundles, st.integers(-300, 300), st.integers(0, 255))
+def test_a_reader_that_remembers_the_last_bundle_reads_as_one_that_does_not(
+    given: tuple[core.Tensor, ...], place: int, value: int
+) -> None:
+    data = bytearray(core.encode_bundle(given))
+    reader = inside.BundleReader()
+    reader.read(memoryview(data))
+    data[place % len(data)] = value
+    if accepted_inside(bytes(data)):
+        assert reader.read(memoryview(data)) == inside.read_bundle(memoryview(data))
+    else:
+        with pytest.raises(inside.BadBundle):
+            reader.read(memoryview(data))

@@ -126,6 +126,7 @@ DONE_LIES: dict[str, Callable[[int], Any]] = {
     "more than the arena": lambda n: ["done", n, LIMITS.output_bytes + 1, 1],
     "an absurd size": lambda n: ["done", n, 2**63, 1],
     "negative cpu": lambda n: ["done", n, GOOD, -1],
+    "several for one": lambda n: ["several", n, [[GOOD, 1]]],
     "not a bundle": lambda n: ["done", n, b"\xff", 1],
     "a trailing byte": lambda n: ["done", n, GOOD + b"\0", 1],
     "another name": lambda n: ["done", n, bundle(z=np.ones(3, np.float32)), 1],
@@ -259,3 +260,23 @@ def test_nothing_of_the_node_is_imported_inside(tmp_path: Path) -> None:
 
     assert {"numpy", "onnxruntime", "msgpack", "p2pfleet_inside"} <= loaded, process.stderr
     assert loaded.isdisjoint({"p2pfleet", "trio", "msgspec", "libp2p", "nacl", "ssl", "onnx"})
+
+
+SEVERAL_LIES: dict[str, Any] = {
+    "none": ["several", 1, []],
+    "more than were asked": ["several", 1, [[GOOD, 1]] * 3],
+    "one for several": ["done", 1, GOOD, 1],
+    "the arena twice": ["several", 1, [[INLINE_BYTES + 1, 1]] * 2],
+    "another name later": ["several", 1, [[GOOD, 1], [bundle(z=np.ones(3, np.float32)), 1]]],
+}
+
+
+@pytest.mark.parametrize("lie", SEVERAL_LIES)
+@guarded()
+async def test_a_lie_about_several_units_is_a_crash(lie: str) -> None:
+    with scripted_child() as child:
+        job = await child.loaded()
+        await child.say(SEVERAL_LIES[lie])
+        with pytest.raises(ExecutionFault, match=r"^crash: the child broke the rules"):
+            await job.execute_some([GOOD, GOOD])
+        assert child.process.wait() == -signal.SIGKILL

@@ -6,12 +6,13 @@ from typing import Any
 
 import numpy as np
 import onnxruntime as ort
+import pytest
 import trio
 
 from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.adapters.sandbox.inside.model import session_options
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import ModelSignature, Sandbox, SandboxJob, TensorSpec
+from p2pfleet.ports import ExecutionFault, ModelSignature, Sandbox, SandboxJob, TensorSpec
 
 from . import models
 from .guarded import guarded
@@ -157,3 +158,30 @@ async def test_the_pool_and_its_jobs_are_the_ports() -> None:
         job: SandboxJob = await sandbox.load(models.doubling(), LIMITS)
 
         assert (await job.execute(bundle(x=np.ones(1, np.float32)))).outputs
+
+
+@guarded()
+async def test_units_that_share_a_call_give_what_each_gives_alone() -> None:
+    model = models.doubling("float32")
+    sizes = [3, 3, 0, 5, 40_000, *[1_000] * 40, *[1] * 300]
+    values = [np.full(size, number, np.float32) for number, size in enumerate(sizes)]
+    inputs, outputs, calls = [bundle(x=x) for x in values], [], 0
+    async with open_sandbox(CONFIG) as sandbox:
+        job = await sandbox.load(model, LIMITS)
+        while len(outputs) < len(inputs):
+            outputs += [each.outputs for each in await job.execute_some(inputs[len(outputs) :])]
+            calls += 1
+        assert outputs == [(await job.execute(each)).outputs for each in inputs]
+    assert outputs[1] == in_process(model, x=values[1])
+    assert calls < 30
+
+
+@guarded()
+async def test_the_limit_of_output_holds_for_each_unit_of_a_call() -> None:
+    small, large = (bundle(x=np.ones(size, np.float32)) for size in (200, 300))
+    async with open_sandbox(CONFIG) as sandbox:
+        job = await sandbox.load(models.doubling("float32"), Limits(2**28, 20_000, 1_024))
+        await job.execute(small)
+        assert len(await job.execute_some([small, small])) == 2
+        with pytest.raises(ExecutionFault, match=r"^output"):
+            await job.execute_some([small, large])

@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from stored_values import content, wanted
 
-from p2pfleet.adapters.store import FilePacks
+from p2pfleet.adapters.store import FilePacks, pack_index
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import cid_of, cid_text
 from p2pfleet.ports import Packs
@@ -459,3 +459,39 @@ def test_threads_add_read_and_evict_at_once(opened: Opener) -> None:
     assert packs.used_bytes <= 20_000
     used = packs.used_bytes
     assert opened(quota_bytes=20_000).used_bytes == used
+
+
+# ---- many at once ------------------------------------------------------------------------------
+
+
+def test_members_are_found_before_and_after_they_are_sorted_in_and_after_a_restart(
+    opened: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pack_index, "UNSORTED_MAX", 333)
+    members = [f"member {number}".encode() for number in range(500)]
+    packs = opened()
+    for first in range(0, 500, 10):
+        packs.add_pack(members[first : first + 10], b"job")
+    cids = [cid_of(each) for each in members]
+    assert list(packs.read_each(cids)) == members
+    packs = opened()
+    assert list(packs.read_each(cids)) == members
+    assert packs.pin_present(b"other", [cids[-1], cid_of(b"none")]) == {cids[-1]}
+    packs.remove(b"job")
+    assert [cid for cid in cids if packs.has(cid)] == cids[-10:]
+
+
+def test_reading_many_tells_of_each_what_is_wrong_with_it(opened: Opener) -> None:
+    packs = opened()
+    good, damaged = packs.add(b"good"), packs.add(b"fine")
+    packs.locate(damaged)[0].write_bytes(b"foul")
+    found = list(packs.read_each([damaged, cid_of(b"none"), good]))
+    assert [type(each) for each in found] == [P2pfleetError, KeyError, bytes]
+    assert not packs.has(damaged)
+
+
+def test_a_range_does_not_reach_into_the_next_member(opened: Opener) -> None:
+    packs = opened()
+    packs.add_pack([b"first", b"mine", b"secret"])
+    asked = [(cid_of(b"mine"), 1, 3), (cid_of(b"mine"), 1, 4), (cid_of(b"none"), 0, 1)]
+    assert list(packs.ranges(asked)) == [b"ine", None, None]

@@ -28,7 +28,7 @@ from p2pfleet.ports import BlobGate, BlobReader
 logger = logging.getLogger(__name__)
 
 MAX_REQUEST_BYTES = 256
-MAX_RANGES_REQUEST_BYTES = 4 * 1024
+MAX_RANGES_REQUEST_BYTES = 16 * 1024
 MAX_RANGES_BYTES = RANGES_BYTES + 1024
 MAX_HEADER_BYTES = 64
 _REQUESTS_PER_S = 500.0
@@ -131,20 +131,10 @@ class BlobAnswers:
     def _read(self, ranges: Sequence[BlobRange], wanted: Sequence[Cid]) -> tuple[bytes, ...]:
         found = []
         room = RANGES_BYTES
-        for each, cid in zip(ranges, wanted, strict=True):
-            found.append(b"")
-            place = self._blobs.locate(cid)
-            if place is None or each.offset + each.length > place[2] or each.length > room:
-                continue
-            path, start, _ = place
-            descriptor = _open(path)
-            if descriptor is None:
-                continue
-            try:
-                found[-1] = os.pread(descriptor, each.length, start + each.offset)
-            finally:
-                os.close(descriptor)
-            room -= each.length
+        spans = [(cid, each.offset, each.length) for each, cid in zip(ranges, wanted, strict=True)]
+        for data in self._blobs.ranges(spans):
+            found.append(b"" if data is None or len(data) > room else data)
+            room -= len(found[-1])
         return tuple(found)
 
     async def pieces(self, peer: PeerId, request: PiecesRequest) -> Pieces:

@@ -7,6 +7,7 @@ bundle in the arena and the node can check 64 MB of output without holding up it
 
 from __future__ import annotations
 
+from functools import lru_cache
 from math import prod
 from typing import NamedTuple
 
@@ -69,11 +70,40 @@ def read_bundle(data: memoryview) -> list[Entry]:
     return entries
 
 
+class BundleReader:
+    """:func:`read_bundle` for the bundles of one model, which are mostly laid out alike: one that
+    differs from the last in its elements alone is not taken apart again."""
+
+    def __init__(self) -> None:
+        self._entries: list[Entry] = []
+        self._heads: list[tuple[int, int, bytes]] = []
+        self._length = -1
+
+    def read(self, data: memoryview) -> list[Entry]:
+        """See :func:`read_bundle`; the list is not the caller's to change."""
+        if len(data) == self._length:
+            for start, stop, head in self._heads:
+                if data[start:stop] != head:
+                    break
+            else:
+                return self._entries
+        entries = read_bundle(data)
+        if entries and all(entry.dtype != "bool" for entry in entries):  # those can be wrong
+            starts = [0, *(entry.stop for entry in entries)]
+            self._heads = [
+                (start, entry.start, bytes(data[start : entry.start]))
+                for start, entry in zip(starts, entries, strict=False)
+            ]
+            self._entries, self._length = entries, len(data)
+        return entries
+
+
 def bundle_head(count: int) -> bytes:
     """What stands before the tensors of a bundle of ``count``."""
     return _array_head(count)
 
 
+@lru_cache(maxsize=MAX_TENSORS)
 def tensor_head(name: str, dtype: str, shape: tuple[int, ...]) -> bytes:
     """What stands before the data of a tensor. Raises :class:`BadBundle` if it has no encoding."""
     size = prod(shape) * ITEM_BYTES[dtype]

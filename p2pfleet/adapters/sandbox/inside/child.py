@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import msgpack
@@ -12,7 +13,7 @@ from .cpu_time import CpuWatch
 from .kernel import SharedMapping
 from .lockdown import CpuBudget, Locks, lock_down
 from .model import Fault, Model
-from .terms import INLINE_BYTES, MAX_MESSAGE_BYTES, MAX_REASON_CHARS, OWN_FD, Terms
+from .terms import CALL_US, INLINE_BYTES, MAX_MESSAGE_BYTES, MAX_REASON_CHARS, OWN_FD, Terms
 from .work import count_for
 
 CHANNEL = 0
@@ -77,17 +78,36 @@ def live(terms: Terms, origin: Origin, fds: tuple[int, int, int, int]) -> None:
             budget.stop()
             continue
         model_bytes.unmap()
-        watch = CpuWatch()
-        budget.start(terms.cpu_ms)
-        bundle = inputs.view[:payload] if isinstance(payload, int) else memoryview(payload)
         try:
-            answer = _answer(model, bundle, outputs.view, terms)
+            if isinstance(payload, list):
+                bundles = [memoryview(each) for each in payload]
+                _send(["several", number, _run(model, bundles, outputs.view, terms, budget)])
+            else:
+                bundle = inputs.view[:payload] if isinstance(payload, int) else memoryview(payload)
+                _send(["done", number, *_run(model, [bundle], outputs.view, terms, budget)[0]])
         except Fault as fault:
             _send_fault(number, fault)
-        else:
-            budget.stop()
-            _send(["done", number, answer, watch.used_us()])
+
+
+def _run(
+    model: Model, bundles: Iterable[memoryview], arena: memoryview, terms: Terms, budget: CpuBudget
+) -> list[tuple[bytes | int, int]]:
+    """The answer and the microseconds of each unit, until the reply is full or overdue."""
+    done: list[tuple[bytes | int, int]] = []
+    size = used_us = 0
+    try:
+        for bundle in bundles:
+            watch = CpuWatch()
+            budget.start(terms.cpu_ms)
+            answer = _answer(model, bundle, arena, terms)
+            done.append((answer, watch.used_us()))
+            size += answer if isinstance(answer, int) else len(answer)
+            used_us += done[-1][1]
+            if size > INLINE_BYTES or used_us > CALL_US:
+                break
+    finally:
         budget.stop()
+    return done
 
 
 def _answer(model: Model, bundle: memoryview, arena: memoryview, terms: Terms) -> bytes | int:

@@ -220,13 +220,18 @@ class CpuBudget:
     limit, which the node keeps.
     """
 
+    def __init__(self) -> None:
+        self._soft = 0
+
     def start(self, cpu_ms: int) -> None:
         """From now on, ``cpu_ms`` of CPU time."""
         soft = math.ceil(time.process_time() + cpu_ms / 1000) + 1
-        hard = resource.getrlimit(resource.RLIMIT_CPU)[1]
-        if hard != resource.RLIM_INFINITY:
-            soft = min(soft, hard)
-        resource.setrlimit(resource.RLIMIT_CPU, (soft, hard))
+        if soft != self._soft:
+            self._soft = soft
+            hard = resource.getrlimit(resource.RLIMIT_CPU)[1]
+            if hard != resource.RLIM_INFINITY:
+                soft = min(soft, hard)
+            resource.setrlimit(resource.RLIMIT_CPU, (soft, hard))
         signal.setitimer(signal.ITIMER_PROF, cpu_ms / 1000)
 
     def stop(self) -> None:

@@ -10,9 +10,16 @@ import numpy as np
 import onnxruntime as ort
 
 from .admission import Refusal, admit
-from .bundle import ITEM_BYTES, MAX_NAME_CHARS, MAX_RANK, MAX_TENSORS, BadBundle, Entry
+from .bundle import (
+    ITEM_BYTES,
+    MAX_NAME_CHARS,
+    MAX_RANK,
+    MAX_TENSORS,
+    BadBundle,
+    BundleReader,
+    Entry,
+)
 from .bundle import bundle_head as _bundle_head
-from .bundle import read_bundle as _read_bundle
 from .bundle import tensor_head as _tensor_head
 
 SESSION_ENTRIES = {
@@ -82,6 +89,7 @@ class Model:
     """
 
     def __init__(self, read: Callable[[], bytes], *, contrib_ops: bool = False) -> None:
+        self._reader = BundleReader()
         try:
             self._unranked, self._session = _admitted_session(read(), contrib_ops)
             self.inputs = _specs("input", self._session.get_inputs())
@@ -96,7 +104,7 @@ class Model:
         try:
             values = self._session.run(
                 [spec.name for spec in self.outputs],
-                _feeds(self.inputs, self._unranked, bundle),
+                _feeds(self.inputs, self._unranked, bundle, self._reader),
             )
             result = Result(self.outputs, values)
         except Fault:
@@ -127,7 +135,7 @@ class Result:
         head = _bundle_head(len(specs))
         self.size = len(head)
         for spec, value in zip(specs, values, strict=True):
-            if not isinstance(value, np.ndarray) or value.dtype.name != spec.dtype:
+            if not isinstance(value, np.ndarray) or value.dtype != spec.dtype:
                 raise Fault("model", f"output {spec.name!r} is not a tensor of {spec.dtype}")
             # Not ascontiguousarray, which turns a scalar into a list of one.
             array = np.asarray(value, order="C")
@@ -147,7 +155,7 @@ class Result:
         for head, data in self._parts:
             target[position : position + len(head)] = head
             position += len(head)
-            np.frombuffer(target, np.uint8)[position : position + data.size] = data
+            target[position : position + data.size] = data.data
             position += data.size
 
 
@@ -175,9 +183,11 @@ def _specs(role: str, nodes: list[Any]) -> tuple[Spec, ...]:
     return tuple(specs)
 
 
-def _feeds(specs: tuple[Spec, ...], unranked: frozenset[str], bundle: memoryview) -> dict[str, Any]:
+def _feeds(
+    specs: tuple[Spec, ...], unranked: frozenset[str], bundle: memoryview, reader: BundleReader
+) -> dict[str, Any]:
     try:
-        entries = _read_bundle(bundle)
+        entries = reader.read(bundle)
     except BadBundle as error:
         raise Fault("input", f"not a canonical bundle: {error}") from None
     if len(entries) != len(specs):

@@ -10,6 +10,10 @@ INLINE_BYTES = 64 * 1024
 MAX_MESSAGE_BYTES = 160 * 1024
 """The largest message on a child's channel; fits a Unix socket's default send buffer."""
 
+CALL_UNITS_MAX = 256
+CALL_US = 50_000
+"""One call holds so many units at most, and none is begun after so much CPU time."""
+
 MAX_REASON_CHARS = 300
 
 EXIT_MEMORY = 86

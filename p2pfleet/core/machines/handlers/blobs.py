@@ -79,16 +79,6 @@ def _challenge_answered(node: Node, event: ev.ChallengeAnswered, now: Millis) ->
     return []
 
 
-def _blob_arrived(node: Node, event: ev.BlobArrived, now: Millis) -> list[Effect]:
-    job = node.jobs.get(event.job)
-    if job is None:
-        return []
-    job.custody.fetched(Digest(event.ref.sha256))
-    for number in () if job.publisher is None else job.publisher.arrived(event.ref):
-        job.settlement.touched[number] = True
-    return node.advance(job, now)
-
-
 def _blob_failed(node: Node, event: ev.BlobFailed, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None:
@@ -100,7 +90,6 @@ def _blob_failed(node: Node, event: ev.BlobFailed, now: Millis) -> list[Effect]:
 
 
 HANDLERS: Table = {
-    ev.BlobArrived: _blob_arrived,
     ev.BlobFailed: _blob_failed,
     ev.ChallengeAnswered: _challenge_answered,
     ev.InputsKnown: _inputs_known,

@@ -1,4 +1,4 @@
-"""What the runtime found out about units: executed, committed to, checked, compared."""
+"""What the runtime found out about units: executed, committed to, fetched, checked, compared."""
 
 from __future__ import annotations
 
@@ -8,42 +8,63 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect
 from p2pfleet.core.machines import deciding
 from p2pfleet.core.machines.handlers import Table
+from p2pfleet.core.machines.job import Job
 from p2pfleet.core.machines.rounds import counts, rows
-from p2pfleet.core.model.ids import Millis
-from p2pfleet.core.wire.messages import Entry
+from p2pfleet.core.model.ids import Digest, Millis
 
 if TYPE_CHECKING:
     from p2pfleet.core.machines.node import Node
 
 
-def _worked(
-    node: Node, event: ev.UnitExecuted | ev.UnitFaulted | ev.UnitUnavailable, now: Millis
-) -> list[Effect]:
-    """A unit came back from the sandbox, or did not get there."""
+def _several(node: Node, event: ev.Several | ev.UnitNews, now: Millis) -> list[Effect]:
+    news = event.events if isinstance(event, ev.Several) else (event,)
     job = node.jobs.get(event.job)
+    if job is None or job.publisher is None:
+        node.executed += sum([type(each) is ev.UnitExecuted for each in news])
+    if job is None:
+        return []
+    effects: list[Effect] = []
+    for each in news:
+        if isinstance(each, ev.CommitmentsChecked):
+            effects += _checked(node, job, each, now)
+        elif isinstance(each, ev.UnitExecuted):
+            effects += _executed(job, each)
+        else:
+            _arrived(job, each)
+    return effects + node.advance(job, now)
+
+
+def _executed(job: Job, event: ev.UnitExecuted) -> list[Effect]:
+    if job.publisher is not None:
+        return job.publisher.judge.executed(job.settlement, event.unit, event.digest)
+    if job.volunteer is not None:
+        job.volunteer.executed_unit(
+            job.settlement, event.unit, event.digest, event.length, event.wall_ms
+        )
+    return []
+
+
+def _arrived(job: Job, event: ev.BlobArrived) -> None:
+    job.custody.fetched(Digest(event.ref.sha256))
+    for number in () if job.publisher is None else job.publisher.arrived(event.ref):
+        job.settlement.touched[number] = True
+
+
+def _not_executed(
+    node: Node, event: ev.UnitFaulted | ev.UnitUnavailable, now: Millis
+) -> list[Effect]:
+    """A unit failed in the sandbox, or did not get there."""
+    job, unit = node.jobs.get(event.job), event.unit
     if job is not None and job.publisher is not None:
-        judge = job.publisher.judge
-        if isinstance(event, ev.UnitExecuted):
-            effects = judge.executed(job.settlement, event.unit, event.digest)
-            return effects + node.advance(job, now)
-        judge.unable_to(job.settlement, [event.unit])
-        job.settlement.touched[event.unit] = True
+        job.publisher.judge.unable_to(job.settlement, [unit])
+        job.settlement.touched[unit] = True
         return node.advance(job, now)
-    node.executed += isinstance(event, ev.UnitExecuted)
     if job is None or job.volunteer is None:
         return []
-    entries: list[Entry] = []
-    match event:
-        case ev.UnitExecuted(unit=unit):
-            job.volunteer.executed_unit(
-                job.settlement, unit, event.digest, event.length, event.wall_ms
-            )
-        case ev.UnitFaulted(unit=unit):
-            entries = job.volunteer.faulted_unit(
-                job.settlement, unit, event.kind, event.reason, now
-            )
-        case ev.UnitUnavailable(unit=unit):
-            entries = job.volunteer.unavailable_unit(unit, now)
+    if isinstance(event, ev.UnitFaulted):
+        entries = job.volunteer.faulted_unit(job.settlement, unit, event.kind, event.reason, now)
+    else:
+        entries = job.volunteer.unavailable_unit(unit, now)
     job.write(entries, now)
     return node.advance(job, now)
 
@@ -59,27 +80,25 @@ def _commitments_made(node: Node, event: ev.CommitmentsMade, now: Millis) -> lis
     return effects + node.advance(job, now)
 
 
-def _checked(node: Node, event: ev.CommitmentsChecked, now: Millis) -> list[Effect]:
+def _checked(node: Node, job: Job, event: ev.CommitmentsChecked, now: Millis) -> list[Effect]:
     """Somebody's commitments were held against bytes that are here."""
-    job = node.jobs.get(event.job)
-    if job is None:
-        return []
     if job.publisher is not None:
-        numbers = job.publisher.judge.commitments_checked(job.settlement, event.good, event.bad)
+        job.publisher.judge.commitments_checked(job.settlement, event.good, event.bad)
         if event.lost:
             job.publisher.judge.commitments_lost(event.digest, event.lost)
             units = sorted({number for number, _, _ in event.lost})
             job.publisher.lost(event.digest, units, now)
     else:
-        numbers = sorted({number for number, _, _ in (*event.good, *event.bad)})
         for number, attempt, peer in event.bad:
             job.settlement.unit(number).opened[peer, attempt] = False
+    for key in event.good + event.bad:
+        job.settlement.touched[key[0]] = True
         if job.volunteer is not None:
-            job.volunteer.answers.opened.update((key, True) for key in (*event.good, *event.bad))
+            job.volunteer.answers.opened[key] = True
+    if not event.bad:
+        return []
     bad = sorted({number for number, _, _ in event.bad})
-    outcome = deciding.again(job.settlement, bad, now, counts(job, node.standing))
-    job.settlement.touched.update((number, True) for number in numbers)
-    return rows(job, outcome) + node.advance(job, now)
+    return rows(job, deciding.again(job.settlement, bad, now, counts(job, node.standing)))
 
 
 def _compared(node: Node, event: ev.Compared, now: Millis) -> list[Effect]:
@@ -99,10 +118,12 @@ def _compared(node: Node, event: ev.Compared, now: Millis) -> list[Effect]:
 
 
 HANDLERS: Table = {
-    ev.CommitmentsChecked: _checked,
+    ev.BlobArrived: _several,
+    ev.CommitmentsChecked: _several,
     ev.CommitmentsMade: _commitments_made,
     ev.Compared: _compared,
-    ev.UnitExecuted: _worked,
-    ev.UnitFaulted: _worked,
-    ev.UnitUnavailable: _worked,
+    ev.Several: _several,
+    ev.UnitExecuted: _several,
+    ev.UnitFaulted: _not_executed,
+    ev.UnitUnavailable: _not_executed,
 }
