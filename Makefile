@@ -4,7 +4,7 @@
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup demo test lint format long soak sim conformance fuzz bench peers bench-sandbox bench-attack lock release clean
+.PHONY: help setup demo test lint format long soak sim conformance fuzz bench profile peers bench-sandbox bench-attack lock release clean
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -34,6 +34,7 @@ help:
 	@echo '              (make fuzz SEED=7 SECONDS=600), and against the clock'
 	@echo 'make bench    p2pfleet against its targets, plain processes, and what people would use instead'
 	@echo '              (half an hour or more; make bench ARGS="--only tiny,idle" runs two parts of it)'
+	@echo 'make profile  where a volunteer and a publisher spend their time'
 	@echo 'make bench-attack'
 	@echo '              what hostile peers cost honest nodes, against a silent control'
 	@echo 'make lock     write the pins in requirements/ anew (make lock UPGRADE=1: newest versions)'
@@ -125,10 +126,11 @@ sim: $(VENV)/.stamp
 
 # ---- benchmarks ------------------------------------------------------------------------------
 
-# What people would use instead lives in an environment of its own.
+# What people would use instead lives in environments of its own.
 PEERS := .cache/peers
+HIVEMIND := .cache/hivemind
 
-peers: $(PEERS)/.stamp
+peers: $(PEERS)/.stamp $(HIVEMIND)/.stamp
 
 $(PEERS)/.stamp: $(VENV)/.stamp requirements/peers.txt
 	$(UV) venv --quiet --clear --python $(BIN)/python $(PEERS)
@@ -136,9 +138,20 @@ $(PEERS)/.stamp: $(VENV)/.stamp requirements/peers.txt
 	    requirements/peers.txt
 	@touch $@
 
+# hivemind brings torch, whose build differs from machine to machine: versions, but no hashes. Beside
+# it, what its workers need to open a model as ours do.
+$(HIVEMIND)/.stamp: $(VENV)/.stamp
+	$(BIN)/python -m venv $(HIVEMIND)
+	$(HIVEMIND)/bin/python -m pip install --quiet hivemind==1.1.12 torch==2.13.0 \
+	    $$(grep -oE '^(onnxruntime|numpy|msgspec|msgpack|trio|psutil|base58)==[^ ]+' requirements/release.txt)
+	@touch $@
+
 # Exit code 1 if a target is missed. The result is kept in tests/bench/results/bench.json.
 bench: peers
 	$(BIN)/python tests/bench/bench.py --write $(ARGS)
+
+profile: $(PEERS)/.stamp
+	$(BIN)/python tests/bench/profiles.py --write
 
 # ---- the sandbox -----------------------------------------------------------------------------
 
@@ -185,5 +198,5 @@ release: $(VENV)/.stamp
 
 clean:
 	rm -rf $(VENV) dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache \
-	    .cache/interop-js .cache/debian .cache/peers .cache/turbo-seti .cache/torch .cache/p2pfleet
+	    .cache/interop-js .cache/debian .cache/peers .cache/hivemind .cache/turbo-seti .cache/torch .cache/p2pfleet
 	find $(wildcard p2pfleet tests testnet protocol) -name __pycache__ -type d -prune -exec rm -rf {} +

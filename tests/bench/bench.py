@@ -1,11 +1,12 @@
 """p2pfleet against its targets, against what the machine can do, and against its peers.
 
-    python tests/bench/bench.py [--only tiny,idle] [--all] [--rounds 3] [--quick] [--write]
+    python tests/bench/bench.py [--only tiny,idle] [--rounds 3] [--quick] [--write]
     python tests/bench/bench.py --show
 
 Each part prints its rows; whatever was missed or could not be measured says so, and makes the exit
-code 1. ``--write`` puts the result first into ``results/bench.json``; ``--show`` prints the newest
-one from there. ``--quick`` only shows that the parts work: its figures mean nothing.
+code 1. ``--write`` puts the result first into ``results/bench.json`` and draws ``bench.svg``
+anew; ``--show`` prints the newest one from there. ``--quick`` only shows that the parts work: its
+figures mean nothing.
 """
 
 from __future__ import annotations
@@ -18,9 +19,10 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent))
-from kept import keep, newest, place
+from kept import keep, newest, newest_rows, place
 from machine import Stolen, described
-from parts import LONG, PARTS, Setting
+from parts import PARTS, Setting
+from picture import picture
 from rows import Row, document, table
 from steady_load import clean_up_when_ended
 
@@ -51,7 +53,6 @@ def measure(name: str, setting: Setting) -> tuple[list[Row], dict[str, Any]]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--only", help=f"parts, with commas between them: {', '.join(PARTS)}")
-    parser.add_argument("--all", action="store_true", help=f"with what takes long: {LONG[0]}")
     parser.add_argument("--rounds", type=int, default=ROUNDS_LEAST)
     parser.add_argument("--quick", action="store_true", help="only show that the parts work")
     parser.add_argument("--write", action="store_true", help=f"keep the result in {RESULTS.name}")
@@ -60,9 +61,7 @@ def main() -> int:
     if given.show:
         print(newest(RESULTS, PARTS))
         return 0
-    names = (
-        given.only.split(",") if given.only else [n for n in PARTS if given.all or n not in LONG]
-    )
+    names = given.only.split(",") if given.only else list(PARTS)
     if unknown := [name for name in names if name not in PARTS]:
         parser.error(f"there is no part {unknown[0]!r}; there are {', '.join(PARTS)}")
     kept = given.write and not given.quick
@@ -82,6 +81,7 @@ def main() -> int:
         parts.append(found)
     if kept:
         keep({"machine": machine, "parts": parts}, RESULTS)
+        RESULTS.with_suffix(".svg").write_text(picture(newest_rows(RESULTS, PARTS)[0]), "utf-8")
     bad = [row for row in rows if not row.holds]
     print(f"\n{len(rows) - len(bad)} of {len(rows)} rows hold")
     for row in bad:

@@ -24,11 +24,18 @@ from own_load import OwnNetwork, Run
 from p2pfleet.core.errors import P2pfleetError
 
 CHECKOUT = Path(__file__).parents[2]
-PEERS_PYTHON = CHECKOUT / ".cache" / "peers" / "bin" / "python"
-"""Of the environment that ``make peers`` makes."""
 PLAIN_2, PLAIN_4 = "2 plain processes", "4 plain processes"
-OURS, NATS = "p2pfleet", "NATS"
-PEERS = (NATS, "loky", "Dask")
+OURS, NATS = "ours (whole job)", "NATS"
+PEERS = {
+    name: CHECKOUT / ".cache" / folder / "bin" / "python"
+    for name, folder in {
+        NATS: "peers",
+        "loky": "peers",
+        "Dask": "peers",
+        "hivemind": "hivemind",
+    }.items()
+}
+"""With the interpreter of the environment that ``make peers`` makes for each."""
 WARM_UNITS = 16
 PATIENCE_S = 900.0
 END_S = 20.0
@@ -40,6 +47,15 @@ class Pace:
 
     rate: float
     cpu_ms: float
+
+    @classmethod
+    def of(cls, run: Run) -> Pace:
+        return cls(2 * run.rate, run.cpu_ms / 2)
+
+
+def middle(name: str) -> str:
+    """Under which name the middle half of our jobs stands, beside the whole."""
+    return f"{name.removesuffix(' (whole job)')} (mid-job)"
 
 
 @dataclass
@@ -60,24 +76,22 @@ class Outcome:
 def contest(
     networks: Mapping[str, OwnNetwork],
     load: Load,
-    units: int,
+    units_for: Callable[[str], int],
     rounds: int,
     note: Callable[[str], None],
 ) -> Outcome:
     """Each unit is executed twice by everybody. A peer that fails is out, and the outcome says why.
 
-    ``networks`` are ours, by the names under which they take part. Raises :class:`P2pfleetError` if
-    one of them fails, or the plain processes.
+    ``networks`` are ours, by the names under which they take part; ``units_for`` says how many
+    units each gets. Raises :class:`P2pfleetError` if one of them fails, or the plain processes.
     """
     outcome = Outcome()
-    names = [*networks, PLAIN_2, PLAIN_4]
-    if PEERS_PYTHON.exists():
-        names += PEERS
-    else:
-        outcome.problems = dict.fromkeys(PEERS, "not installed (make peers)")
+    names = [*PEERS, PLAIN_2, *networks, PLAIN_4]  # ours between its limits
+    for name, python in PEERS.items():
+        if not python.exists():
+            outcome.problems[name] = "not installed (make peers)"
     with tempfile.TemporaryDirectory(prefix="p2pfleet-contest-") as folder:
-        model, inputs = load.write(Path(folder), units)
-        _, few = load.write(Path(folder), WARM_UNITS)
+        model, few = load.write(Path(folder), WARM_UNITS)
         for network in networks.values():
             network.run(load, WARM_UNITS, seed=rounds)
         for turn in range(rounds):
@@ -85,6 +99,7 @@ def contest(
                 if name in outcome.problems:
                     continue
                 note(f"{load.name}, round {turn + 1} of {rounds}: {name}")
+                units = units_for(name)
                 try:
                     if name in networks:
                         run = networks[name].run(load, units, seed=turn)
@@ -93,11 +108,12 @@ def contest(
                                 f"Only {run.settled} of {units} units were settled."
                             )
                         outcome.runs.setdefault(name, []).append(run)
-                        pace = Pace(2 * run.rate, run.cpu_ms / 2)
+                        outcome.paces.setdefault(middle(name), []).append(Pace.of(run))
+                        pace = Pace.of(run.whole)
                     else:
                         with contestant(name, model, load.shape[0]) as measure:
                             measure(few, WARM_UNITS)
-                            pace = measure(inputs, units)
+                            pace = measure(load.write(Path(folder), units)[1], units)
                 except (P2pfleetError, OSError, psutil.Error) as error:
                     if name not in PEERS:
                         raise
@@ -115,7 +131,7 @@ def contestant(name: str, model: Path, rows: int) -> Iterator[Callable[[Path, in
     It has ``PATIENCE_S`` seconds for everything. Raises :class:`P2pfleetError` if it fails.
     """
     with tempfile.TemporaryFile() as log:
-        python = PEERS_PYTHON if name in PEERS else sys.executable
+        python = PEERS.get(name, sys.executable)
         process = subprocess.Popen(
             [python, "-m", "tests.bench.contestants", name],
             cwd=CHECKOUT,

@@ -212,12 +212,81 @@ class Nats:
         compare((one, other) for one, other in answers)
 
 
+async def _hivemind_node(peers: list[str]) -> Any:
+    from hivemind.p2p import P2P
+
+    return await P2P.create(peers, auto_nat=False, nat_port_map=False, use_relay=False)
+
+
+def _as_message(value: object) -> Any:
+    from hivemind.proto.runtime_pb2 import Tensor
+
+    return Tensor(buffer=pickle.dumps(value))
+
+
+def _serve_hivemind(peers: list[str], pipe: Connection) -> None:
+    from hivemind.proto.runtime_pb2 import Tensor
+
+    async def answer(request: Any, context: object) -> Any:
+        return _as_message(compute(pickle.loads(request.buffer)))
+
+    async def serve() -> None:
+        node = await _hivemind_node(peers)
+        await node.add_protobuf_handler("unit", answer, Tensor)
+        pipe.send(node.peer_id)
+        await asyncio.Event().wait()
+
+    asyncio.run(serve())
+
+
+class Hivemind:
+    """Calls over libp2p, each process through a daemon of go-libp2p of its own."""
+
+    CALLS_A_WORKER = 4
+
+    def __init__(self) -> None:
+        self._runner = asyncio.Runner()
+        self._node = self._runner.run(_hivemind_node([]))
+        peers = [str(address) for address in self._runner.run(self._node.get_visible_maddrs())]
+        spawn = multiprocessing.get_context("spawn")
+        pipes = []
+        for _ in range(WORKERS):
+            ours, theirs = spawn.Pipe()
+            spawn.Process(target=_serve_hivemind, args=(peers, theirs), daemon=True).start()
+            theirs.close()
+            pipes.append(ours)
+        self._workers = [pipe.recv() for pipe in pipes]
+        self._values: Values = []
+
+    def prepare(self, values: Values) -> None:
+        self._values = values
+
+    def run(self) -> None:
+        self._runner.run(self._run())
+
+    async def _run(self) -> None:
+        answers: list[list[Arrays]] = [[] for _ in self._values]
+        halves = [enumerate(self._values) for _ in range(2)]
+
+        async def feed(number: int) -> None:
+            for unit, value in halves[number % 2]:
+                request = _as_message(value)
+                reply = await self._node.call_protobuf_handler(
+                    self._workers[number], "unit", request, type(request)
+                )
+                answers[unit].append(pickle.loads(reply.buffer))
+
+        await asyncio.gather(*map(feed, [*range(WORKERS)] * self.CALLS_A_WORKER))
+        compare((one, other) for one, other in answers)
+
+
 CONTESTANTS: dict[str, Callable[[], Contestant]] = {
     "2 plain processes": lambda: Plain(2),
     "4 plain processes": lambda: Plain(4),
     "NATS": Nats,
     "loky": Loky,
     "Dask": Dask,
+    "hivemind": Hivemind,
 }
 
 

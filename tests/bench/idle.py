@@ -72,7 +72,7 @@ def measure(
                 after = [cpu_s(processes) for processes in families]
                 spent = [now - then for now, then in zip(after, before, strict=True)]
                 shares.append(100 * statistics.median(spent) / seconds)
-                sizes = [[one.memory_info().rss / 2**20 for one in some] for some in families]
+                sizes = [[one.memory_info().rss / 1e6 for one in some] for some in families]
                 memory.append(statistics.median(size[0] for size in sizes))
                 servers.append(statistics.median(sum(size[1:]) for size in sizes))
             peers = statistics.median(client.call("status")["peers"] for client in clients)
@@ -82,8 +82,8 @@ def measure(
     note = f"{peers:.0f} connections"
     return [
         Row(f"{what}, % of a core", tuple(shares), Target(0.3, False, CPU_NOISE), note=note),
-        Row(f"{what}, MiB", tuple(memory), Target(120, False), note="beside its fork server"),
-        Row(f"{what}'s fork server, MiB", tuple(servers), note="shared with its children"),
+        Row(f"{what}, MB", tuple(memory), Target(120, False), note="beside its fork server"),
+        Row(f"{what}'s fork server, MB", tuple(servers), note="shared with its children"),
         Row(
             f"{what}, KB/s sent",
             tuple(traffic),

@@ -24,6 +24,11 @@ def keep(result: dict[str, Any], file: Path) -> None:
 
 def newest(file: Path, parts: Iterable[str]) -> str:
     """The rows of each part from the newest result that has it, and where those were measured."""
+    rows, told = newest_rows(file, parts)
+    return "\n\n".join([table(rows), *told])
+
+
+def newest_rows(file: Path, parts: Iterable[str]) -> tuple[list[Row], list[str]]:
     rows: list[Row] = []
     places: dict[str, list[str]] = {}
     results = read(file)
@@ -35,7 +40,7 @@ def newest(file: Path, parts: Iterable[str]) -> str:
                 places.setdefault(place(result["machine"]), []).append(name)
                 break
     told = [f"{', '.join(names)}: {where}" for where, names in places.items()]
-    return "\n\n".join([table(rows), *told])
+    return rows, told
 
 
 def place(machine: dict[str, Any]) -> str:

@@ -4,8 +4,8 @@
 load        a unit                       in, out         limited by
 ==========  ===========================  ==============  ==================================
 tiny        a MatMul of 16 x 16          1 KB, 1 KB      everything but the model
-classifier  about 140 ms of one core     93 KB, 12 B     the model
-features    about 35 ms of one core      860 KB, 295 KB  the model, and moving the tensors
+classifier  140 to 240 ms of one core    93 KB, 12 B     the model
+features    35 to 65 ms of one core      860 KB, 295 KB  the model, and moving the tensors
 ==========  ===========================  ==============  ==================================
 
 The real ones are ResNet-50 and the first three stages of ResNet-18, with published weights that are
@@ -15,6 +15,7 @@ detector of PP-OCRv4, which the hub that this was written with does not serve.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -46,7 +47,9 @@ class Load:
             onnx.save(self.model(), model)
         inputs = folder / f"{self.name}-{units}-{seed}.npz"
         arrays: dict[str, Any] = {self.input: self.values(units, seed)}
-        np.savez(inputs, **arrays)
+        with inputs.open("wb") as file:
+            np.savez(file, **arrays)
+            os.fsync(file)  # not while somebody is being timed
         return model, inputs
 
     def values(self, units: int, seed: int) -> NDArray[np.generic]:

@@ -23,7 +23,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -51,7 +51,7 @@ class Moment:
     sandboxes (with the process that they are forked from). ``executed`` are all replicas that were
     run. ``message_bytes`` are those of all messages that nodes sent each other, ``wire_bytes`` what
     crossed the loopback device: headers, tensors and other programs' traffic included.
-    ``publisher_mb`` is the memory of the publisher's process.
+    ``publisher_mb`` is the most memory that the publisher's process has had so far.
     """
 
     at_s: float
@@ -73,8 +73,8 @@ class Run:
     """What one job took, from publishing it until the last unit was settled.
 
     ``wall_s`` includes the publisher's preparations and the first loading of the model. ``moments``
-    are the beginning, one at each share of the units that was asked for, and the end; what the job
-    took of everything is the difference between the first and the last.
+    are its announcement, one at each share of the units that was asked for, and the end; what the
+    job took of everything is the difference between the first and the last.
     """
 
     load: str
@@ -100,6 +100,19 @@ class Run:
         first, last = self._middle
         units = (last.executed - first.executed) * self._settled_by_each
         return (last.spent_s - first.spent_s) * 1000 / max(1.0, units)
+
+    @property
+    def sandboxed(self) -> float:
+        """The share of all processor time that the sandboxes took, in the middle of the job."""
+        first, last = self._middle
+        return (last.cpu_s["sandboxes"] - first.cpu_s["sandboxes"]) / (last.spent_s - first.spent_s)
+
+    @property
+    def whole(self) -> Run:
+        """The same job with all of it for its middle: from its announcement, through the model's
+        way to the volunteers and the three copies of its inputs, to the last output."""
+        first, last = self.moments[0], self.moments[-1]
+        return replace(self, moments=(first, first, last, last))
 
     @property
     def _settled_by_each(self) -> float:
@@ -156,26 +169,35 @@ class OwnNetwork:
         *,
         seed: int = 1,
         shares: tuple[float, ...] = (0.25, 0.75),
+        of_executions: bool = False,
         patience_s: float = PATIENCE_S,
         **terms: Any,
     ) -> Run:
         """Publish ``units`` units of a load, and wait until all are settled.
 
-        ``shares`` of the units, in ascending order, are where a :class:`Moment` is taken; ``terms``
-        are further fields of a submission, such as ``audit``. Raises :class:`P2pfleetError` if the
-        units are not settled in time.
+        A :class:`Moment` is taken when each of ``shares`` (ascending) of the units is settled, or
+        ``of_executions``: executed twice. ``terms`` are further fields of a submission, such as
+        ``audit``. Raises :class:`P2pfleetError` if the units are not settled in time.
         """
         model, inputs = load.write(self.folder / "loads", units, seed)
         start = time.monotonic()
-        moments = [self._moment(start, 0)]
+        before = self._moment(start, 0)
         job = self.submit(load, model, inputs, **terms)
+        # Cutting the inputs is over, which is not counted for the peers either.
+        publisher_s = sum(psutil.Process(self.pids()["publisher"]).cpu_times()[:2])
+        cpu_s = before.cpu_s | {"publisher": publisher_s}
+        moments = [replace(before, at_s=time.monotonic() - start, cpu_s=cpu_s)]
         due, first_s = [share * units for share in shares], 0.0
         while True:
             view = self.ask(self.publisher, "job", job=job)
             now_s = time.monotonic() - start
             first_s = first_s or (now_s if view["settled"] else 0.0)
-            while due and view["settled"] >= due[0]:
-                moments.append(self._moment(start, view["settled"]))
+            done, moment = view["settled"], None
+            if of_executions:
+                moment = self._moment(start, done)
+                done = (moment.executed - before.executed) / 2
+            while due and done >= due[0]:
+                moments.append(moment or self._moment(start, view["settled"]))
                 due.pop(0)
             if view["state"] != "active":
                 break
@@ -184,7 +206,8 @@ class OwnNetwork:
                     f"{view['settled']} of {units} units were settled in {patience_s:.0f} s.",
                     f"The nodes' logs are in {self.network.directory}.",
                 )
-            time.sleep(LOOK_EVERY_S)
+            # Each look costs the publisher milliseconds; only the end has to be seen at once.
+            time.sleep(LOOK_EVERY_S * (5 if view["settled"] < 0.9 * units else 1))
         moments.append(self._moment(start, view["settled"]))
         inputs.unlink()
         return Run(load.name, units, view["settled"], now_s, first_s, tuple(moments))
@@ -214,15 +237,20 @@ class OwnNetwork:
         for node in self.network.nodes:
             status = self.ask(node.number, "status")
             octets += status["traffic"]["sent_bytes"]
-            executed += status["executed"]
+            executed += status["executed"] + status["unwritten"]
             process = psutil.Process(status["pid"])
             cpu["publisher" if node.publisher else "volunteers"] += sum(process.cpu_times()[:2])
-            memory = process.memory_info().rss / 2**20 if node.publisher else memory
+            memory = _peak_mb(process.pid) if node.publisher else memory
             for child in process.children(recursive=True):
                 with suppress(psutil.NoSuchProcess):
                     cpu["sandboxes"] += sum(child.cpu_times()[:4])  # with those that ended
         wire = psutil.net_io_counters(pernic=True)[_LOOPBACK].bytes_sent
         return Moment(time.monotonic() - start, settled, executed, cpu, octets, wire, memory)
+
+
+def _peak_mb(pid: int) -> float:
+    status = Path(f"/proc/{pid}/status").read_text()
+    return int(status.partition("VmHWM:")[2].split()[0]) * 1024 / 1e6
 
 
 @contextmanager
@@ -265,7 +293,7 @@ def show(run: Run) -> None:
     )
 
 
-UNITS = {"tiny": 2_000, "classifier": 60, "features": 200}
+UNITS = {"tiny": 20_000, "classifier": 60, "features": 200}
 
 
 def main() -> int:

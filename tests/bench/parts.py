@@ -12,11 +12,12 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import bench_bulk
 import idle
-from contest import NATS, OURS, PEERS, PLAIN_2, PLAIN_4, Outcome, contest
+from contest import NATS, OURS, PEERS, PLAIN_2, PLAIN_4, Outcome, contest, middle
 from loads import LOADS
 from own_load import VOLUNTEERS, Moment, OwnNetwork, own_network
 from rows import CPU_NOISE, WALL_NOISE, Row, Series, Target, percentile, ratios
@@ -29,7 +30,6 @@ from p2pfleet.local_network import HERE, PROGRAM
 SINGLE = "ours with leases of one unit"
 LOOK_EVERY_S = 0.02
 START_PATIENCE_S = 60.0
-LARGE_PATIENCE_S = 4 * 3_600.0
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,12 @@ class Setting:
 
 def tiny(setting: Setting) -> list[Row]:
     """Units that cost nothing: what is left is the network around them."""
-    load, units = LOADS["tiny"], setting.sized(3_000, 200)
+    load = LOADS["tiny"]
+    slower = {SINGLE: 300, "Dask": 1_000, "hivemind": 3_000, "loky": 8_000}
+
+    def units(name: str) -> int:
+        return setting.sized(slower.get(name, 20_000), 200)
+
     script = str(Path(__file__).with_name("one_unit_leases.py"))
     seat = replace(HERE, command=lambda command: [sys.executable, script, *command[len(PROGRAM) :]])
     with own_network() as network, own_network(seat=seat) as single:
@@ -62,14 +67,20 @@ def tiny(setting: Setting) -> list[Row]:
             _halved(ours),
             limit=Series(PLAIN_2, _halved(found.rates(PLAIN_2))),
             peers=tuple(
-                Series(name, _halved(found.rates(name))) for name in (SINGLE, *_there(found))
+                Series(name, _halved(found.rates(name)))
+                for name in (middle(OURS), SINGLE, *_there(found))
             ),
             note=_noted(found, f"ours has leases of up to {LEASE_UNITS_MAX} units"),
         )
     ]
     target = Target(3, True, WALL_NOISE)
     if NATS in found.paces:
-        rows.append(Row("tiny unit, times NATS", ratios(ours, found.rates(NATS)), target))
+        allowed = Series(
+            "ms of processor time a unit that the target leaves",
+            tuple(2000 * (os.cpu_count() or 1) / (target.value * r) for r in found.rates(NATS)),
+        )
+        times = ratios(ours, found.rates(NATS))
+        rows.append(Row("tiny unit, times NATS", times, target, allowed, _costs(found)))
     else:
         rows.append(Row("tiny unit, times NATS", (), target, note=found.problems[NATS]))
     # Every replica fetches its input; the publisher fetches one output of each unit.
@@ -79,60 +90,82 @@ def tiny(setting: Setting) -> list[Row]:
     )
     messages = Series("in messages", tuple(run.message_bytes / run.executed for run in runs))
     what = "bytes on the wire for a tiny unit and replica, beyond its tensors"
-    note = "TCP's headers and other programs on the loopback device included"
+    note = "all that crossed the loopback device, the custodians' copies of the inputs too"
     rows.append(Row(what, beyond, Target(200, False), peers=(messages,), note=note))
     return rows
 
 
 def compute(setting: Setting) -> list[Row]:
-    """Units that are nearly all model."""
-    return _efficiency(
-        setting,
-        "classifier",
-        "compute-bound unit",
-        160,
-        cpu=0.95,
-        wall={PLAIN_4: 0.95, PLAIN_2: 0.92},
-    )
+    """Units that are nearly all model. The middle of the job is judged: before it a model of 100 MB
+    travels and is loaded, which the others have behind them when their clock starts."""
+    wall = {PLAIN_4: 0.95, PLAIN_2: 0.92}
+    return _efficiency(setting, "classifier", "compute-bound unit", 160, middle(OURS), 0.95, wall)
 
 
 def data(setting: Setting) -> list[Row]:
-    """Units whose tensors are as much work as their model."""
-    return _efficiency(setting, "features", "data-heavy unit", 400, cpu=0.82, wall={PLAIN_2: 0.80})
+    """Units whose tensors are as much work as their model. The whole job is judged: by its middle
+    most inputs have travelled already."""
+    return _efficiency(setting, "features", "data-heavy unit", 400, OURS, 0.82, {PLAIN_2: 0.80})
 
 
 def _efficiency(
-    setting: Setting, load: str, what: str, units: int, *, cpu: float, wall: dict[str, float]
+    setting: Setting,
+    load: str,
+    what: str,
+    units: int,
+    judged: str,
+    cpu: float,
+    wall: dict[str, float],
 ) -> list[Row]:
+    def units_for(name: str) -> int:
+        """The others need no run-up."""
+        return setting.sized(units // {OURS: 1, PLAIN_2: 2, PLAIN_4: 2}.get(name, 4), 8)
+
     with own_network() as network:
-        found = contest(
-            {OURS: network}, LOADS[load], setting.sized(units, 8), setting.rounds, setting.note
-        )
-    there = _there(found)
+        found = contest({OURS: network}, LOADS[load], units_for, setting.rounds, setting.note)
+    beside = [name for name in (OURS, middle(OURS), *_there(found)) if name != judged]
+    what += ", whole job" if judged == OURS else ", mid-job"
+    plain_ms = found.cpu_ms(PLAIN_2)
     rows = [
         Row(
             f"{what}, processor time of {PLAIN_2} to ours",
-            ratios(found.cpu_ms(PLAIN_2), found.cpu_ms(OURS)),
+            ratios(plain_ms, found.cpu_ms(judged)),
             Target(cpu, True, CPU_NOISE),
-            Series(f"{PLAIN_2}, ms", found.cpu_ms(PLAIN_2)),
+            Series(f"{PLAIN_2}, ms", plain_ms),
             tuple(
-                Series(name, ratios(found.cpu_ms(PLAIN_2), found.cpu_ms(name))) for name in there
+                Series(name, ratios(plain_ms, found.cpu_ms(name))) for name in (PLAIN_4, *beside)
             ),
-            _noted(found, MODELS[load]),
+            _noted(found, f"{MODELS[load]}; ms a unit: {', '.join(map(str, _costs(found)))}"),
         )
     ]
+    rows.append(
+        Row(
+            f"{what}, the sandboxes' share of our processor time",
+            tuple((run.whole if judged == OURS else run).sandboxed for run in found.runs[OURS]),
+            note="within one job, so that the machine's changing speed cancels out",
+        )
+    )
     for limit, target in wall.items():
         theirs = found.rates(limit)
         rows.append(
             Row(
                 f"{what}, speed to that of {limit}",
-                ratios(found.rates(OURS), theirs),
+                ratios(found.rates(judged), theirs),
                 Target(target, True, WALL_NOISE),
                 Series(f"{limit}, executions a second", theirs),
-                tuple(Series(name, ratios(found.rates(name), theirs)) for name in there),
+                tuple(Series(name, ratios(found.rates(name), theirs)) for name in beside),
             )
         )
     return rows
+
+
+def _costs(found: Outcome) -> tuple[Series, ...]:
+    """Milliseconds of processor time for a unit of our whole jobs, by the kind of process."""
+    runs = found.runs[OURS]
+    return tuple(
+        Series(f"our {kind}", tuple(1000 * run.cpu_s[kind] / run.settled for run in runs))
+        for kind in runs[0].cpu_s
+    )
 
 
 MODELS = {
@@ -194,50 +227,59 @@ def large(setting: Setting) -> list[Row]:
     """One job of 100,000 units: does its end cost more than its beginning?"""
     units = setting.sized(100_000, 1_000)
     # The beginning is when units come back, not while they are cut and the model is loaded.
-    shares = (0.001, *(tenth / 10 for tenth in range(1, 10)))
-    with own_network() as network:
-        setting.note(f"one job of {units:,} tiny units")
-        run = network.run(LOADS["tiny"], units, shares=shares, patience_s=LARGE_PATIENCE_S)
-    begin, tenth, *_, last_tenth, end = run.moments[1:]
-    first_ms, last_ms = _a_unit_ms(begin, tenth), _a_unit_ms(last_tenth, end)
-    what, note = f"{units:,} units in one job", "one round"
+    # By executions: the publisher lags, and settles its last tenth when all others are idle.
+    shares = (0.001, *(tenth / 10 for tenth in range(1, 11)))
+    runs = []
+    for turn in range(setting.rounds):
+        setting.note(f"one job of {units:,} tiny units, round {turn + 1} of {setting.rounds}")
+        with own_network() as network:
+            runs.append(network.run(LOADS["tiny"], units, shares=shares, of_executions=True))
+    first, fifth, last = (
+        tuple(_a_unit_ms(*run.moments[tenth : tenth + 2]) for run in runs) for tenth in (1, 5, 10)
+    )
+    beside = (
+        Series("ms a unit in the first tenth", first),
+        Series("the fifth", fifth),
+        Series("the last", last),
+        Series("seconds in all", tuple(run.wall_s for run in runs)),
+    )
+    what = f"{units:,} units in one job"
     return [
         Row(
             f"{what}, processor time of the last 10 % to that of the first",
-            (last_ms / first_ms,),
+            ratios(last, first),
             Target(1.1, False, CPU_NOISE),
-            note=f"{note}, {run.wall_s:,.0f} s, {first_ms:.2f} ms a unit in the first",
+            peers=beside,
         ),
         Row(
-            f"{what}, MiB of the publisher at most",
-            (max(moment.publisher_mb for moment in run.moments),),
+            f"{what}, MB of the publisher at most",
+            tuple(run.moments[-1].publisher_mb for run in runs),
             Target(500, False),
-            note=f"{note}, looked at at every tenth",
         ),
     ]
 
 
 def _a_unit_ms(since: Moment, until: Moment) -> float:
-    """Processor time of everything for each unit that was settled between two moments."""
-    return (until.spent_s - since.spent_s) * 1000 / max(1, until.settled - since.settled)
+    """Processor time of everything for each unit that was executed twice between two moments."""
+    return (until.spent_s - since.spent_s) * 1000 / max(1, (until.executed - since.executed) / 2)
 
 
 # ---- nodes ---------------------------------------------------------------------------------------
 
 
-def idle_node(setting: Setting) -> list[Row]:
+def idle_node(setting: Setting, paused: bool = False) -> list[Row]:
     """Nodes that have nothing to do, each with eight others."""
     nodes, seconds = setting.sized(9, 3), float(setting.sized(20, 3))
-    setting.note(f"{nodes} idle nodes")
+    setting.note(f"{nodes} {'paused' if paused else 'idle'} nodes")
     settle_s = 5.0 if setting.quick else idle.SETTLE_S
-    return idle.measure(nodes, seconds, setting.rounds, settle_s=settle_s)
+    return idle.measure(nodes, seconds, setting.rounds, paused=paused, settle_s=settle_s)
 
 
 def blob(setting: Setting) -> list[Row]:
     """A large blob from one node to another."""
     megabytes = setting.sized(256, 8)
     setting.note(f"a blob of {megabytes} MB")
-    return bench_bulk.measure(megabytes, setting.rounds)
+    return bench_bulk.measure(megabytes, 3 * setting.rounds)  # a round is a second, and noisy
 
 
 def commands(setting: Setting) -> list[Row]:
@@ -300,9 +342,8 @@ PARTS: dict[str, Callable[[Setting], list[Row]]] = {
     "first": first,
     "blob": blob,
     "idle": idle_node,
+    "paused": partial(idle_node, paused=True),
     "commands": commands,
     "start": start,
     "large": large,
 }
-LONG = ("large",)
-"""Only run when they are asked for: they take as long as all others."""

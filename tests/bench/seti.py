@@ -21,6 +21,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +37,8 @@ from p2pfleet.adapters.sandbox.inside.model import open_session
 CHECKOUT = Path(__file__).parents[2]
 MODEL = CHECKOUT / "testnet" / "jobs" / "seti" / "seti.onnx"
 ENVIRONMENT = CHECKOUT / ".cache" / "turbo-seti"
-PACKAGES = ("turbo-seti==2.3.2", "setigen==2.7.0", "numpy>=2.1,<2.4", "setuptools>=80,<81")
+PROJECT = tomllib.loads((CHECKOUT / "pyproject.toml").read_text("utf-8"))["project"]
+PACKAGES = PROJECT["optional-dependencies"]["seti"]
 MAX_DRIFT_HZ_S = 4.0
 EXTRA_MAX = 0.03
 
@@ -145,6 +147,7 @@ def main() -> int:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
+        print("setigen and turbo_seti need about two minutes", file=sys.stderr)
         peer = ask_peer(folder, options)
         observation, hits, cost = search(folder / "observation.fil", options.snr, options.coarse)
     compared = compare(observation, hits, peer["hits"])

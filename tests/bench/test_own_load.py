@@ -24,6 +24,7 @@ def test_speed_and_cost_are_those_of_the_middle() -> None:
     assert slow_at_both_ends.executed == 200
     assert slow_at_both_ends.rate == 10  # 100 executions in 5 s, two a unit
     assert slow_at_both_ends.cpu_ms == 20  # 1 s for 50 units
+    assert (slow_at_both_ends.whole.rate, slow_at_both_ends.whole.cpu_ms) == (100 / 60, 90)
 
 
 def test_executions_that_nobody_needed_do_not_make_it_faster() -> None:
