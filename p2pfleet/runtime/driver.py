@@ -189,6 +189,7 @@ class Driver:
 
     async def submit(self, event: Event) -> None:
         """Queue an event; waits while too many are queued."""
+        await trio.lowlevel.checkpoint_if_cancelled()  # a job that is shut is answered no more
         try:
             # Without a pause, so that what is told in one go reaches the core in one go.
             self._send_events.send_nowait((event, None))

@@ -22,6 +22,7 @@ from p2pfleet.ports import Bulk, Packs
 from p2pfleet.runtime.gathering import IN_MEMORY_BYTES, fetch_into_memory, fetch_together
 
 WHOLE_PACK_BYTES = 2**20
+ARRIVING_AT_ONCE = 4
 
 Fetch = Callable[[JobId, BlobRef, Sequence[PeerId]], Awaitable[None]]
 
@@ -64,6 +65,7 @@ class Inputs:
         self._fetch = fetch
         self._bulk = bulk
         self._locks: dict[Cid, trio.Lock] = {}
+        self._arriving = trio.CapacityLimiter(ARRIVING_AT_ONCE)
         self._sizes = pack_sizes(table)
 
     def length(self, number: int) -> int:
@@ -97,7 +99,8 @@ class Inputs:
             size = self._sizes[self._table.units[number].pack]
             kept = BlobRef(ref.cid, 0, size, cid_sha256(ref.cid))
         elif ref.length <= IN_MEMORY_BYTES and self._bulk is not None:
-            return await fetch_into_memory(self._bulk, ref, sources)
+            async with self._arriving:  # else other fetches would queue behind a whole lease
+                return await fetch_into_memory(self._bulk, ref, sources)
         cid = cid_from_sha256(kept.sha256)
         async with self._locks.setdefault(cid, trio.Lock()):
             await self._fetch(self._job, kept, sources)

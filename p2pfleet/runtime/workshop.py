@@ -377,10 +377,11 @@ class Workshop:
         try:
             here = await trio.to_thread.run_sync(self._packs.pin_present, bytes(job), list(wanted))
             lacking = [effect.ref for cid, effect in wanted.items() if cid not in here]
-            found = await fetch_together(self._bulk, lacking, source)
-            if found:
-                blobs = [data for _, data in found]
-                await trio.to_thread.run_sync(keep_together, self._packs, job, blobs)
+            async with self._fetches:  # it is all in memory, from however many sources
+                found = await fetch_together(self._bulk, lacking, source)
+                if found:
+                    blobs = [data for _, data in found]
+                    await trio.to_thread.run_sync(keep_together, self._packs, job, blobs)
             here.update([ref.cid for ref, _ in found])
         except P2pfleetError as error:
             if isinstance(error, DiskTrouble):
