@@ -3,8 +3,8 @@
 The files are the truth about contents; this says what lies where in them and what may go. A blob
 is *evictable* when no owner has pinned it or any of its members, but for pins that are *spare*.
 
-Members are found by their hashes, so that each new one falls on another page of their table: 20 KB
-written for an output of one. They wait *unsorted* instead, a row for a pack and a copy in memory,
+Members are found by their hashes, so that each new one falls on another page of their table: a page
+written for every output. They wait *unsorted* instead, a row for a pack and a copy in memory,
 and go into that table by the ten thousand.
 """
 

@@ -81,7 +81,7 @@ class BulkCarrier:
         if request.length < self._config.bulk_from_bytes:
             return await self._receive_by_any(source, request, block, counted)
         # A peer serves no more at a time. Waiting there instead takes a new connection for each,
-        # and when those are used up a stream of libp2p, at five times the processor time.
+        # and when those are used up a stream of libp2p, at twice the processor time.
         turn = self._turns.setdefault(source, trio.Semaphore(self._config.serves_per_peer))
         async with turn:
             return await self._receive_by_any(source, request, block, counted)
