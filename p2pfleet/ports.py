@@ -7,6 +7,7 @@ bytes whose meaning only the core knows.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Protocol
@@ -322,9 +323,12 @@ class BlobReader(Protocol):
         """File, offset and length of the blob ``cid`` (which may be a member of a pack)."""
         ...
 
-    def ranges(self, wanted: Sequence[tuple[Cid, int, int]]) -> Iterator[bytes | None]:
+    def ranges(
+        self, wanted: Sequence[tuple[Cid, int, int]], room: float = math.inf
+    ) -> Iterator[bytes | None]:
         """The bytes of each (blob, offset, length), unchecked; ``None`` for what is not here.
-        Looked up together, and read as they are taken."""
+        Looked up together, and read as they are taken: ``room`` bytes at most, and ``None`` for
+        what does not fit any more."""
         ...
 
 

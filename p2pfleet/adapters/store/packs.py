@@ -9,6 +9,7 @@ right whatever a crash left between the two.
 from __future__ import annotations
 
 import logging
+import math
 import shutil
 import threading
 import time
@@ -207,16 +208,21 @@ class FilePacks:
             except (KeyError, P2pfleetError) as error:
                 yield error
 
-    def ranges(self, wanted: Sequence[tuple[Cid, int, int]]) -> Iterator[bytes | None]:
+    def ranges(
+        self, wanted: Sequence[tuple[Cid, int, int]], room: float = math.inf
+    ) -> Iterator[bytes | None]:
         """The bytes of each (blob, offset, length), unchecked; see the port."""
         with self._lock:
             places = self._places([cid for cid, _, _ in wanted])
-        return self._files.read_spans(
-            (place.blob, place.offset + offset, length)
-            if (place := places.get(cid)) is not None and offset + length <= place.length
-            else None
-            for cid, offset, length in wanted
-        )
+        spans: list[tuple[Cid, int, int] | None] = []
+        for cid, offset, length in wanted:
+            place = places.get(cid)
+            if place is None or offset + length > place.length or length > room:
+                spans.append(None)
+            else:
+                spans.append((place.blob, place.offset + offset, length))
+                room -= length
+        return self._files.read_spans(spans)
 
     # ---- pins --------------------------------------------------------------------------------
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import math
 import random
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -93,12 +94,15 @@ class Shelf:
         self.looked_up.append(cid)
         return self.places.get(cid)
 
-    def ranges(self, wanted: Sequence[tuple[Cid, int, int]]) -> Iterator[bytes | None]:
+    def ranges(
+        self, wanted: Sequence[tuple[Cid, int, int]], room: float = math.inf
+    ) -> Iterator[bytes | None]:
         for cid, offset, length in wanted:
             place = self.locate(cid)
-            if place is None or offset + length > place[2]:
+            if place is None or offset + length > place[2] or length > room:
                 yield None
             else:
+                room -= length
                 yield place[0].read_bytes()[place[1] + offset :][:length]
 
 

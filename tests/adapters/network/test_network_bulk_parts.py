@@ -9,6 +9,7 @@ import threading
 from typing import Any
 
 import pytest
+import trio
 from cryptography import x509
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -142,7 +143,7 @@ def test_a_ticket_is_good_once_in_time_and_for_its_owner_only(acts: list[Any]) -
 # ---- the threads' side of a connection -----------------------------------------------------------
 
 
-def pair() -> tuple[TlsSocket, Any]:
+def pair(stall_s: float = 5) -> tuple[TlsSocket, Any]:
     """A dialler for threads, and the server's end of it."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         ours = socket.create_connection(listening.getsockname())
@@ -153,10 +154,31 @@ def pair() -> tuple[TlsSocket, Any]:
         target=lambda: ends.append(own.context.wrap_socket(theirs, server_side=True))
     )
     thread.start()
-    tls = TlsSocket(ours, dialling_context(), False, 5)
+    tls = TlsSocket(ours, dialling_context(), False, stall_s)
     tls.handshake()
     thread.join(10)
     return tls, ends[0]
+
+
+def test_drops_of_a_record_that_never_ends_are_no_progress() -> None:
+    reader, writer = pair(stall_s=1)
+
+    async def drip() -> None:
+        os.write(writer.fileno(), bytes.fromhex("1703034000"))  # the head of a record of 16 KiB
+        while True:
+            os.write(writer.fileno(), b"x")
+            await trio.sleep(0.05)
+
+    async def read() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(drip)
+            with pytest.raises(StreamFailed, match="nothing moved"):
+                await reader.run(trio.CapacityLimiter(1), 20, reader.receive_exactly, 1)
+            nursery.cancel_scope.cancel()
+        reader.abort()
+
+    with writer:
+        trio.run(read)
 
 
 @given(

@@ -495,3 +495,6 @@ def test_a_range_does_not_reach_into_the_next_member(opened: Opener) -> None:
     packs.add_pack([b"first", b"mine", b"secret"])
     asked = [(cid_of(b"mine"), 1, 3), (cid_of(b"mine"), 1, 4), (cid_of(b"none"), 0, 1)]
     assert list(packs.ranges(asked)) == [b"ine", None, None]
+    cid, offset, _ = asked[0]
+    much = [*asked, asked[0], (cid, offset, 2)]
+    assert list(packs.ranges(much, room=5)) == [b"ine", None, None, None, b"in"]

@@ -129,13 +129,8 @@ class BlobAnswers:
         return found
 
     def _read(self, ranges: Sequence[BlobRange], wanted: Sequence[Cid]) -> tuple[bytes, ...]:
-        found = []
-        room = RANGES_BYTES
         spans = [(cid, each.offset, each.length) for each, cid in zip(ranges, wanted, strict=True)]
-        for data in self._blobs.ranges(spans):
-            found.append(b"" if data is None or len(data) > room else data)
-            room -= len(found[-1])
-        return tuple(found)
+        return tuple(data or b"" for data in self._blobs.ranges(spans, RANGES_BYTES))
 
     async def pieces(self, peer: PeerId, request: PiecesRequest) -> Pieces:
         """Which pieces are here, and which ``peer`` should take; waits a while for news of a blob

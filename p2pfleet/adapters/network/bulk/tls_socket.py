@@ -50,6 +50,7 @@ class TlsSocket:
             plain.close()
             raise StreamFailed(f"the connection ended: {error}") from error
         self._plain = plain
+        self._stall_s = stall_s
         self._working = False
         self._over = False
 
@@ -169,10 +170,13 @@ class TlsSocket:
 
     def _read_into(self, view: memoryview) -> int:
         """Some bytes into ``view``; how many, 0 at the end."""
+        until = time.monotonic() + self._stall_s
         while True:
             try:
                 return self._tls.read(len(view), view)  # type: ignore[return-value]
             except ssl.SSLWantReadError:
+                if time.monotonic() > until:  # drops of a record that never ends are no progress
+                    raise TimeoutError from None
                 if not self._pull():
                     return 0
 
