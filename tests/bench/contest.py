@@ -17,6 +17,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import bare_bytes
 import psutil
 from loads import Load
 from own_load import OwnNetwork, Run
@@ -60,10 +61,12 @@ def middle(name: str) -> str:
 
 @dataclass
 class Outcome:
-    """The paces of all rounds by contestant, why some are missing, and what our own jobs took."""
+    """The paces of all rounds by contestant, why some are missing, what our own jobs took, and
+    what their bytes alone take (``bare_bytes.py``)."""
 
     paces: dict[str, list[Pace]] = field(default_factory=dict)
     runs: dict[str, list[Run]] = field(default_factory=dict)
+    bare_ms: list[float] = field(default_factory=list)
     problems: dict[str, str] = field(default_factory=dict)
 
     def rates(self, name: str) -> tuple[float, ...]:
@@ -95,6 +98,9 @@ def contest(
         for network in networks.values():
             network.run(load, WARM_UNITS, seed=rounds)
         for turn in range(rounds):
+            outcome.bare_ms.append(
+                bare_bytes.cpu_ms(load.input_bytes, load.output_bytes, units_for(OURS))
+            )
             for name in names[turn % len(names) :] + names[: turn % len(names)]:
                 if name in outcome.problems:
                     continue

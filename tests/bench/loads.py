@@ -10,7 +10,8 @@ features    35 to 65 ms of one core      860 KB, 295 KB  the model, and moving t
 
 The real ones are ResNet-50 and the first three stages of ResNet-18, with published weights that are
 fetched by name from the model hub: as much work, and as many bytes, as the recogniser and the
-detector of PP-OCRv4, which the hub that this was written with does not serve.
+detector of PP-OCRv4, which the hub that this was written with does not serve. Who has those
+measures with them instead (``ocr.py``).
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import ocr
 import onnx
 from numpy.typing import NDArray
 from onnx import TensorProto, helper, numpy_helper
@@ -38,6 +40,15 @@ class Load:
     input: str
     shape: tuple[int, ...]
     dtype: str
+    output_bytes: int
+    title: str
+
+    def __str__(self) -> str:
+        return f"{self.title}, {self.input_bytes:,} B in, {self.output_bytes:,} B out"
+
+    @property
+    def input_bytes(self) -> int:
+        return self.values(1, 0).nbytes
 
     def write(self, folder: Path, units: int, seed: int = 1) -> tuple[Path, Path]:
         """The files of the model and of inputs for so many units, to be split along axis 0."""
@@ -87,11 +98,18 @@ def _features() -> onnx.ModelProto:
     return features("timm/resnet18.a1_in1k", 256, 280, 3)
 
 
+_RESNETS = (
+    Load("classifier", _classifier, "picture", (1, 176, 176, 3), "uint8", 12, "ResNet-50"),
+    Load("features", _features, "x", (1, 3, 256, 280), "float32", 294_912, "ResNet-18"),
+)
+_OCR = (
+    Load("classifier", ocr.recogniser, "lines", ocr.LINES, "uint8", 640, "the OCR recogniser"),
+    Load("features", ocr.detector, "x", ocr.PAGE, "float32", 286_720, "the OCR detector"),
+)
 LOADS = {
     load.name: load
     for load in (
-        Load("tiny", _tiny, "x", (16, 16), "float32"),
-        Load("classifier", _classifier, "picture", (1, 176, 176, 3), "uint8"),
-        Load("features", _features, "x", (1, 3, 256, 280), "float32"),
+        Load("tiny", _tiny, "x", (16, 16), "float32", 1024, "a MatMul"),
+        *(_OCR if ocr.FOLDER else _RESNETS),
     )
 }

@@ -84,7 +84,7 @@ def tiny(setting: Setting) -> list[Row]:
     else:
         rows.append(Row("tiny unit, times NATS", (), target, note=found.problems[NATS]))
     # Every replica fetches its input; the publisher fetches one output of each unit.
-    size, runs = int(load.values(1, 0).nbytes), found.runs[OURS]
+    size, runs = load.input_bytes, found.runs[OURS]
     beyond = tuple(
         (run.wire_bytes - size * (run.executed + run.settled)) / run.executed for run in runs
     )
@@ -96,7 +96,7 @@ def tiny(setting: Setting) -> list[Row]:
 
 
 def compute(setting: Setting) -> list[Row]:
-    """Units that are nearly all model. The middle of the job is judged: before it a model of 100 MB
+    """Units that are nearly all model. The middle of the job is judged: before it the model
     travels and is loaded, which the others have behind them when their clock starts."""
     wall = {PLAIN_4: 0.95, PLAIN_2: 0.92}
     return _efficiency(setting, "classifier", "compute-bound unit", 160, middle(OURS), 0.95, wall)
@@ -135,7 +135,7 @@ def _efficiency(
             tuple(
                 Series(name, ratios(plain_ms, found.cpu_ms(name))) for name in (PLAIN_4, *beside)
             ),
-            _noted(found, f"{MODELS[load]}; ms a unit: {', '.join(map(str, _costs(found)))}"),
+            _noted(found, f"{LOADS[load]}; ms a unit: {', '.join(map(str, _costs(found)))}"),
         )
     ]
     rows.append(
@@ -143,6 +143,15 @@ def _efficiency(
             f"{what}, the sandboxes' share of our processor time",
             tuple((run.whole if judged == OURS else run).sandboxed for run in found.runs[OURS]),
             note="within one job, so that the machine's changing speed cancels out",
+        )
+    )
+    rows.append(
+        Row(
+            f"{what}, that share at best: nodes that only send, hash and write",
+            tuple(
+                2 * ms / (2 * ms + bare) for ms, bare in zip(plain_ms, found.bare_ms, strict=True)
+            ),
+            limit=Series("ms a unit for that", tuple(found.bare_ms)),
         )
     )
     for limit, target in wall.items():
@@ -166,12 +175,6 @@ def _costs(found: Outcome) -> tuple[Series, ...]:
         Series(f"our {kind}", tuple(1000 * run.cpu_s[kind] / run.settled for run in runs))
         for kind in runs[0].cpu_s
     )
-
-
-MODELS = {
-    "classifier": "ResNet-50, 93 KB in, 12 B out; the target was set for an OCR recogniser like it",
-    "features": "ResNet-18, 860 KB in, 295 KB out; the target was set for an OCR detector like it",
-}
 
 
 def _halved(rates: tuple[float, ...]) -> tuple[float, ...]:

@@ -84,7 +84,8 @@ def section(network: OwnNetwork, load: str, units: int) -> Iterator[str]:
             stack.enter_context(sampled(network.pids()[node], files[title]))
         run = network.run(LOADS[load], units)
     costs = ", ".join(f"{kind} {1000 * s / units:.3g}" for kind, s in run.cpu_s.items())
-    yield f"\n## {load}: {units:,} units\n\nProcessor time a unit, ms: {costs}."
+    yield f"\n## {load}: {units:,} units of {LOADS[load]}"
+    yield f"\nProcessor time a unit, ms: {costs}."
     for title, file in files.items():
         areas, functions = tally(file.read_text())
         total = areas.total()
