@@ -9,7 +9,7 @@ features    35 to 65 ms of one core      860 KB, 295 KB  the model, and moving t
 ==========  ===========================  ==============  ==================================
 
 The real ones are ResNet-50 and the first three stages of ResNet-18, with published weights that are
-fetched by name from the model hub: as much work, and as many bytes, as the recogniser and the
+fetched by name from the model hub: twice the work of, and as many bytes as, the recogniser and the
 detector of PP-OCRv4, which the hub that this was written with does not serve. Who has those
 measures with them instead (``ocr.py``).
 """
