@@ -174,9 +174,18 @@ def test_the_liar_loses_its_vote_and_the_others_do_not(net: Testnet, tmp_path: P
     with publisher(tmp_path / "publisher", net.network) as node_:
         model = affine_model(tmp_path / "model.onnx")
         files = [str(path) for path in inputs(tmp_path / "in", 8)]
-        job = node_.client.call(
-            "submit", model=str(model), inputs=files, name="all vote", quorum=7, replicas_max=12
-        )["job"]
+        # Nobody waits for a known liar: seven honest votes could end the job before it is heard.
+        net.client(0).call("pause")
+        try:
+            job = node_.client.call(
+                "submit", model=str(model), inputs=files, name="all vote", quorum=7, replicas_max=12
+            )["job"]
+            wait_until(
+                "the other seven have voted",
+                lambda: node_.client.call("job", job=job)["votes"] >= 7 * len(files),
+            )
+        finally:
+            net.client(0).call("resume")
         liar = net.client(7).call("status")["peer"]
 
         def judged() -> bool:
