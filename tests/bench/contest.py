@@ -13,11 +13,10 @@ import sys
 import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import bare_bytes
 import psutil
 from loads import Load
 from own_load import OwnNetwork, Run
@@ -26,6 +25,7 @@ from p2pfleet.core.errors import P2pfleetError
 
 CHECKOUT = Path(__file__).parents[2]
 PLAIN_2, PLAIN_4 = "2 plain processes", "4 plain processes"
+SANDBOXES = "4 sandboxes without nodes"
 OURS, NATS = "ours (whole job)", "NATS"
 PEERS = {
     name: CHECKOUT / ".cache" / folder / "bin" / "python"
@@ -61,12 +61,10 @@ def middle(name: str) -> str:
 
 @dataclass
 class Outcome:
-    """The paces of all rounds by contestant, why some are missing, what our own jobs took, and
-    what their bytes alone take (``bare_bytes.py``)."""
+    """The paces of all rounds by contestant, why some are missing, and what our jobs took."""
 
     paces: dict[str, list[Pace]] = field(default_factory=dict)
     runs: dict[str, list[Run]] = field(default_factory=dict)
-    bare_ms: list[float] = field(default_factory=list)
     problems: dict[str, str] = field(default_factory=dict)
 
     def rates(self, name: str) -> tuple[float, ...]:
@@ -98,9 +96,6 @@ def contest(
         for network in networks.values():
             network.run(load, WARM_UNITS, seed=rounds)
         for turn in range(rounds):
-            outcome.bare_ms.append(
-                bare_bytes.cpu_ms(load.input_bytes, load.output_bytes, units_for(OURS))
-            )
             for name in names[turn % len(names) :] + names[: turn % len(names)]:
                 if name in outcome.problems:
                     continue
@@ -127,6 +122,27 @@ def contest(
                     outcome.paces.pop(name, None)
                     continue
                 outcome.paces.setdefault(name, []).append(pace)
+    return outcome
+
+
+def ceilings(load: Load, units: int, turns: int) -> Outcome:
+    """Plain processes and bare sandboxes in many short turns of so many units each.
+
+    They differ by a few per cent, and a shared machine by more from one minute to the next. Only
+    the processor time of such short turns means something.
+    """
+    outcome = Outcome()
+    with tempfile.TemporaryDirectory(prefix="p2pfleet-contest-") as folder, ExitStack() as stack:
+        model, inputs = load.write(Path(folder), units)
+        measures = {
+            name: stack.enter_context(contestant(name, model, load.shape[0]))
+            for name in (PLAIN_4, PLAIN_2, SANDBOXES)
+        }
+        for measure in measures.values():
+            measure(inputs, units)
+        for _ in range(turns):
+            for name, measure in measures.items():
+                outcome.paces.setdefault(name, []).append(measure(inputs, units))
     return outcome
 
 

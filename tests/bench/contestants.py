@@ -90,6 +90,12 @@ class Plain:
             pipe.recv()
 
 
+def _sandboxes() -> Contestant:
+    from tests.bench.bare_sandboxes import Sandboxes
+
+    return Sandboxes(WORKERS)
+
+
 # ---- the peers -----------------------------------------------------------------------------------
 
 
@@ -283,6 +289,7 @@ class Hivemind:
 CONTESTANTS: dict[str, Callable[[], Contestant]] = {
     "2 plain processes": lambda: Plain(2),
     "4 plain processes": lambda: Plain(4),
+    "4 sandboxes without nodes": _sandboxes,
     "NATS": Nats,
     "loky": Loky,
     "Dask": Dask,

@@ -7,29 +7,43 @@ unit on two different volunteers, signed, sandboxed, certified, and its results 
 from __future__ import annotations
 
 import os
+import statistics
 import subprocess
 import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
 
+import bare_bytes
 import bench_bulk
 import idle
-from contest import NATS, OURS, PEERS, PLAIN_2, PLAIN_4, Outcome, contest, middle
-from loads import LOADS
+from contest import (
+    NATS,
+    OURS,
+    PEERS,
+    PLAIN_2,
+    PLAIN_4,
+    SANDBOXES,
+    Outcome,
+    ceilings,
+    contest,
+    middle,
+)
+from loads import LOADS, Load
 from own_load import VOLUNTEERS, Moment, OwnNetwork, own_network
 from rows import CPU_NOISE, WALL_NOISE, Row, Series, Target, percentile, ratios
+from variants import SINGLE, UNKEPT, seat
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.rules.claims import LEASE_UNITS_MAX
 from p2pfleet.interruptions import Interruptions
 from p2pfleet.local_network import HERE, PROGRAM
 
-SINGLE = "ours with leases of one unit"
 LOOK_EVERY_S = 0.02
 START_PATIENCE_S = 60.0
+UNITS = 400
+SHORT_TURNS = 21
 
 
 @dataclass(frozen=True)
@@ -55,9 +69,7 @@ def tiny(setting: Setting) -> list[Row]:
     def units(name: str) -> int:
         return setting.sized(slower.get(name, 20_000), 200)
 
-    script = str(Path(__file__).with_name("one_unit_leases.py"))
-    seat = replace(HERE, command=lambda command: [sys.executable, script, *command[len(PROGRAM) :]])
-    with own_network() as network, own_network(seat=seat) as single:
+    with own_network() as network, own_network(seat=seat(SINGLE)) as single:
         networks = {OURS: network, SINGLE: single}
         found = contest(networks, load, units, setting.rounds, setting.note)
     ours = found.rates(OURS)
@@ -80,7 +92,9 @@ def tiny(setting: Setting) -> list[Row]:
             tuple(2000 * (os.cpu_count() or 1) / (target.value * r) for r in found.rates(NATS)),
         )
         times = ratios(ours, found.rates(NATS))
-        rows.append(Row("tiny unit, times NATS", times, target, allowed, _costs(found)))
+        boxed_ms = _ceilings(setting, load, 5_000).cpu_ms(SANDBOXES)
+        costs = (Series(SANDBOXES, tuple(2 * ms for ms in boxed_ms)), *_costs(found))
+        rows.append(Row("tiny unit, times NATS", times, target, allowed, costs))
     else:
         rows.append(Row("tiny unit, times NATS", (), target, note=found.problems[NATS]))
     # Every replica fetches its input; the publisher fetches one output of each unit.
@@ -98,33 +112,71 @@ def tiny(setting: Setting) -> list[Row]:
 def compute(setting: Setting) -> list[Row]:
     """Units that are nearly all model. The middle of the job is judged: before it the model
     travels and is loaded, which the others have behind them when their clock starts."""
+    load, what = LOADS["classifier"], "compute-bound unit"
+    with own_network() as network:
+        found = _contest(setting, {OURS: network}, load, fewer=3)
+    alone = _ceilings(setting, load, 12)
     wall = {PLAIN_4: 0.95, PLAIN_2: 0.92}
-    return _efficiency(setting, "classifier", "compute-bound unit", 160, middle(OURS), 0.95, wall)
+    return [
+        *_efficiency(found, load, f"{what}, mid-job", middle(OURS), 0.95, wall),
+        _ceiling(alone, what),
+    ]
 
 
 def data(setting: Setting) -> list[Row]:
     """Units whose tensors are as much work as their model. The whole job is judged: by its middle
     most inputs have travelled already."""
-    return _efficiency(setting, "features", "data-heavy unit", 400, OURS, 0.82, {PLAIN_2: 0.80})
+    load, what = LOADS["features"], "data-heavy unit"
+    with own_network() as network, own_network(seat=seat(UNKEPT)) as unkept:
+        found = _contest(setting, {OURS: network, UNKEPT: unkept}, load, fewer=2)
+    alone = _ceilings(setting, load, 32)
+    bare_ms = tuple(
+        bare_bytes.cpu_ms(load.input_bytes, load.output_bytes, setting.sized(UNITS, 8))
+        for _ in range(setting.rounds)
+    )
+    boxed_ms = [ms + statistics.median(bare_ms) / 2 for ms in alone.cpu_ms(SANDBOXES)]
+    return [
+        *_efficiency(found, load, f"{what}, whole job", OURS, 0.82, {PLAIN_2: 0.80}),
+        _ceiling(alone, what),
+        Row(
+            f"{what}, the same with nodes that only send, hash and write",
+            ratios(alone.cpu_ms(PLAIN_2), boxed_ms),
+            limit=Series("ms a unit for that", bare_ms),
+            note="an estimate: the two are measured apart, and added",
+        ),
+    ]
+
+
+def _contest(setting: Setting, ours: dict[str, OwnNetwork], load: Load, fewer: int) -> Outcome:
+    """The others need no run-up: plain processes get so many times ``fewer`` units, and the peers
+    half of that."""
+
+    def units_for(name: str) -> int:
+        part = 1 if name in ours else 2 * fewer if name in PEERS else fewer
+        return setting.sized(UNITS // part // 2 * 2, 8)
+
+    return contest(ours, load, units_for, setting.rounds, setting.note)
+
+
+def _ceilings(setting: Setting, load: Load, units: int) -> Outcome:
+    setting.note(f"{load.name}: {SANDBOXES}")
+    return ceilings(load, units, setting.sized(SHORT_TURNS, 1))
+
+
+def _ceiling(alone: Outcome, what: str) -> Row:
+    plain_ms = alone.cpu_ms(PLAIN_2)
+    return Row(
+        f"{what}, at best: processor time of {PLAIN_2} to that of {SANDBOXES}",
+        ratios(plain_ms, alone.cpu_ms(SANDBOXES)),
+        peers=(Series(PLAIN_4, ratios(plain_ms, alone.cpu_ms(PLAIN_4))),),
+        note=f"{len(plain_ms)} short turns each",
+    )
 
 
 def _efficiency(
-    setting: Setting,
-    load: str,
-    what: str,
-    units: int,
-    judged: str,
-    cpu: float,
-    wall: dict[str, float],
+    found: Outcome, load: Load, what: str, judged: str, cpu: float, wall: dict[str, float]
 ) -> list[Row]:
-    def units_for(name: str) -> int:
-        """The others need no run-up."""
-        return setting.sized(units // {OURS: 1, PLAIN_2: 2, PLAIN_4: 2}.get(name, 4), 8)
-
-    with own_network() as network:
-        found = contest({OURS: network}, LOADS[load], units_for, setting.rounds, setting.note)
-    beside = [name for name in (OURS, middle(OURS), *_there(found)) if name != judged]
-    what += ", whole job" if judged == OURS else ", mid-job"
+    beside = [name for name in (*found.runs, middle(OURS), *_there(found)) if name != judged]
     plain_ms = found.cpu_ms(PLAIN_2)
     rows = [
         Row(
@@ -135,7 +187,7 @@ def _efficiency(
             tuple(
                 Series(name, ratios(plain_ms, found.cpu_ms(name))) for name in (PLAIN_4, *beside)
             ),
-            _noted(found, f"{LOADS[load]}; ms a unit: {', '.join(map(str, _costs(found)))}"),
+            _noted(found, f"{load}; ms a unit: {', '.join(map(str, _costs(found)))}"),
         )
     ]
     rows.append(
@@ -143,15 +195,6 @@ def _efficiency(
             f"{what}, the sandboxes' share of our processor time",
             tuple((run.whole if judged == OURS else run).sandboxed for run in found.runs[OURS]),
             note="within one job, so that the machine's changing speed cancels out",
-        )
-    )
-    rows.append(
-        Row(
-            f"{what}, that share at best: nodes that only send, hash and write",
-            tuple(
-                2 * ms / (2 * ms + bare) for ms, bare in zip(plain_ms, found.bare_ms, strict=True)
-            ),
-            limit=Series("ms a unit for that", tuple(found.bare_ms)),
         )
     )
     for limit, target in wall.items():

@@ -27,7 +27,7 @@ from steady_load import clean_up_when_ended
 
 PAGE = Path(__file__).parent / "results" / "profiles.md"
 PY_SPY = PEERS[NATS].with_name("py-spy")
-UNITS = {"tiny": 30_000, "features": 400, "classifier": 160}
+UNITS = {"tiny": 30_000, "features": 400, "classifier": 400}
 NODES = {"a volunteer": "volunteer 1", "the publisher": "publisher"}
 TOP = 10
 LOOP = "trio's loop, waking threads, other libraries"
