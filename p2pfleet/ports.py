@@ -349,8 +349,9 @@ class Bulk(Protocol):
         """
         ...
 
-    async def fetch_small(self, refs: Sequence[BlobRef], source: PeerId) -> list[bytes | None]:
-        """Ask ``source`` for up to ``RANGES_MAX`` ranges of up to ``SMALL_RANGE_BYTES`` at once.
+    async def fetch_several(self, refs: Sequence[BlobRef], source: PeerId) -> list[bytes | None]:
+        """Ask ``source`` for up to ``RANGES_MAX`` ranges of up to ``SMALL_RANGE_BYTES`` at once,
+        or for up to ``REQUESTS_AHEAD`` larger ones, which arrive in memory as well.
         Each in order, its hash checked; ``None`` for what did not come."""
         ...
 

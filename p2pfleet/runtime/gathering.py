@@ -14,8 +14,8 @@ from typing import Final, Generic, TypeVar
 from p2pfleet.core.events import Event
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.model.job import BlobRef
-from p2pfleet.core.wire.names import RANGES_BYTES, RANGES_MAX, SMALL_RANGE_BYTES
-from p2pfleet.ports import BlobNotFound, Bulk
+from p2pfleet.core.wire.names import RANGES_BYTES, RANGES_MAX, REQUESTS_AHEAD, SMALL_RANGE_BYTES
+from p2pfleet.ports import Bulk
 
 AT_ONCE: Final = 512
 IN_MEMORY_BYTES: Final = 2**20
@@ -112,13 +112,7 @@ async def fetch_together(
     """
     found: list[tuple[BlobRef, bytes]] = []
     for asked in _questions(refs):
-        if asked[0].length <= SMALL_RANGE_BYTES:
-            answers = await bulk.fetch_small(asked, source)
-        else:
-            try:
-                answers = [await fetch_into_memory(bulk, asked[0], (source,))]
-            except BlobNotFound:
-                break
+        answers = await bulk.fetch_several(asked, source)
         if not any(answers):
             break
         found += [(ref, data) for ref, data in zip(asked, answers, strict=True) if data is not None]
@@ -133,14 +127,18 @@ async def fetch_into_memory(bulk: Bulk, ref: BlobRef, sources: Sequence[PeerId])
 
 
 def _questions(refs: Sequence[BlobRef]) -> list[list[BlobRef]]:
-    """Small ranges as many as one answer holds, the others each alone."""
+    """Small ranges as many as one answer holds, the others as many as may be asked ahead."""
     questions: list[list[BlobRef]] = []
     room = 0
+    larger: list[BlobRef] = []
     for ref in refs:
-        size = ref.length if ref.length <= SMALL_RANGE_BYTES else RANGES_BYTES + 1
-        if not questions or size > room or len(questions[-1]) == RANGES_MAX:
+        if ref.length > SMALL_RANGE_BYTES:
+            larger.append(ref)
+            continue
+        if not questions or ref.length > room or len(questions[-1]) == RANGES_MAX:
             questions.append([])
             room = RANGES_BYTES
         questions[-1].append(ref)
-        room -= size
-    return questions
+        room -= ref.length
+    starts = range(0, len(larger), REQUESTS_AHEAD)
+    return questions + [larger[at : at + REQUESTS_AHEAD] for at in starts]

@@ -122,6 +122,6 @@ async def test_middling_outputs_share_a_file_and_what_is_here_is_not_fetched(
             there.act(Fetch(JOB, ref_to(each), (PUBLISHER,)))
         for _ in range(5):
             await there.next(BlobArrived)
-    assert len(there.peers.asked) == 4
+    assert (there.peers.together, there.peers.asked) == ([4], [])
     assert len({packs.locate(cid_of(each))[0] for each in outputs}) == 1
     assert packs.remove(JOB) >= 500_000, "all of them were pinned"

@@ -56,7 +56,7 @@ class Peers:
             raise BlobNotFound("it was wrong")
         return PUBLISHER
 
-    async def fetch_small(self, refs: Sequence[BlobRef], source: PeerId) -> list[bytes | None]:
+    async def fetch_several(self, refs: Sequence[BlobRef], source: PeerId) -> list[bytes | None]:
         await trio.lowlevel.checkpoint()
         self.together.append(len(refs))
         return [self.shelf.get(ref.sha256) for ref in refs]

@@ -25,6 +25,7 @@ RANGES_BYTES = 256 * 1024
 PIECE_BYTES = 2**20
 MAX_PIECES = 16 * 1024
 PIECES_A_GRANT = 16
+REQUESTS_AHEAD = 8
 
 
 def announcements_topic(network: NetworkId) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,7 @@ from p2pfleet.core.wire.names import (
     BLOB_PROTOCOL,
     RANGES_BYTES,
     RANGES_MAX,
+    REQUESTS_AHEAD,
     SMALL_RANGE_BYTES,
 )
 from p2pfleet.ports import BlobNotFound, Disconnected
@@ -70,9 +72,10 @@ async def test_an_interrupted_blob_is_resumed_where_it_stood(tmp_path: Path) -> 
     async with node(1, blobs=shelf) as a:
         async with node(2, a.addresses) as b:
             await meet(a, b)
+            token = trio.lowlevel.current_trio_token()
             with trio.CancelScope() as scope:
                 partial.on_write = lambda: (
-                    trio.from_thread.run_sync(scope.cancel)
+                    trio.from_thread.run_sync(scope.cancel, trio_token=token)
                     if partial.present >= len(BIG) // 2
                     else None
                 )
@@ -128,26 +131,67 @@ async def test_many_small_ranges_are_answered_at_once(tmp_path: Path) -> None:
     async with node(1, blobs=shelf) as a, node(2, a.addresses) as b:
         await meet(a, b)
         refs = [part(offset * 300, 1 + offset) for offset in range(RANGES_MAX - 2)]
-        found = await b.bulk.fetch_small([*refs, ref_of(b"unknown"), part(99_999, 9)], a.peer)
+        found = await b.bulk.fetch_several([*refs, ref_of(b"unknown"), part(99_999, 9)], a.peer)
         assert found == [
             *[data[ref.offset : ref.offset + ref.length] for ref in refs], None, None
         ]  # fmt: skip
         # What would make the answer too long is left out of it.
         large = [part(offset, SMALL_RANGE_BYTES) for offset in range(RANGES_MAX)]
-        found = await b.bulk.fetch_small(large, a.peer)
+        found = await b.bulk.fetch_several(large, a.peer)
         fits = RANGES_BYTES // SMALL_RANGE_BYTES
         assert [blob is None for blob in found] == [False] * fits + [True] * (RANGES_MAX - fits)
-    assert await b.bulk.fetch_small(refs, a.peer) == [None] * len(refs)
+    assert await b.bulk.fetch_several(refs, a.peer) == [None] * len(refs)
+
+
+@pytest.mark.parametrize("bulk", [True, False], ids=["bulk channel", "stream"])
+@trio_test(30)
+async def test_of_larger_ranges_asked_together_each_is_given_or_denied_by_itself(
+    tmp_path: Path, bulk: bool
+) -> None:
+    shelf = Shelf(tmp_path)
+    # More than a server takes together: the rest waits its turn.
+    absent, denied, *given = [noise(90_000 + n, n) for n in range(REQUESTS_AHEAD + 3)]
+    for data in (denied, *given):
+        shelf.put(data)
+    config = msgspec.structs.replace(QUICK, bulk=bulk)
+    async with (
+        node(1, blobs=shelf, config=config, may_fetch=lambda _, cid: cid != cid_of(denied)) as a,
+        node(2, a.addresses, config=config) as b,
+    ):
+        await meet(a, b)
+        refs = [ref_of(data) for data in (absent, given[0], denied, *given[1:])]
+        assert await b.bulk.fetch_several(refs, a.peer) == [None, given[0], None, *given[1:]]
+        assert a.bulk.moved_bytes == b.bulk.moved_bytes == sum(map(len, given))
 
 
 @trio_test(30)
-async def test_who_sends_wrong_small_ranges_is_reported(tmp_path: Path) -> None:
+async def test_what_came_before_a_transfer_broke_counts_and_nobody_is_blamed(
+    tmp_path: Path,
+) -> None:
     shelf = Shelf(tmp_path)
-    shelf.put(b"wrong", cid_of(b"right"))
+    first, cut, last = [noise(600_000, n) for n in range(3)]
+    for data in (first, cut, last):
+        shelf.put(data)
+    place = shelf.locate(cid_of(cut))
+    assert place is not None
+    os.truncate(place[0], place[1] + 400_000)
+    strict = msgspec.structs.replace(QUICK, reject_limit=1)
+    async with node(1, blobs=shelf) as a, node(2, a.addresses, config=strict) as b:
+        await meet(a, b)
+        refs = [ref_of(data) for data in (first, cut, last)]
+        assert await b.bulk.fetch_several(refs, a.peer) == [first, None, None]
+        assert await b.bulk.fetch_several(refs[:1], a.peer) == [first]
+
+
+@pytest.mark.parametrize("length", [5, 300_000])
+@trio_test(30)
+async def test_who_sends_wrong_ranges_is_reported(tmp_path: Path, length: int) -> None:
+    shelf, right = Shelf(tmp_path), noise(length, 1)
+    shelf.put(noise(length, 2), cid_of(right))
     strict = msgspec.structs.replace(QUICK, reject_limit=1)
     async with node(1, blobs=shelf) as liar, node(2, liar.addresses, config=strict) as b:
         await meet(liar, b)
-        assert await b.bulk.fetch_small([ref_of(b"right")], liar.peer) == [None]
+        assert await b.bulk.fetch_several([ref_of(right)], liar.peer) == [None]
         assert (await next_of(b, Disconnected)).peer == liar.peer
 
 

@@ -462,8 +462,9 @@ async def test_a_fetch_that_is_cancelled_ends_at_once_and_leaves_no_thread(tmp_p
         try:
             lead_to(a, impostor, theirs.digest)
             partial = MemoryPartial(ref_of(DATA))
+            token = trio.lowlevel.current_trio_token()
             with trio.CancelScope() as scope:
-                partial.on_write = lambda: trio.from_thread.run_sync(scope.cancel)
+                partial.on_write = lambda: trio.from_thread.run_sync(scope.cancel, trio_token=token)
                 await b.bulk.fetch(partial, [a.peer])
             began = trio.current_time()
             assert scope.cancelled_caught

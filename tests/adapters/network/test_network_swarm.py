@@ -128,14 +128,16 @@ def hold_up(server: Any, gate: trio.Event) -> trio.Event:
     """Let a node answer requests for blobs only once ``gate`` is set; set when it was asked."""
     asked = trio.Event()
     answers = server.bulk._answers
-    opened = answers.open
+    opened = answers.opened
 
-    async def held_up(peer: PeerId, request: BlobRequest) -> Any:
+    @asynccontextmanager
+    async def held_up(peer: PeerId, requests: Sequence[BlobRequest]) -> AsyncIterator[Any]:
         asked.set()
         await gate.wait()
-        return await opened(peer, request)
+        async with opened(peer, requests) as places:
+            yield places
 
-    answers.open = held_up
+    answers.opened = held_up
     return asked
 
 
@@ -260,13 +262,14 @@ async def test_a_node_that_was_stopped_goes_on_with_the_pieces_that_are_missing(
     config = msgspec.structs.replace(CONFIG, pieces_from_bytes=2**20)
     async with fleet([source, packs("here")], config) as (a, b):
         partial = packs("again").partial(ref_of(BIG))
+        token = trio.lowlevel.current_trio_token()
         with trio.CancelScope() as scope:
             pieces = partial.pieces()
             write = pieces.write
 
             def counted(piece: int, data: Any) -> bool:
                 if sum(pieces.held()) == 5:
-                    trio.from_thread.run_sync(scope.cancel)
+                    trio.from_thread.run_sync(scope.cancel, trio_token=token)
                     raise StreamFailed("stopped")
                 return write(piece, data)
 

@@ -8,6 +8,7 @@ import os
 import secrets
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import compress
 from pathlib import Path
 
 import trio
@@ -34,6 +35,10 @@ MAX_HEADER_BYTES = 64
 _REQUESTS_PER_S = 500.0
 _BUSY_MS = 500
 _NEWS_S = 2.0
+_MORE_NEWS_S = 0.05
+
+Place = tuple[int, int]
+"""A descriptor, and the position in it where a range begins."""
 
 
 class BlobAnswers:
@@ -103,14 +108,34 @@ class BlobAnswers:
             return cid
         return cid_from_sha256(hashlib.sha256(self._nowhere + cid).digest())
 
-    async def open(self, peer: PeerId | None, request: BlobRequest) -> tuple[int, int] | None:
-        """A descriptor, which the caller closes, and a position in it where the range begins."""
-        cid = self._wanted(peer, request.cid)
-        if request.network != self._network:
-            cid = self._wanted(None, cid)
-        return await trio.to_thread.run_sync(self._open, request, cid)
+    @asynccontextmanager
+    async def opened(
+        self, peer: PeerId, requests: Sequence[BlobRequest]
+    ) -> AsyncIterator[list[Place | None]]:
+        """Where each range can be read while the block runs; ``None`` if not by ``peer``.
 
-    def _open(self, request: BlobRequest, cid: Cid) -> tuple[int, int] | None:
+        All are opened at once: else who reads the first one slowly could get an output that was
+        made meanwhile, and that nobody had a reason to deny when it was asked for.
+        """
+        wanted = [
+            (each, self._wanted(peer if each.network == self._network else None, each.cid))
+            for each in requests
+        ]
+        places: list[Place | None] = []
+
+        def open_all() -> None:
+            for request, cid in wanted:
+                places.append(self._open(request, cid))
+
+        try:
+            await trio.to_thread.run_sync(open_all)
+            self.given_bytes += sum(each.length for each in compress(requests, places))
+            yield places
+        finally:
+            for descriptor, _ in filter(None, places):
+                os.close(descriptor)
+
+    def _open(self, request: BlobRequest, cid: Cid) -> Place | None:
         found = self._blobs.locate(cid)
         if found is None:
             return self._arriving.open(cid, request.offset, request.length)
@@ -141,6 +166,7 @@ class BlobAnswers:
         answer = await self._pieces(peer, request, count)
         if answer.held and not answer.take and not answer.wait_ms:
             await self._arriving.wait(request.cid, _NEWS_S)
+            await trio.sleep(_MORE_NEWS_S)  # else a fast line costs a question for every piece
             answer = await self._pieces(peer, request, count)
         return answer
 

@@ -55,9 +55,9 @@ class Blobs:
         """See the port ``Bulk``."""
         return await self._fetcher.fetch(partial, sources)
 
-    async def fetch_small(self, refs: Sequence[BlobRef], source: PeerId) -> list[bytes | None]:
+    async def fetch_several(self, refs: Sequence[BlobRef], source: PeerId) -> list[bytes | None]:
         """See the port ``Bulk``."""
-        return await self._fetcher.fetch_small(refs, source)
+        return await self._fetcher.fetch_several(refs, source)
 
     @property
     def given_bytes(self) -> int:

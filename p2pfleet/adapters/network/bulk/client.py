@@ -9,7 +9,8 @@ from __future__ import annotations
 import logging
 import socket
 from collections import Counter, OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -43,6 +44,7 @@ _IDLE_PER_PEER = 2
 _IDLE_S = 30.0
 
 Sign = Callable[[bytes], bytes]
+Asked = Sequence[tuple[BlobRequest, Sink]]
 
 
 class BulkCarrier:
@@ -73,18 +75,23 @@ class BulkCarrier:
 
     async def receive(self, source: PeerId, request: BlobRequest, block: int, sink: Sink) -> bool:
         """See :class:`Carrier`."""
+        return (await self.receive_each(source, [(request, sink)], block))[0]
 
-        def counted(arrived: memoryview) -> None:
+    async def receive_each(self, source: PeerId, asked: Asked, block: int) -> list[bool]:
+        """:meth:`receive` for up to ``REQUESTS_AHEAD`` ranges; over TLS in one round trip."""
+
+        def counted(sink: Sink, arrived: memoryview) -> None:
             self.taken_bytes += len(arrived)
             sink(arrived)
 
-        if request.length < self._config.bulk_from_bytes:
-            return await self._receive_by_any(source, request, block, counted)
+        asked = [(request, partial(counted, sink)) for request, sink in asked]
+        if _length(asked) < self._config.bulk_from_bytes:
+            return await self._receive_by_any(source, asked, block)
         # A peer serves no more at a time. Waiting there instead takes a new connection for each,
         # and when those are used up a stream of libp2p, at twice the processor time.
         turn = self._turns.setdefault(source, trio.Semaphore(self._config.serves_per_peer))
         async with turn:
-            return await self._receive_by_any(source, request, block, counted)
+            return await self._receive_by_any(source, asked, block)
 
     async def small(self, source: PeerId, request: RangesRequest) -> tuple[bytes, ...]:
         """See :class:`Carrier`: what is small comes over libp2p."""
@@ -92,36 +99,27 @@ class BulkCarrier:
         self.taken_bytes += sum(map(len, found))
         return found
 
-    async def _receive_by_any(
-        self, source: PeerId, request: BlobRequest, block: int, sink: Sink
-    ) -> bool:
+    async def _receive_by_any(self, source: PeerId, asked: Asked, block: int) -> list[bool]:
         connection = self._kept(source)
         if connection is not None:
             try:
-                return await self._receive(connection, source, request, block, sink)
+                return await self._receive(connection, source, asked, block)
             except _NotEvenAsked as error:
                 logger.debug("a kept bulk connection to %s: %s", short_peer(source), error)
-        if request.length >= self._config.bulk_from_bytes:
+        if _length(asked) >= self._config.bulk_from_bytes:
             connection = await self._dial(source)
             if connection is not None:
-                return await self._receive(connection, source, request, block, sink)
-        return await self._fallback.receive(source, request, block, sink)
+                return await self._receive(connection, source, asked, block)
+        return [await self._fallback.receive(source, each, block, sink) for each, sink in asked]
 
     async def _receive(
-        self, connection: TlsSocket, source: PeerId, request: BlobRequest, block: int, sink: Sink
-    ) -> bool:
+        self, connection: TlsSocket, source: PeerId, asked: Asked, block: int
+    ) -> list[bool]:
+        seconds = self._config.blob_answer_s + SLOWEST_S + _length(asked) / SLOWEST_BYTES_PER_S
         self._used[source] += 1
         clean = False
         try:
-            found: bool = await connection.run(
-                self._threads,
-                self._config.blob_answer_s + SLOWEST_S + request.length / SLOWEST_BYTES_PER_S,
-                _receive,
-                connection,
-                request,
-                block,
-                sink,
-            )
+            found = await connection.run(self._threads, seconds, _receive, connection, asked, block)
             clean = True
             return found
         finally:
@@ -254,17 +252,24 @@ class _NotEvenAsked(StreamFailed):
     """The request could not be sent, or was not answered at all."""
 
 
-def _receive(connection: TlsSocket, request: BlobRequest, block: int, sink: Sink) -> bool:
-    length = request.length
+def _length(asked: Asked) -> int:
+    return sum(request.length for request, _ in asked)
+
+
+def _receive(connection: TlsSocket, asked: Asked, block: int) -> list[bool]:
     try:
-        connection.send(encoded(request))
+        connection.send(b"".join(encoded(request) for request, _ in asked))
         header = connection.receive_message(MAX_HEADER_BYTES)
     except StreamFailed as error:
         raise _NotEvenAsked(str(error)) from error
-    if not checked_header(header, length):
-        return False
-    connection.receive_blocks(length, block, sink)
-    return True
+    found: list[bool] = []
+    for request, sink in asked:
+        if found:
+            header = connection.receive_message(MAX_HEADER_BYTES)
+        found.append(checked_header(header, request.length))
+        if found[-1]:
+            connection.receive_blocks(request.length, block, sink)
+    return found
 
 
 async def _connect(host: str, port: int) -> socket.socket:

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import trio
 
 from p2pfleet.adapters.network.bulk.arriving import Arriving
+from p2pfleet.adapters.network.bulk.client import BulkCarrier
 from p2pfleet.adapters.network.bulk.control import BulkControl
 from p2pfleet.adapters.network.bulk.doubted import Doubted
-from p2pfleet.adapters.network.bulk.over_streams import Carrier, Report
+from p2pfleet.adapters.network.bulk.over_streams import Report
 from p2pfleet.adapters.network.bulk.pieces import PieceFetch
+from p2pfleet.adapters.network.bulk.tls_socket import Sink
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.containment import refused
 from p2pfleet.adapters.network.guard.limits import MAX_TRACKED_PEERS
@@ -22,12 +24,14 @@ from p2pfleet.core.errors import Malformed, Reject
 from p2pfleet.core.model.ids import Cid, NetworkId, PeerId, sha256, short_peer
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.blobs import BlobRange, BlobRequest, RangesRequest
-from p2pfleet.core.wire.names import PIECE_BYTES
+from p2pfleet.core.wire.names import PIECE_BYTES, SMALL_RANGE_BYTES
 from p2pfleet.ports import ArrivingPieces, BlobNotFound, PartialBlob
 
 logger = logging.getLogger(__name__)
 
 _DISTRUST_S = 600.0
+
+_Keep = Callable[[BlobRef, bytes], None]
 
 
 class BlobFetcher:
@@ -37,7 +41,7 @@ class BlobFetcher:
         self,
         config: NetworkConfig,
         network: NetworkId,
-        carrier: Carrier,
+        carrier: BulkCarrier,
         control: BulkControl,
         arriving: Arriving,
         report: Report,
@@ -61,26 +65,42 @@ class BlobFetcher:
                     return await self._fetch_in_pieces(partial, pieces, ordered)
             return await self._fetch_whole(partial, ordered)
 
-    async def fetch_small(self, refs: Sequence[BlobRef], source: PeerId) -> list[bytes | None]:
+    async def fetch_several(self, refs: Sequence[BlobRef], source: PeerId) -> list[bytes | None]:
         """See the port ``Bulk``."""
-        ranges = tuple(BlobRange(ref.cid, ref.offset, ref.length) for ref in refs)
-        request = RangesRequest(self._network, ranges)
+        came: dict[BlobRef, bytes | None] = {}
+
+        def keep(ref: BlobRef, data: bytes) -> None:
+            came[ref] = data if sha256(data) == ref.sha256 else None
+
+        small = all(ref.length <= SMALL_RANGE_BYTES for ref in refs)
         async with self._slots:
             try:
-                blobs = await self._carrier.small(source, request)
+                await (self._small if small else self._middling)(refs, source, keep)
             except StreamFailed as error:
-                logger.debug("small ranges of %s: %s", short_peer(source), error)
-                return [None] * len(refs)
+                logger.debug("several ranges of %s: %s", short_peer(source), error)
             except (Malformed, TooLong) as error:
-                self._report(source, Reject(f"small ranges: {error}"))
-                return [None] * len(refs)
-        found = [
-            blob if sha256(blob) == ref.sha256 else None
-            for blob, ref in zip(blobs, refs, strict=True)
-        ]
-        if any(blob and right is None for blob, right in zip(blobs, found, strict=True)):
+                self._report(source, Reject(f"several ranges: {error}"))
+        if None in came.values():
             self._wrong(source)
-        return found
+        return [came.get(ref) for ref in refs]
+
+    async def _small(self, refs: Sequence[BlobRef], source: PeerId, keep: _Keep) -> None:
+        ranges = tuple(BlobRange(ref.cid, ref.offset, ref.length) for ref in refs)
+        blobs = await self._carrier.small(source, RangesRequest(self._network, ranges))
+        for ref, data in zip(refs, blobs, strict=True):
+            if data:
+                keep(ref, data)
+
+    async def _middling(self, refs: Sequence[BlobRef], source: PeerId, keep: _Keep) -> None:
+        def asked(ref: BlobRef) -> tuple[BlobRequest, Sink]:
+            def sink(block: memoryview) -> None:
+                if len(block) == ref.length:  # a transfer that broke off is nobody's fault
+                    keep(ref, bytes(block))
+
+            return BlobRequest(self._network, ref.cid, ref.offset, ref.length), sink
+
+        longest = max(ref.length for ref in refs)
+        await self._carrier.receive_each(source, list(map(asked, refs)), longest)
 
     # ---- in pieces ---------------------------------------------------------------------------
 

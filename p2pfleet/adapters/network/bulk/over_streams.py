@@ -144,15 +144,13 @@ class BlobServer:
             raise StreamFailed("took a blob too slowly")
 
     async def _give(self, stream: Any, peer: PeerId, request: BlobRequest) -> None:
-        place = await self._answers.open(peer, request)
-        if place is None:
-            await self._send(stream, encoded(BlobHeader(found=False, length=0)))
-            return
-        descriptor, position = place
-        try:
+        async with self._answers.opened(peer, [request]) as (place,):
+            if place is None:
+                await self._send(stream, encoded(BlobHeader(found=False, length=0)))
+                return
+            descriptor, position = place
             header = encoded(BlobHeader(found=True, length=request.length))
             left = request.length
-            self._answers.given_bytes += left
             while left or header:
                 size = min(left, _DISK_BYTES)
                 data = await _pread(descriptor, size, position)
@@ -162,8 +160,6 @@ class BlobServer:
                 header = b""
                 position += size
                 left -= size
-        finally:
-            os.close(descriptor)
 
     async def _send(self, stream: Any, data: bytes) -> None:
         await write_patiently(stream, data, self._config.blob_chunk_s)

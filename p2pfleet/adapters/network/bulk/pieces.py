@@ -196,7 +196,8 @@ class PieceFetch:
                         return None
                 waited |= bool(answer.wait_ms)
                 pause = min(max(answer.wait_ms / 1000, _PAUSE_MIN_S), _PAUSE_MAX_S)
-                await self._change(pause)
+                # Who has all and wants us to wait will say the same, whatever comes from others.
+                await (trio.sleep if answer.complete and answer.wait_ms else self._change)(pause)
                 continue
             if waited:
                 # What it wanted us to find elsewhere was not to be found: next time, wait less.
@@ -294,13 +295,14 @@ class PieceFetch:
             self._tell()
 
     async def _receive(self, flight: _Flight, run: list[int], complete: bool) -> bool:
-        coming = iter(run)
+        coming, token = iter(run), trio.lowlevel.current_trio_token()
 
         def keep(block: memoryview) -> None:
             piece = next(coming)
             if len(block) == self._length(piece):
                 ours = self._pieces.write(piece, block)
-                trio.from_thread.run_sync(self._arrived, piece, flight, complete, ours)
+                # Not waited for: the end of this thread's work is told behind it, the same way.
+                token.run_sync_soon(self._arrived, piece, flight, complete, ours)
 
         request = BlobRequest(
             network=self._network,
@@ -324,7 +326,6 @@ class PieceFetch:
             if other is not flight and all(self._held[one] for one in other.pieces):
                 other.scope.cancel()
         self._arriving.progress(self._ref.cid)
-        self._tell()
 
 
 def _runs(pieces: list[int]) -> list[list[int]]:

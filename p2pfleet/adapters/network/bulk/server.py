@@ -1,7 +1,8 @@
 """The serving side of the bulk channel: accepts TCP connections, checks tickets, sends blobs.
 
 The first that a connection says, inside TLS, is its opening (see ``tickets``). Then it carries
-requests like a blob stream. A thread works on a connection only while something moves.
+requests like a blob stream. Those that come together are answered together, in their order. A
+thread works on a connection only while something moves.
 """
 
 from __future__ import annotations
@@ -11,10 +12,13 @@ import os
 import socket
 import ssl
 from collections import Counter, defaultdict
+from collections.abc import Sequence
+from functools import partial
+from itertools import compress
 
 import trio
 
-from p2pfleet.adapters.network.bulk.answers import MAX_REQUEST_BYTES, BlobAnswers, encoded
+from p2pfleet.adapters.network.bulk.answers import MAX_REQUEST_BYTES, BlobAnswers, Place, encoded
 from p2pfleet.adapters.network.bulk.certificate import OwnCertificate
 from p2pfleet.adapters.network.bulk.over_streams import Report
 from p2pfleet.adapters.network.bulk.tickets import OPENING_BYTES, Tickets
@@ -28,6 +32,7 @@ from p2pfleet.core.errors import Malformed, Reject
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.wire import codec
 from p2pfleet.core.wire.blobs import BlobHeader, BlobRequest, NoTicket, Ticket
+from p2pfleet.core.wire.names import REQUESTS_AHEAD
 
 logger = logging.getLogger(__name__)
 
@@ -187,37 +192,32 @@ class BulkServer:
                     await connection.readable()
                 if waiting.cancelled_caught:
                     return
-                data = await connection.run(
-                    self._threads, _MESSAGE_S, connection.receive_message, MAX_REQUEST_BYTES
-                )
-                request = codec.decode(data, BlobRequest, MAX_REQUEST_BYTES)
-                await self._answers.pace(peer)
-                async with self._answers.turn(peer):
-                    await self._give(connection, peer, request)
+                receive = partial(connection.receive_messages, MAX_REQUEST_BYTES, REQUESTS_AHEAD)
+                requests = [
+                    codec.decode(data, BlobRequest, MAX_REQUEST_BYTES)
+                    for data in await connection.run(self._threads, _MESSAGE_S, receive)
+                ]
+                await self._answers.pace(peer, len(requests))
+                async with self._answers.turn(peer), self._answers.opened(peer, requests) as places:
+                    length = sum(each.length for each in compress(requests, places))
+                    seconds = SLOWEST_S + length / SLOWEST_BYTES_PER_S if length else _MESSAGE_S
+                    await connection.run(
+                        self._threads, seconds, _give, connection, requests, places
+                    )
         except (Malformed, TooLong) as error:
             refused(library_id(peer), f"bulk request: {error}")
             self._report(peer, Reject(f"bulk request: {error}"))
 
-    async def _give(self, connection: TlsSocket, peer: PeerId, request: BlobRequest) -> None:
-        place = await self._answers.open(peer, request)
+
+def _give(
+    connection: TlsSocket, requests: Sequence[BlobRequest], places: Sequence[Place | None]
+) -> None:
+    for request, place in zip(requests, places, strict=True):
         if place is None:
-            absent = encoded(BlobHeader(found=False, length=0))
-            await connection.run(self._threads, _MESSAGE_S, connection.send, absent)
-            return
-        descriptor, position = place
-        try:
-            self._answers.given_bytes += request.length
-            await connection.run(
-                self._threads,
-                SLOWEST_S + request.length / SLOWEST_BYTES_PER_S,
-                connection.send_file,
-                encoded(BlobHeader(found=True, length=request.length)),
-                descriptor,
-                position,
-                request.length,
-            )
-        finally:
-            os.close(descriptor)
+            connection.send(encoded(BlobHeader(found=False, length=0)))
+        else:
+            head = encoded(BlobHeader(found=True, length=request.length))
+            connection.send_file(head, *place, request.length)
 
 
 def _opened(connection: TlsSocket) -> bytes:

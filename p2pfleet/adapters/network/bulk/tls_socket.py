@@ -17,7 +17,8 @@ import socket
 import ssl
 import time
 from collections.abc import Callable
-from typing import TypeVar
+from functools import partial
+from typing import Any, TypeVar
 
 import trio
 
@@ -63,39 +64,32 @@ class TlsSocket:
 
         Raises what ``work`` raises, and :class:`StreamFailed` when it is late.
         """
-        result: list[T] = []
-        failure: list[Exception] = []
+        done, token = trio.Event(), trio.lowlevel.current_trio_token()
+        outcomes: list[Callable[[], T]] = []
 
-        def guarded() -> None:
-            try:
-                result.append(work(*args))
-            except Exception as error:
-                failure.append(error)
+        def deliver(outcome: Any) -> None:
+            outcomes.append(outcome.unwrap)
+            token.run_sync_soon(done.set)
 
-        async def watch() -> None:
-            try:
-                await trio.sleep_forever()
-            finally:
-                if not (result or failure):
-                    self.abort()
-
-        with trio.move_on_after(seconds) as time_left:
-            async with limiter, trio.open_nursery() as nursery:
-                nursery.start_soon(watch)
+        with trio.move_on_after(seconds):
+            async with limiter:
+                # Not to_thread.run_sync, which needs a second task to notice a cancellation.
+                trio.lowlevel.start_thread_soon(partial(work, *args), deliver)
                 self._working = True
                 try:
-                    await trio.to_thread.run_sync(guarded, limiter=trio.CapacityLimiter(1))
+                    await done.wait()
                 finally:
+                    if not outcomes:
+                        self.abort()
+                    if not done.is_set():
+                        with trio.CancelScope(shield=True):
+                            await done.wait()
                     self._working = False
                     if self._over:
                         self._plain.close()
-                nursery.cancel_scope.cancel()
-        if failure:
-            raise failure[0]
-        if result:
-            return result[0]
-        assert time_left.cancelled_caught
-        raise StreamFailed(f"took longer than {seconds:.0f} s")
+        if not outcomes:
+            raise StreamFailed(f"took longer than {seconds:.0f} s")
+        return outcomes[0]()
 
     async def readable(self) -> None:
         """Wait until there is something to read, or the end."""
@@ -205,6 +199,13 @@ class TlsSocket:
         if not 0 < length <= limit:
             raise TooLong(f"a message of {length} bytes where at most {limit} are allowed")
         return self.receive_exactly(length)
+
+    def receive_messages(self, limit: int, most: int) -> list[bytes]:
+        """One message, and those that begin in the same TLS record; ``most`` in all."""
+        messages = [self.receive_message(limit)]
+        while len(messages) < most and self._tls.pending():
+            messages.append(self.receive_message(limit))
+        return messages
 
     def receive_blocks(self, length: int, block: int, sink: Sink) -> None:
         """``length`` bytes in blocks of ``block`` (the last one shorter), each given to ``sink``.
