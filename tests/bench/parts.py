@@ -94,7 +94,8 @@ def tiny(setting: Setting) -> list[Row]:
         times = ratios(ours, found.rates(NATS))
         boxed_ms = _ceilings(setting, load, 5_000).cpu_ms(SANDBOXES)
         costs = (Series(SANDBOXES, tuple(2 * ms for ms in boxed_ms)), *_costs(found))
-        rows.append(Row("tiny unit, times NATS", times, target, allowed, costs))
+        note = f"the {SANDBOXES} ran after the rounds"
+        rows.append(Row("tiny unit, times NATS", times, target, allowed, costs, note))
     else:
         rows.append(Row("tiny unit, times NATS", (), target, note=found.problems[NATS]))
     # Every replica fetches its input; the publisher fetches one output of each unit.
