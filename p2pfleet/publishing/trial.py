@@ -68,7 +68,7 @@ async def load_own(model: bytes, limits: Limits, sandbox: Sandbox, path: str) ->
         return await sandbox.load(model, limits)
     except ExecutionFault as fault:
         raise P2pfleetError(
-            f"{path} cannot be used as a model: {_plain(fault.reason)}",
+            f"{path} cannot be used as a model: {_plain(fault.reason).rstrip('.')}.",
             _LIMIT_ADVICE.get(
                 fault.kind,
                 "Volunteers would refuse it as well. It has to be an ONNX file that onnxruntime "
