@@ -15,6 +15,7 @@ import argparse
 import sys
 import time
 import traceback
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -83,7 +84,8 @@ def main() -> int:
         keep({"machine": machine, "parts": parts}, RESULTS)
         RESULTS.with_suffix(".svg").write_text(picture(newest_rows(RESULTS, PARTS)[0]), "utf-8")
     bad = [row for row in rows if not row.holds]
-    print(f"\n{len(rows) - len(bad)} of {len(rows)} rows hold")
+    verdicts = Counter(row.verdict for row in rows if row.target)
+    print("\nTargets:", ", ".join(f"{count} {verdict}" for verdict, count in verdicts.items()))
     for row in bad:
         print(f"{row.verdict}: {row.what}")
     if given.quick:
