@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shutil
+import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +13,7 @@ from typing import Any
 
 import numpy as np
 import onnxruntime
+import psutil
 import pytest
 
 from tests.e2e.local import (
@@ -43,13 +46,34 @@ def work(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@contextlib.contextmanager
+def sandboxes_stopped(net: Testnet) -> Iterator[None]:
+    """Volunteers keep blobs meanwhile, which paused ones would not, but compute nothing."""
+    clients = [net.client(number) for number in range(VOLUNTEERS)]
+    nodes = [psutil.Process(one.call("ping")["pid"]) for one in clients if one.alive()]
+    sandboxes = [child for node in nodes for child in node.children(recursive=True)]
+
+    def send(number: signal.Signals) -> None:
+        for process in sandboxes:
+            with contextlib.suppress(psutil.NoSuchProcess):  # the child of an earlier job
+                process.send_signal(number)
+
+    send(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        send(signal.SIGCONT)
+
+
 def detached(net: Testnet, work: Path, data: Path, name: str) -> str:
     """Publish with a process that is gone when this returns; the job's id."""
     began = time.monotonic()
-    found = document(
-        "submit", work / "model.onnx", work / "in", "--name", name, "--network", net.network,
-        "--data-dir", data, "--detach",
-    )  # fmt: skip
+    with sandboxes_stopped(net):  # else the job may be over before its publisher has left
+        found = document(
+            "submit", work / "model.onnx", work / "in", "--name", name, "--network", net.network,
+            "--data-dir", data, "--detach",
+        )  # fmt: skip
+    assert found["job"]["certified"] == 0
     custody = found["job"]["custody"]
     assert custody["kept"] == custody["blobs"] == 3  # model, table, one pack
     assert custody["recorded"]
