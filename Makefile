@@ -97,7 +97,7 @@ format: $(VENV)/.stamp
 # when ARGS choose no test of a half.
 PURE := $(addprefix tests/,core properties spec conformance simulation)
 test: lint
-	@$(BIN)/python -m pytest -n auto --dist worksteal -m 'not long' $(PURE) $(ARGS) || [ $$? -eq 5 ]
+	@$(BIN)/python -m pytest -n auto --dist worksteal $(PURE) $(ARGS) || [ $$? -eq 5 ]
 	$(BIN)/python -m pytest -n 2 --dist loadfile -m 'not long and not soak' \
 	    $(addprefix --ignore=,$(PURE)) $(ARGS)
 

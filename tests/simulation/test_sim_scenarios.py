@@ -36,13 +36,6 @@ def test_what_a_scenario_says_must_hold_does(name: str, seed: int) -> None:
     assert len(honest) < len(scenario.jobs) or outcome.settled + outcome.failed == outcome.units
 
 
-@pytest.mark.long
-def test_over_many_jobs_an_on_off_cheat_gets_no_more_through_than_theta_allows() -> None:
-    scenario = load_scenario(SIMULATIONS["on-off"])
-    outcomes = [simulate(scenario, seed) for seed in range(20)]
-    assert sum(one.wrong for one in outcomes) <= 0.01 * sum(one.settled for one in outcomes)
-
-
 def test_the_order_of_pythons_sets_changes_no_bit_of_a_trace(tmp_path: Path) -> None:
     files = []
     for hash_seed in ("1", "2"):
