@@ -23,7 +23,7 @@ ONLY_WHEELS := --only-binary :all: --no-binary varint --no-binary python-basecon
 
 help:
 	@echo 'make demo     the main job, end to end, on a local network of real processes'
-	@echo 'make test     everything that CI runs: lint, types, layers, tests (20 minutes)'
+	@echo 'make test     everything that CI runs: lint, types, layers, tests (25 minutes)'
 	@echo 'make lint     the quick part of it: ruff, mypy, import-linter'
 	@echo 'make format   let ruff rewrite what it can'
 	@echo 'make long     the tests that take over a minute each'
