@@ -20,6 +20,7 @@ from p2pfleet.core.rules.spending import energy_uj
 from p2pfleet.core.wire.names import PROTOCOL_VERSION
 from p2pfleet.core.wire.versions import upgrade_sentence
 from p2pfleet.ports import Ban, SandboxReport
+from p2pfleet.runtime.basis import basis_view
 from p2pfleet.runtime.steward import Steward
 
 MEANINGS = {
@@ -80,7 +81,7 @@ def custody_view(node: Node, job: Job, now: Millis) -> dict[str, Any]:
 
 def ended_view(job: Ended) -> dict[str, Any]:
     """The same of a job that needs no more work."""
-    units = job.manifest.units
+    units, settled = job.manifest.units, job.counts.get("settled", 0)
     return {
         "id": job.id.hex(),
         "name": job.manifest.name,
@@ -91,7 +92,7 @@ def ended_view(job: Ended) -> dict[str, Any]:
         "units": units,
         "open": units - sum(job.counts.values()),
         "certified": job.counts.get("certified", 0),
-        "settled": job.counts.get("settled", 0),
+        "settled": settled,
         "contested": job.counts.get("contested", 0),
         "failed": job.counts.get("failed", 0),
         "running": 0,
@@ -103,6 +104,7 @@ def ended_view(job: Ended) -> dict[str, Any]:
         "seconds": round(job.lasted_ms / 1000, 3),
         "reason": job.reason,
         "failures": [{"unit": unit, "reason": reason} for unit, reason in job.failures],
+        "basis": basis_view(job.manifest, job.audits, settled) if job.own else None,
         "custody": None,
         "key_delegate": None,
         "energy": None,

@@ -20,6 +20,7 @@ from p2pfleet.core.machines.settlement import Settlement
 from p2pfleet.core.machines.shards import ANSWER_MS, UNIT_MS, Around, Shards
 from p2pfleet.core.machines.sighting import Sighting
 from p2pfleet.core.machines.volunteer import Volunteer
+from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, JobId, Millis, PeerId
 from p2pfleet.core.rules.admission import named_units
 from p2pfleet.core.rules.shards import size_of
@@ -60,7 +61,8 @@ class Ended(msgspec.Struct, frozen=True):
     ``state``: completed, cancelled, expired, refused (by this node), or removed (one of its own, of
     which nothing else is kept). ``closure`` is the
     publisher's word, to be handed on to those who do not know it yet. ``counts`` are units by
-    state, ``failures`` the first failed units with their reasons.
+    state, ``failures`` the first failed units with their reasons. ``audits`` is what its
+    publisher executed itself, if that is this node.
     """
 
     id: JobId
@@ -74,6 +76,7 @@ class Ended(msgspec.Struct, frozen=True):
     volunteers: int
     lasted_ms: int
     failures: tuple[tuple[int, str], ...]
+    audits: AuditTally = AuditTally()
 
 
 class Job(msgspec.Struct):

@@ -1,0 +1,25 @@
+"""The counts of a publisher's own executions in one job (``protocol/audits.md``)."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class AuditTally(msgspec.Struct, frozen=True, array_like=True):
+    """What the publisher executed itself, and what it found.
+
+    Attributes:
+        executed: Units settled on the publisher's own answer. Their certificates have ``audit``.
+        wrong: Certified results that such an execution overturned.
+        near: Certified results that differed from it only as numeric classes may.
+        findings: Those of ``wrong`` that the random sample found.
+        covered: Units not executed here that were settled in a lot whose sample passed.
+        level: How many times the sampling rate is doubled at present.
+    """
+
+    executed: int = 0
+    wrong: int = 0
+    near: int = 0
+    findings: int = 0
+    covered: int = 0
+    level: int = 0

@@ -1,0 +1,45 @@
+"""The sampling plan for a publisher's audits (``protocol/audits.md``).
+
+Certified results are grouped into blocks in order of arrival, and one result of each block is
+executed again. Blocks are settled together, in lots. A cheat who puts k wrong results into a lot
+with blocks of size B passes with probability at most (1 - 1/B)^k, so it expects to get at most
+B/e of them through: 1/(e n) of a lot of n blocks, whatever its number of keys.
+"""
+
+from __future__ import annotations
+
+MILLION = 1_000_000
+BLOCK_MIN = 10
+"""The default block of a small job: 10 % of the units are audited."""
+BLOCK_MAX = 50
+"""The default block of a large job: 2 % of the units are audited."""
+AUDITS_MIDSIZE = 84
+"""Audits between those two sizes: two lots that keep the expected error of the job under 1 %."""
+LOT_BLOCKS_MAX = 56
+"""37 blocks hold one attempt to 1 % of a lot; 56 also cover further attempts after a finding."""
+
+
+def default_ppm(units: int) -> int:
+    """Return the share of a job's units that is audited by default, in millionths."""
+    audits = max(1, min(units // BLOCK_MIN, max(AUDITS_MIDSIZE, units // BLOCK_MAX)))
+    return MILLION // max(BLOCK_MIN, _ceil(units, audits))
+
+
+def block_units(audit_ppm: int, level: int = 0) -> int:
+    """Return how many results share one audit once the rate has been doubled ``level`` times."""
+    return max(1, (MILLION // audit_ppm) >> level)
+
+
+def lot_units(audit_ppm: int, units: int) -> int:
+    """Return how many results are settled together.
+
+    A job with more than one block has at least two lots, so that results arrive while it runs.
+    """
+    block = block_units(audit_ppm)
+    if block == 1:
+        return 1
+    return block * min(LOT_BLOCKS_MAX, _ceil(_ceil(units, block), 2))
+
+
+def _ceil(count: int, size: int) -> int:
+    return -(-count // size)
