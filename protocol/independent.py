@@ -239,6 +239,7 @@ MESSAGE = tagged(
             shard=SHARD, members=whole(0, 65_535), open=whole(0, 1_000_000),
             age_s=whole(0, 3600)), 1, 128)))),
     ("wanted", "Wanted", record(job=HASH, units=many(UNIT, 1, 1024))),
+    ("excluded", "Excluded", record(job=HASH, peers=ascending(None, many(HASH, 1, 1024)))),
     ("spent", "Spent", record(job=HASH, step=whole(0, 95), measured=boolean)),
     ("proof", "Proof", record(first=SEALED, second=SEALED)),
     ("roster", "RosterSummary", record(

@@ -209,6 +209,14 @@ class WantedReceived(_Event, frozen=True, tag="WantedReceived"):
     units: tuple[int, ...]
 
 
+class ExcludedReceived(_Event, frozen=True, tag="ExcludedReceived"):
+    """``peer`` says that the claims, votes and failure reports of ``peers`` are void in a job."""
+
+    peer: PeerId
+    job: JobId
+    peers: tuple[PeerId, ...]
+
+
 class SpentReceived(_Event, frozen=True, tag="SpentReceived"):
     """``peer`` says how much energy its part of a job took: a step of ``rules/spending.py``."""
 
@@ -545,6 +553,7 @@ Event = (
     | FramesSummaryReceived
     | ShardsSummaryReceived
     | WantedReceived
+    | ExcludedReceived
     | SpentReceived
     | KeysRequested
     | KeysReceived

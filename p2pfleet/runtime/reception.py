@@ -27,6 +27,7 @@ from p2pfleet.core.events import (
     ClosureReceived,
     DelegateAnswered,
     Event,
+    ExcludedReceived,
     FrameReceived,
     FramesSummaryReceived,
     HelloReceived,
@@ -60,6 +61,7 @@ from p2pfleet.core.wire.messages import (
     Deliver,
     Entrust,
     Entrusted,
+    Excluded,
     FramesSummary,
     Goodbye,
     Hello,
@@ -123,6 +125,7 @@ BATCH = 64
 Interpreted = Event | tuple[PeerId, Verdict]
 _TALK = (
     DelegateAnswered,
+    ExcludedReceived,
     FramesSummaryReceived,
     HelloReceived,
     JobsSummaryReceived,
@@ -270,6 +273,8 @@ def _message(peer: PeerId, message: Message, network: NetworkId) -> Interpreted:
             return ShardsSummaryReceived(peer, job, rows)
         case Wanted(job=job, units=units):
             return WantedReceived(peer, job, units)
+        case Excluded(job=job, peers=peers):
+            return ExcludedReceived(peer, job, peers)
         case Spent(job=job, step=step, measured=measured):
             return SpentReceived(peer, job, step, measured)
         case KeysWanted(job=job, recipient=recipient, units=units):

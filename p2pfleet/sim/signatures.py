@@ -156,6 +156,8 @@ def heard(source: PeerId, message: ms.Message) -> ev.Event | None:
             return ev.ShardsSummaryReceived(source, job, rows)
         case ms.Wanted(job=job, units=units):
             return ev.WantedReceived(source, job, units)
+        case ms.Excluded(job=job, peers=peers):
+            return ev.ExcludedReceived(source, job, peers)
         case ms.Spent(job=job, step=step, measured=measured):
             return ev.SpentReceived(source, job, step, measured)
         case ms.Goodbye(oldest=oldest, newest=newest):

@@ -300,6 +300,11 @@ def _changed() -> Iterable[tuple[str, str, str, bytes]]:
             (1, bytes(31), "bound"), (1, long_hash, "bound"), (2, [], "bound"),
             (2, [1_000_000], "bound"), (2, [-1], "bound"), (2, [True], "type"), (2, 7, "type"),
             (2, MISSING, "fields"), (0, "Wanted", "tag"))),
+        ("message", _named("one peer excluded"), (
+            (1, bytes(31), "bound"), (2, [], "bound"), (2, [bytes(31)], "bound"), (2, [7], "type"),
+            (2, [bytes(32)] * 2, "order"), (2, [b"\x01" * 32, bytes(32)], "order"),
+            (2, [number.to_bytes(32, "big") for number in range(1025)], "bound"),
+            (2, MISSING, "fields"), (0, "Excluded", "tag"))),
         ("message", _named("a job took next to nothing"), (
             (1, b"", "bound"), (2, 96, "bound"), (2, -1, "bound"), (2, 1.5, "type"),
             (3, 1, "type"), (3, MISSING, "fields"), (0, "Spent", "tag"))),

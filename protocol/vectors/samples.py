@@ -54,6 +54,7 @@ from p2pfleet.core.wire.messages import (
     Entrust,
     Entrusted,
     Entry,
+    Excluded,
     Failure,
     Frame,
     FrameHash,
@@ -361,6 +362,9 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
     ("message", "one unit wanted", Wanted(JOB, (3,))),
     ("message", "1024 units wanted, in any order, even twice", Wanted(
         JOB, (999_999, 7, 7, *range(1021)))),
+    ("message", "one peer excluded", Excluded(JOB, (ALICE.peer,))),
+    ("message", "1024 peers excluded", Excluded(
+        JOB, tuple(PeerId(number.to_bytes(32, "big")) for number in range(1024)))),
     ("message", "a job took next to nothing", Spent(JOB, 0, True)),
     ("message", "a job took more than anything can", Spent(JOB, 95, False)),
     ("message", "a key is wanted", KeysWanted(JOB, sha256(b"a key"), (3,))),

@@ -26,7 +26,8 @@ def speaking() -> Iterable[Case]:
     hello = _parts(Hello(ID, 1, 1, 0, SEALED_RECORD))
     head = hello[:2]
     for about, message in (
-        ("our own", hello),
+        ("version 1.0", hello),
+        ("version 1.1", [*hello[:4], 1, hello[5]]),
         ("a later minor version, with more fields", [*hello[:4], 7, hello[5], "more"]),
         ("versions 1 to 3", [*head, 1, 3, 2, hello[5]]),
         ("version 2 alone, with another kind of record", [*head, 2, 2, 0, {"a": 1}, 5]),

@@ -337,6 +337,8 @@ class Cluster:
                 event = ev.DelegateAnswered(machine.me, message)
             case ms.Wanted(job=job, units=units):
                 event = ev.WantedReceived(machine.me, job, units)
+            case ms.Excluded(job=job, peers=peers):
+                event = ev.ExcludedReceived(machine.me, job, peers)
             case ms.Spent(job=job, step=step, measured=measured):
                 event = ev.SpentReceived(machine.me, job, step, measured)
             case ms.Proof(first=first, second=second):

@@ -112,6 +112,7 @@ SAMPLES: tuple[Any, ...] = (
     ms.ShardRow(7, 3, 20, 5),
     ms.ShardsSummary(SAMPLE.job, (ms.ShardRow(7, 3, 20, 5),)),
     ms.Wanted(SAMPLE.job, (0, 7)),
+    ms.Excluded(SAMPLE.job, (ALICE,)),
     ms.Spent(SAMPLE.job, 17, True),
     ms.KeysWanted(SAMPLE.job, bytes(32), (0, 7)),
     ms.UnitKeys(SAMPLE.job, (0, 7), bytes(112)),
@@ -358,7 +359,8 @@ def test_the_largest_summaries_fit_a_message() -> None:
     positions = ms.FramesSummary(
         SAMPLE.job, (ms.AuthorPosition(ALICE, 2**53 - 1, 2**53 - 1),) * 1024
     )
-    for message in (jobs, positions):
+    peers = tuple(PeerId(number.to_bytes(32, "big")) for number in range(ms.EXCLUDED_MAX))
+    for message in (jobs, positions, ms.Excluded(SAMPLE.job, peers)):
         assert decode(encode(message), ms.Message, MAX_MESSAGE_BYTES) == message
 
 

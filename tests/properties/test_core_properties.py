@@ -129,6 +129,7 @@ MESSAGES: tuple[Any, ...] = (
     ms.FramesSummary,
     ms.ShardsSummary,
     ms.Wanted,
+    ms.Excluded,
     ms.Proof,
     ms.Snapshot,
     blobs.BlobRequest,

@@ -112,6 +112,17 @@ def test_of_a_node_of_our_own_version_what_nobody_knows_is_a_fault() -> None:
     assert verdict(said(["deliver", [body, BOB.peer, bytes(64)]], newer)) is Forged
 
 
+@pytest.mark.parametrize("minor", [OURS.minor, OURS.minor + 1])
+def test_excluded_peers_are_read_only_in_ascending_order_each_once(minor: int) -> None:
+    newer: dict[PeerId, bool] = {}
+    said(greeting(1, 1, minor), newer)
+    low, high = PeerId(bytes(32)), PeerId(b"\x01" * 32)
+    event = said(["excluded", JOB, [low, high]], newer)
+    assert event == ev.ExcludedReceived(BOB.peer, JOB, (low, high))
+    for peers in ([], [high, low], [low, low]):
+        assert verdict(said(["excluded", JOB, peers], newer)) is Reject
+
+
 def node() -> Node:
     made = Node.create(PeerId(bytes(32)), NETWORK, 0, (), Consent(CAPABILITY))
     made.handle(ev.Started(1, 1, "p2pfleet/0.1.0", ()), NOW)
@@ -121,7 +132,7 @@ def node() -> Node:
 def test_who_greets_in_another_version_is_told_which_is_spoken_and_parted_from() -> None:
     effects = node().handle(ev.VersionsDiffer(BOB.peer, 0, 0, told=False), NOW)
     assert effects == [
-        ef.Send((BOB.peer,), Goodbye(1, 1, 0, "p2pfleet/0.1.0")),
+        ef.Send((BOB.peer,), Goodbye(1, 1, OURS.minor, "p2pfleet/0.1.0")),
         ef.Leave(BOB.peer),
     ]
     assert goodbye("s" * 99).software == "s" * 64

@@ -380,6 +380,15 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         },
     ),
     Disclosure(
+        key="exclusions",
+        what="which volunteers of a job were contradicted by your own executions",
+        to="everybody",
+        why="The other volunteers stop counting their claims and votes in that job.",
+        off="With '--audit 0' your node executes only the units that are in dispute.",
+        publishing=True,
+        fields={"Excluded": "job peers"},
+    ),
+    Disclosure(
         key="network",
         what="which network your node is on, and what it passes on for others",
         to="connected",

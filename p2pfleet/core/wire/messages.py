@@ -67,6 +67,7 @@ SPENT_STEPS = 96
 JOBS_RECORD_MAX = 256
 SHARD_ROWS_MAX = 128
 DIRECT_MAX = 64
+EXCLUDED_MAX = 1024
 KEYS_MAX = 256
 READERS_MAX = 256
 WORK_MAX = 2**62 - 1
@@ -632,6 +633,22 @@ class Wanted(_Message, frozen=True, tag="wanted"):
     units: Annotated[tuple[UnitIndex, ...], Meta(min_length=1, max_length=1024)]
 
 
+class Excluded(_Message, frozen=True, tag="excluded"):
+    """From a job's publisher: its own executions contradicted these peers, so their claims, votes
+    and failure reports do not count in this job. Since version 1.1.
+
+    Exclusions accumulate. They affect no other job and no reputation.
+    """
+
+    job: JobIdField
+    peers: Annotated[tuple[PeerIdField, ...], Meta(min_length=1, max_length=EXCLUDED_MAX)]
+
+    def __post_init__(self) -> None:
+        for one, two in pairwise(self.peers):
+            if one >= two:
+                raise ValueError("peers must be in ascending order, each once")
+
+
 class Spent(_Message, frozen=True, tag="spent"):
     """To a job's publisher, once the job is over: about so much energy my part of it took
     (``rules/spending.py``). ``measured``: all of it was measured; else at least a part is an
@@ -713,6 +730,7 @@ Message = (
     | JobsSummary
     | FramesSummary
     | Wanted
+    | Excluded
     | Spent
     | Proof
     | RosterSummary

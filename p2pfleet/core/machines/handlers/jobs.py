@@ -155,6 +155,13 @@ def _wanted(node: Node, event: ev.WantedReceived, now: Millis) -> list[Effect]:
     return [*reopened, *node.advance(job, now)]
 
 
+def _excluded(node: Node, event: ev.ExcludedReceived, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is not None and event.peer != job.manifest.publisher:
+        return [Report(event.peer, Reject("only its publisher excludes peers from a job"))]
+    return []
+
+
 def _cancel(node: Node, event: ev.CancelRequested, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or job.publisher is None:
@@ -235,6 +242,7 @@ def end(node: Node, job: Job, state: str, closure: Sealed | None, now: Millis) -
 HANDLERS: Table = {
     ev.CancelRequested: _cancel,
     ev.ClosureReceived: _closure,
+    ev.ExcludedReceived: _excluded,
     ev.ManifestReceived: _manifest,
     ev.PeerRefused: _refused,
     ev.RemovalRequested: _remove,
