@@ -327,6 +327,12 @@ const MESSAGE = either({
     return found
   },
   wanted: fields(tag('wanted'), hash, listOf(integer(0, 999_999), 1, 1_024)),
+  excluded: (value) => {
+    const found = fields(tag('excluded'), hash, listOf(hash, 1, 1_024))(value)
+    const peers = value[2]
+    need(peers.every((peer, at) => at === 0 || Buffer.compare(peers[at - 1], peer) < 0), 'order')
+    return found
+  },
   spent: fields(tag('spent'), hash, integer(0, 95), boolean),
   proof: fields(tag('proof'), SEALED, SEALED),
   roster: fields(tag('roster'), listOf(counter, 16, 16), listOf(hash, 16, 16)),
@@ -342,7 +348,7 @@ const HEADER = fields(tag('have'), boolean, size)
 
 export const readMessage = (message) => read(MESSAGE, message, MESSAGE_MAX)
 export const hello = (network, sealedRecord) => encode(
-  ['hello', network.id, 1, 1, 0, sealedRecord]
+  ['hello', network.id, 1, 1, 1, sealedRecord]
 )
 export const jobsSummary = (open, closed) => encode(['jobs', open, closed])
 export const blobRequest = (network, cid, offset, length) => (
