@@ -23,10 +23,10 @@ from p2pfleet.core.effects import (
     RecordRow,
     SaveDelegation,
     Want,
-    Withdrawn,
     Write,
 )
 from p2pfleet.core.errors import Verdict
+from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.energy import Kept, Plan, Source, Tariff
 from p2pfleet.core.model.ids import Cid, JobId, PeerId
@@ -416,7 +416,7 @@ class StoredJob(msgspec.Struct, frozen=True):
     """A job as it lies in the store. ``state``: active, completed, cancelled, expired, refused;
     removed: one of this node's own, of which nothing else is kept.
 
-    ``poisoned``: so many of its volunteers disagreed that it moves nobody's record.
+    ``audits``: what this node executed of it as its publisher.
     """
 
     job: JobId
@@ -424,7 +424,7 @@ class StoredJob(msgspec.Struct, frozen=True):
     own: bool
     state: str
     closure: Sealed | None
-    poisoned: bool = False
+    audits: AuditTally = AuditTally()
 
 
 class Store(AddressBook, Protocol):
@@ -497,10 +497,6 @@ class Store(AddressBook, Protocol):
 
     def moves(self, job: JobId) -> list[Move]:
         """The moves of a job of one's own, in the order in which they were first saved."""
-        ...
-
-    def withdrawn(self, job: JobId) -> list[Withdrawn]:
-        """The votes that count no more in a job of one's own, sorted by (unit, peer, attempt)."""
         ...
 
     def keys_given(self, job: JobId) -> list[KeyGiven]:

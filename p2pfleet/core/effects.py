@@ -9,6 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from p2pfleet.core.errors import Verdict
+from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, JobId, PeerId
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.model.record import Record
@@ -95,26 +96,11 @@ class SaveMoves(_Effect, frozen=True, tag="SaveMoves"):
     rows: tuple[Move, ...]
 
 
-class VoidMoves(_Effect, frozen=True, tag="VoidMoves"):
-    """The job was found poisoned: nothing of it moves a record, neither what it moved so far nor
-    what comes, whoever restarts."""
+class SaveAudits(_Effect, frozen=True, tag="SaveAudits"):
+    """The audit counts of a job of this node's own; they replace the earlier ones."""
 
     job: JobId
-
-
-class Withdrawn(_Effect, frozen=True):
-    """A vote that counts no more, because its author was caught before the unit was final."""
-
-    unit: int
-    peer: PeerId
-    attempt: int
-
-
-class SaveWithdrawn(_Effect, frozen=True, tag="SaveWithdrawn"):
-    """Votes withdrawn in a job of this node's own. Saving one twice changes nothing."""
-
-    job: JobId
-    rows: tuple[Withdrawn, ...]
+    tally: AuditTally
 
 
 class RecordRow(_Effect, frozen=True):
@@ -260,8 +246,7 @@ Write = (
     | SaveUnits
     | SaveSeed
     | SaveMoves
-    | VoidMoves
-    | SaveWithdrawn
+    | SaveAudits
     | SaveRecords
     | SaveEarnings
     | SaveReceipt

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from p2pfleet.core.effects import Earning, KeyGiven, Move, OwnSeed, RecordRow, UnitRow, Withdrawn
+from p2pfleet.core.effects import Earning, KeyGiven, Move, OwnSeed, RecordRow, UnitRow
+from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import Digest, JobId, PeerId
 from p2pfleet.core.model.job import BlobRef
@@ -78,7 +79,7 @@ class JobRestored(_Event, frozen=True, tag="JobRestored"):
 
     ``earnings`` are what its settled units earned so far, ``receipts`` those issued for them, both
     for an open job of this node's own; of somebody else's job the receipt that this node holds.
-    ``poisoned`` says that it was found to be so, ``withdrawn`` which votes count no more there,
+    ``audits`` counts what this node executed of it as its publisher,
     ``keys_given`` who got keys of it, if it is private; ``delegation`` is there if its delegate was
     given its secret: at the delegate, in a box."""
 
@@ -92,8 +93,7 @@ class JobRestored(_Event, frozen=True, tag="JobRestored"):
     seeds: tuple[OwnSeed, ...] = ()
     earnings: tuple[Earning, ...] = ()
     receipts: tuple[VerifiedReceipt, ...] = ()
-    poisoned: bool = False
-    withdrawn: tuple[Withdrawn, ...] = ()
+    audits: AuditTally = AuditTally()
     keys_given: tuple[KeyGiven, ...] = ()
     delegation: bytes | None = None
 

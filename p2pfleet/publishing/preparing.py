@@ -217,7 +217,12 @@ async def prepare(
         issued_ms=wall_ms,
         expires_ms=expires_ms,
         salt=salt,
-        trust=msgspec.structs.replace(trust, ringers=ringers.hash, crowd=volunteers),
+        trust=msgspec.structs.replace(
+            trust,
+            ringers=ringers.hash,
+            audit_ppm=audit_ppm(request, len(table.units)),
+            crowd=volunteers,
+        ),
         work=tried.work,
         labels=Labels(request.purpose, request.subject, request.licence),
         effort=effort,

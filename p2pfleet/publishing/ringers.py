@@ -18,13 +18,13 @@ import trio
 from p2pfleet.core.model.ids import Cid, Digest, cid_from_sha256
 from p2pfleet.core.model.job import UnitTable
 from p2pfleet.core.rules.admission import ringers_hash
+from p2pfleet.core.rules.terms import ringers_for
 from p2pfleet.core.wire.messages import RINGERS_MAX, OpenRingers, Ringer
 from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.ports import Execution, ExecutionFault, Packs, SandboxJob
 from p2pfleet.publishing.packing import read_input
 from p2pfleet.runtime.private_jobs import JobLock
 
-SHARE_PERCENT = 2
 PATIENCE_MS = 30_000
 """So much sandbox time the ringers take at most that nobody asked for by number."""
 FAULTS_MAX = 3
@@ -86,8 +86,7 @@ def how_many(units: int, asked: int | None, unit_ms: int) -> int:
     """
     if asked is not None:
         return min(asked, units, RINGERS_MAX)
-    share = -(-units * SHARE_PERCENT // 100)
-    return min(max(1, share), RINGERS_MAX, PATIENCE_MS // max(1, unit_ms))
+    return min(max(1, ringers_for(units)), RINGERS_MAX, PATIENCE_MS // max(1, unit_ms))
 
 
 async def compute(

@@ -30,19 +30,17 @@ from p2pfleet.core.model.job import (
     UnitTable,
 )
 from p2pfleet.core.model.labels import OTHER
+from p2pfleet.core.rules import audit, terms
 from p2pfleet.core.rules.comparison import FLOATS, misplaced
 from p2pfleet.core.rules.credibility import replicas_missing
 from p2pfleet.core.rules.shards import CROWD, count_for
+from p2pfleet.core.rules.terms import ASSUME_FAULTY, QUORUM, REPLICAS_MAX
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import RINGERS_MAX, Manifest
 from p2pfleet.ports import ModelSignature
 from p2pfleet.runtime.comparison import suggested
 from p2pfleet.runtime.views import effort_view
 
-QUORUM = 2
-ASSUME_FAULTY = 0.1
-AUDIT = 0.1
-REPLICAS_MAX = 64
 _HELP = "See p2pfleet submit --help."
 
 
@@ -80,9 +78,9 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     model_class: str = "any"
     split: str | None = None
     memory_mb: int = 512
-    cpu_s: float = 60.0
+    cpu_s: float = terms.CPU_MS / 1000
     output_mb: int = 64
-    lease_s: float = 30.0
+    lease_s: float = terms.LEASE_MS / 1000
     window_s: float | None = None
     shards: int | None = None
     expires_h: float = 24.0
@@ -119,7 +117,7 @@ def stop_of(request: SubmitRequest) -> StopRule:
         if request.assume_faulty is not None:
             raise _wrong("--assume-faulty says nothing without --confidence.", "Give both.")
         quorum = QUORUM if request.quorum is None else request.quorum
-        most = min(REPLICAS_MAX, 2 * quorum + 3)
+        most = terms.replicas_for_quorum(quorum)
         stop: StopRule = FixedQuorum(quorum, _given(request.replicas_max, most))
         check_bounds(stop)
         if stop.replicas_max < quorum:
@@ -150,8 +148,7 @@ def stop_of(request: SubmitRequest) -> StopRule:
             f"A confidence of {theta!r} is more than can be shown.",
             "0.999999999 is the most.",
         )
-    needed = replicas_missing({}, 0, faulty_ppm, error_ppb)
-    most = REPLICAS_MAX if needed is None else min(REPLICAS_MAX, 2 * needed + 3)
+    most = terms.replicas_for_confidence(faulty_ppm, error_ppb)
     stop = Confidence(error_ppb, faulty_ppm, _given(request.replicas_max, most))
     check_bounds(stop)
     return stop
@@ -207,11 +204,11 @@ def comparison_of(
     return tolerance, tuple(f"{text}." for text in warnings)
 
 
-def audit_ppm(request: SubmitRequest) -> int:
-    """The share of units that are executed once more, in millionths."""
+def audit_ppm(request: SubmitRequest, units: int = 1) -> int:
+    """The share of a job's ``units`` that its publisher executes again, in millionths."""
     share = request.audit
     if share is None:
-        share = 0.0 if request.confidence is None else AUDIT
+        return audit.default_ppm(units)
     if not 0 <= share <= 1:
         raise _wrong(
             f"{share:g} is no share of units to audit.",

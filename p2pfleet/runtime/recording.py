@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
@@ -28,12 +28,25 @@ SEGMENT_BYTES = 32 * 2**20
 MAX_RECORD_BYTES = 512 * 2**20
 
 
+class VoidMoves(msgspec.Struct, frozen=True, tag="VoidMoves"):
+    """An effect that only recordings of release 0.1.0 hold."""
+
+    job: bytes
+
+
+class SaveWithdrawn(msgspec.Struct, frozen=True, tag="SaveWithdrawn"):
+    """An effect that only recordings of release 0.1.0 hold."""
+
+    job: bytes
+    rows: tuple[dict[str, int | bytes], ...]
+
+
 class Step(msgspec.Struct, frozen=True, array_like=True):
     """One call of the core."""
 
     now: Millis
     event: Event
-    effects: list[Effect]
+    effects: Sequence[Effect | VoidMoves | SaveWithdrawn]
 
 
 _encoder = msgspec.msgpack.Encoder()

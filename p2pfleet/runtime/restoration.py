@@ -181,8 +181,7 @@ def _job(store: Store, stored: StoredJob) -> ev.JobRestored | None:
         seeds=tuple(store.seeds(stored.job)),
         earnings=tuple(store.earnings(stored.job)) if due else (),
         receipts=tuple(_receipts(store, stored.job)) if due or not stored.own else (),
-        poisoned=stored.poisoned,
-        withdrawn=tuple(store.withdrawn(stored.job)) if due else (),
+        audits=stored.audits,
         keys_given=tuple(store.keys_given(stored.job)) if due or delegation else (),
         delegation=None if delegation is None else delegation.box,
     )

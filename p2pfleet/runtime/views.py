@@ -32,6 +32,7 @@ MEANINGS = {
     "failed audit": "the publisher ran the unit itself and got another answer",
     "failed ringer": "the publisher knew the answer beforehand, and it was another",
     "false commitment": "it voted for an output that it had not committed to",
+    "differed": "the publisher's own execution disagreed, which may be the machine's doing",
 }
 
 

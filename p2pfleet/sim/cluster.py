@@ -10,8 +10,9 @@ from p2pfleet.core.model.ids import Digest, JobId, cid_of
 from p2pfleet.core.model.job import Confidence, Exact, FixedQuorum, Limits, StopRule, Trust
 from p2pfleet.core.model.permission import FREE, LEAVING, PAUSED
 from p2pfleet.core.model.record import MILLI, Record
+from p2pfleet.core.rules import audit, terms
 from p2pfleet.core.rules.admission import ringers_hash
-from p2pfleet.core.wire.messages import Manifest, OpenRingers, Ringer
+from p2pfleet.core.wire.messages import RINGERS_MAX, Manifest, OpenRingers, Ringer
 from p2pfleet.core.wire.verified import VerifiedManifest
 from p2pfleet.sim.adversaries.registry import ADVERSARIES
 from p2pfleet.sim.clocks import WALL_MS
@@ -94,6 +95,7 @@ class Cluster:
         snapshot = machine.node.snapshot_for(MODEL_CLASS) if plan.confidence is not None else None
         salt = self.kernel.random.randbytes(16)
         opened = self._ringers(machine, plan, salt)
+        volunteers = [one for one in self.machines if one.kind.slots and one is not machine]
         cid = cid_of(b"simulated blob %d" % number)
         manifest = Manifest(
             network=NETWORK,
@@ -117,8 +119,8 @@ class Cluster:
                 model_class=MODEL_CLASS,
                 snapshot=None if snapshot is None else snapshot.hash,
                 ringers=None if opened is None else Digest(ringers_hash(opened)),
-                audit_ppm=round(plan.audit * 1_000_000),
-                crowd=plan.crowd,
+                audit_ppm=_audit_ppm(plan),
+                crowd=plan.crowd or max(1, len(volunteers)),
                 window_ms=plan.window_ms,
             ),
             work=plan.work,
@@ -126,7 +128,6 @@ class Cluster:
         verified = unseal(seal(manifest))
         assert isinstance(verified, VerifiedManifest)
         job = verified.job
-        volunteers = [one for one in self.machines if one.kind.slots and one is not machine]
         packs = packs_of(salt, plan.units, manifest.shards)
         # One for all: whoever has everything adds nothing to it.
         inputs, whole = dict.fromkeys(range(plan.units), True), dict.fromkeys(packs, True)
@@ -150,10 +151,13 @@ class Cluster:
 
     def _ringers(self, machine: Machine, plan: JobPlan, salt: bytes) -> OpenRingers | None:
         """Units whose answers the publisher computes before it publishes."""
-        if not plan.ringers:
+        count = plan.ringers
+        if count is None:
+            count = 0 if plan.confidence is None else terms.ringers_for(plan.units)
+        if not count:
             return None
         chance = self.kernel.random
-        units = sorted(chance.sample(range(plan.units), min(plan.ringers, plan.units)))
+        units = sorted(chance.sample(range(plan.units), min(count, plan.units, RINGERS_MAX)))
         mine = machine.kind.numeric_class
         return OpenRingers(
             chance.randbytes(32),
@@ -272,8 +276,14 @@ class Cluster:
         )
 
 
+def _audit_ppm(plan: JobPlan) -> int:
+    return audit.default_ppm(plan.units) if plan.audit is None else round(plan.audit * 1_000_000)
+
+
 def _stop(plan: JobPlan) -> StopRule:
     if plan.confidence is None:
-        return FixedQuorum(plan.quorum, plan.replicas_max)
+        return FixedQuorum(plan.quorum, plan.replicas_max or terms.replicas_for_quorum(plan.quorum))
     error_ppb = round((1 - plan.confidence) * 1_000_000_000)
-    return Confidence(error_ppb, round(plan.assume_faulty * 1_000_000), plan.replicas_max)
+    faulty_ppm = round(plan.assume_faulty * 1_000_000)
+    most = plan.replicas_max or terms.replicas_for_confidence(faulty_ppm, error_ppb)
+    return Confidence(error_ppb, faulty_ppm, most)

@@ -12,6 +12,7 @@ from typing import assert_never
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.events import KnownPacks
+from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.rules import commitment
@@ -53,8 +54,7 @@ class StoredJob:
         self.earnings: dict[tuple[int, PeerId], int] = {}
         self.receipts: dict[PeerId, Sealed] = {}
         self.spent: dict[PeerId, tuple[int, bool]] = {}
-        self.poisoned = False
-        self.withdrawn: dict[ef.Withdrawn, bool] = {}
+        self.audits = AuditTally()
 
     def backup(self) -> StoredJob:
         """A copy; what is in the tables is never changed itself."""
@@ -158,11 +158,8 @@ class Disk:
                         moves[move.unit, move.peer] = move.kind
                     else:
                         moves.pop((move.unit, move.peer), None)
-            case ef.VoidMoves():
-                self.jobs[write.job].moves.clear()
-                self.jobs[write.job].poisoned = True
-            case ef.SaveWithdrawn():
-                self.jobs[write.job].withdrawn.update((row, True) for row in write.rows)
+            case ef.SaveAudits():
+                self.jobs[write.job].audits = write.tally
             case ef.SaveRecords():
                 for total in write.rows:
                     self.records[total.model_class, total.peer] = total.record
@@ -212,7 +209,6 @@ class Disk:
                 forgotten.units.clear()
                 forgotten.seeds.clear()
                 forgotten.snapshots.clear()
-                forgotten.withdrawn.clear()
                 forgotten.state = "removed" if forgotten.own else forgotten.state
                 self.frames = {k: v for k, v in self.frames.items() if k[0] != write.job}
             case _:
@@ -256,8 +252,7 @@ class Disk:
                 tuple(stored.seeds.values()),
                 _earnings(stored) if due else (),
                 tuple(map(_receipt, _by_peer(stored))) if due or not stored.own else (),
-                stored.poisoned,
-                tuple(stored.withdrawn),
+                stored.audits,
             )
         for (job, *_), sealed in self.frames.items():
             if self.jobs[job].state == "active":

@@ -15,6 +15,8 @@ import msgspec
 from msgspec import Meta
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.job import Trust
+from p2pfleet.core.rules import terms
 
 MAX_FILE_BYTES = 64 * 1024
 MACHINES_MAX = 512
@@ -40,6 +42,12 @@ Adversary = Literal[
     "spammer",
     "leaver",
     "crook",
+    "ambusher",
+    "forger",
+    "intruder",
+    "failer",
+    "staller",
+    "squatter",
     "boaster",
 ]
 FaultKind = Literal["crash", "restart", "pause", "leave", "partition", "backup", "die"]
@@ -95,7 +103,7 @@ class MachineKind(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     share of executions whose child dies. ``rate`` is how often an adversary does what it does, as
     its file says; ``after_ms`` is when it begins to. Those of one ``ring`` (by default: of one
     kind) agree on what they lie. ``history`` is how many checks the publishers know that they have
-    passed before.
+    passed before. ``keys`` is how many a forger writes frames for.
     """
 
     name: Name
@@ -109,6 +117,7 @@ class MachineKind(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     after_ms: Time = 0
     ring: Annotated[str, Meta(max_length=32)] = ""
     history: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
+    keys: Annotated[int, Meta(ge=1, le=1_000)] = 2
 
 
 class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -120,23 +129,24 @@ class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     different numeric classes are the same one. ``divergent`` is the share of its units in which
     numeric classes differ. ``cpu_ms`` is what a unit may take at most, ``work`` how many operations
     it counts for (no round number, so that credit is rounded), and after ``lasts_ms`` the job
-    expires. ``custodians`` volunteers have all its inputs from the beginning.
+    expires. ``custodians`` volunteers have all its inputs from the beginning. Terms that are left
+    out are those of ``submit`` (``core/rules/terms``); ``crowd`` is then the number of volunteers.
     """
 
     publisher: Annotated[str, Meta(max_length=40)]
     units: Annotated[int, Meta(ge=1, le=UNITS_MAX)]
-    quorum: Annotated[int, Meta(ge=1, le=32)] = 2
+    quorum: Annotated[int, Meta(ge=1, le=32)] = terms.QUORUM
     confidence: Annotated[float, Meta(ge=0.5, lt=1)] | None = None
-    assume_faulty: Annotated[float, Meta(ge=0.000001, le=0.5)] = 0.1
-    audit: Share = 0.0
-    ringers: Annotated[int, Meta(ge=0, le=128)] = 0
-    tolerance: bool = False
-    crowd: Annotated[int, Meta(ge=1, le=1_000_000)] = 1
+    assume_faulty: Annotated[float, Meta(ge=0.000001, le=0.5)] = terms.ASSUME_FAULTY
+    audit: Share | None = None
+    ringers: Annotated[int, Meta(ge=0, le=128)] | None = None
+    tolerance: bool = terms.TOLERANCE
+    crowd: Annotated[int, Meta(ge=1, le=1_000_000)] | None = None
     shards: Annotated[int, Meta(ge=1, le=4_096)] = 1
-    window_ms: Annotated[int, Meta(ge=100, le=3_600_000)] = 5_000
-    replicas_max: Annotated[int, Meta(ge=1, le=64)] = 8
-    lease_ms: Annotated[int, Meta(ge=1_000, le=DAY_MS)] = 10_000
-    cpu_ms: Annotated[int, Meta(ge=1, le=DAY_MS)] = 60_000
+    window_ms: Annotated[int, Meta(ge=100, le=3_600_000)] = Trust().window_ms
+    replicas_max: Annotated[int, Meta(ge=1, le=64)] | None = None
+    lease_ms: Annotated[int, Meta(ge=1_000, le=DAY_MS)] = terms.LEASE_MS
+    cpu_ms: Annotated[int, Meta(ge=1, le=DAY_MS)] = terms.CPU_MS
     work: Annotated[int, Meta(ge=0, le=2**53 - 1)] = 1_234_567
     at_ms: Time = 1_000
     lasts_ms: Annotated[int, Meta(ge=1_000, le=DAY_MS)] = DAY_MS
@@ -314,7 +324,7 @@ def _contradictions(scenario: Scenario) -> list[str]:
     for number, job in enumerate(scenario.jobs):
         if job.publisher not in names:
             mistakes.append(f"jobs[{number}].publisher: no machine is called {job.publisher!r}")
-        if job.replicas_max < job.quorum:
+        if job.replicas_max is not None and job.replicas_max < job.quorum:
             mistakes.append(f"jobs[{number}].replicas_max: is less than the quorum")
     for number, fault in enumerate(scenario.faults):
         if fault.machines != "all" and fault.machines not in kinds:

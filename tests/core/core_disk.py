@@ -9,6 +9,7 @@ from core_samples import unseal
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
+from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.rules import commitment
@@ -42,8 +43,7 @@ class Disk:
         self.earnings: dict[JobId, dict[tuple[int, PeerId], int]] = {}
         self.receipts: dict[JobId, dict[PeerId, Sealed]] = {}
         self.spent: dict[JobId, dict[PeerId, int]] = {}
-        self.poisoned: set[JobId] = set()
-        self.withdrawn: dict[JobId, dict[ef.Withdrawn, bool]] = {}
+        self.audits: dict[JobId, AuditTally] = {}
         self.records: dict[tuple[str, PeerId], Record] = {}
         self.proofs: dict[PeerId, tuple[Sealed, Sealed]] = {}
         self.ringers: dict[JobId, tuple[bytes, tuple[Ringer, ...]]] = {}
@@ -88,11 +88,8 @@ class Disk:
                         moves[move.unit, move.peer] = move.kind
                     else:
                         moves.pop((move.unit, move.peer), None)
-            case ef.VoidMoves():
-                self.moves.pop(write.job, None)
-                self.poisoned.add(write.job)
-            case ef.SaveWithdrawn():
-                self.withdrawn.setdefault(write.job, {}).update((row, True) for row in write.rows)
+            case ef.SaveAudits():
+                self.audits[write.job] = write.tally
             case ef.SaveRecords():
                 self.records.update({(row.model_class, row.peer): row.record for row in write.rows})
             case ef.SaveEarnings():
@@ -129,7 +126,7 @@ class Disk:
                 self.jobs_records.pop(publisher, None)
             case ef.ForgetJob():
                 kinds = (self.frames, self.numbers, self.units, self.seeds, self.snapshots)
-                for kind in (*kinds, self.withdrawn):
+                for kind in kinds:
                     kind.pop(write.job, None)
                 if self.jobs[write.job][1]:
                     self.jobs[write.job][2] = "removed"
@@ -163,8 +160,7 @@ class Disk:
                 tuple(self.seeds.get(job, {}).values()),
                 tuple(ef.Earning(*of, credit) for of, credit in earnings),
                 tuple(unseal(sealed) for _, sealed in receipts),
-                job in self.poisoned,
-                tuple(self.withdrawn.get(job, {})),
+                self.audits.get(job, AuditTally()),
                 tuple(ef.KeyGiven(*row) for row in sorted(self.keys_given.get(job, ()))),
                 self.delegations[job].box if job in self.delegations else None,
             )

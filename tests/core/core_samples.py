@@ -276,8 +276,9 @@ class Voter:
         attempt: int = 0,
         length: int = OUTPUT_BYTES,
         held: Digest | None = None,
+        claimed: bool = True,
     ) -> VerifiedFrame:
-        """Commit to an answer a unit; to the bytes of ``held`` instead, if they are others."""
+        """Claim units and commit to an answer each; to the bytes of ``held`` instead, if given."""
         seed = sha256(self.me + self.job + bytes([self.incarnation % 256, self.sequence % 256]))
         items = tuple(ms.RevealItem(unit, attempt, answers[unit], length) for unit in answers)
         made = tuple(
@@ -296,7 +297,8 @@ class Voter:
             )
             for item in items
         )
-        written = self.says(ms.Commit(rule.seed_hash(seed), made))
+        claim = [ms.Claim(tuple(answers))] if claimed else []
+        written = self.says(ms.Commit(rule.seed_hash(seed), made), *claim)
         self.made[written.hash] = (seed, items)
         return written
 

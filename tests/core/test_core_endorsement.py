@@ -28,7 +28,7 @@ from p2pfleet.core.errors import Reject
 from p2pfleet.core.machines import ballots
 from p2pfleet.core.machines.answers import COMPARE_RETRY_MS
 from p2pfleet.core.machines.ballots import ENDORSED_BY_MS
-from p2pfleet.core.machines.deciding import IN_VAIN_MS
+from p2pfleet.core.machines.stalls import STALLED_MS
 from p2pfleet.core.machines.units import ATTEMPTS_A_PEER
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, PeerId

@@ -32,7 +32,7 @@ from core_samples import (
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Move
-from p2pfleet.core.machines.judge import PASSES, STALLED_MS
+from p2pfleet.core.machines.stalls import STALLED_MS
 from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.wire import messages as ms
 

@@ -309,6 +309,12 @@ def microseconds(connection: sqlite3.Connection) -> None:
         connection.execute(f"UPDATE {table} SET cpu_us = cpu_us * 1000")  # noqa: S608
 
 
+def audits(connection: sqlite3.Connection) -> None:
+    """Version 16. The audit counts of own jobs. Which votes count follows from the moves."""
+    connection.execute("ALTER TABLE jobs ADD COLUMN audits BLOB")
+    connection.execute("DROP TABLE withdrawn")
+
+
 MIGRATIONS: tuple[Migration, ...] = (
     first_tables,
     requirement,
@@ -325,6 +331,7 @@ MIGRATIONS: tuple[Migration, ...] = (
     unit_times,
     delegations,
     microseconds,
+    audits,
 )
 
 STORE = DatabaseKind(

@@ -21,9 +21,9 @@ from p2pfleet.core.effects import (
     OwnSeed,
     RecordRow,
     SaveDelegation,
-    Withdrawn,
     Write,
 )
+from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import JobId, JobIdField, PeerId, PeerIdField
 from p2pfleet.core.model.job import UnitIndex
 from p2pfleet.core.model.record import Record
@@ -169,7 +169,7 @@ class SqliteStore:
 
     def _stored_jobs(self, which: str, *values: bytes) -> list[StoredJob]:
         rows = self._database.rows(
-            f"SELECT job, manifest, own, state, closure, poisoned FROM jobs {which}",  # noqa: S608
+            f"SELECT job, manifest, own, state, closure, audits FROM jobs {which}",  # noqa: S608
             values,
         )
         return [
@@ -179,9 +179,9 @@ class SqliteStore:
                 own=bool(own),
                 state=state,
                 closure=None if closure is None else self._sealed(closure),
-                poisoned=bool(poisoned),
+                audits=self._audits(audits),
             )
-            for job, manifest, own, state, closure, poisoned in rows
+            for job, manifest, own, state, closure, audits in rows
         ]
 
     def frames(self) -> list[tuple[JobId, Sealed]]:
@@ -256,20 +256,6 @@ class SqliteStore:
         return [
             Move(unit, peer, kind)
             for unit, peer, kind in self._checked(rows, tuple[UnitIndex, PeerIdField, Kind])
-        ]
-
-    def withdrawn(self, job: JobId) -> list[Withdrawn]:
-        """The votes that count no more in a job of one's own, sorted by (unit, peer, attempt)."""
-        rows = self._database.rows(
-            "SELECT unit, peers.peer, attempt FROM withdrawn"
-            " JOIN peers ON peers.number = withdrawn.peer"
-            " WHERE job = (SELECT number FROM jobs WHERE job = ?)"
-            " ORDER BY unit, peers.peer, attempt",
-            (job,),
-        )
-        return [
-            Withdrawn(unit, peer, attempt)
-            for unit, peer, attempt in self._checked(rows, tuple[UnitIndex, PeerIdField, _Count])
         ]
 
     def keys_given(self, job: JobId) -> list[KeyGiven]:
@@ -403,6 +389,12 @@ class SqliteStore:
         if commitment.seed_hash(kept.seed) != seed_hash:
             raise self._database.damaged("a seed in it is not the one that was committed to")
         return OwnSeed(seed_hash, kept.seed, kept.items)
+
+    def _audits(self, data: bytes | None) -> AuditTally:
+        try:
+            return AuditTally() if data is None else msgspec.msgpack.decode(data, type=AuditTally)
+        except (msgspec.MsgspecError, TypeError) as error:
+            raise self._database.damaged("the audit counts of a job cannot be read") from error
 
     def _sealed(self, data: bytes) -> Sealed:
         try:

@@ -17,6 +17,7 @@ from p2pfleet.core.effects import (
     ForgetJob,
     ForgetJobsRecord,
     SaveAcceptance,
+    SaveAudits,
     SaveDelegation,
     SaveEarnings,
     SaveFrame,
@@ -33,8 +34,6 @@ from p2pfleet.core.effects import (
     SaveSnapshot,
     SaveSpent,
     SaveUnits,
-    SaveWithdrawn,
-    VoidMoves,
     Write,
 )
 from p2pfleet.core.errors import Malformed
@@ -64,9 +63,7 @@ class SeedData(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     items: tuple[RevealItem, ...]
 
 
-_FORGOTTEN = (
-    "frames", "units", "seeds", "snapshots", "keys_given", "delegations", "withdrawn",
-)  # fmt: skip
+_FORGOTTEN = ("frames", "units", "seeds", "snapshots", "keys_given", "delegations")
 _head_decoder = msgspec.msgpack.Decoder(_FrameHead)
 
 
@@ -190,22 +187,10 @@ def _save_moves(connection: sqlite3.Connection, writes: Sequence[SaveMoves]) -> 
             )
 
 
-def _void_moves(connection: sqlite3.Connection, writes: Sequence[VoidMoves]) -> None:
+def _save_audits(connection: sqlite3.Connection, writes: Sequence[SaveAudits]) -> None:
     connection.executemany(
-        "DELETE FROM moves WHERE job = (SELECT number FROM jobs WHERE job = ?)",
-        [(write.job,) for write in writes],
-    )
-    connection.executemany(
-        "UPDATE jobs SET poisoned = 1 WHERE job = ?", [(write.job,) for write in writes]
-    )
-
-
-def _save_withdrawn(connection: sqlite3.Connection, writes: Sequence[SaveWithdrawn]) -> None:
-    _insert_by_peer(
-        connection,
-        "INSERT INTO withdrawn (job, unit, peer, attempt) VALUES {}"
-        " ON CONFLICT (job, unit, peer, attempt) DO NOTHING",
-        [(write.job, row.unit, row.peer, row.attempt) for write in writes for row in write.rows],
+        "UPDATE jobs SET audits = ? WHERE job = ?",
+        [(codec.encode(write.tally), write.job) for write in writes],
     )
 
 
@@ -402,8 +387,7 @@ _WRITERS = cast(
         SaveUnits: _save_units,
         SaveSeed: _save_seeds,
         SaveMoves: _save_moves,
-        VoidMoves: _void_moves,
-        SaveWithdrawn: _save_withdrawn,
+        SaveAudits: _save_audits,
         SaveRecords: _save_records,
         SaveEarnings: _save_earnings,
         SaveReceipt: _save_receipts,

@@ -15,8 +15,7 @@ def counted(settlement: Settlement, number: int, now: Millis, counts: Counts) ->
     """Every vote on the unit that counts now."""
     unit = settlement.units[number]
     found: list[rule.Ballot] = []
-    all_counted = not unit.withdrawn and not unit.opened
-    endorsed, opened, withdrawn = unit.endorsed, unit.opened, unit.withdrawn
+    endorsed, opened = unit.endorsed, unit.opened
     for peer in sorted(unit.votes):
         if not counts(peer):
             continue
@@ -26,10 +25,8 @@ def counted(settlement: Settlement, number: int, now: Millis, counts: Counts) ->
         for vote in votes:
             if vote.digest != answer:
                 continue  # who learnt the right one later does not get another voice
-            if not all_counted:
-                key = (peer, vote.attempt)
-                if key in withdrawn or opened.get(key) is False:
-                    continue
+            if opened and opened.get((peer, vote.attempt)) is False:
+                continue
             if vote.counts_from > now:
                 settlement.look_again(number, vote.counts_from)
                 continue
@@ -61,6 +58,17 @@ def supporters(
     """Who revealed or endorsed a digest, whether or not it counts with the others; sorted."""
     ballots = counted(settlement, number, now, counts)
     return sorted({ballot.peer for ballot in ballots if ballot.digest == digest})
+
+
+def dissenters(
+    settlement: Settlement, number: int, digest: Digest, now: Millis, counts: Counts
+) -> dict[PeerId, Digest]:
+    """Return the answers of those who neither revealed nor endorsed ``digest``."""
+    unit = settlement.units[number]
+    if all(votes[0].digest == digest for votes in unit.votes.values()):
+        return {}
+    against = rule.candidate(digest, counted(settlement, number, now, counts)).against
+    return {ballot.peer: unit.votes[ballot.peer][0].digest for ballot in against}
 
 
 def would_hold(

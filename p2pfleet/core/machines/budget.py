@@ -65,7 +65,7 @@ def beyond(settlement: Settlement, peer: PeerId, now: Millis) -> list[int]:
 
 def executed(settlement: Settlement, author: PeerId, *numbers: int) -> None:
     """An author says that it has run units. Whoever has the same frames counts the same."""
-    if settlement.manifest.effort.budget is None:
+    if settlement.manifest.effort.budget is None or author in settlement.excluded:
         return
     tried = settlement.tried.setdefault(author, {})
     for number in numbers:
@@ -74,6 +74,12 @@ def executed(settlement: Settlement, author: PeerId, *numbers: int) -> None:
         tried[number] = True
         shard = settlement.shard(number)
         settlement.spent[shard] = settlement.spent.get(shard, 0) + 1
+
+
+def refund(settlement: Settlement, author: PeerId) -> None:
+    """Give back to the budget what an excluded peer said that it had executed."""
+    for number in settlement.tried.pop(author, ()):
+        settlement.spent[settlement.shard(number)] -= 1
 
 
 def _lost(settlement: Settlement, number: int) -> bool:
@@ -93,7 +99,7 @@ def _claims(settlement: Settlement, now: Millis) -> dict[int, list[tuple[int, Pe
     """Running claims on units that are not certified yet, by shard."""
     found: dict[int, list[tuple[int, PeerId]]] = {}
     for peer, held in settlement.leases.holding.items():
-        for number in held:
+        for number in () if peer in settlement.excluded else held:
             unit = settlement.units.get(number)
             certified = unit is not None and unit.state == "certified"
             if settlement.leases.units[number][peer].until > now and not certified:

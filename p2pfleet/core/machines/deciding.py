@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from p2pfleet.core.machines import ballots
+from p2pfleet.core.machines import ballots, budget
 from p2pfleet.core.machines.ballots import ENDORSED_BY_MS
 from p2pfleet.core.machines.settlement import Counts, Outcome, Settlement
 from p2pfleet.core.machines.units import Unit
@@ -15,8 +15,6 @@ from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.job import FixedQuorum
 from p2pfleet.core.rules import certificate as rule
 from p2pfleet.core.wire.messages import Certificate, VoteRef
-
-IN_VAIN_MS = 60_000
 
 
 def decide(
@@ -52,9 +50,9 @@ def decide(
     unit.votes_against = tuple(map(tuple, first.others)) if first and first.against else ()
     settlement.stuck.pop(number, None)
     if unit.audit is not None:
-        _audited(settlement, number, ranking, outcome)
+        _audited(settlement, number, now, counts, outcome)
         return
-    if keep and unit.state == "certified":
+    if keep and unit.state == "certified" and settlement.excluded.keys().isdisjoint(unit.votes):
         return
     winner = None
     if first is not None and rule.holds(stop, unit.votes_for, unit.votes_against, trusting):
@@ -77,7 +75,7 @@ def decide(
     if reason and unit.votes and settlement.soft and now < until:
         settlement.look_again(number, until)  # endorsements come after the votes
         reason = ""
-    if reason and not (settlement.judge and unit.votes and not isinstance(stop, FixedQuorum)):
+    if reason and not settlement.judge:
         settlement.enter(number, "failed", None, reason, outcome)
         return
     if reason:
@@ -135,21 +133,25 @@ def _certificate(
 
 
 def _audited(
-    settlement: Settlement, number: int, ranking: list[rule.Candidate], outcome: Outcome
+    settlement: Settlement, number: int, now: Millis, counts: Counts, outcome: Outcome
 ) -> None:
     unit = settlement.units[number]
     assert unit.audit is not None
     digest, ref = unit.audit
-    mine = next((each for each in ranking if each.digest == digest), None)
-    against = tuple(b for each in ranking for b in each.votes)[: rule.VOTES_MAX]
-    mine = mine or rule.Candidate(digest, (), rule.candidate(digest, against).against)
+    # The certificate also lists the wrong answers of those whom this execution has excluded.
+    listed = [
+        ballot
+        for ballot in ballots.counted(settlement, number, now, lambda peer: True)
+        if counts(ballot.peer) or (ballot.peer in settlement.excluded and ballot.digest != digest)
+    ]
+    mine = rule.candidate(digest, listed)
     settlement.enter(number, "certified", _certificate(settlement, number, mine, ref), "", outcome)
     if not settlement.judge:
         outcome.rows.append(settlement.settle(number))
 
 
 def again(settlement: Settlement, numbers: Sequence[int], now: Millis, counts: Counts) -> Outcome:
-    """Decide these units again: a vote was withdrawn, opened, or has become due."""
+    """Decide these units again: a vote was discounted, opened, or has become due."""
     outcome = Outcome()
     for number in numbers:
         if number in settlement.units:
@@ -168,21 +170,24 @@ def due(settlement: Settlement, now: Millis, counts: Counts) -> Outcome:
     return again(settlement, ready, now, counts)
 
 
-def give_up(settlement: Settlement, now: Millis, counts: Counts) -> Outcome:
-    """By a fixed quorum: units fail whose replicas are used up, and which have waited long for
-    voters who will not make their votes count together any more: they left, or do not care."""
+def exclude(
+    settlement: Settlement, peers: Sequence[PeerId], now: Millis, counts: Counts
+) -> Outcome:
+    """Count nothing of these peers in this job any more, and reopen what rested on them."""
     outcome = Outcome()
-    for number in sorted(settlement.begun):
-        unit = settlement.units.get(number)
-        if (
-            unit is not None
-            and unit.votes
-            and unit.used >= settlement.manifest.stop.replicas_max
-            and now - unit.latest_vote >= IN_VAIN_MS
-            and not settlement.flying(number, now, counts)
-        ):
-            reason = f"{unit.used} replicas gave no answers that count together"
-            settlement.enter(number, "failed", None, reason, outcome)
+    fresh = {peer for peer in peers if peer not in settlement.excluded}
+    if not fresh:
+        return outcome
+    numbers: set[int] = set()
+    for peer in sorted(fresh):
+        settlement.excluded[peer] = True
+        budget.refund(settlement, peer)
+        numbers.update(settlement.answered.get(peer, ()), settlement.failed_by.get(peer, ()))
+    settlement.stirred_all, settlement.active_at = True, now
+    for number in sorted(numbers):
+        if settlement.units[number].state == "failed" and not settlement.judge:
+            settlement.enter(number, "open", None, "", outcome)
+        decide(settlement, number, now, counts, outcome)
     return outcome
 
 
@@ -205,8 +210,8 @@ def weighed(settlement: Settlement, now: Millis, counts: Counts) -> Outcome:
 
 
 def _answering(unit: Unit, now: Millis, counts: Counts) -> list[PeerId]:
-    """Whose votes use a replica up: also those that were withdrawn since, but neither of those who
-    count for nothing nor of those who were not eligible yet. Else both could keep others out."""
+    """Whose votes use a replica up: neither of those who count for nothing nor of those who were
+    not eligible yet. Else both could keep others out."""
     return [
         peer for peer, votes in unit.votes.items() if votes[-1].counts_from <= now and counts(peer)
     ]

@@ -50,13 +50,15 @@ class Ending(msgspec.Struct):
         company: bool,
         busy: Callable[[int], bool],
         lost: Callable[[], list[int]],
+        auditing: bool = False,
     ) -> Outcome:
         """Let units fail for which the time or the budget is over.
 
         ``deadline_at`` is the deadline by the monotonic clock; ``company`` tells whether volunteers
         are here. ``busy`` units are being tried by the publisher itself, and are waited for; so are
         answers that are on their way. What is certified and whose output is ``lost`` fails later:
-        nobody executes it any more, but who has it may come back.
+        nobody executes it any more, but who has it may come back. A spent budget ends nothing
+        while the publisher is ``auditing``: it may expose those who spent it.
         """
         outcome = Outcome()
         effort = settlement.manifest.effort
@@ -72,7 +74,7 @@ class Ending(msgspec.Struct):
             rule.passed, now=now, since=self.since, quiet_since=self.quiet_since, company=company
         )
         late = deadline_at is not None and passed(deadline_at)
-        heard = passed(settlement.since)  # all that was executed while nobody was here
+        heard = passed(settlement.since) and not auditing  # all that was executed meanwhile
         for shard in range(settlement.manifest.shards):
             if shard in self.over or not (late or (heard and budget.spent_up(settlement, shard))):
                 continue

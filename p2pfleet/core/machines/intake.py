@@ -1,6 +1,7 @@
 """What the entries of a frame do to the units of a job: claims, commitments, reveals, failures.
 
-Whoever has the same frames has the same votes, in whatever order they came.
+An answer has no effect unless its author claimed the unit (``grants``); one that arrives before its
+claim is parked. Whoever has the same frames has the same votes, in whatever order they came.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 from operator import attrgetter
 
 from p2pfleet.core.machines import budget, deciding
+from p2pfleet.core.machines.grants import Grants
 from p2pfleet.core.machines.settlement import (
     Corner,
     Counts,
@@ -15,6 +17,7 @@ from p2pfleet.core.machines.settlement import (
     Heard,
     Known,
     Outcome,
+    Parked,
     Settlement,
 )
 from p2pfleet.core.machines.units import (
@@ -27,6 +30,7 @@ from p2pfleet.core.machines.units import (
 )
 from p2pfleet.core.model.ids import FrameHash, Millis, PeerId
 from p2pfleet.core.rules import certificate as rule
+from p2pfleet.core.rules.admission import named_units
 from p2pfleet.core.wire.messages import (
     Audit,
     Claim,
@@ -74,6 +78,16 @@ def apply(
         settlement.latest[author, shard] = place
     changed: dict[int, bool] = {}
     settlement.heard[frame.hash] = Heard(author, place)
+    grants = settlement.grants.get(author) or settlement.grants.setdefault(author, Grants())
+    sharded = settlement.manifest.shards > 1
+    # A volunteer sees only the commitments of its own shards, which give too low a limit.
+    limited = not own and (settlement.judge or not sharded)
+    grants.hear(frame.frame.entries, not overtaken, limited)
+    if overtaken or sharded:
+        grants.widen()
+    votes = len(settlement.answered.get(author, ()))
+    if author in settlement.parked:
+        _unpark(settlement, author, outcome, now, changed, corner)
     for index, entry in enumerate(frame.frame.entries):
         # Not by patterns, see rules.admission.
         if type(entry) is Claim:
@@ -82,7 +96,9 @@ def apply(
         elif type(entry) is Commit:
             if own:
                 _heard_first(settlement, author, place, entry)
-            _committed(settlement, author, place, frame.hash, index, entry, now, changed, corner)
+            known = settlement.commits[frame.hash, index] = Known(author, place, entry)
+            if not _committed(settlement, known, frame.hash, index, now, changed, corner, own):
+                _park(settlement, author, frame.hash, index, Parked(place, entry))
             if author in settlement.pending:
                 waiting = settlement.pending[author].pop((frame.hash, index), None)
                 if waiting is not None:
@@ -91,12 +107,13 @@ def apply(
             _revealed(settlement, author, place, frame.hash, index, entry, outcome, now, changed)
         elif type(entry) is Release:
             for number in entry.units:
-                settlement.leases.release(author, number)
+                settlement.leases.abandon(author, number, now)
         elif type(entry) is Endorse:
             ref = VoteRef(frame.hash, index)
             _endorsed(settlement, author, place, ref, entry, outcome, changed)
         elif type(entry) is Failure:
-            _failed(settlement, author, entry, now, changed)
+            if not _failed(settlement, author, entry, now, changed, own):
+                _park(settlement, author, frame.hash, index, Parked(place, entry))
         elif type(entry) is Audit:
             unit = settlement.unit(entry.unit)
             if unit.audit is None:
@@ -104,12 +121,64 @@ def apply(
                 changed[entry.unit] = True
     if author in settlement.pending:
         _no_commitment(settlement, frame.hash, author, outcome)
+    if len(settlement.answered.get(author, ())) > votes and counts(author):
+        settlement.active_at = now
     for number, voted in changed.items():
         if decide and voted:
             deciding.decide(settlement, number, now, counts, outcome)
         else:
             settlement.touched[number] = settlement.stirred[number] = True
     return outcome
+
+
+def _granted(settlement: Settlement, author: PeerId, number: int, own: bool) -> bool:
+    """Whether the author may answer a unit: it claimed it, or has answered it before."""
+    if settlement.grants[author].take(number) or own:
+        return True
+    unit = settlement.units.get(number)
+    if unit is not None and (author in unit.commits or author in unit.failures):
+        return True
+    if settlement.judge:  # nodes of wire 1.0 count the answer, and must be asked for another
+        unit = settlement.unit(number)
+        unit.unclaimed = True
+        if unit.state == "open":
+            settlement.begun[number] = True
+    return False
+
+
+def _park(
+    settlement: Settlement, author: PeerId, frame: FrameHash, index: int, parked: Parked
+) -> None:
+    waiting = settlement.parked.setdefault(author, {})
+    if len(waiting) < PENDING_A_PEER:
+        waiting[frame, index] = parked
+
+
+def _unpark(
+    settlement: Settlement,
+    author: PeerId,
+    outcome: Outcome,
+    now: Millis,
+    changed: dict[int, bool],
+    corner: Corner | None,
+) -> None:
+    """Take in the author's parked entries whose claims have arrived."""
+    waiting, grants = settlement.parked[author], settlement.grants[author]
+    for key, parked in list(waiting.items()):
+        entry = parked.entry
+        if not any(map(grants.holds, named_units(entry))):
+            continue
+        if isinstance(entry, Failure):
+            whole = _failed(settlement, author, entry, now, changed, own=False)
+        else:
+            known = settlement.commits[key]
+            whole = _committed(settlement, known, *key, now, changed, corner, own=False)
+            if parked.reveal is not None:
+                _revealed(settlement, author, *parked.reveal, outcome, now, changed)
+        if whole:
+            del waiting[key]
+    if not waiting:
+        del settlement.parked[author]
 
 
 def _full(settlement: Settlement, number: int, author: PeerId, now: Millis, corner: Corner) -> bool:
@@ -145,23 +214,29 @@ def _claimed(
 
 def _committed(
     settlement: Settlement,
-    author: PeerId,
-    place: Place,
+    known: Known,
     frame: FrameHash,
     index: int,
-    entry: Commit,
     now: Millis,
     changed: dict[int, bool],
     corner: Corner | None,
-) -> None:
-    settlement.commits[frame, index] = Known(author, place, entry)
-    numbers = [item.unit for item in entry.items]
+    own: bool,
+) -> bool:
+    """Take in the commitments that have a claim; return whether all of them do."""
+    author, grants = known.author, settlement.grants[known.author]
+    # Only a claimed unit raises the allowance, not a further commitment to the same one.
+    numbers = [item.unit for item in known.entry.items if own or grants.holds(item.unit)]
+    grants.committed += len(numbers)
     budget.executed(settlement, author, *numbers)
     settlement.leases.committed(author, numbers, now)
     early, debt_at = now < settlement.everybody_at, Millis(now + settlement.debt_ms)
     owed = settlement.owed.setdefault(author, {})
-    for position, item in enumerate(entry.items):
+    whole = True
+    for position, item in enumerate(known.entry.items):
         number = item.unit
+        if not _granted(settlement, author, number, own):
+            whole = False
+            continue
         unit = settlement.unit(number)
         failed = unit.failures.pop(author, None) is not None
         if corner is not None and _full(settlement, number, author, now, corner):
@@ -182,6 +257,7 @@ def _committed(
             changed[number] = failed  # a commitment alone decides nothing
         if unit.state in ("open", "contested"):
             settlement.begun[number] = True
+    return whole
 
 
 def _heard_first(settlement: Settlement, author: PeerId, place: Place, entry: Commit) -> None:
@@ -233,8 +309,13 @@ def _revealed(
     if rule.matches(known.entry, entry):
         outcome.faults.append(Fault(author, known.place))
         return
+    parked = settlement.parked.get(author, {}).get((entry.commit, entry.index))
+    if parked is not None and parked.reveal is None:
+        parked.reveal = (place, frame, index, entry)
     for number, item in enumerate(entry.items):
-        unit = settlement.unit(item.unit)
+        unit = settlement.units.get(item.unit)
+        if unit is None or author not in unit.commits:
+            continue
         changed[item.unit] = True
         committed: Committed | None = None
         for each in unit.commits.get(author, ()):
@@ -312,13 +393,22 @@ def _endorsed(
 
 
 def _failed(
-    settlement: Settlement, author: PeerId, entry: Failure, now: Millis, changed: dict[int, bool]
-) -> None:
+    settlement: Settlement,
+    author: PeerId,
+    entry: Failure,
+    now: Millis,
+    changed: dict[int, bool],
+    own: bool,
+) -> bool:
+    """Take in a failure report; return whether it has a claim."""
+    if not _granted(settlement, author, entry.unit, own):
+        return False
     unit = settlement.unit(entry.unit)
     budget.executed(settlement, author, entry.unit)
     settlement.leases.release(author, entry.unit)
-    if author not in unit.commits and author not in unit.failures:
-        if settlement.eligible_at(entry.unit, author, now) > now:
-            return
+    fresh = author not in unit.commits and author not in unit.failures
+    if fresh and settlement.eligible_at(entry.unit, author, now) <= now:
         unit.failures[author] = entry.reason
+        settlement.failed_by.setdefault(author, {})[entry.unit] = True
         changed[entry.unit] = True
+    return True

@@ -26,9 +26,11 @@ from p2pfleet.core.rules.admission import named_units
 from p2pfleet.core.rules.shards import size_of
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import (
+    EXCLUDED_MAX,
     Certificate,
     Claim,
     Entry,
+    Excluded,
     Frame,
     FramesSummary,
     Manifest,
@@ -190,6 +192,7 @@ class Job(msgspec.Struct):
             failures=tuple(
                 (number, self.settlement.units[number].reason) for number in failed[:FAILURES_KEPT]
             ),
+            audits=AuditTally() if self.publisher is None else self.publisher.judge.tally,
         )
 
     def publisher_is_there(self, present: Callable[[PeerId], bool], now: Millis) -> bool:
@@ -233,6 +236,12 @@ class Job(msgspec.Struct):
     def volunteers(self) -> int:
         """How many others take part, the publisher not counted."""
         return sum(peer != self.manifest.publisher for peer in self.participants)
+
+    def deserted(self) -> bool:
+        """Whether volunteers take part and all of them are excluded."""
+        return (
+            bool(self.participants) and self.participants.keys() <= self.settlement.excluded.keys()
+        )
 
     def join(self, peer: PeerId, shard: int | None = None) -> bool:
         """``peer`` takes part in this job, and serves a shard; whether that is news."""
@@ -377,19 +386,24 @@ class Job(msgspec.Struct):
 
     def want(self, numbers: tuple[int, ...], here: Sequence[PeerId]) -> list[Effect]:
         """As the publisher, say which units want one more replica, to those who can see to it."""
+        effects = self.tell_excluded(self.others(here)) if numbers else []
         if self.manifest.shards == 1:
             others = self.others(here)
-            return [Send(others, Wanted(self.id, numbers))] if numbers and others else []
+            return [*effects, Send(others, Wanted(self.id, numbers))] if numbers and others else []
         parts: dict[int, list[int]] = {}
         for number in numbers:
             parts.setdefault(self.settlement.shard(number), []).append(number)
-        effects: list[Effect] = []
         for shard, units in sorted(parts.items()):
             group = self.shards.having(shard)
             others = tuple(peer for peer in here if peer in group)
             if others:
                 effects.append(Send(others, Wanted(self.id, tuple(units))))
         return effects
+
+    def tell_excluded(self, peers: Sequence[PeerId]) -> list[Effect]:
+        """As the publisher, say whose answers count for nothing in this job: the latest of them."""
+        excluded = tuple(sorted(list(self.settlement.excluded)[-EXCLUDED_MAX:]))
+        return [Send(tuple(peers), Excluded(self.id, excluded))] if peers and excluded else []
 
     def recalled(self, numbers: tuple[int, ...], now: Millis) -> list[int]:
         """The publisher wants more of these units: those of shards that are known here."""

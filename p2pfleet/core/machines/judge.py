@@ -1,16 +1,15 @@
-"""The publisher judges its own job: audits, ringers, who is believed, and when a unit is final.
+"""The publisher's judgement of its own job: what it executes itself, and when a unit is final.
 
-A unit that is certified is provisional. Its output is fetched, the commitments behind it are
-opened, and then it is either executed here (an audit, drawn by a private coin, or a ringer, whose
-answer is known from the beginning) or moves records by what its certificate says. It is settled
-once it was executed here or every voter behind it has passed ``PASSES`` checks since; under a fixed
-quorum at once. Before anybody is blamed for another answer, that answer is fetched and compared.
+A certified unit is provisional. Its output is fetched and the commitments behind it are opened.
+Then it is executed here if it is in doubt, and otherwise waits in a lot (``lots``) until the lot's
+sample has passed. Only an execution here counts against a volunteer or makes a unit fail
+(``protocol/audits.md``).
 """
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import islice
 
 import msgspec
 
@@ -22,94 +21,129 @@ from p2pfleet.core.effects import (
     Move,
     OpenedCommitment,
     OpenJob,
+    SaveAudits,
     SaveUnits,
-    Withdrawn,
 )
-from p2pfleet.core.machines import ballots, deciding
-from p2pfleet.core.machines.settlement import Outcome, Settlement
+from p2pfleet.core.machines import ballots
+from p2pfleet.core.machines.conduct import Conduct
+from p2pfleet.core.machines.lots import Lots
+from p2pfleet.core.machines.settlement import Counts, Outcome, Settlement
+from p2pfleet.core.machines.stalls import Stalls
 from p2pfleet.core.machines.units import Unit
+from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, Millis, PeerId, cid_from_sha256
-from p2pfleet.core.model.job import BlobRef, FixedQuorum
+from p2pfleet.core.model.job import BlobRef
+from p2pfleet.core.rules import audit as plan
 from p2pfleet.core.rules import certificate as rule
-from p2pfleet.core.rules.reputation import CAUGHT, PASSED
-from p2pfleet.core.wire.messages import Audit, Entry, OpenRingers, Ringer
+from p2pfleet.core.rules.reputation import DIFFERED
+from p2pfleet.core.wire.messages import Audit, Entry, Manifest, OpenRingers, Ringer
 
-PASSES = 3
 AUDITS_AT_ONCE = 2
-STALLED_MS = 10_000
-POISONED_UNITS_MIN = 5
-POISONED_PEERS_MIN = 3
-MILLION = 1_000_000
-POISONED = (
-    "most volunteers disagree with each other: the model seems not to give the same answer "
-    "everywhere, so nobody's record moves"
-)
+COMPARED_AT_ONCE = 8
+MISHAPS = ("wall", "killed", "crash", "unavailable")
+MISHAPS_MAX = 3
+DISSENT = "dissent"
+AGREES = ("same", "near")
 
-Class = Callable[[PeerId], bytes]
-Counts = Callable[[PeerId], bool]
+
+class Context(msgspec.Struct, frozen=True):
+    """What the judge needs to know of the node's peers; ``sources`` may have the job's inputs."""
+
+    now: Millis
+    counts: Counts
+    present: Callable[[PeerId], bool]
+    numeric_class: Callable[[PeerId], bytes]
+    sources: Callable[[], tuple[PeerId, ...]]
 
 
 class Trial(msgspec.Struct):
-    """The publisher's own answer to a unit, held against those of the voters.
+    """A comparison of the answers to a unit with the output ``digest``.
 
-    ``kind`` is what it is to who passes: audited, ringer, or contradicted (no own answer, but the
-    certificate's). ``waiting`` are digests under comparison, ``verdicts`` what came of them.
+    Attributes:
+        kind: ``audited`` or ``ringer`` where ``digest`` is the publisher's own answer, ``dissent``
+            where it is the certified one.
+        waiting: Digests under comparison.
+        verdicts: The results of the finished comparisons.
+        certified: The digest that was certified when the trial began.
     """
 
     digest: Digest
     kind: str
     waiting: dict[Digest, bool] = {}
     verdicts: dict[Digest, str] = {}
+    certified: Digest | None = None
 
     def verdict(self, digest: Digest) -> str:
-        """What an answer is beside ours."""
+        """Return how an answer compares: same, near, different or unavailable."""
         return "same" if digest == self.digest else self.verdicts.get(digest, "unavailable")
 
 
 class Judge(msgspec.Struct):
-    """State of one job's judge; all of it is made anew from moves and frames after a restart.
+    """The judge of one job. After a restart it is rebuilt from frames, moves and ``tally``.
 
-    ``here`` are outputs that are durably here. ``drawn`` says of a certified unit whether its coin
-    fell on an audit. ``trials`` are comparisons under way, ``executing`` audits in the sandbox,
-    ``queue`` those that wait. ``reviewed`` units have moved records, for this digest; ``unsettled``
-    are those of them that are not settled yet. ``pending`` says by peer how many checks it had
-    passed when it voted for such a unit.
+    Attributes:
+        here: Outputs that are durably here.
+        reviewed: The certified digest of each unit that waits in ``lots``.
+        uncompared: Units with dissenting answers that wait for a comparison.
+        dissent: The finished comparisons of such answers, by unit.
+        doubted: Units that wait to be executed outside the sample.
+        optional: How many optional executions have been started (see :meth:`_in_doubt`).
+        executing: Units in the sandbox.
+        answers: Own answers that have not been compared with the votes yet.
+        audited: Units whose ``Audit`` entry is written.
+        unable: Units that cannot be executed here.
+        moves: Moves that the next round applies.
     """
 
     me: PeerId
     coin: bytes
+    lots: Lots = msgspec.field(default_factory=Lots)
+    conduct: Conduct = msgspec.field(default_factory=Conduct)
+    stalls: Stalls = msgspec.field(default_factory=Stalls)
+    tally: AuditTally = AuditTally()
+    saved: AuditTally = AuditTally()
     ringers: dict[int, Digest] = {}
     secret: bytes = b""
     ringers_opened: bool = False
     here: dict[Digest, bool] = {}
-    drawn: dict[int, bool] = {}
-    queue: list[int] = []
-    executing: dict[int, bool] = {}
-    opened: bool = False
-    opening: bool = False
-    unable: dict[int, bool] = {}
-    trials: dict[int, Trial] = {}
-    audited: dict[int, bool] = {}
     checking: dict[tuple[int, int, PeerId], bool] = {}
     reviewed: dict[int, Digest] = {}
-    unsettled: dict[int, bool] = {}
-    passes: dict[PeerId, int] = {}
-    pending: dict[PeerId, dict[int, int]] = {}
-    disagreeing: dict[int, bool] = {}
-    contradicted: dict[PeerId, bool] = {}
-    poisoned: bool = False
+    uncompared: dict[int, bool] = {}
+    dissent: dict[int, Trial] = {}
+    doubted: dict[int, bool] = {}
+    optional: int = 0
+    opened: bool = False
+    opening: bool = False
+    executing: dict[int, bool] = {}
+    unstarted: list[int] = []
+    mishaps: dict[int, int] = {}
+    answers: dict[int, Digest] = {}
+    trials: dict[int, Trial] = {}
+    audited: dict[int, bool] = {}
+    unable: dict[int, bool] = {}
     moves: list[Move] = []
-    stalled_at: Millis = Millis(0)
-    passed: dict[PeerId, bool] = {}
+
+    @classmethod
+    def create(cls, me: PeerId, coin: bytes, manifest: Manifest) -> Judge:
+        """Return the judge of a job in which nothing has happened yet."""
+        return cls(me, coin, Lots(manifest.trust.audit_ppm, manifest.units))
+
+    def restore(self, tally: AuditTally) -> None:
+        """Continue from the tally that was saved before a restart."""
+        self.tally = self.saved = tally
+        self.lots.level = tally.level
 
     @property
     def busy(self) -> bool:
         """Whether something is under way that may still move a record."""
-        return bool(self.trials or self.executing or self.queue)
+        return bool(self.trials or self.executing or self.answers or self.doubted)
 
     def tries(self, number: int) -> bool:
-        """Whether a unit is being executed here, or its answers compared."""
-        return number in self.trials or number in self.executing or number in self.queue
+        """Whether a unit is queued for execution here, executing, or being compared."""
+        return number in self.doubted or self._under_way(number)
+
+    def _under_way(self, number: int) -> bool:
+        return number in self.executing or number in self.answers or number in self.trials
 
     def know(self, secret: bytes, ringers: tuple[Ringer, ...]) -> None:
         """These units' answers are known from the beginning, and their outputs are here."""
@@ -117,44 +151,54 @@ class Judge(msgspec.Struct):
         self.ringers = {each.unit: each.digest for each in ringers}
         self.here.update((each.digest, True) for each in ringers)
 
-    # ---- a unit is certified -----------------------------------------------------------------
+    # ---- a unit has changed ------------------------------------------------------------------
 
-    def review(self, settlement: Settlement, number: int, now: Millis) -> list[Effect]:
-        """Do what comes next for a unit; rows of what became final are among the effects."""
+    def review(self, settlement: Settlement, number: int, context: Context) -> list[Effect]:
+        """Take the next step for a unit that has changed."""
         unit = settlement.units[number]
-        effects: list[Effect] = []
-        ringer = self.ringers.get(number)
-        if number in settlement.stuck and ringer is None:
-            if number not in self.unable:
-                self._draw(number)
-            elif unit.state != "certified":
-                outcome = Outcome()
-                settlement.fail(number, settlement.stuck[number], outcome)
-                return [SaveUnits(settlement.job, tuple(outcome.rows))]
-        answered = unit.state in ("certified", "contested") or number in settlement.stuck
-        if ringer is not None and answered and number not in self.audited:
-            effects.extend(self._try(settlement, number, ringer, "ringer"))
-        certificate = unit.certificate
-        if unit.state != "certified" or certificate is None or certificate.digest not in self.here:
-            return effects + self._execute(settlement)
-        checks = self._open_commitments(settlement, number, unit, certificate.digest)
-        if checks:
-            return [*effects, *checks]
-        if any((number, a, p) in self.checking for p, a in self._voted(unit, certificate.digest)):
-            return effects
+        digest = None if unit.certificate is None else unit.certificate.digest
+        if unit.state != "certified" or self.reviewed.get(number) != digest:
+            self._unlist(number)
+        if unit.final:
+            return []
+        stuck = number in settlement.stuck
+        if unit.audit is None and number not in self.audited and not self._under_way(number):
+            if number in self.ringers and (stuck or unit.state != "open"):
+                return self._try(settlement, number, self.ringers[number], "ringer", context)
+            if stuck and number in self.unable:
+                return _fail(settlement, number, settlement.stuck[number])
+            if digest is None and self._in_doubt(settlement, number, context):
+                self.doubted[number] = True
+        if digest is None or digest not in self.here:
+            return []
+        checks = self._open_commitments(settlement, number, unit, digest)
+        if checks or any((number, a, p) in self.checking for p, a in self._voted(unit, digest)):
+            return checks
         if unit.audit is not None:
-            return [*effects, *self._settle(settlement, number)]
-        if number in self.trials or number in self.executing or number in self.audited:
-            return effects  # of what was audited, the publisher's word is on its way
-        if number not in self.drawn:
-            self.drawn[number] = False
-            if self._coin(settlement, number):
-                self._draw(number)
-        if self.drawn[number] and number not in self.unable:
-            return effects + self._execute(settlement)
-        if self.reviewed.get(number) != certificate.digest:
-            effects.extend(self._blame(settlement, number, certificate.digest))
-        return effects + self._settle_if_trusted(settlement, number) + self._execute(settlement)
+            self._count(executed=1)
+            return [self._settle(settlement, (number,))]
+        if number in self.audited or self._under_way(number):
+            return []
+        unknown = self._uncompared(settlement, number, digest, context)
+        if unknown:
+            self._unlist(number)
+            # One execution may expose the dissenter, and make all further downloads needless.
+            if len(self.trials) >= COMPARED_AT_ONCE or self._checks_pending():
+                self.uncompared[number] = True
+                return []
+            return self._compare(settlement, number, Trial(digest, DISSENT), unknown)
+        if self._in_doubt(settlement, number, context):
+            self._unlist(number)
+            self.doubted[number] = True
+        elif number not in self.reviewed:
+            self.doubted.pop(number, None)
+            self.reviewed[number] = digest
+            self.lots.add(number)
+        return []
+
+    def _unlist(self, number: int) -> None:
+        if self.reviewed.pop(number, None) is not None:
+            self.lots.remove(number)
 
     @staticmethod
     def _voted(unit: Unit, digest: Digest) -> list[tuple[PeerId, int]]:
@@ -199,31 +243,117 @@ class Judge(msgspec.Struct):
         for key in lost:
             self.checking.pop(key, None)
 
-    def _coin(self, settlement: Settlement, number: int) -> bool:
-        drawn = hashlib.sha256(self.coin + settlement.job + number.to_bytes(8, "big")).digest()
-        ppm = settlement.manifest.trust.audit_ppm
-        return int.from_bytes(drawn[:8], "big") * MILLION < ppm * 2**64
+    # ---- doubts ------------------------------------------------------------------------------
+
+    def _uncompared(
+        self, settlement: Settlement, number: int, digest: Digest, context: Context
+    ) -> list[Digest]:
+        """Return the dissenting answers that have not been compared with the certified one."""
+        others = ballots.dissenters(settlement, number, digest, context.now, context.counts)
+        if number in self.dissent and self.dissent[number].digest != digest:
+            del self.dissent[number]
+        known = self.dissent[number].verdicts if number in self.dissent else {}
+        return sorted({other for other in others.values() if other not in known})
+
+    def _in_doubt(self, settlement: Settlement, number: int, context: Context) -> str:
+        """Return whether a unit's execution outside the sample is ``needed`` or ``optional``.
+
+        Fresh keys can cause the optional ones at will, so a job has a limited number of them. The
+        error bound does not depend on them: they only expose liars sooner than the sample would.
+        """
+        unit = settlement.units[number]
+        if number in self.unable or number in self.audited or unit.final:
+            return ""
+        if number in settlement.stuck:
+            return "needed"
+        affordable = self.optional < plan.optional_checks(settlement.manifest.units)
+        if unit.certificate is None:
+            split = unit.votes_against and unit.used > settlement.of_newcomers
+            return "optional" if split and affordable else ""
+        disputing = []
+        trial = self.dissent.get(number)
+        if trial is not None and trial.digest == unit.certificate.digest:
+            now, counts = context.now, context.counts
+            others = ballots.dissenters(settlement, number, trial.digest, now, counts)
+            for peer, other in others.items():
+                left = self._foreign(peer, context) and not context.present(peer)
+                verdict = trial.verdict(other)
+                if verdict == "different" or (verdict == "unavailable" and not left):
+                    disputing.append(peer)
+        if any(map(self.conduct.proven, disputing)):
+            return "needed"
+        alarmed = self.lots.audit_ppm and (settlement.excluded or self.tally.wrong)
+        untested = alarmed and not any(map(self.conduct.proven, unit.voters_for))
+        return "optional" if (disputing or untested) and affordable else ""
+
+    def _foreign(self, peer: PeerId, context: Context) -> bool:
+        """Whether a peer says that it has another numeric class than this node."""
+        return context.numeric_class(peer) not in (b"", context.numeric_class(self.me))
+
+    def _checks_pending(self) -> bool:
+        return bool(self.doubted) or self._checking_one()
+
+    def _checking_one(self) -> bool:
+        """Whether an execution outside the sample is under way."""
+        tried = [number for number, trial in self.trials.items() if trial.kind != DISSENT]
+        return any(n not in self.lots.drawn for n in (*self.executing, *self.answers, *tried))
 
     # ---- own executions ----------------------------------------------------------------------
 
-    def _draw(self, number: int) -> None:
-        if not self.tries(number) and number not in self.audited:
-            self.drawn[number] = True
-            self.queue.append(number)
-
-    def _execute(self, settlement: Settlement) -> list[Effect]:
-        if not self.queue:
-            return []
-        if not self.opened:
-            return self.open_job(settlement, (self.me,))
+    def advance(self, settlement: Settlement, context: Context) -> list[Effect]:
+        """Start the executions that are due, and settle the lot if its sample has passed."""
         effects: list[Effect] = []
-        while self.queue and len(self.executing) < AUDITS_AT_ONCE:
-            number = self.queue.pop(0)
-            if settlement.unit(number).final or number in self.audited:
-                continue
-            self.executing[number] = True
-            effects.append(Execute(settlement.job, number, (self.me,)))
+        # One at a time: each may exclude a peer, and so remove the reason for the others.
+        while self.doubted and not self._checking_one():
+            number = next(iter(self.doubted))
+            del self.doubted[number]
+            doubt = self._in_doubt(settlement, number, context)
+            if doubt and not self._under_way(number):
+                self.optional += doubt == "optional"
+                self._start(number)
+            else:
+                settlement.touched[number] = True
+        if not self._checks_pending():
+            for number in list(
+                islice(self.uncompared, max(0, COMPARED_AT_ONCE - len(self.trials)))
+            ):
+                del self.uncompared[number]
+                settlement.touched[number] = True
+        if not (self._checks_pending() and self.lots.audit_ppm):
+            effects += self._sample(settlement, context)
+        if self.stalls.queue and not self._checks_pending():
+            stalled = self.stalls.next(settlement, context.now, self._may_take_over)
+            if stalled is not None:
+                self._start(stalled)
+        if self.unstarted and not self.opened:
+            effects += self.open_job(settlement, context.sources())
+        elif self.unstarted:
+            effects += [Execute(settlement.job, n, context.sources()) for n in self.unstarted]
+            self.unstarted = []
         return effects
+
+    def _sample(self, settlement: Settlement, context: Context) -> list[Effect]:
+        last = self._all_listed(settlement)
+        while len(self.lots.drawn) < AUDITS_AT_ONCE:
+            drawn = self.lots.draw(self.coin + settlement.job, last)
+            if drawn is None:
+                break
+            self._start(drawn)
+        return self.settle_lot(settlement, context, last and self.lots.sampled)
+
+    def _all_listed(self, settlement: Settlement) -> bool:
+        """Whether no further result can be expected to join the lot."""
+        if settlement.count("open") or settlement.count("contested"):
+            return False
+        return len(self.reviewed) == settlement.count("certified") or self.stalls.idle
+
+    def _may_take_over(self, number: int) -> bool:
+        return not (number in self.unable or number in self.audited or self._under_way(number))
+
+    def _start(self, number: int) -> None:
+        if number not in self.executing:
+            self.executing[number] = True
+            self.unstarted.append(number)
 
     def open_job(self, settlement: Settlement, sources: tuple[PeerId, ...]) -> list[Effect]:
         """Have model and table opened here, unless they are or that is under way."""
@@ -232,49 +362,83 @@ class Judge(msgspec.Struct):
         self.opening = True
         return [OpenJob(settlement.job, settlement.manifest, sources)]
 
-    def job_opened(self, settlement: Settlement) -> list[Effect]:
+    def job_opened(self) -> None:
         """The own job's model can be run here."""
         self.opened, self.opening = True, False
-        return self._execute(settlement)
 
-    def unable_to(self, settlement: Settlement, numbers: list[int]) -> None:
-        """These units cannot be executed here: they are settled by further votes."""
+    def not_opened(self, settlement: Settlement) -> list[Effect]:
+        """Model or table could not be had."""
         self.opening = False
-        for number in numbers or [*self.queue, *self.executing]:
-            self.executing.pop(number, False)
-            self.unable[number] = True
-            self.drawn[number] = False
-            settlement.touched[number] = True
-        self.queue = [number for number in self.queue if number not in self.unable]
+        numbers, self.unstarted = self.unstarted, []
+        return [each for n in numbers for each in self.faulted(settlement, n, "unavailable", "")]
 
-    def executed(self, settlement: Settlement, number: int, digest: Digest) -> list[Effect]:
-        """An audit gave this answer, whose bytes are durably here."""
-        if not self.executing.pop(number, False):
-            return []
-        self.here[digest] = True
-        return self._try(settlement, number, digest, "audited") + self._execute(settlement)
+    def executed(self, number: int, digest: Digest) -> None:
+        """An execution gave this answer, whose bytes are durably here."""
+        if self.executing.pop(number, False):
+            self.here[digest] = True
+            self.answers[number] = digest
 
-    def _try(self, settlement: Settlement, number: int, digest: Digest, kind: str) -> list[Effect]:
-        """Hold every answer to a unit against one that is known to be right."""
-        if number in self.trials:
+    def faulted(self, settlement: Settlement, number: int, kind: str, reason: str) -> list[Effect]:
+        """An execution failed. That confirms the failure of a unit that has no certified result."""
+        if number not in self.executing:
             return []
-        trial = self.trials[number] = Trial(digest, kind)
-        unit = settlement.units[number]
+        if kind in MISHAPS:
+            self.mishaps[number] = self.mishaps.get(number, 0) + 1
+            if self.mishaps[number] < MISHAPS_MAX:
+                self.unstarted.append(number)
+                return []
+        del self.executing[number]
+        self.unable[number] = settlement.touched[number] = True
+        if number in self.lots.drawn:
+            self.lots.skip(number)
+        unit = settlement.unit(number)
+        if unit.certificate is not None:
+            return []  # this machine may be too small for what volunteers could run
+        if kind != "unavailable" and (unit.failures or kind not in MISHAPS):
+            return _fail(settlement, number, f"{kind}: {reason}"[:200])
+        if unit.used >= settlement.manifest.stop.replicas_max:
+            said = f"{unit.used} replicas gave no answers that count together"
+            return _fail(settlement, number, settlement.stuck.get(number, said))
+        return []
+
+    # ---- comparisons -------------------------------------------------------------------------
+
+    def compare_answers(self, settlement: Settlement, context: Context) -> list[Effect]:
+        """Compare the votes on each unit that was executed here with its result."""
+        answers, self.answers = self.answers, {}
+        return [
+            effect
+            for number, digest in answers.items()
+            for effect in self._try(settlement, number, digest, "audited", context)
+        ]
+
+    def _try(
+        self, settlement: Settlement, number: int, digest: Digest, kind: str, context: Context
+    ) -> list[Effect]:
+        """Compare every answer that counts with one that is known to be right."""
+        unit = settlement.unit(number)
+        certified = None if unit.certificate is None else unit.certificate.digest
+        others = {votes[0].digest for peer, votes in unit.votes.items() if context.counts(peer)}
+        trial = Trial(digest, kind, certified=certified)
+        return self._compare(settlement, number, trial, sorted(others - {digest}))
+
+    def _compare(
+        self, settlement: Settlement, number: int, trial: Trial, others: Iterable[Digest]
+    ) -> list[Effect]:
+        self.trials[number] = trial
         effects: list[Effect] = []
-        others = {vote.digest: vote.length for votes in unit.votes.values() for vote in votes}
-        for other in sorted(others):
-            if other != digest:
-                holders = tuple(peer for peer, _ in unit.holders(other))
-                trial.waiting[other] = True
-                ref = BlobRef(cid_from_sha256(other), 0, others[other], bytes(other))
-                effects.append(Compare(settlement.job, number, ref, digest, holders))
+        for other in others:
+            holders = settlement.units[number].holders(other)
+            lengths = [length for _, length in holders]
+            length = max(sorted(set(lengths)), key=lengths.count)
+            ref = BlobRef(cid_from_sha256(other), 0, length, bytes(other))
+            trial.waiting[other] = True
+            sources = tuple(peer for peer, _ in holders)
+            effects.append(Compare(settlement.job, number, ref, trial.digest, sources))
         return effects
 
-    def _blame(self, settlement: Settlement, number: int, digest: Digest) -> list[Effect]:
-        return self._try(settlement, number, digest, "contradicted")
-
     def compared(self, number: int, candidate: Digest, verdict: str) -> None:
-        """What came of a comparison."""
+        """Note the result of a comparison."""
         trial = self.trials.get(number)
         if trial is not None and trial.waiting.pop(candidate, False):
             trial.verdicts[candidate] = verdict
@@ -283,255 +447,105 @@ class Judge(msgspec.Struct):
         """Units whose trial has every verdict that it needs; sorted."""
         return sorted(number for number, trial in self.trials.items() if not trial.waiting)
 
-    def conclude(
-        self,
-        settlement: Settlement,
-        number: int,
-        now: Millis,
-        counts: Counts,
-        numeric_class: Class,
-    ) -> list[Entry]:
-        """A trial is over: the publisher's word, if it has one, and the moves that follow."""
+    def conclude(self, settlement: Settlement, number: int, context: Context) -> list[Entry]:
+        """End a trial; return the publisher's word on the unit if it executed it."""
         trial = self.trials.pop(number)
         unit = settlement.units[number]
-        if trial.kind == "contradicted":
-            self._by_certificate(settlement, number, trial, now, counts, numeric_class)
+        if trial.kind == DISSENT:
+            trial.verdicts.update(self.dissent.get(number, trial).verdicts)
+            self.dissent[number] = trial
             return []
         self.audited[number] = True
-        failed = "failed ringer" if trial.kind == "ringer" else "failed audit"
-        for peer, verdict in self._verdicts(unit, trial, numeric_class):
+        self._judge_voters(unit, number, trial, context)
+        verdict = "same" if trial.certified is None else trial.verdict(trial.certified)
+        drawn = number in self.lots.drawn
+        # The output of a drawn unit is here, so only one outside the sample can be unavailable.
+        wrong = verdict == "different" or (drawn and verdict not in AGREES)
+        self._count(wrong=wrong, near=verdict == "near", findings=drawn and wrong)
+        if drawn and wrong:
+            for other in self.lots.reject(number):
+                del self.reviewed[other]
+        elif drawn:
+            self.lots.accept(number)
+        self._unlist(number)
+        if wrong:  # the same cheat may have other keys, none of which has passed a check
+            settlement.touched.update(dict.fromkeys(self.reviewed, True))
+        certified = None if unit.certificate is None else unit.certificate.digest
+        for digest in (certified, unit.leading):
+            if digest is not None and digest in self.here and trial.verdict(digest) == "same":
+                return [Audit(number, digest)]
+        return [Audit(number, trial.digest)]
+
+    def _judge_voters(self, unit: Unit, number: int, trial: Trial, context: Context) -> None:
+        """Move the record of everybody who answered a unit that was executed here.
+
+        A mismatch proves a fault only within the publisher's own numeric class, where the bytes
+        have to be equal. Elsewhere it may be the processor's doing, and a failure report may be
+        the machine's.
+        """
+        for peer, votes in sorted(unit.votes.items()):
+            if any(unit.opened.get((peer, vote.attempt)) is False for vote in votes):
+                continue  # caught already: it had not committed to these bytes
+            digest = votes[0].digest
+            verdict = trial.verdict(digest)
             if verdict == "same":
                 self.moves.append(Move(number, peer, trial.kind))
-            elif verdict == "different":
-                self.moves.append(Move(number, peer, failed))
-        right = trial.digest
-        certificate = unit.certificate
-        if certificate is not None and trial.verdict(certificate.digest) == "same":
-            right = certificate.digest
-        elif unit.leading is not None and trial.verdict(unit.leading) == "same":
-            right = unit.leading
-        return [Audit(number, right)]
-
-    def _verdicts(self, unit: Unit, trial: Trial, numeric_class: Class) -> list[tuple[PeerId, str]]:
-        """By peer what its last answer is: same, different, or nothing to hold against it.
-
-        An answer that nobody could fetch is held against its author only where somebody of the
-        same numeric class, who must have got equal bytes, got another one.
-        """
-        answers = {peer: votes[0].digest for peer, votes in sorted(unit.votes.items())}
-        classes = {
-            numeric_class(peer)
-            for peer, digest in answers.items()
-            if trial.verdict(digest) == "same"
-        } - {b""}
-        found = []
-        for peer, digest in answers.items():
-            if any(unit.opened.get((peer, vote.attempt)) is False for vote in unit.votes[peer]):
-                continue  # caught already: it had not committed to these bytes
-            verdict = trial.verdict(digest)
-            if verdict == "unavailable" and numeric_class(peer) in classes:
-                verdict = "different"
-            found.append((peer, verdict))
-        return found
-
-    def _by_certificate(
-        self,
-        settlement: Settlement,
-        number: int,
-        trial: Trial,
-        now: Millis,
-        counts: Counts,
-        numeric_class: Class,
-    ) -> None:
-        unit = settlement.units[number]
-        certificate = unit.certificate
-        if certificate is None or certificate.digest != trial.digest:
-            return
-        self.reviewed[number] = trial.digest
-        self.unsettled[number] = True
-        verdicts = self._verdicts(unit, trial, numeric_class)
-        wrong = [peer for peer, verdict in verdicts if verdict == "different"]
-        if wrong:
-            self.disagreeing[number] = True
-            self.contradicted.update((peer, True) for peer in wrong)
-        mine = rule.candidate(trial.digest, ballots.counted(settlement, number, now, counts))
-        for ballot in mine.votes:
-            others = [each.checks for each in mine.votes if each.peer != ballot.peer]
-            sure = rule.holds(settlement.manifest.stop, others, mine.others, settlement.trusting)
-            kind = "confirmed" if sure else "matched"
-            self.moves.append(Move(number, ballot.peer, kind))
-            self.pending.setdefault(ballot.peer, {}).setdefault(
-                number, self.passes.get(ballot.peer, 0)
-            )
-        for peer in wrong:
-            self.moves.append(Move(number, peer, "contradicted"))
-
-    # ---- records -----------------------------------------------------------------------------
-
-    def take_moves(self, settlement: Settlement) -> tuple[list[Move], bool]:
-        """What moves records now, and whether the job has just turned out to be poisoned.
-
-        Where many units disagree and most voters with them, the job is at fault, not the voters.
-        """
-        moves, self.moves = self.moves, []
-        if self.poisoned:
-            return [], False
-        decided = len(self.reviewed) + len(self.audited)
-        voters = len(settlement.answered)
-        if (
-            decided >= POISONED_UNITS_MIN
-            and len(self.disagreeing) * 5 > decided
-            and voters >= POISONED_PEERS_MIN
-            and len(self.contradicted) * 2 > voters
-        ):
-            self.poisoned = True
-            return [], True
-        for move in moves:
-            if move.kind in CAUGHT:
-                self.passes[move.peer] = 0
-            elif move.kind in PASSED and move.kind != "confirmed":
-                self.passes[move.peer] = self.passes.get(move.peer, 0) + 1
-                self.passed[move.peer] = True
-        return moves, False
-
-    def restore(self, moves: tuple[Move, ...]) -> None:
-        """Moves of before a restart: what each peer has passed since it was caught last."""
-        for move in moves:
-            if move.kind in CAUGHT:
-                self.passes[move.peer] = 0
-            elif move.kind in ("audited", "ringer"):
-                self.passes[move.peer] = self.passes.get(move.peer, 0) + 1
-
-    def withdraw(
-        self, settlement: Settlement, peers: list[PeerId]
-    ) -> tuple[list[int], tuple[Withdrawn, ...]]:
-        """Votes of peers that were caught count no more where nothing is final yet; returns the
-        units concerned, and what is withdrawn and was not before.
-
-        What these peers say afterwards counts again. So it cannot be told from moves and frames
-        which votes these were, and a restarted publisher needs to be told.
-        """
-        units: dict[int, bool] = {}
-        found: list[Withdrawn] = []
-        for peer in peers:
-            for number in self.pending.pop(peer, ()):  # the others may be trusted without it
-                self.passed.update((other, True) for other in settlement.units[number].votes)
-            for number in settlement.answered.get(peer, {}):
-                unit = settlement.units[number]
-                if unit.final or unit.audit is not None:
-                    continue
-                for vote in unit.votes.get(peer, ()):
-                    if (peer, vote.attempt) not in unit.withdrawn:
-                        unit.withdrawn[peer, vote.attempt] = True
-                        found.append(Withdrawn(number, peer, vote.attempt))
-                if peer in unit.voters_for:
-                    self.reviewed.pop(number, None)  # whoever certifies it next is looked at, too
-                units[number] = True
-        return sorted(units), tuple(found)
+            elif verdict == "near":
+                self.conduct.note(peer, trial.kind)
+            elif digest not in trial.verdicts:
+                continue  # it came too late, or counts for nothing and was not fetched
+            elif self._foreign(peer, context) or (
+                verdict == "unavailable" and not context.numeric_class(peer)
+            ):
+                self.moves.append(Move(number, peer, DIFFERED))
+            else:
+                kind = "failed ringer" if trial.kind == "ringer" else "failed audit"
+                self.moves.append(Move(number, peer, kind))
+        self.moves += [Move(number, peer, DIFFERED) for peer in sorted(unit.failures)]
 
     # ---- settled -----------------------------------------------------------------------------
 
-    def _settle(self, settlement: Settlement, number: int) -> list[Effect]:
-        unit = settlement.units[number]
-        self.unsettled.pop(number, None)
-        for peer in (*unit.votes, *unit.endorsed):
-            self.pending.get(peer, {}).pop(number, None)
-        return [SaveUnits(settlement.job, (settlement.settle(number),))]
-
-    def _settle_if_trusted(self, settlement: Settlement, number: int) -> list[Effect]:
-        unit = settlement.units[number]
-        if unit.state != "certified" or unit.certificate is None:
+    def settle_lot(self, settlement: Settlement, context: Context, last: bool) -> list[Effect]:
+        """Settle the results whose blocks have passed, if they fill a lot or are the ``last``."""
+        if settlement.touched or self.moves:
+            return []  # some of them may just have lost their certificates
+        lot = self.lots.take(last)
+        for number in sorted({n for n, _, _ in self.checking if n in lot}) if lot else ():
+            self.lots.passed[number] = lot.pop(number)  # a late commitment is being opened
+        for number in lot:
+            digest = self.reviewed.pop(number)
+            counted = ballots.counted(settlement, number, context.now, context.counts)
+            mine = rule.candidate(digest, counted)
+            for ballot in mine.votes:
+                others = [each.checks for each in mine.votes if each.peer != ballot.peer]
+                stop, trusting = settlement.manifest.stop, settlement.trusting
+                spare = rule.holds(stop, others, mine.others, trusting)
+                self.moves.append(Move(number, ballot.peer, "confirmed" if spare else "matched"))
+        if not lot:
             return []
-        if isinstance(settlement.manifest.stop, FixedQuorum):
-            return self._settle(settlement, number)
-        if self.reviewed.get(number) != unit.certificate.digest:
+        self._count(covered=sum(lot.values()))
+        return [self._settle(settlement, lot)]
+
+    def _settle(self, settlement: Settlement, numbers: Iterable[int]) -> Effect:
+        rows = []
+        for number in numbers:
+            self.dissent.pop(number, None)
+            self._unlist(number)
+            rows.append(settlement.settle(number))
+        return SaveUnits(settlement.job, tuple(rows))
+
+    def _count(self, **more: int) -> None:
+        sums = {name: getattr(self.tally, name) + count for name, count in more.items()}
+        self.tally = msgspec.structs.replace(self.tally, **sums)
+
+    def save(self, settlement: Settlement) -> list[Effect]:
+        """Have the tally written down, if it has changed."""
+        if self.tally.level != self.lots.level:
+            self.tally = msgspec.structs.replace(self.tally, level=self.lots.level)
+        if self.tally == self.saved:
             return []
-        second = number in self.unable and len(unit.voters_for) > 1
-        if self._owing(unit, number) and not second:
-            return []
-        return self._settle(settlement, number)
-
-    def _owing(self, unit: Unit, number: int) -> list[PeerId]:
-        """Voters that have passed too few checks since the unit was reviewed with their vote.
-
-        Who agreed later is not needed for it.
-        """
-        return [
-            peer
-            for peer in unit.voters_for
-            if (then := self.pending.get(peer, {}).get(number)) is not None
-            and self.passes.get(peer, 0) - then < PASSES
-        ]
-
-    def settle_waiting(self, settlement: Settlement) -> list[Effect]:
-        """Settle what has become trusted by checks that its voters passed since."""
-        if not self.passed:
-            return []
-        waiting = sorted({n for peer in self.passed for n in self.pending.get(peer, ())})
-        self.passed.clear()
-        effects: list[Effect] = []
-        for number in waiting:
-            effects.extend(self._settle_if_trusted(settlement, number))
-        return effects
-
-    def sweep(self, settlement: Settlement) -> list[Effect]:
-        """Nothing is open any more: audit units of voters that have passed too few checks."""
-        if self.busy or isinstance(settlement.manifest.stop, FixedQuorum):
-            return []
-        if settlement.count("open") or settlement.count("contested"):
-            return []
-        left = sorted(
-            number
-            for number in self.unsettled
-            if number in self.reviewed and settlement.units[number].state == "certified"
-        )
-        for number in left[:AUDITS_AT_ONCE]:
-            unit = settlement.units[number]
-            waiting = self._owing(unit, number)
-            theirs = sorted(
-                n
-                for n in (self.pending.get(min(waiting), {}) if waiting else {})
-                if settlement.units[n].state == "certified"
-            ) or [number]
-            drawn = hashlib.sha256(self.coin + b"sweep" + number.to_bytes(8, "big")).digest()
-            chosen = theirs[int.from_bytes(drawn[:8], "big") % len(theirs)]
-            if chosen in self.unable:
-                chosen = number
-            if chosen in self.unable:
-                settlement.ask([chosen])
-            else:
-                self._draw(chosen)
-        return self._execute(settlement)
-
-    def asking(self, settlement: Settlement) -> list[int]:
-        """Certified units that are to be settled by another vote, since they cannot be executed
-        here."""
-        units = [(number, settlement.units[number]) for number in self.unable]
-        return [n for n, unit in units if unit.state == "certified" and unit.asked > unit.replicas]
-
-    def take_over(
-        self, settlement: Settlement, lost: Callable[[], list[int]], now: Millis, counts: Counts
-    ) -> list[Effect]:
-        """Execute here what got votes and waits in vain for more, and what is certified and whose
-        output is ``lost``: nobody else may be left.
-
-        By a fixed quorum nothing is executed here: such units fail, after a while.
-        """
-        if now < self.stalled_at:
-            return []
-        self.stalled_at = Millis(now + STALLED_MS)
-        if isinstance(settlement.manifest.stop, FixedQuorum):
-            given_up = deciding.give_up(settlement, now, counts).rows
-            return [SaveUnits(settlement.job, tuple(given_up))] if given_up else []
-        for number in sorted({*settlement.begun, *lost()}):
-            unit = settlement.units.get(number)
-            if unit is None or not unit.votes or now - unit.latest_vote < STALLED_MS:
-                continue
-            if number in self.ringers or number in self.unable:
-                continue
-            if not settlement.flying(number, now, counts):
-                self._draw(number)
-        return self._execute(settlement)
+        self.saved = self.tally
+        return [SaveAudits(settlement.job, self.tally)]
 
     def open_ringers(self) -> list[Entry]:
         """The job is over: say which units were ringers."""
@@ -544,3 +558,9 @@ class Judge(msgspec.Struct):
 def ringer_list(ringers: dict[int, Digest]) -> tuple[Ringer, ...]:
     """Ringers as they are told: by unit."""
     return tuple(Ringer(number, ringers[number]) for number in sorted(ringers))
+
+
+def _fail(settlement: Settlement, number: int, reason: str) -> list[Effect]:
+    outcome = Outcome()
+    settlement.fail(number, reason, outcome)
+    return [SaveUnits(settlement.job, tuple(outcome.rows))] if outcome.rows else []

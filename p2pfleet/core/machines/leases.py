@@ -49,7 +49,8 @@ class Leases(msgspec.Struct):
 
     ``lease_ms`` is how long a claim runs, ``hold_ms`` how long it may be renewed altogether.
     ``gone`` says from when on the claims of a peer that has vanished do not count. Nothing that a
-    peer holds ends before ``ends``.
+    peer holds ends before ``ends``. ``wasted`` is how long each unit was held by claims that were
+    given back or replaced without an answer, in milliseconds.
     """
 
     lease_ms: int
@@ -59,6 +60,7 @@ class Leases(msgspec.Struct):
     activity: dict[PeerId, Activity] = {}
     gone: dict[PeerId, Millis] = {}
     ends: dict[PeerId, Millis] = {}
+    wasted: dict[int, int] = {}
 
     def vanished(self, peer: PeerId, at: Millis) -> None:
         """From ``at`` on what the peer holds does not count, unless it is heard of before."""
@@ -131,6 +133,8 @@ class Leases(msgspec.Struct):
                 room -= 1
                 if here is None:
                     here = self.units[unit] = {}
+                if lease is not None:
+                    self._waste(unit, lease, now)
                 here[peer] = Lease(now, until, 1 if lease is None else lease.tries + 1)
                 held[unit] = True
                 taken.append(unit)
@@ -141,6 +145,24 @@ class Leases(msgspec.Struct):
         held = self.holding.get(peer)
         if held and held.pop(unit, None):
             self.units[unit][peer].until = _OVER
+
+    def abandon(self, peer: PeerId, unit: int, now: Millis) -> None:
+        """The peer gave the unit back without an answer."""
+        if unit in self.holding.get(peer, ()):
+            self._waste(unit, self.units[unit][peer], now)
+            self.release(peer, unit)
+
+    def _waste(self, unit: int, lease: Lease, now: Millis) -> None:
+        if lease.until != _OVER:
+            self.wasted[unit] = self.wasted.get(unit, 0) + min(now, lease.until) - lease.since
+
+    def wasted_ms(self, unit: int, now: Millis) -> int:
+        """Return how long the unit was held by claims that ended without an answer."""
+        total = self.wasted.get(unit, 0)
+        for lease in self.units.get(unit, {}).values():
+            if _OVER < lease.until <= now:
+                total += lease.until - lease.since
+        return total
 
     def committed(self, peer: PeerId, units: Sequence[int], now: Millis) -> None:
         """The peer has run these units."""
@@ -176,5 +198,6 @@ class Leases(msgspec.Struct):
 
     def clear(self, unit: int) -> None:
         """Nobody needs to run the unit any more."""
+        self.wasted.pop(unit, None)
         for peer in self.units.pop(unit, {}):
             self.holding.get(peer, {}).pop(unit, None)

@@ -98,7 +98,8 @@ class Membership(msgspec.Struct):
 
     def numeric_class(self, peer: PeerId) -> bytes:
         """The numeric class that a peer says it is of; empty if it is not known."""
-        record = self.records.get(peer)
+        own = None if self.own is None else self.own.record
+        record = own if own is not None and own.peer == peer else self.records.get(peer)
         return b"" if record is None else record.capability.numeric_class
 
     def present(self) -> tuple[PeerId, ...]:

@@ -53,6 +53,7 @@ from p2pfleet.core.machines.roster import Roster, stranger
 from p2pfleet.core.machines.rounds import (
     Around,
     counts,
+    last_lot,
     neighbours,
     publisher_round,
     volunteer_round,
@@ -331,6 +332,14 @@ class Node(msgspec.Struct):
                 self.openings.end(publisher, job.id)
             return begun
         return volunteer_round(job, around, now)
+
+    def settle_last_lot(self, job: Job, now: Millis) -> list[Effect]:
+        """Settle and credit what has passed its audits in an own job that is ending."""
+        if job.publisher is None:
+            return []
+        effects = last_lot(job, self._around(job), now)
+        self.ledger.open[job.id].note(effects)
+        return effects
 
     def _waits_to_open(self, job_id: JobId) -> bool:
         job = self.jobs.get(job_id)

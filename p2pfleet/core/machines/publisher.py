@@ -18,6 +18,8 @@ from p2pfleet.core.model.job import BlobRef
 RETRY_MS = 2_000
 RETRY_MAX_MS = 30_000
 FETCHES_MAX = 1_024
+UNCHECKED_BYTES = 256 * 2**20
+"""Output bytes requested at once, and during one execution that may expose their authors."""
 FAILURES_LOST = 2
 WANTED_MAX = 1024
 REACH_MS = 180_000
@@ -31,7 +33,8 @@ class Publisher(msgspec.Struct):
     (equal outputs move once). None is to be tried again before ``look_at``.
 
     ``unreached`` is since when nobody who has an output was connected: in a large network that says
-    nothing for ``reach_ms``, it takes the publisher a while to get round.
+    nothing for ``reach_ms``, it takes the publisher a while to get round. ``lengths`` are those of
+    the outputs under way; ``unchecked_bytes`` were requested since the judge had ``checked`` units.
     """
 
     judge: Judge
@@ -45,6 +48,9 @@ class Publisher(msgspec.Struct):
     unreached: dict[Digest, Millis] = {}
     closing: bool = False
     look_at: Millis = Millis(0)
+    lengths: dict[Digest, int] = {}
+    unchecked_bytes: int = 0
+    checked: int = 0
 
     def certified(self, settlement: Settlement, numbers: list[int]) -> None:
         """Note which of these units are certified, whose outputs are therefore wanted."""
@@ -74,8 +80,10 @@ class Publisher(msgspec.Struct):
         if self.retry_at and self.look_at <= now:
             self._again([digest for digest, at in self.retry_at.items() if at <= now])
             self.look_at = min(self.retry_at.values(), default=now)
+        if self.ready and (not self.judge.executing or self.checked != len(self.judge.audited)):
+            self.unchecked_bytes, self.checked = sum(self.lengths.values()), len(self.judge.audited)
         for digest in list(self.ready):
-            if len(self.fetching) >= FETCHES_MAX:
+            if len(self.fetching) >= FETCHES_MAX or self.unchecked_bytes >= UNCHECKED_BYTES:
                 break
             del self.ready[digest]
             if digest in self.fetching or digest not in self.wanted:
@@ -95,7 +103,8 @@ class Publisher(msgspec.Struct):
                 else:
                     self._retry(digest, Millis(now + REACH_AGAIN_MS))
                 continue
-            self.fetching[digest] = True
+            self.fetching[digest], self.lengths[digest] = True, length
+            self.unchecked_bytes += length
             ref = BlobRef(cid_from_sha256(digest), 0, length, bytes(digest))
             effects.append(Fetch(settlement.job, ref, sources))
         return effects
@@ -137,6 +146,7 @@ class Publisher(msgspec.Struct):
         """An output is durably here; returns the units that wait for it."""
         digest = Digest(ref.sha256)
         self.fetching.pop(digest, None)
+        self.lengths.pop(digest, None)
         self.failures.pop(digest, None)
         self.unreached.pop(digest, None)
         self.judge.here[digest] = True
@@ -152,6 +162,7 @@ class Publisher(msgspec.Struct):
     def failed(self, ref: BlobRef, now: Millis) -> None:
         """Nobody delivered it: try again later."""
         digest = Digest(ref.sha256)
+        self.lengths.pop(digest, None)
         if self.fetching.pop(digest, None) is not None:
             self._later(digest, now)
 
@@ -178,23 +189,23 @@ class Publisher(msgspec.Struct):
     ) -> tuple[int, ...]:
         """Units that volunteers may think done and that are not; of many, some at each ``turn``.
 
-        Those whose output could not be had from anybody who voted for it, those that the judge
-        wants another vote on, and those that got answers and wait for more: others may count votes
-        and failures that the publisher does not.
+        Those whose output could not be had from anybody who voted for it, and those that got
+        answers and wait for more: others may count votes and failures that the publisher does not.
         Where the replicas are used up, it is endorsements and further attempts that are missing.
         """
         waiting = [
             number
             for number in settlement.begun
             if (unit := settlement.units.get(number)) is not None
-            and (unit.votes or unit.failures)
+            and (unit.votes or unit.failures or unit.unclaimed)
+            and number not in settlement.stuck
             and now - unit.latest_vote > WAITS_MS
             and (
                 unit.used >= settlement.manifest.stop.replicas_max
                 or settlement.missing(number, settlement.flying(number, now, counts), now)
             )
         ]
-        units = sorted({*self.lost_units(), *self.judge.asking(settlement), *waiting})
+        units = sorted({*self.lost_units(), *waiting})
         start = turn * WANTED_MAX % max(1, len(units))
         return tuple(sorted((units[start:] + units[:start])[:WANTED_MAX]))
 

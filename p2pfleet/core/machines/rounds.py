@@ -10,18 +10,18 @@ from collections.abc import Callable
 
 import msgspec
 
-from p2pfleet.core.effects import Effect, SaveMoves, SaveUnits, SaveWithdrawn, VoidMoves
+from p2pfleet.core.effects import Effect, SaveMoves, SaveUnits
 from p2pfleet.core.machines import deciding
 from p2pfleet.core.machines.custody import Neighbours
 from p2pfleet.core.machines.job import Job
-from p2pfleet.core.machines.judge import POISONED
+from p2pfleet.core.machines.judge import Context
 from p2pfleet.core.machines.private import PATIENCE_MS
 from p2pfleet.core.machines.settlement import Counts, Outcome
 from p2pfleet.core.machines.standing import Standing
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.permission import FREE, Permission
 from p2pfleet.core.rules.effort import until
-from p2pfleet.core.rules.reputation import CAUGHT
+from p2pfleet.core.rules.reputation import PROVED
 
 ROUNDS_MAX = 64
 LAST_WORD_MS = 2_000
@@ -46,14 +46,16 @@ class Around(msgspec.Struct):
 def counts(job: Job, standing: Standing) -> Callable[[PeerId], bool]:
     """Whose votes and claims this node counts in a job."""
     private, model_class = job.private, job.manifest.trust.model_class
-    if private is not None and private.chosen:
-        among = private.chosen
-        if job.publisher is None:
-            return lambda peer: peer in among and standing.honest(peer)
-        return lambda peer: peer in among and standing.served(peer, model_class)
-    if job.publisher is None:
-        return standing.honest
-    return lambda peer: standing.served(peer, model_class)
+    excluded, proved = job.settlement.excluded, standing.proved
+
+    def counting(peer: PeerId) -> bool:
+        if peer in excluded or peer in proved:
+            return False
+        if private is not None and private.chosen and peer not in private.chosen:
+            return False
+        return job.publisher is None or standing.served(peer, model_class)
+
+    return counting
 
 
 def rows(job: Job, outcome: Outcome) -> list[Effect]:
@@ -65,28 +67,30 @@ def publisher_round(job: Job, around: Around, now: Millis) -> list[Effect]:
     """Fetch what is certified, judge it, settle it."""
     publisher, settlement = job.publisher, job.settlement
     assert publisher is not None
-    judge = publisher.judge
-    counting = counts(job, around.standing)
+    judge, context = publisher.judge, _context(job, around, now)
+    counting = context.counts
     effects = rows(job, deciding.due(settlement, now, counting))
+    judge.stalls.look(settlement, now, counting, publisher.lost_units, job.deserted)
+    effects.extend(rows(job, _ended_early(job, around, now, counting)))
     for _ in range(ROUNDS_MAX):
         touched = sorted(settlement.touched)
         settlement.touched.clear()
         publisher.certified(settlement, touched)
         job.custody.certified(settlement, touched)
         for number in touched:
-            effects.extend(judge.review(settlement, number, now))
+            effects.extend(judge.review(settlement, number, context))
+        effects.extend(judge.compare_answers(settlement, context))
         for number in judge.ripe():
-            entries = judge.conclude(settlement, number, now, counting, around.numeric_class)
-            job.write(entries, now)
+            job.write(judge.conclude(settlement, number, context), now)
             settlement.touched[number] = True
-        effects.extend(_move(job, around.standing, now))
+        effects.extend(_move(job, around, now))
+        if not settlement.touched:
+            effects.extend(judge.advance(settlement, context))
+            effects.extend(_move(job, around, now))
         if not settlement.touched:
             break
-    effects.extend(judge.settle_waiting(settlement))
+    effects.extend(judge.save(settlement))
     settlement.stirred.clear()  # a volunteer's concern
-    effects.extend(judge.sweep(settlement))
-    effects.extend(judge.take_over(settlement, publisher.lost_units, now, counting))
-    effects.extend(rows(job, _ended_early(job, around, now, counting)))
     if publisher.complete(settlement):
         job.write(judge.open_ringers(), now)
     if job.private is not None:
@@ -95,6 +99,19 @@ def publisher_round(job: Job, around: Around, now: Millis) -> list[Effect]:
     if not job.custody.idle(now):
         effects.extend(keep_round(job, around, now))
     return effects + publisher.advance(settlement, now, around.present, job.custody.sources)
+
+
+def last_lot(job: Job, around: Around, now: Millis) -> list[Effect]:
+    """Settle the blocks that have passed their audit, because the job ends before its time."""
+    assert job.publisher is not None
+    judge = job.publisher.judge
+    effects = judge.settle_lot(job.settlement, _context(job, around, now), last=True)
+    return [*effects, *_move(job, around, now), *judge.save(job.settlement)]
+
+
+def _context(job: Job, around: Around, now: Millis) -> Context:
+    counting = counts(job, around.standing)
+    return Context(now, counting, around.present, around.numeric_class, around.sources)
 
 
 def _ended_early(job: Job, around: Around, now: Millis, counting: Counts) -> Outcome:
@@ -112,6 +129,7 @@ def _ended_early(job: Job, around: Around, now: Millis, counting: Counts) -> Out
         company=job.volunteers() > 0,
         busy=publisher.judge.tries,
         lost=publisher.lost_units,
+        auditing=publisher.judge.busy,
     )
     if outcome.rows:
         job.reason = outcome.rows[0].detail.decode()
@@ -144,25 +162,22 @@ def keep_round(job: Job, around: Around, now: Millis) -> list[Effect]:
     return effects
 
 
-def _move(job: Job, standing: Standing, now: Millis) -> list[Effect]:
-    """Move records; votes of whoever is caught are withdrawn where nothing is final."""
-    publisher, settlement = job.publisher, job.settlement
-    assert publisher is not None
-    moves, poisoned = publisher.judge.take_moves(settlement)
-    if poisoned:
-        standing.void(job.id)
-        job.reason = POISONED
-        return [VoidMoves(job.id)]
-    if not moves:
+def _move(job: Job, around: Around, now: Millis) -> list[Effect]:
+    """Move records, and exclude from the job whoever the moves expose."""
+    assert job.publisher is not None
+    judge, standing = job.publisher.judge, around.standing
+    if not judge.moves:
         return []
+    earlier = standing.moves[job.id]
+    moves = [m for m in judge.moves if earlier.get(m.peer, {}).get(m.unit) not in PROVED]
+    judge.moves = []
     standing.move(job.id, moves)
-    caught = sorted({move.peer for move in moves if move.kind in CAUGHT})
-    numbers, withdrawn = publisher.judge.withdraw(settlement, caught)
-    outcome = deciding.again(settlement, numbers, now, counts(job, standing))
-    effects: list[Effect] = [SaveMoves(job.id, tuple(moves))]
-    if withdrawn:
-        effects.append(SaveWithdrawn(job.id, withdrawn))
-    return [*effects, *rows(job, outcome)]
+    exposed = [move.peer for move in moves if judge.conduct.note(move.peer, move.kind)]
+    effects: list[Effect] = [SaveMoves(job.id, tuple(moves))] if moves else []
+    if any(peer not in job.settlement.excluded for peer in exposed):
+        effects += rows(job, deciding.exclude(job.settlement, exposed, now, counts(job, standing)))
+        effects += job.tell_excluded(sorted(filter(around.present, job.participants)))
+    return effects
 
 
 def volunteer_round(job: Job, around: Around, now: Millis) -> list[Effect]:
@@ -181,7 +196,10 @@ def volunteer_round(job: Job, around: Around, now: Millis) -> list[Effect]:
         settlement.touched.clear()
         if numbers:
             effects.extend(answers.examine(settlement, numbers, now, counting, around.present))
+            volunteer.classes.observe(settlement, answers, numbers, counting, around.numeric_class)
     permission = around.permission
+    if volunteer.me in settlement.excluded:  # its answers would count for nothing
+        permission = msgspec.structs.replace(permission, takes_units=False)
     if around.deadline_at is not None:
         if volunteer.mean_ms is not None:  # else nobody would begin a job that ends soon
             permission = until(permission, around.deadline_at)
@@ -212,6 +230,9 @@ def volunteer_round(job: Job, around: Around, now: Millis) -> list[Effect]:
         portion=around.portion,
         alone=not job.publisher_is_there(around.present, now),
         barred=lambda number: job.custody.barred(number, settlement),
+        other_class=volunteer.classes.reserved(
+            settlement, volunteer.me, now, counting, around.numeric_class, around.willing
+        ),
     )
     if entries:
         job.write(entries, now)

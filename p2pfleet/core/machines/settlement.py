@@ -2,7 +2,8 @@
 
 Every node that takes part keeps this over the frames it has; the publisher's is the one whose
 outcomes become the ledger. States: open -> certified -> settled; certified -> contested or open
-again when it holds no more; failed when the replicas are used up. Settled and failed are final.
+again when it holds no more; failed when the publisher's own execution fails, and at a volunteer
+when the replicas are used up. Settled and failed are final.
 
 ``intake`` takes frames in, ``ballots`` says which votes count, ``deciding`` what they amount to,
 ``budget`` what may still be executed.
@@ -15,6 +16,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from p2pfleet.core.effects import UnitRow
+from p2pfleet.core.machines.grants import Grants
 from p2pfleet.core.machines.leases import HOLD_LEASES, Leases
 from p2pfleet.core.machines.units import Place, Unit
 from p2pfleet.core.model.comparison import Tolerance
@@ -24,11 +26,13 @@ from p2pfleet.core.rules import certificate as rule
 from p2pfleet.core.rules import shards, sortition
 from p2pfleet.core.rules.claims import gives_way
 from p2pfleet.core.wire.codec import encode
-from p2pfleet.core.wire.messages import Certificate, Commit, Manifest, Reveal
+from p2pfleet.core.wire.messages import Certificate, Commit, Failure, Manifest, Reveal
 from p2pfleet.core.wire.verified import VerifiedSnapshot
 
 ENDORSE_MS = 3_000
 DEBT_WINDOWS = 4
+OVERDUE_HOLDS = 2
+UNHELD_HOLDS = 6
 FINAL = ("settled", "failed")
 DECIDED = ("certified", "settled", "failed")
 
@@ -49,6 +53,14 @@ class Heard(msgspec.Struct, frozen=True, array_like=True):
 
     author: PeerId
     place: Place
+
+
+class Parked(msgspec.Struct):
+    """An entry that answers units without a claim, and the reveal that belongs to it."""
+
+    place: Place
+    entry: Commit | Failure
+    reveal: tuple[Place, FrameHash, int, Reveal] | None = None
 
 
 class Fault(msgspec.Struct, frozen=True, array_like=True):
@@ -86,6 +98,10 @@ class Settlement(msgspec.Struct):
     units that are certified, settled or failed, ``finals`` those that are settled or failed;
     ``latest`` is by author and shard. Of a job with a budget ``tried`` are the units that each
     author says to have executed, and ``spent`` how many that makes, by shard.
+
+    ``grants`` are the units that each author may answer, ``parked`` its entries that wait for a
+    claim, ``failed_by`` the units whose failure it reported. ``excluded`` peers count for nothing
+    in this job. ``active_at`` is when a volunteer that counts was last seen at work.
     """
 
     job: JobId
@@ -120,12 +136,18 @@ class Settlement(msgspec.Struct):
     of_newcomers: int = 0
     tried: dict[PeerId, dict[int, bool]] = {}
     spent: dict[int, int] = {}
+    grants: dict[PeerId, Grants] = {}
+    parked: dict[PeerId, dict[tuple[FrameHash, int], Parked]] = {}
+    failed_by: dict[PeerId, dict[int, bool]] = {}
+    excluded: dict[PeerId, bool] = {}
+    active_at: Millis = Millis(0)
 
     @classmethod
     def create(cls, job: JobId, manifest: Manifest, since: Millis, judge: bool) -> Settlement:
         """Of a job that nobody has worked on yet."""
         hold_ms = max(HOLD_LEASES * manifest.lease_ms, 2 * manifest.limits.cpu_ms)
         made = cls(job, manifest, Leases(manifest.lease_ms, hold_ms), since, judge)
+        made.active_at = since
         stop = manifest.stop
         of_newcomers = rule.missing(stop, (), (), 0, False)
         made.of_newcomers = stop.quorum if isinstance(stop, FixedQuorum) else of_newcomers
@@ -226,9 +248,23 @@ class Settlement(msgspec.Struct):
                 lately = owed.attempt >= unit.attempt - 1 and owed.seen > oldest
                 due = owed.counts_from <= now  # who is not eligible yet keeps nobody out
                 if lately and due and peer not in found and counts(peer):
-                    found.append(peer)
+                    found += [] if self.in_debt(peer, now) else [peer]
+        if found:
+            holds = self._wasted_ms(number, now) // self.leases.hold_ms
+            if holds >= OVERDUE_HOLDS:  # else fresh keys could take turns at holding it for ever
+                found = [peer for peer in found if peer in self.answered and holds < UNHELD_HOLDS]
         found.sort()
         return found
+
+    def _wasted_ms(self, number: int, now: Millis) -> int:
+        """How long the unit has waited for claims and commitments that led to no vote."""
+        total = self.leases.wasted_ms(number, now)
+        unit = self.units.get(number)
+        if unit is not None and unit.unrevealed:
+            oldest = now - self.debt_ms
+            stale = sum([owed.seen <= oldest for owed in unit.unrevealed.values()])
+            total += stale * self.leases.hold_ms
+        return total
 
     def missing(self, number: int, flying: Sequence[PeerId], now: Millis) -> int:
         """How many more replicas the unit wants beside those of ``flying``."""
@@ -242,8 +278,10 @@ class Settlement(msgspec.Struct):
         room = self.manifest.stop.replicas_max - unit.used - len(flying)
         if unit.state == "certified":
             return asked
-        if unit.final or number in self.stuck or room <= 0:
+        if unit.final or number in self.stuck:
             return 0
+        if room <= 0:
+            return asked
         votes, against = unit.votes_for, unit.votes_against
         if against and self.soft and now - unit.latest_vote < ENDORSE_MS:
             votes, against = (*votes, *(k for group in against for k in group)), ()

@@ -1,7 +1,7 @@
 """What this node's own jobs have shown of each peer, and what is proved against it.
 
 Totals are over jobs that have ended; the moves of an open job are kept apart until then, because a
-poisoned job takes them all back. Only the publisher of a job judges it, so these are the records
+later move may replace one. Only the publisher of a job judges it, so these are the records
 of this node as a publisher, by class of models. They weigh votes in its trust snapshots; beyond
 that they only decide whom it works with.
 """
@@ -100,14 +100,6 @@ class Standing(msgspec.Struct):
                 for kind in moves.get(peer, {}).values():
                     record = moved(record, kind)
         self.current[name, peer] = record
-
-    def void(self, job: JobId) -> list[PeerId]:
-        """Take back everything that a job moved; returns the peers concerned."""
-        peers = sorted(self.moves[job])
-        self.moves[job] = {}
-        for peer in peers:
-            self._refold(self.classes[job], peer)
-        return peers
 
     def end(self, job: JobId) -> list[RecordRow]:
         """The job has ended: its moves become part of the totals."""

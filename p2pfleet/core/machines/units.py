@@ -66,8 +66,8 @@ class Unit(msgspec.Struct, gc=False):
     Votes, commitments and endorsements by peer, in the order of their attempts; ``unrevealed`` are
     the last commitments of those who have not revealed them. ``attempt`` is what
     a new commitment belongs to: the first in which nobody ``revealed`` anything yet. ``opened``
-    tells of (peer, attempt) whether its commitment held those bytes; ``withdrawn`` are votes that
-    count no more, because their author was caught. ``voters_for`` vote for the leading result;
+    tells of (peer, attempt) whether its commitment held those bytes; ``unclaimed`` says that
+    somebody answered without a claim. ``voters_for`` vote for the leading result;
     ``votes_for`` and ``votes_against`` are their checks, and those of the voters for each other
     result. ``asked`` is how many replicas the publisher wants in all, ``used`` how many of those
     that the job allows were used up when the unit was decided last.
@@ -84,7 +84,7 @@ class Unit(msgspec.Struct, gc=False):
     endorsed: dict[PeerId, list[Endorsement]] = {}
     failures: dict[PeerId, str] = {}
     opened: dict[tuple[PeerId, int], bool] = {}
-    withdrawn: dict[tuple[PeerId, int], bool] = {}
+    unclaimed: bool = False
     leading: Digest | None = None
     voters_for: tuple[PeerId, ...] = ()
     votes_for: tuple[int, ...] = ()
@@ -114,12 +114,11 @@ class Unit(msgspec.Struct, gc=False):
         return None
 
     def counting(self, peer: PeerId) -> bool:
-        """Whether the peer's answer still counts: it was not withdrawn, and its commitment held
-        those bytes as far as is known here."""
+        """Whether the peer's answer still counts: its commitment held those bytes, as far as is
+        known here."""
         votes = self.votes.get(peer, ())
         return any(
-            (peer, vote.attempt) not in self.withdrawn
-            and self.opened.get((peer, vote.attempt)) is not False
+            self.opened.get((peer, vote.attempt)) is not False
             for vote in votes
             if vote.digest == votes[0].digest
         )

@@ -7,7 +7,6 @@ with a better rank have claims enough, is released. What becomes of answers is i
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
@@ -20,6 +19,7 @@ from p2pfleet.core.effects import (
 )
 from p2pfleet.core.machines import budget
 from p2pfleet.core.machines.answers import Answers, Counts
+from p2pfleet.core.machines.classes import Classes
 from p2pfleet.core.machines.settlement import Settlement
 from p2pfleet.core.model.ids import Digest, FrameHash, Millis, PeerId
 from p2pfleet.core.model.permission import FREE, Permission
@@ -45,7 +45,6 @@ SLOW_UNIT_MS = 2_000
 BARRED_MS = 60_000
 RELEASED_FAULTS = ("wall", "killed", "crash")
 MISHAPS_MAX = 3
-MILLION = 1_000_000
 
 
 class Held(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -61,8 +60,8 @@ class Volunteer(msgspec.Struct):
 
     ``refused`` are units that this machine leaves to others or has called a failure; ``mishaps``
     counts executions that failed for our own sake. ``order`` are all units as this volunteer
-    prefers them, ``places`` where each stands in it; ``drawn`` says whether the coin fell on an
-    audit of a unit, and ``eligible_at`` from when on this volunteer may take it, by the trust
+    prefers them, ``places`` where each stands in it; ``classes`` says whether numeric classes
+    disagree, and ``eligible_at`` from when on this volunteer may take a unit, by the trust
     snapshot of a number and as a debtor or not: ``eligible_by``. Before ``quiet_until`` no claim
     has to be renewed or lapses. ``idle`` says that there was nothing to claim at the last look.
     Until ``listens_until`` others are heard, who may have claimed as much of a budget that is
@@ -72,7 +71,7 @@ class Volunteer(msgspec.Struct):
     me: PeerId
     slots: int
     answers: Answers
-    coin: bytes = bytes(32)
+    classes: Classes = msgspec.field(default_factory=Classes)
     open: bool = False
     opening: bool = False
     open_at: Millis | None = None
@@ -85,8 +84,6 @@ class Volunteer(msgspec.Struct):
     quiet_until: Millis = Millis(0)
     refused: dict[int, bool] = {}
     mishaps: dict[int, int] = {}
-    audits: dict[int, bool] = {}
-    drawn: dict[int, bool] = {}
     eligible_at: dict[int, Millis] = {}
     eligible_by: tuple[int, bool] = (-1, False)
     rescan_at: Millis | None = None
@@ -95,9 +92,9 @@ class Volunteer(msgspec.Struct):
     mean_ms: float | None = None
 
     @classmethod
-    def create(cls, me: PeerId, slots: int, coin: bytes = bytes(32)) -> Volunteer:
+    def create(cls, me: PeerId, slots: int) -> Volunteer:
         """A volunteer that has not opened the job yet."""
-        return cls(me, slots, Answers(me), coin)
+        return cls(me, slots, Answers(me))
 
     # ---- the job itself ----------------------------------------------------------------------
 
@@ -182,14 +179,16 @@ class Volunteer(msgspec.Struct):
         barred: Callable[[int], bool] = lambda number: False,
         permission: Permission = FREE,
         portion: Callable[[Millis], float] = lambda now: 1.0,
+        other_class: Callable[[int], bool] = lambda number: False,
     ) -> tuple[list[Entry], list[Effect]]:
         """Give up what is not needed; unless the owner paused the node, take on what is, as far as
         ``permission`` goes.
 
         ``sources`` may have the inputs; ``volunteers`` share the work, this one among them;
-        ``alone`` says that the publisher is away, so that volunteers have to audit each other;
+        ``alone`` says that the publisher is away;
         ``barred`` of which units another's output is here, which are others' affair for a while;
-        ``portion`` how much of the cores the job can count on (up to 1; 0: others go first).
+        ``portion`` how much of the cores the job can count on (up to 1; 0: others go first);
+        ``other_class`` which units are left to another numeric class.
         """
         entries: list[Entry] = []
         effects: list[Effect] = []
@@ -242,7 +241,7 @@ class Volunteer(msgspec.Struct):
             debtor = settlement.in_debt(self.me, now)
             room = min(target - len(self.held), settlement.leases.room(self.me, now, debtor))
             room = min(room, self._doable(settlement, now, permission.ends_at, each_ms))
-            picked = self._pick(settlement, now, counts, room, alone, barred)
+            picked = self._pick(settlement, now, counts, room, alone, barred, other_class)
             allowed = budget.within(settlement, picked, now, others)
             if len(allowed) < len(picked):
                 picked, self.listens_until = allowed, Millis(now + LISTEN_MS)
@@ -305,7 +304,7 @@ class Volunteer(msgspec.Struct):
                 lapsed.append(number)
                 continue
             # A claim that was worth keeping stays so, unless something happens to its unit.
-            if not (stirred_all or number in stirred) or number in self.audits:
+            if not (stirred_all or number in stirred):
                 continue
             if settlement.crowded_out(number, self.me, now, counts):
                 released.append(number)
@@ -337,6 +336,7 @@ class Volunteer(msgspec.Struct):
         room: int,
         alone: bool,
         barred: Callable[[int], bool],
+        other_class: Callable[[int], bool],
     ) -> list[int]:
         """Units to claim: first those that others have begun, so that answers meet."""
         picked: list[int] = []
@@ -351,7 +351,8 @@ class Volunteer(msgspec.Struct):
         for number in sorted(begun, key=self.places.__getitem__):
             if len(picked) >= room:
                 return picked
-            if self._wants(settlement, number, now, counts, alone, barred, early):
+            wanted = self._wants(settlement, number, now, counts, alone, barred, early)
+            if wanted and not other_class(number):
                 picked.append(number)
         total = len(self.order)
         for _ in range(min(total, SCAN_UNITS)):
@@ -395,44 +396,19 @@ class Volunteer(msgspec.Struct):
         if owed is not None and now - owed.seen < settlement.debt_ms:
             return False  # what we cannot reveal we run once more only if nobody else does
         if unit is not None and unit.state == "certified" and unit.asked <= unit.replicas:
-            if not (alone and self._audits(settlement, number)):
-                return False
-            if any(peer != self.me for peer in settlement.flying(number, now, counts)):
-                return False
-            self.audits[number] = True
-            if at > now:
-                return False
-        else:
-            if at > now:
-                return False
-            others = [p for p in settlement.flying(number, now, counts) if p != self.me]
-            if owed is not None and others:
-                return False
-            if not settlement.missing(number, others, now):
-                return False
+            return False
+        if at > now:
+            return False
+        others = [p for p in settlement.flying(number, now, counts) if p != self.me]
+        if owed is not None and others:
+            return False
+        if not settlement.missing(number, others, now):
+            return False
         # Who could copy the answer stands back, as long as there may be somebody who could not.
         stands_back = barred(number)
         return not stands_back or (
             not alone and now - settlement.units[number].latest_vote > BARRED_MS
         )
-
-    def _audits(self, settlement: Settlement, number: int) -> bool:
-        """Whether to run a certified unit once more, while its publisher is away.
-
-        Drawn by a private coin, so that nobody knows beforehand; and whatever rests on a single
-        vote once there is nothing else to do.
-        """
-        unit = settlement.units.get(number)
-        if unit is None or unit.state != "certified" or unit.certificate is None:
-            return False
-        if len(unit.certificate.votes) == 1 and not self._left(settlement):
-            return unit.replicas == 1
-        drawn = self.drawn.get(number)
-        if drawn is None:
-            hashed = hashlib.sha256(self.coin + settlement.job + number.to_bytes(8, "big")).digest()
-            threshold = settlement.manifest.trust.audit_ppm * 2**64
-            drawn = self.drawn[number] = int.from_bytes(hashed[:8], "big") * MILLION < threshold
-        return drawn
 
     def give_back(
         self, settlement: Settlement, numbers: Iterable[int]

@@ -17,6 +17,8 @@ AUDITS_MIDSIZE = 84
 """Audits between those two sizes: two lots that keep the expected error of the job under 1 %."""
 LOT_BLOCKS_MAX = 56
 """37 blocks hold one attempt to 1 % of a lot; 56 also cover further attempts after a finding."""
+OPTIONAL_MIN = 8
+OPTIONAL_PERCENT = 8
 
 
 def default_ppm(units: int) -> int:
@@ -39,6 +41,11 @@ def lot_units(audit_ppm: int, units: int) -> int:
     if block == 1:
         return 1
     return block * min(LOT_BLOCKS_MAX, _ceil(_ceil(units, block), 2))
+
+
+def optional_checks(units: int) -> int:
+    """Return how many executions a job spends at most on doubts that fresh keys can raise."""
+    return max(OPTIONAL_MIN, units * OPTIONAL_PERCENT // 100)
 
 
 def _ceil(count: int, size: int) -> int:

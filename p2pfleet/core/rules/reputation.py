@@ -25,18 +25,25 @@ Kind = Literal[
     "failed audit",
     "failed ringer",
     "false commitment",
+    "differed",
 ]
-"""matched: certified with its vote. confirmed: certified without needing it, a check passed.
-audited, ringer: right by the publisher's own execution. contradicted: the certificate says
-otherwise. failed audit, failed ringer: the publisher's execution says otherwise. false commitment:
-voted for bytes that it had not committed to."""
+"""matched: settled with its vote. confirmed: settled without needing it, a check passed.
+audited, ringer: right by the publisher's own execution. failed audit, failed ringer: the
+publisher's execution says otherwise. false commitment: voted for bytes that it had not committed
+to. differed: disagrees with the publisher's execution in a way that proves no fault. contradicted:
+outvoted; only stores of release 0.1.0 hold it."""
 
-PASSED: tuple[str, ...] = ("confirmed", "audited", "ringer")
-CAUGHT: tuple[str, ...] = ("contradicted", "failed audit", "failed ringer", "false commitment")
+DIFFERED = "differed"
+EXECUTED: tuple[str, ...] = ("audited", "ringer")
+PASSED: tuple[str, ...] = ("confirmed", *EXECUTED)
+PROVED: tuple[str, ...] = ("failed audit", "failed ringer", "false commitment")
+CAUGHT: tuple[str, ...] = ("contradicted", *PROVED)
 
 
 def moved(record: Record, kind: str) -> Record:
     """The record after one move. A peer that is caught starts from nothing."""
+    if kind == DIFFERED:
+        return record
     if kind in CAUGHT:
         return Record(record.agreed, record.contradicted + 1, 0, record.faults)
     gained = MILLI - record.milli // FORGETTING if kind in PASSED else 0

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from p2pfleet.sim.adversaries.ambusher import Ambusher
 from p2pfleet.sim.adversaries.behaviour import Behaviour
 from p2pfleet.sim.adversaries.boaster import Boaster
 from p2pfleet.sim.adversaries.colluder import Colluder
 from p2pfleet.sim.adversaries.copier import Copier
 from p2pfleet.sim.adversaries.crook import Crook
 from p2pfleet.sim.adversaries.equivocator import Equivocator
+from p2pfleet.sim.adversaries.forger import Failer, Forger, Intruder, Squatter, Staller
 from p2pfleet.sim.adversaries.free_rider import FreeRider
 from p2pfleet.sim.adversaries.hoarder import Hoarder
 from p2pfleet.sim.adversaries.leaver import Leaver
@@ -33,5 +35,11 @@ ADVERSARIES: dict[str, type[Behaviour]] = {
     "spammer": Spammer,
     "leaver": Leaver,
     "crook": Crook,
+    "ambusher": Ambusher,
+    "forger": Forger,
+    "intruder": Intruder,
+    "failer": Failer,
+    "staller": Staller,
+    "squatter": Squatter,
     "boaster": Boaster,
 }

@@ -39,7 +39,7 @@ class Credit(Checker):
         self.authors: dict[JobId, dict[FrameHash, PeerId]] = {}
         self.numbers: dict[tuple[PeerId, JobId, PeerId], int] = {}
 
-    looks_at = (ef.SaveFrame, ef.SaveMoves, ef.VoidMoves, ef.SaveEarnings, ef.SaveReceipt)
+    looks_at = (ef.SaveFrame, ef.SaveMoves, ef.SaveEarnings, ef.SaveReceipt)
 
     def synced(self, machine: Machine, write: ef.Write) -> None:
         if not machine.honest:
@@ -56,8 +56,6 @@ class Credit(Checker):
                     moves.setdefault(row.unit, {})[row.peer] = row.kind
                     if row.kind == "false commitment":
                         self.uncommitted[job, row.unit, row.peer] = True
-            case ef.VoidMoves(job=job):
-                self.moves[job] = {}
             case ef.SaveEarnings(job=job, rows=earned):
                 self._earned(machine, job, earned)
             case ef.SaveReceipt(job=job, receipt=sealed):

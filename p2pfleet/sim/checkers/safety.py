@@ -87,8 +87,7 @@ class Safety(Checker):
             for job, stored in machine.disk.jobs.items():
                 for (unit, peer), kind in stored.moves.items():
                     other = self.cluster.world.by_peer[peer]
-                    # Whoever lets itself be deceived in a unit wrongs those who were right.
-                    if other.honest and kind in CAUGHT and (job, unit) not in self.wrong:
+                    if other.honest and kind in CAUGHT:
                         text = f"holds an honest node, {other.name}, for wrong: {kind}"
                         self.violated(machine.name, text, job, unit)
             for peer in sorted(machine.node.standing.proved):

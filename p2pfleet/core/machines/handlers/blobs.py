@@ -19,7 +19,8 @@ def _opened(node: Node, event: ev.JobOpened, now: Millis) -> list[Effect]:
     job_id = event.job
     job = node.jobs.get(job_id)
     if job is not None and job.publisher is not None:
-        return job.publisher.judge.job_opened(job.settlement) + node.advance(job, now)
+        job.publisher.judge.job_opened()
+        return node.advance(job, now)
     if job is not None:
         node.openings.end(job.manifest.publisher, job_id)
     if job is None or job.volunteer is None:
@@ -40,8 +41,7 @@ def _opened(node: Node, event: ev.JobOpened, now: Millis) -> list[Effect]:
 def _unavailable(node: Node, event: ev.JobUnavailable, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is not None and job.publisher is not None:
-        job.publisher.judge.unable_to(job.settlement, [])
-        return node.advance(job, now)
+        return job.publisher.judge.not_opened(job.settlement) + node.advance(job, now)
     if job is not None:
         node.openings.end(job.manifest.publisher, job.id)
         node.openings.fail(job.manifest.publisher, now)

@@ -20,6 +20,7 @@ from p2pfleet.core.effects import (
     Sign,
 )
 from p2pfleet.core.errors import Accept, Ignore, Reject
+from p2pfleet.core.machines import deciding
 from p2pfleet.core.machines.asking import Asking
 from p2pfleet.core.machines.custody import Custody
 from p2pfleet.core.machines.handlers import Table
@@ -28,7 +29,7 @@ from p2pfleet.core.machines.handlers.trust import sign_snapshot, weigh
 from p2pfleet.core.machines.job import REMOVED, Job
 from p2pfleet.core.machines.judge import Judge
 from p2pfleet.core.machines.publisher import REACH_MS, Publisher
-from p2pfleet.core.machines.rounds import rows
+from p2pfleet.core.machines.rounds import counts, rows
 from p2pfleet.core.machines.settlement import Settlement
 from p2pfleet.core.machines.shards import Shards
 from p2pfleet.core.model.ids import Millis, PeerId
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from p2pfleet.core.machines.node import Node
 
 REFUSED_MAX = 1_024
+EXCLUDED_KEPT = 4_096
 # What is worked out once for each unit, blob and peer of a job.
 _WORKED_OUT = (sortition.eligible_after_ms, claims.rank, custody.rank)
 
@@ -59,7 +61,8 @@ def new_job(node: Node, sealed: VerifiedManifest, own: bool, now: Millis) -> Job
     )
     if own:
         many = sealed.manifest.shards > 1  # not everybody will be connected with this node
-        job.publisher = Publisher(Judge(node.me, node.coin), REACH_MS if many else 0)
+        judge = Judge.create(node.me, node.coin, sealed.manifest)
+        job.publisher = Publisher(judge, REACH_MS if many else 0)
         node.record_at = now if many else node.record_at
         node.standing.open(job.id, sealed.manifest.trust.model_class)
         node.ledger.begin(job.id, sealed.manifest)
@@ -157,9 +160,15 @@ def _wanted(node: Node, event: ev.WantedReceived, now: Millis) -> list[Effect]:
 
 def _excluded(node: Node, event: ev.ExcludedReceived, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
-    if job is not None and event.peer != job.manifest.publisher:
+    if job is None:
+        return []
+    if event.peer != job.manifest.publisher:
         return [Report(event.peer, Reject("only its publisher excludes peers from a job"))]
-    return []
+    if job.volunteer is None or len(job.settlement.excluded) >= EXCLUDED_KEPT:
+        return []
+    outcome = deciding.exclude(job.settlement, event.peers, now, counts(job, node.standing))
+    job.volunteer.rescan_at = None
+    return [*rows(job, outcome), *node.advance(job, now)]
 
 
 def _cancel(node: Node, event: ev.CancelRequested, now: Millis) -> list[Effect]:
@@ -213,12 +222,12 @@ def _closure(node: Node, event: ev.ClosureReceived, now: Millis) -> list[Effect]
 
 def end(node: Node, job: Job, state: str, closure: Sealed | None, now: Millis) -> list[Effect]:
     """Stop work on a job; a stranger's is forgotten but for a tombstone."""
+    effects = node.settle_last_lot(job, now)
     node.ledger.forget(node.book.end(job.ended(state, closure, now)))
     node.repair.forget_job(job.id)
     node.openings.end(job.manifest.publisher, job.id)
     for known in _WORKED_OUT:  # else it stays until thousands of others have taken its place
         known.cache_clear()
-    effects: list[Effect] = []
     if job.publisher is not None:
         judge, kinds = job.publisher.judge, node.standing.moves.get(job.id, {})
         wall_ms = node.wall_ms(now)

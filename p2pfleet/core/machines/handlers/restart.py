@@ -11,7 +11,6 @@ from p2pfleet.core.machines.handlers import Table
 from p2pfleet.core.machines.handlers.frames import outlive
 from p2pfleet.core.machines.handlers.jobs import new_job
 from p2pfleet.core.machines.handlers.trust import proved, sign_snapshot
-from p2pfleet.core.machines.judge import POISONED
 from p2pfleet.core.machines.leases import HEARSAY_MS
 from p2pfleet.core.machines.private import Private
 from p2pfleet.core.machines.rounds import counts, rows
@@ -47,12 +46,10 @@ def _job_restored(node: Node, event: ev.JobRestored, now: Millis) -> list[Effect
     if job.volunteer is not None:
         job.volunteer.answers.restore(event.seeds)
     if job.publisher is not None:
-        job.publisher.judge.moves = list(event.moves)
-        for each in event.withdrawn:
-            job.settlement.unit(each.unit).withdrawn[each.peer, each.attempt] = True
-        if event.poisoned:
-            job.publisher.judge.poisoned = True
-            job.reason = POISONED
+        judge = job.publisher.judge
+        judge.restore(event.audits)
+        exposed = [move.peer for move in event.moves if judge.conduct.note(move.peer, move.kind)]
+        job.settlement.excluded.update(dict.fromkeys(exposed, True))
     if event.keys_given or event.delegation is not None:
         job.private = Private()
         job.private.restore(event.keys_given)
@@ -95,9 +92,6 @@ def _restore_finished(node: Node, event: ev.RestoreFinished, now: Millis) -> lis
         if job.volunteer is not None:
             job.volunteer.answers.restored()
         if job.publisher is not None:
-            judge = job.publisher.judge
-            moves, judge.moves = tuple(judge.moves), []
-            judge.restore(moves)
             node.announce_later(now)
         effects.extend(rows(job, deciding.restored(job.settlement, now, counting)))
         effects.extend(node.advance(job, now))

@@ -28,20 +28,19 @@ def _several(node: Node, event: ev.Several | ev.UnitNews, now: Millis) -> list[E
         if isinstance(each, ev.CommitmentsChecked):
             effects += _checked(node, job, each, now)
         elif isinstance(each, ev.UnitExecuted):
-            effects += _executed(job, each)
+            _executed(job, each)
         else:
             _arrived(job, each)
     return effects + node.advance(job, now)
 
 
-def _executed(job: Job, event: ev.UnitExecuted) -> list[Effect]:
+def _executed(job: Job, event: ev.UnitExecuted) -> None:
     if job.publisher is not None:
-        return job.publisher.judge.executed(job.settlement, event.unit, event.digest)
-    if job.volunteer is not None:
+        job.publisher.judge.executed(event.unit, event.digest)
+    elif job.volunteer is not None:
         job.volunteer.executed_unit(
             job.settlement, event.unit, event.digest, event.length, event.wall_ms
         )
-    return []
 
 
 def _arrived(job: Job, event: ev.BlobArrived) -> None:
@@ -56,9 +55,9 @@ def _not_executed(
     """A unit failed in the sandbox, or did not get there."""
     job, unit = node.jobs.get(event.job), event.unit
     if job is not None and job.publisher is not None:
-        job.publisher.judge.unable_to(job.settlement, [unit])
-        job.settlement.touched[unit] = True
-        return node.advance(job, now)
+        kind = event.kind if isinstance(event, ev.UnitFaulted) else "unavailable"
+        effects = job.publisher.judge.faulted(job.settlement, unit, kind, event.reason)
+        return effects + node.advance(job, now)
     if job is None or job.volunteer is None:
         return []
     if isinstance(event, ev.UnitFaulted):

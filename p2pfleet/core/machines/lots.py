@@ -1,0 +1,134 @@
+"""Acceptance sampling of certified results: which to audit, and when a lot may be settled.
+
+The plan and its bound are in ``rules/audit``. The draw is made only when a block is complete, so
+the votes in it are fixed before anybody, the publisher included, knows which one is audited.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+import msgspec
+
+from p2pfleet.core.model.ids import sha256
+from p2pfleet.core.rules import audit as plan
+
+CLEAN_LOTS = 2
+"""Lots in a row without a finding that halve a raised sampling rate."""
+DRAWS_MAX = 3
+"""Draws from one block that the publisher cannot execute before it gives up on that block."""
+
+
+class Block(msgspec.Struct):
+    """Results that share one audit, and how many draws from them could not be executed."""
+
+    units: dict[int, bool]
+    failed_draws: int = 0
+
+
+class Lots(msgspec.Struct):
+    """The results of one job that wait for their lot.
+
+    Attributes:
+        waiting: Results in no block yet, in order of arrival.
+        drawn: Blocks whose audit is under way, by the unit that was drawn.
+        redraw: Blocks whose drawn unit could not serve as the sample.
+        passed: Results of the current lot; ``False`` where their block could not be audited.
+        audits: Audits passed in the current lot.
+        level: How many times the sampling rate is doubled.
+        clean: Lots settled since the level last changed.
+    """
+
+    audit_ppm: int = 0
+    units: int = 1
+    waiting: dict[int, bool] = {}
+    drawn: dict[int, Block] = {}
+    redraw: list[Block] = []
+    passed: dict[int, bool] = {}
+    audits: int = 0
+    level: int = 0
+    clean: int = 0
+    draws: int = 0
+
+    def add(self, number: int) -> None:
+        """Queue a certified result."""
+        if self.audit_ppm:
+            self.waiting[number] = True
+        else:
+            self.passed[number] = False
+
+    def remove(self, number: int) -> None:
+        """Take out a result that has lost its certificate or is executed for another reason."""
+        self.waiting.pop(number, None)
+        self.passed.pop(number, None)
+        if number in self.drawn:
+            self.redraw.append(self.drawn.pop(number))
+        for block in (*self.drawn.values(), *self.redraw):
+            block.units.pop(number, None)
+
+    def draw(self, secret: bytes, last: bool) -> int | None:
+        """Return the unit to audit for the next block; only the ``last`` block may be short."""
+        self.redraw = [block for block in self.redraw if block.units]
+        if self.redraw:
+            block = self.redraw.pop()
+        elif self.waiting:
+            size = plan.block_units(self.audit_ppm, self.level)
+            if len(self.waiting) < size and not last:
+                return None
+            block = Block(dict.fromkeys(islice(self.waiting, size), True))
+            for number in block.units:
+                del self.waiting[number]
+        else:
+            return None
+        self.draws += 1
+        chance = int.from_bytes(sha256(secret + self.draws.to_bytes(8, "big")), "big")
+        number = list(block.units)[chance % len(block.units)]
+        del block.units[number]
+        self.drawn[number] = block
+        return number
+
+    def accept(self, number: int) -> None:
+        """The audit of ``number`` agreed: its block joins the lot."""
+        self.passed.update(self.drawn.pop(number).units)
+        self.audits += 1
+
+    def reject(self, number: int) -> list[int]:
+        """The audit of ``number`` found a wrong result: sample the lot anew at twice the rate.
+
+        Returns:
+            The units whose audits are under way and no longer belong to a block.
+        """
+        blocks = [*self.drawn.values(), *self.redraw]
+        others = [each for each in self.drawn if each != number]
+        again = [*self.passed, *(each for block in blocks for each in block.units), *self.waiting]
+        self.waiting = dict.fromkeys(again, True)
+        self.drawn, self.redraw, self.passed = {}, [], {}
+        self.audits = self.clean = 0
+        self.level += plan.block_units(self.audit_ppm, self.level) > 1
+        return others
+
+    def skip(self, number: int) -> None:
+        """The publisher cannot execute ``number``: it stays unaudited, and another is drawn."""
+        block = self.drawn.pop(number)
+        block.failed_draws += 1
+        self.passed[number] = False
+        if block.failed_draws < DRAWS_MAX:
+            self.redraw.append(block)
+        else:
+            self.passed.update(dict.fromkeys(block.units, False))
+
+    def take(self, last: bool) -> dict[int, bool]:
+        """Return the lot if it is full or the ``last``: by unit, whether the sample covers it."""
+        size = plan.lot_units(self.audit_ppm, self.units) if self.audit_ppm else 1
+        if len(self.passed) + self.audits < size and not last:
+            return {}
+        lot, self.passed, self.audits = self.passed, {}, 0
+        self.clean += 1
+        if self.level and self.clean >= CLEAN_LOTS:
+            self.level, self.clean = self.level - 1, 0
+        return lot
+
+    @property
+    def sampled(self) -> bool:
+        """Whether every result is in a block whose audit is over."""
+        return not (self.waiting or self.drawn or self.redraw)
