@@ -369,6 +369,7 @@ async def _running(
             read_signature=partial(read_signature, sandbox=executors.own),
             run_unit=run_one,
             secret_of=signer.job_secret,
+            signer=signer,
             clock=clock,
             stop=body.cancel,
             disk=disk,

@@ -41,6 +41,7 @@ from p2pfleet.publishing.submitting import Submitter, told_of
 from p2pfleet.removing import Shelf, removal
 from p2pfleet.results.account import account_at
 from p2pfleet.results.outcomes import Outcomes
+from p2pfleet.results.reading import signed_retry
 from p2pfleet.results.writing import RETRY, Progress, write_results
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.closed import opened_pages
@@ -50,7 +51,7 @@ from p2pfleet.runtime.jobs_records import opened_record
 from p2pfleet.runtime.metering import Metering, local_day
 from p2pfleet.runtime.private_jobs import JobLock
 from p2pfleet.runtime.requirements import opened_requirement
-from p2pfleet.runtime.signing import open_sealed
+from p2pfleet.runtime.signing import Signer, open_sealed
 from p2pfleet.runtime.steward import Steward
 from p2pfleet.runtime.unit_locks import SecretOf, delegate_of, own_lock
 from p2pfleet.runtime.unit_run import UNIT_RUN, decided_unit
@@ -101,7 +102,9 @@ class RunningNode:
         own_machines: OwnMachines,
         chooser: Chooser,
         shelf: Shelf,
+        signer: Signer | None = None,
     ) -> None:
+        self._signer = signer
         self.own_machines = own_machines
         self._chooser = chooser
         self._shelf = shelf
@@ -303,9 +306,9 @@ class RunningNode:
         progress: Progress | None = None,
         outputs: bool = True,
     ) -> dict[str, Any]:
-        """Write what is decided so far into ``output``; returns the report. Not ``outputs``: only
-        what proves them. Those of a retry are written to ``output/retry``, and its report is
-        ``retry`` in this one."""
+        """Write and sign what is decided so far into ``output``; returns the report. Not
+        ``outputs``: only what proves them. Those of a retry are written to ``output/retry``, and
+        its report is ``retry`` in this one."""
         await self._told_spent(job)
         view = self.job(job)
         if not view["own"]:
@@ -325,6 +328,10 @@ class RunningNode:
         if lock is not None:
             delegate = await trio.to_thread.run_sync(delegate_of, self._packs, opened.manifest)
         retry_of, again = await trio.to_thread.run_sync(self._submitter.retries, job)
+        # The retry comes first, because this job's signature covers its report.
+        retried = {}
+        if again is not None and outputs:
+            retried[RETRY] = await self.results(again, output / RETRY)
         write = partial(
             write_results,
             output,
@@ -339,11 +346,10 @@ class RunningNode:
             progress=progress,
             outputs=outputs,
             retry_of=retry_of,
+            signer=self._signer,
+            retry_report=await trio.to_thread.run_sync(signed_retry, output, self.peer, job),
         )
-        report = await trio.to_thread.run_sync(write)
-        if again is not None and outputs:
-            report = {**report, RETRY: await self.results(again, output / RETRY)}
-        return report
+        return {**await trio.to_thread.run_sync(write), **retried}
 
     async def _told_spent(self, job: JobId) -> None:
         """Give the volunteers of a job that is over a moment to tell what it took; once a job."""

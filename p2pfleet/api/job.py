@@ -22,6 +22,7 @@ from p2pfleet.publishing.company import Company, is_over
 from p2pfleet.results.folder import check_results_folder
 from p2pfleet.results.one_file import destination, write_results_file
 from p2pfleet.results.outcomes import ANSWERS_MAX, LETTERS, Answer
+from p2pfleet.results.own import remember_publisher
 from p2pfleet.runtime.private_jobs import UnitLock
 
 LOOK_S, SOON_S = 2.0, 0.2
@@ -187,7 +188,8 @@ class TrioJob:
         path, form = destination(to, format)
         if form is None:
             await trio.to_thread.run_sync(check_results_folder, path, self.id)
-            await self._link.call("results", job=self.id, output=str(path))
+            written = await self._link.call("results", job=self.id, output=str(path))
+            await trio.to_thread.run_sync(remember_publisher, written["job"]["publisher"])
             await self._link.call("fetched", job=self.id)
             return path
         with self._files.folder() as folder:

@@ -18,6 +18,7 @@ from p2pfleet.folders import join_network
 from p2pfleet.interruptions import Interruptions
 from p2pfleet.local_network import MAX_NODES, LocalNetwork
 from p2pfleet.resources import resource_path
+from p2pfleet.results.own import remember_publisher
 
 if TYPE_CHECKING:
     from p2pfleet.cli.demo_answers import Comparison
@@ -66,6 +67,8 @@ def demo(output: Output, nodes: int, liars: int, timeout_s: int, keep: bool) -> 
         finally:
             network.down(interruptions)
         document, lines = _judge(network, folder, job, reputation)
+        if keep:
+            remember_publisher(job["publisher"])
     document["seconds"] = round(time.monotonic() - begin, 1)
     document["directory"] = str(folder) if keep else None
     lines.append(f"{document['seconds']} s in all; every process of it is gone")
@@ -134,6 +137,7 @@ def _judge(
     outvoted = sum(node["contradicted"] for node in nodes if node["liar"])
     verified = (
         not verification.problems
+        and verification.signed
         and verification.job == job["id"]
         and verification.settled == job["units"]
     )
@@ -149,6 +153,7 @@ def _judge(
         "accuracy": comparison.accuracy,
         "equal_to_onnxruntime": comparison.equal,
         "verified": verified,
+        "basis": verification.basis,
         "problems": list(verification.problems),
         "job_seconds": job["seconds"],
         "liars_outvoted": outvoted,
@@ -165,7 +170,7 @@ def _summary(
 ) -> list[str]:
     same = "the same, byte for byte" if comparison.equal else "DIFFERENT"
     check = (
-        f"all hold ({verification.voters} voters)"
+        f"all hold ({verification.voters} voters), signed by the publisher"
         if document["verified"]
         else f"DO NOT HOLD: {'; '.join(document['problems'][:3]) or 'some are missing'}"
     )

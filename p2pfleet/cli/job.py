@@ -17,7 +17,7 @@ from p2pfleet.cli.recalling import can_recall, recalled_jobs, recalled_results
 from p2pfleet.cli.removal import remove, tell_fetched
 from p2pfleet.cli.report import report
 from p2pfleet.cli.retry import retry
-from p2pfleet.cli.waiting import outcome, succeeded, wait_through
+from p2pfleet.cli.waiting import basis_lines, outcome, succeeded, verify_command, wait_through
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.folders import Place
 from p2pfleet.publishing.company import is_over
@@ -80,7 +80,7 @@ def show(output: Output, place: Place, job_id: str) -> None:
     found: dict[str, Any] = client.call("job", job=job_id)
     account = client.call("account", job=found["id"])
     hidden = (
-        "failures", "reason", "custody", "energy", "priority", "deadline_ms", "budget",
+        "failures", "reason", "custody", "energy", "priority", "deadline_ms", "budget", "basis",
     )  # fmt: skip
     lines = [f"{key:<14}{value}" for key, value in found.items() if key not in hidden]
     lines += [f"{'effort':<14}{effort_text(found)}"]
@@ -162,7 +162,7 @@ def results(
             )
         found, folder, retried = _collected(output, place, job_id, to)
         tell_fetched(place, found, *retried)
-        told = [f"results: {folder}", f"check them: p2pfleet verify {folder}"]
+        told = [f"results: {folder}", f"check them: {verify_command(folder, place)}"]
         return _tell_results(output, found, retried, folder, told)
     if not can_recall(place):
         client_of(place).call("ping")  # which says so if nobody is there
@@ -208,13 +208,12 @@ def _tell_results(
     complete = succeeded(last) and is_over(last)
     if not is_over(last):
         output.note("The job is not over: ask again later for the rest.")
+    lines = outcome(found)
+    for again in retried:
+        lines += [f"retried as {again['id'][:12]}: {outcome(again)[0]}", *basis_lines(again)]
     output.result(
         {"output": str(path), "complete": complete, "job": found, "retries": retried},
-        [
-            *outcome(found),
-            *(f"retried as {job['id'][:12]}: {outcome(job)[0]}" for job in retried),
-            *told,
-        ],
+        [*lines, *told],
     )
     return ExitCode.OK if complete else ExitCode.FAILED
 

@@ -21,7 +21,7 @@ MEANINGS = {
     ExitCode.OK: "it worked",
     ExitCode.FAILED: "it failed, or a part of it did",
     ExitCode.USAGE: "the command line or a configuration file is wrong",
-    ExitCode.UNTRUSTED: "consistent, but nothing shows who published it",
+    ExitCode.UNTRUSTED: "consistent, but not signed by a trusted publisher",
     ExitCode.NO_NODE: "no node is running there, or it does not answer",
     ExitCode.NO_PEERS: "no other node takes part",
     ExitCode.DAMAGED: "a file of p2pfleet is damaged",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -14,7 +13,7 @@ from p2pfleet.cli.custody import PATIENCE_S as KEEP_PATIENCE_S
 from p2pfleet.cli.custody import keep_inside, keep_through
 from p2pfleet.cli.identity_making import make_identity
 from p2pfleet.cli.output import CommandFailed, Output
-from p2pfleet.cli.waiting import outcome, succeeded, wait_inside, wait_through
+from p2pfleet.cli.waiting import outcome, succeeded, verify_command, wait_inside, wait_through
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.folders import Place, check_network, folder_option, ready_folder
@@ -194,10 +193,12 @@ def finish(
     results: Path | None,
     findings: Findings,
     detached: str | None = None,
+    place: Place | None = None,
 ) -> int:
     """Show how the job stands and what to do next; the exit code of the command.
 
     ``detached``: the option that names the data folder, where others keep the job from now on.
+    ``place``: where the publisher's identity is, for the command that verifies the results.
     """
     over = found["state"] != "active"
     document = {
@@ -223,7 +224,7 @@ def finish(
     if results is not None:
         output.note(f"results: {results}")
         if results.is_dir():
-            output.note(f"check them: p2pfleet verify {shlex.quote(str(results))}")
+            output.note(f"check them: {verify_command(results, place)}")
         else:
             output.note(f"their proof: p2pfleet job results {found['id'][:12]} --output DIR")
     output.result(document, [])

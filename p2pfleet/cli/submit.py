@@ -294,4 +294,5 @@ def submit(
     if path is not None:
         tell_fetched(place, found)
     left = detach or findings.detached
-    return finish(output, found, path, findings, folder_option(place.folder) if left else None)
+    where = folder_option(place.folder) if left else None
+    return finish(output, found, path, findings, where, place)

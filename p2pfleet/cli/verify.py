@@ -16,6 +16,7 @@ from p2pfleet.config.node_file import NODE_FILE, default_data_dir, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.folders import Place
+from p2pfleet.results.own import is_remembered
 
 if TYPE_CHECKING:
     from p2pfleet.core.wire.verified import VerifiedSnapshot
@@ -56,12 +57,14 @@ def verify(
     RESULTS is a results folder, or a page that 'p2pfleet job report' wrote: that carries its
     evidence, but not the outputs, and its text is held against the evidence.
 
-    Anybody can make a whole folder with fresh keys. So the exit code is 0 only if the publisher is
-    known: because the identity is one's own, because the own node.toml trusts it
-    (trusted_publishers), or because --publisher names it.
+    Anybody can make a whole folder with fresh keys. So the exit code is 0 only if the publisher
+    signed the results and is known: because the identity is one's own, because the own node.toml
+    trusts it (trusted_publishers), or because --publisher names it. Unsigned results of an earlier
+    p2pfleet are checked in full, and the exit code is 3 at best.
     """
     named = check_peer(publisher) if publisher is not None else None
     from p2pfleet.results.reading import read_trust
+    from p2pfleet.results.writing import RETRY
 
     own_trust = None if trust is None else read_trust(trust)
     page: CheckedPage | None = None
@@ -81,7 +84,7 @@ def verify(
             )
         found = verify_results(results_dir, own_trust)
     problems = list(found.problems)
-    retries = _retries(results_dir, own_trust)
+    retries = _retries(results_dir, own_trust, problems)
     for number, again in enumerate(retries, 1):
         problems += [f"in {'retry/' * number}: {problem}" for problem in again.problems]
         if again.publisher != found.publisher:
@@ -93,43 +96,74 @@ def verify(
             f"the job is from {peer_text(found.publisher)}, not from the publisher named"
         )
     root = "named by --publisher" if named is not None else _root(found.publisher, data_dir)
+    doubts = [] if problems else _doubts(found, root, page)
     if problems:
         code = ExitCode.FAILED
-    elif root is not None:
-        code = ExitCode.OK
-    else:
+    elif doubts:
         code = ExitCode.UNTRUSTED
+    else:
+        code = ExitCode.OK
     document = _document(found, problems, root, code)
+    document["untrusted"] = doubts
     document["retries"] = [
-        {"job": again.job, "units": again.units, "certified": again.certified} for again in retries
+        {"job": again.job, "units": again.units, "certified": again.certified, "basis": again.basis}
+        for again in retries
     ]
     if page is not None:
         document["page"] = {
             "version": page.version, "text_checked": page.text is not None, "outputs": page.outputs,
+            "format": page.format,
         }  # fmt: skip
     output.result(document, _lines(found, problems, root, page, retries))
-    if code is ExitCode.UNTRUSTED:
-        output.note(
-            "internally consistent; trust root not checked: anybody can make such a folder with "
-            "fresh keys. If you know who published the job, name them with --publisher ID."
-        )
+    for doubt in doubts:
+        output.note(doubt)
+    if outputs is not None and (outputs / RETRY).exists():
+        output.note(f"A page covers one job. To check {RETRY}/ too, run verify on {outputs}.")
     return code
 
 
-def _retries(folder: Path, trust: VerifiedSnapshot | None) -> list[Verification]:
+def _doubts(found: Verification, root: str | None, page: CheckedPage | None) -> list[str]:
+    """Return the reasons why consistent results cannot be trusted; none means exit code 0."""
+    doubts = []
+    if not found.signed:
+        doubts.append(
+            "internally consistent, but not signed by the publisher (format 1 has no signature): "
+            "anybody who knows the job can make such results with fresh keys. The publisher gets "
+            f"signed ones from an up-to-date node: p2pfleet job results {found.job[:12]} "
+            "--output DIR"
+        )
+    elif root is None:
+        doubts.append(
+            "internally consistent; trust root not checked: anybody can make such a folder with "
+            "fresh keys. If you know who published the job, name them with --publisher ID."
+        )
+    if page is not None and page.text is None:
+        doubts.append(
+            "the text of the page could not be confirmed. Verify it with the version that made it, "
+            "or make it again: p2pfleet job report --results DIR --html FILE"
+        )
+    return doubts
+
+
+def _retries(
+    folder: Path, trust: VerifiedSnapshot | None, problems: list[str]
+) -> list[Verification]:
     """The jobs that retried what those before them left without an answer."""
     from p2pfleet.results.verify import verify_results
     from p2pfleet.results.writing import RETRY
 
     found: list[Verification] = []
-    while len(found) < RETRIES_MAX and (folder := folder / RETRY).is_dir():
+    while (folder := folder / RETRY).is_dir():
+        if len(found) == RETRIES_MAX:
+            problems.append(f"more than {RETRIES_MAX} nested retries: verify {folder} by itself")
+            break
         found.append(verify_results(folder, trust))
     return found
 
 
 def _root(publisher: PeerId, data_dir: Path | None) -> str | None:
     """Why this publisher may be believed, if there is a reason in the own folders."""
-    if publisher in own_peers(data_dir):
+    if publisher in own_peers(data_dir) or is_remembered(_folders(data_dir)[0], publisher):
         return "own identity"
     if publisher in trusted_peers(data_dir):
         return "trusted in node.toml"
@@ -143,6 +177,9 @@ def _document(
         "verified": code is ExitCode.OK,
         "consistent": not problems,
         "trust_root": root,
+        "signed": found.signed,
+        "format": found.format,
+        "basis": found.basis,
         "job": found.job,
         "publisher": peer_text(found.publisher),
         "rule": found.rule,
@@ -183,6 +220,7 @@ def _lines(
     lines = [
         f"job         {found.job}",
         f"publisher   {peer_text(found.publisher)}" + (f" ({root})" if root else ""),
+        f"signature   {'valid' if found.signed else 'NONE that is valid'} (format {found.format})",
         f"asked for   {found.rule}",
         f"units       {found.units}: {found.certified} certified, {found.settled} of them settled,"
         f" {found.failed} failed, {found.open} open",
@@ -191,14 +229,16 @@ def _lines(
         f"rest on     the publisher's own word: {found.audited}; the vote of one peer: "
         f"{found.single}; votes of newcomers alone: {found.newcomers}",
     ]
+    lines += _basis_lines(found, "basis       ")
     if found.ringers is not None:
         told = f"{found.ringers} opened" if found.ringers else "not opened: the job had not ended"
         lines.append(f"ringers     {told}")
     lines += _trust_lines(found)
-    lines += [
-        f"retry       job {again.job[:12]}: {again.certified} of {again.units} units certified"
-        for again in retries
-    ]
+    for again in retries:
+        lines.append(
+            f"retry       job {again.job[:12]}: {again.certified} of {again.units} units certified"
+        )
+        lines += _basis_lines(again, " " * 12)
     if problems:
         lines.append(f"PROBLEMS    {len(problems)}")
         lines += [f"  - {problem}" for problem in problems]
@@ -207,6 +247,13 @@ def _lines(
     else:
         lines += _page_lines(page)
     return lines
+
+
+def _basis_lines(found: Verification, label: str) -> list[str]:
+    if found.basis is None:
+        return []
+    source = "the publisher signed: " if found.signed else ""
+    return [f"{label}{source}{found.basis['sentence']}"]
 
 
 def _page_lines(page: CheckedPage) -> list[str]:

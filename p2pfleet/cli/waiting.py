@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.folders import Place, folder_option
 from p2pfleet.publishing.company import Company, is_over
 
 if TYPE_CHECKING:
@@ -97,12 +100,25 @@ def outcome(job: Mapping[str, Any]) -> list[str]:
     if job["failed"]:
         lines[0] += f", {job['failed']} failed"
     lines[0] += f" ({job['state']})"
+    lines += basis_lines(job)
     if job.get("reason"):
         lines.append(f"reason: {job['reason']}")
     lines += [
         f"unit {failure['unit']} failed: {failure['reason']}" for failure in job.get("failures", ())
     ]
     return lines
+
+
+def basis_lines(job: Mapping[str, Any]) -> list[str]:
+    """Say what the settled results of an own job rest on. Older nodes do not report it."""
+    basis = job.get("basis")
+    return [f"basis: {basis['sentence']}"] if basis and job["settled"] else []
+
+
+def verify_command(results: Path, place: Place | None) -> str:
+    """Return the command that verifies own results, with the data folder if one was named."""
+    where = "" if place is None or place.data_dir is None else folder_option(place.folder)
+    return f"p2pfleet verify {shlex.quote(str(results))}{where}"
 
 
 def succeeded(job: Mapping[str, Any]) -> bool:

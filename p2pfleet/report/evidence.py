@@ -26,12 +26,13 @@ from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.report.markup import size
 from p2pfleet.results.reading import Problems, lines
-from p2pfleet.results.writing import CERTIFICATES, HASHED, REPORT, UnitLine
+from p2pfleet.results.writing import CERTIFICATES, HASHED, REPORT, SIGNATURE, UnitLine, keyless
 
 EVIDENCE_MAX: Final = 16 * 2**20
 """The largest archive that a page carries, in bytes."""
 UNPACKED_MAX: Final = 512 * 2**20
 FILES: Final = (*HASHED, REPORT)
+SIGNED_FILES: Final = (*FILES, SIGNATURE)
 
 _LINK: Final = (
     '<a id="evidence" download="evidence.zip" href="data:application/zip;base64,',
@@ -88,12 +89,16 @@ def _named(value: str) -> tuple[str, str]:
     return naming(value), value
 
 
+def _files(folder: Path) -> tuple[str, ...]:
+    return SIGNED_FILES if (folder / SIGNATURE).exists() else FILES
+
+
 def packed(folder: Path, most: int = EVIDENCE_MAX) -> bytes | None:
     """The evidence of a results folder as an archive; ``None`` if that takes more than ``most``
     bytes. Raises OSError."""
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w") as archive:
-        for name in FILES:
+        for name in _files(folder):
             about = zipfile.ZipInfo(name)  # dated 1980: the page tells no time of its making
             about.compress_type = zipfile.ZIP_DEFLATED
             about.external_attr = 0o100644 << 16
@@ -115,14 +120,14 @@ def without_keys(folder: Path) -> Iterator[Path]:
         return
     with TemporaryDirectory(prefix="p2pfleet-report-") as made:
         bare = Path(made)
-        for name in FILES:
+        for name in _files(folder):
             shutil.copyfile(folder / name, bare / name)
-        bare_lines = (msgspec.structs.replace(line, key=None) for line in read)
-        data = b"".join(msgspec.json.encode(line) + b"\n" for line in bare_lines)
+        data = keyless(read)
         (bare / CERTIFICATES).write_bytes(data)
-        report = msgspec.json.decode((bare / REPORT).read_bytes())
-        report["files"][CERTIFICATES] = sha256(data).hex()
-        (bare / REPORT).write_bytes(msgspec.json.encode(report) + b"\n")
+        if not (bare / SIGNATURE).exists():  # a signed report has both hashes
+            report = msgspec.json.decode((bare / REPORT).read_bytes())
+            report["files"][CERTIFICATES] = sha256(data).hex()
+            (bare / REPORT).write_bytes(msgspec.json.encode(report) + b"\n")
         yield bare
 
 
@@ -143,7 +148,7 @@ def _unpack(archive: bytes, folder: Path) -> None:
     left = UNPACKED_MAX
     with zipfile.ZipFile(io.BytesIO(archive)) as opened:
         members = opened.infolist()
-        if tuple(member.filename for member in members) != FILES:
+        if tuple(member.filename for member in members) not in (FILES, SIGNED_FILES):
             raise Malformed("its evidence holds other files than a results folder")
         for member in members:
             if member.compress_type != zipfile.ZIP_DEFLATED:

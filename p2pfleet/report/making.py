@@ -15,12 +15,14 @@ from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.wire.verified import VerifiedSnapshot
 from p2pfleet.report import evidence
 from p2pfleet.report.facts import facts_of
-from p2pfleet.report.page import GENERATOR, page
+from p2pfleet.report.page import FIRST_FORMAT, FORMAT, FORMAT_TAG, GENERATOR, page
+from p2pfleet.results.reading import newer_format
 from p2pfleet.results.verify import Examined, Verification, examine
 from p2pfleet.results.writing import REPORT
 
 PAGE_MAX: Final = 64 * 2**20
 _VERSION: Final = re.compile(re.escape(GENERATOR) + r'([0-9A-Za-z.+-]{1,40})">')
+_FORMAT: Final = re.compile(re.escape(FORMAT_TAG) + r'([1-9][0-9]{0,8})">')
 
 
 def make_page(folder: Path, outputs: bool) -> str:
@@ -52,12 +54,13 @@ def make_page(folder: Path, outputs: bool) -> str:
 class CheckedPage(msgspec.Struct, frozen=True):
     """A page that was verified. ``text``: whether it says what its evidence gives; ``None`` if that
     could not be told, because p2pfleet ``version`` made it. ``outputs``: whether they were at
-    hand."""
+    hand. ``format`` is the page's format version."""
 
     verification: Verification
     text: bool | None
     version: str
     outputs: bool
+    format: int = FIRST_FORMAT
 
 
 def check_page(
@@ -66,35 +69,43 @@ def check_page(
     """Verify the evidence that the page ``file`` carries or names, and its text.
 
     ``results`` is a results folder: the outputs in it are checked as well. Raises
-    :class:`P2pfleetError` if the file is no page of a job's report.
+    :class:`P2pfleetError` if the file is no page of a job's report, or has a newer format.
     """
     try:
         text = _read(file)
+        made_by, named = _VERSION.search(text), _FORMAT.search(text)
+        version = made_by[1] if made_by else "another program"
+        form = int(named[1]) if named else FIRST_FORMAT
+        if form > FORMAT:
+            raise newer_format(file, form, FORMAT)
         element, found = evidence.find(text)
         if isinstance(found, str):
             folder = _named(file, found, results)
             examined = examine(folder, folder, trust)
-            written = _written(folder, examined, element)
+            written = _written(folder, examined, element, version, form)
         else:
             with evidence.unpacked(found) as folder:
                 examined = examine(folder, results, trust)
-                written = _written(folder, examined, element)
+                written = _written(folder, examined, element, version, form)
     except Malformed as error:
         raise P2pfleetError(
             f"{file} is no report that can be verified: {error}.",
             "Name a page that 'p2pfleet job report' wrote, as it was written, or a results folder.",
             ExitCode.USAGE,
         ) from error
-    made_by = _VERSION.search(text)
-    version = made_by[1] if made_by else "another program"
-    same = text == written if version == __version__ else None
-    return CheckedPage(examined.verification, same, version, results is not None)
+    # Another version may word the same facts differently, so a difference proves no forgery.
+    same = text == written if text == written or version == __version__ else None
+    return CheckedPage(examined.verification, same, version, results is not None, form)
 
 
-def _written(folder: Path, examined: Examined, element: str) -> str:
+def _written(
+    folder: Path, examined: Examined, element: str, version: str = __version__, form: int = FORMAT
+) -> str:
     if examined.verification.problems:
         return ""  # what does not hold has no page
-    return page(facts_of(folder, examined), element)
+    if examined.verification.signed:
+        form = FORMAT  # the first format would leave out the signed basis
+    return page(facts_of(folder, examined), element, version, form)
 
 
 def _named(file: Path, report_sha256: str, results: Path | None) -> Path:

@@ -20,6 +20,10 @@ from p2pfleet.report.style import STYLE
 from p2pfleet.results.writing import REPORT, UnitLine
 
 GENERATOR: Final = '<meta name="generator" content="p2pfleet '
+FORMAT_TAG: Final = '<meta name="p2pfleet-format" content="'
+FIRST_FORMAT: Final = 1
+"""Pages without a format tag. Their text must stay as it is, or they no longer verify."""
+FORMAT: Final = 2
 OPEN_ROWS: Final = 300
 ROWS_MAX: Final = 10_000
 PEERS_MAX: Final = 200
@@ -30,12 +34,14 @@ STATES: Final = {
 }  # fmt: skip
 
 
-def page(facts: Facts, evidence: str) -> str:
+def page(facts: Facts, evidence: str, version: str = __version__, form: int = FORMAT) -> str:
     """The HTML document. ``evidence`` is the element that carries the evidence, or tells where it
-    is (see ``evidence.py``); it stands there as it is."""
+    is (see ``evidence.py``); it stands there as it is. A verifier passes the p2pfleet ``version``
+    and the format version ``form`` that an existing page names."""
     manifest = facts.examined.manifest.manifest
+    first = form == FIRST_FORMAT
     body = [
-        *_head(facts),
+        *_head(facts, first),
         *_charts(facts),
         *_terms(facts),
         *_rests_on(facts),
@@ -43,7 +49,7 @@ def page(facts: Facts, evidence: str) -> str:
         *_disputes(facts),
         *_failures(facts),
         *_units(facts),
-        *_verify(facts, evidence),
+        *_verify(facts, evidence, first),
     ]
     return "\n".join(
         [
@@ -52,7 +58,8 @@ def page(facts: Facts, evidence: str) -> str:
             "<head>",
             '<meta charset="utf-8">',
             '<meta name="viewport" content="width=device-width, initial-scale=1">',
-            f'{GENERATOR}{__version__}">',
+            f'{GENERATOR}{version}">',
+            *([] if first else [f'{FORMAT_TAG}{form}">']),
             '<meta http-equiv="Content-Security-Policy" '
             "content=\"default-src 'none'; style-src 'unsafe-inline'\">",
             f"<title>{shown(manifest.name)}: report of a job</title>",
@@ -70,22 +77,37 @@ def page(facts: Facts, evidence: str) -> str:
 # ---- at a glance ---------------------------------------------------------------------------------
 
 
-def _head(facts: Facts) -> Iterator[str]:
+def _head(facts: Facts, first: bool) -> Iterator[str]:
     manifest, found = facts.examined.manifest.manifest, facts.examined.verification
     state = STATES[facts.noted.state]
     yield f"<h1><bdi>{shown(manifest.name)}</bdi></h1>"
     if manifest.labels.purpose:
         yield f"<p><bdi>{shown(manifest.labels.purpose)}</bdi></p>"
     told = f"{found.certified:,} of {count(found.units, 'unit')} certified"
+    if first:
+        told += ": enough of them gave the same answer, independently of each other"
     yield (
         f'<p class="soft">Report of a job that volunteers computed with p2pfleet'
-        f"{f', {state}' if state else ''}. {told}: enough of them gave the same answer, "
-        "independently of each other.</p>"
+        f"{f', {state}' if state else ''}. {told}.</p>"
     )
+    if not first:
+        yield from _basis(facts)
     yield '<dl class="facts">'
     for name, value in _glance(facts):
         yield f"<div><dt>{shown(name)}</dt><dd>{shown(value)}</dd></div>"
     yield "</dl>"
+
+
+def _basis(facts: Facts) -> Iterator[str]:
+    found = facts.examined.verification
+    assert found.basis is not None, "only results that hold have a page"
+    source = "Basis, as signed by the publisher" if found.signed else "Basis"
+    yield f"<p><strong>{source}:</strong> {shown(found.basis['sentence'])}.</p>"
+    if not found.signed:
+        yield (
+            "<p><strong>Not signed by the publisher.</strong> Anybody who knows the job could "
+            "have made these results with fresh keys.</p>"
+        )
 
 
 def _glance(facts: Facts) -> Iterator[tuple[str, str]]:
@@ -372,7 +394,7 @@ def _table(
 # ---- how to check it -----------------------------------------------------------------------------
 
 
-def _verify(facts: Facts, evidence: str) -> Iterator[str]:
+def _verify(facts: Facts, evidence: str, first: bool) -> Iterator[str]:
     publisher = peer_text(facts.examined.manifest.manifest.publisher)
     yield "<h2>Verify it yourself</h2>"
     yield (
@@ -386,6 +408,16 @@ def _verify(facts: Facts, evidence: str) -> Iterator[str]:
         "<code>--results DIR</code>, and each output is held against its certificate as well.</p>"
     )
     yield f"<p>{evidence}</p>"
+    if facts.examined.verification.signed:
+        yield (
+            "<p>The publisher signed the state and digest of every unit, the input names, the "
+            "audit counts, the times and the energy. The signature does not show who owns the "
+            "key: get the publisher's peer id from a source that you trust, since anybody can "
+            "make a whole page with fresh keys.</p>"
+        )
+        return
+    if not first:
+        yield "<p>These results are unsigned, so that command exits with code 3 at best.</p>"
     yield (
         "<p>That shows that these keys signed these answers for this publisher. It does not show "
         "who they are: ask the publisher for its peer id in another way, since anybody can make a "

@@ -14,6 +14,7 @@ OWN_FILES = (
     "snapshots.jsonl",
     "frames.jsonl",
     "certificates.jsonl",
+    "signature.json",
     "report.json",
 )
 

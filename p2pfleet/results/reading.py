@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, TypeVar
@@ -15,7 +16,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, Reject
-from p2pfleet.core.model.ids import Digest, FrameHash
+from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId, sha256
 from p2pfleet.core.model.network import NetworkParameters, NetworkTerms, network_terms
 from p2pfleet.core.model.puzzle import fits
 from p2pfleet.core.rules.admission import judge_frame
@@ -25,17 +26,23 @@ from p2pfleet.core.wire.verified import (
     VerifiedSnapshot,
 )
 from p2pfleet.results.writing import (
+    CERTIFICATES,
+    FORMAT,
     FRAMES,
     HASHED,
     MANIFEST,
     REPORT,
+    RETRY,
+    SIGNATURE,
     SNAPSHOTS,
+    UNSIGNED_FORMAT,
     FrameLine,
     NetworkText,
     SealedText,
+    SignatureText,
     SnapshotLine,
 )
-from p2pfleet.runtime.signing import open_sealed
+from p2pfleet.runtime.signing import open_sealed, signed_results
 
 T = TypeVar("T")
 PROBLEMS_MAX = 100
@@ -53,6 +60,88 @@ class Problems:
         """Note one more."""
         if len(self.found) < PROBLEMS_MAX:
             self.found.append(text)
+
+
+class Report(msgspec.Struct, frozen=True):
+    """A folder's report.json: its bytes, and its fields. Both are empty if it is unreadable."""
+
+    data: bytes
+    fields: dict[str, Any]
+
+    @property
+    def format(self) -> int:
+        """The folder's format version."""
+        return int(self.fields.get("format", UNSIGNED_FORMAT))
+
+
+def read_report(folder: Path) -> Report:
+    """Read report.json. Raises :class:`P2pfleetError` if its format is newer than ours."""
+    try:
+        data = _bounded(folder / REPORT, MAX_REPORT_BYTES)
+        fields = msgspec.json.decode(data, type=dict[str, Any])
+    except (OSError, msgspec.MsgspecError, ValueError, RecursionError):
+        return Report(b"", {})
+    version = fields.get("format", UNSIGNED_FORMAT)
+    if type(version) is not int or version < UNSIGNED_FORMAT:
+        return Report(b"", {})
+    if version > FORMAT:
+        raise newer_format(folder, version, FORMAT)
+    return Report(data, fields)
+
+
+def newer_format(path: Path, version: int, known: int) -> P2pfleetError:
+    """Return the error for a results folder or an HTML report from a later p2pfleet."""
+    return P2pfleetError(
+        f"{path} was written by a newer p2pfleet (it has format {version}; this p2pfleet reads "
+        f"formats up to {known}).",
+        "Upgrade p2pfleet, then run the command again.",
+        ExitCode.DAMAGED,
+    )
+
+
+def check_signature(
+    folder: Path, publisher: PeerId, job: JobId, report: Report, problems: Problems
+) -> bool:
+    """Return whether the publisher signed the report. Only format 1 may lack a signature."""
+    if report.format == UNSIGNED_FORMAT and not os.path.lexists(folder / SIGNATURE):
+        return False
+    try:
+        data = _bounded(folder / SIGNATURE, MAX_LINE_BYTES)
+        signature = _strict(data.removesuffix(b"\n"), SignatureText).signature
+    except (OSError, Malformed):
+        problems.add(f"{SIGNATURE} is missing or damaged: get the results again")
+        return False
+    if not signed_results(publisher, job, report.data, signature):
+        problems.add(f"{REPORT} is not the report that the publisher signed: get the results again")
+        return False
+    return True
+
+
+def signed_retry(folder: Path, publisher: PeerId, job: JobId) -> str | None:
+    """Return the SHA-256 of ``retry/report.json`` if ``publisher`` signed it as a retry of ``job``.
+
+    This also finds a retry that was written earlier and whose job has been removed since.
+    """
+    try:
+        again, report = read_manifest(folder / RETRY).job, read_report(folder / RETRY)
+    except P2pfleetError:
+        return None
+    if not check_signature(folder / RETRY, publisher, again, report, Problems()):
+        return None
+    retry_of = report.fields.get("retry_of") or {}
+    return sha256(report.data).hex() if retry_of.get("job") == job.hex() else None
+
+
+def check_retry(folder: Path, report: Report, problems: Problems) -> None:
+    """Check that ``retry/`` has the report that the signed ``report`` names, or is absent."""
+    named = report.fields.get("retry_report")
+    if named is None:
+        if os.path.lexists(folder / RETRY):
+            problems.add(f"{RETRY}/ is not part of what the publisher signed: remove it")
+    elif sha256(read_report(folder / RETRY).data).hex() != named:
+        problems.add(
+            f"{RETRY}/ is missing or not the one that the publisher signed: get the results again"
+        )
 
 
 def read_manifest(folder: Path) -> VerifiedManifest:
@@ -110,16 +199,19 @@ def read_trust(path: Path) -> VerifiedSnapshot:
     return verified
 
 
-def check_files(folder: Path, manifest: VerifiedManifest, problems: Problems) -> NetworkTerms:
+def check_files(
+    folder: Path, manifest: VerifiedManifest, problems: Problems, read: Report | None = None
+) -> NetworkTerms:
     """Hold the report against the other files, and the network's parameters against the manifest.
 
-    Returns what the job's network asks of everybody who takes part in it.
+    ``read`` is the report, if the caller has read it already. Returns what the job's network asks
+    of everybody who takes part in it.
     """
     unknown = NetworkTerms(manifest.manifest.network)
+    report = (read or read_report(folder)).fields
     try:
-        report: Any = msgspec.json.decode(_bounded(folder / REPORT, MAX_REPORT_BYTES))
         hashes = dict(report["files"])
-    except (OSError, msgspec.DecodeError, KeyError, TypeError, ValueError, RecursionError):
+    except (KeyError, TypeError, ValueError):
         problems.add(f"{REPORT} is missing or damaged")
         return unknown
     for name in HASHED:
@@ -129,7 +221,8 @@ def check_files(folder: Path, manifest: VerifiedManifest, problems: Problems) ->
         except OSError:
             problems.add(f"{name} is missing")
             continue
-        if hashes.get(name) != actual:
+        keyless = report.get("certificates_without_keys") if name == CERTIFICATES else None
+        if actual not in (hashes.get(name), keyless):
             problems.add(f"{name} is not the file that {REPORT} was written for")
     try:
         parameters: NetworkParameters = msgspec.convert(

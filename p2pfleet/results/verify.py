@@ -1,18 +1,21 @@
 """Checks a results folder offline: every certificate is recomputed from what lies in it.
 
 Needs nothing but the folder: no network, no clock, no store. Whose job it is, is another question:
-anybody can make a whole folder with fresh keys, so the caller has to know the publisher.
+anybody can make a whole folder with fresh keys, so the caller has to know the publisher and to
+require its signature (``Verification.signed``).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from p2pfleet.adapters.inputs import outputs_path, read_outputs_file
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, FrameHash, PeerId
 from p2pfleet.core.model.job import Exact, FixedQuorum
 from p2pfleet.core.rules.certificate import check_certificate, passed
@@ -26,15 +29,21 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedManifest, VerifiedSnapshot
+from p2pfleet.results.basis import checked_basis
 from p2pfleet.results.reading import (
     Problems,
+    Report,
     check_files,
+    check_retry,
+    check_signature,
     lines,
     read_frames,
     read_manifest,
+    read_report,
     read_snapshots,
 )
-from p2pfleet.results.writing import CERTIFICATES, UnitLine
+from p2pfleet.results.writing import CERTIFICATES, REPORT, UNSIGNED_FORMAT, UnitLine
+from p2pfleet.runtime.basis import basis_view
 from p2pfleet.runtime.private_jobs import sealed_output
 
 
@@ -57,6 +66,10 @@ class Verification(msgspec.Struct, frozen=True):
     ``endorsed`` have votes by comparison. ``rule`` says in words what was asked for; ``weighs``
     whether records weigh votes by it. ``ringers`` is ``None`` where the job has none, else how many
     were opened (0: the job had not ended).
+
+    ``signed``: the publisher signed the report; otherwise anybody who has the manifest could have
+    made the folder. ``format`` is the folder's version. ``basis`` is the ``basis_view`` of the
+    signed audit tally, of an empty tally if unsigned, and ``None`` if there are problems.
     """
 
     job: str
@@ -78,6 +91,9 @@ class Verification(msgspec.Struct, frozen=True):
     snapshots: tuple[UsedSnapshot, ...] = ()
     weighed_by: PeerId | None = None
     weighs: bool = False
+    signed: bool = False
+    format: int = UNSIGNED_FORMAT
+    basis: dict[str, Any] | None = None
 
 
 class Examined(msgspec.Struct, frozen=True):
@@ -125,6 +141,7 @@ def examine(folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None =
     """The same with all that was read. ``outputs`` is the results folder that holds the outputs;
     ``None``: they are not at hand, and neither they nor the commitments to them are checked."""
     problems = Problems()
+    report = read_report(folder)  # first: a newer format may have another kind of manifest
     manifest = read_manifest(folder)
     if trust is not None and trust.snapshot.network != manifest.manifest.network:
         raise P2pfleetError(
@@ -132,7 +149,7 @@ def examine(folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None =
             "Name one of the same network, or leave --trust out.",
             ExitCode.USAGE,
         )
-    terms = check_files(folder, manifest, problems)
+    terms = check_files(folder, manifest, problems, report)
     frames = read_frames(folder, manifest, terms, problems)
     snapshots = read_snapshots(folder, problems)
     keys = {} if outputs is None or outputs == folder else _keys(outputs, problems)
@@ -144,6 +161,11 @@ def examine(folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None =
             problems.add(f"{path.name}: an output without a certificate")
     body = manifest.manifest
     counts = found.counts
+    ringers = _check_ringers(body, frames, found.answers, problems)
+    signed = check_signature(folder, body.publisher, manifest.job, report, problems)
+    if signed and outputs == folder:
+        check_retry(folder, report, problems)
+    basis = None if problems.found else _basis(body, report if signed else None, found, problems)
     verification = Verification(
         job=manifest.job.hex(),
         publisher=body.publisher,
@@ -154,7 +176,7 @@ def examine(folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None =
         open=body.units - counts["settled"] - counts["certified"] - counts["failed"],
         outputs=len(found.outputs),
         voters=len(found.voters),
-        ringers=_check_ringers(body, frames, found.answers, problems),
+        ringers=ringers,
         problems=tuple(problems.found),
         rule=rule_in_words(body),
         audited=found.audited,
@@ -164,8 +186,26 @@ def examine(folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None =
         snapshots=tuple(_used(snapshots[name], units) for name, units in found.named.items()),
         weighed_by=None if trust is None else trust.snapshot.publisher,
         weighs=not isinstance(body.stop, FixedQuorum),
+        signed=signed,
+        format=report.format,
+        basis=basis,
     )
     return Examined(verification, manifest, frames, snapshots, found.answers, found.lines)
+
+
+def _basis(
+    manifest: Manifest, signed: Report | None, found: _Found, problems: Problems
+) -> dict[str, Any] | None:
+    """Return what the settled units rest on. A tally counts only in a ``signed`` report."""
+    settled = [line for line in found.lines if line.state == "settled"]
+    if signed is None:
+        return basis_view(manifest, AuditTally(), len(settled))
+    audited = sum(line.audit is not None for line in settled)
+    try:
+        return checked_basis(signed.fields.get("basis"), manifest, len(settled), audited)
+    except Malformed as error:
+        problems.add(f"the audit tally in {REPORT} does not hold: {error}")
+        return None
 
 
 def _keys(outputs: Path, problems: Problems) -> dict[int, str]:

@@ -6,6 +6,7 @@ frames.jsonl         the signed frames that certificates rest on, each once
 certificates.jsonl   one line a decided unit
 outputs/000042.npz   the output of unit 42
 report.json          for people and scripts; written last, with the hashes of the files above
+signature.json       the publisher's signature of report.json
 retry/               the same of the job that retried what this one left without an answer
 """
 
@@ -39,6 +40,7 @@ from p2pfleet.core.wire.messages import (
     Endorse,
     Entry,
     Frame,
+    Manifest,
     OpenRingers,
     Reveal,
     Sealed,
@@ -48,16 +50,23 @@ from p2pfleet.core.wire.messages import (
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.ports import Packs, Store, StoredJob
 from p2pfleet.results.account import course_at, opened
+from p2pfleet.results.basis import tally_of
+from p2pfleet.runtime.basis import basis_view
 from p2pfleet.runtime.private_jobs import KEY_BYTES, JobLock
+from p2pfleet.runtime.signing import Signer
 
 MANIFEST = "manifest.json"
 SNAPSHOTS = "snapshots.jsonl"
 FRAMES = "frames.jsonl"
 CERTIFICATES = "certificates.jsonl"
 REPORT = "report.json"
+SIGNATURE = "signature.json"
 RETRY = "retry"
 HASHED = (MANIFEST, SNAPSHOTS, FRAMES, CERTIFICATES)
 """The files whose hashes stand in the report."""
+UNSIGNED_FORMAT = 1
+"""The version of a folder without a signature, and of one whose report names no version."""
+FORMAT = 2
 
 Progress = Callable[[int, int], None]
 
@@ -88,6 +97,12 @@ class SealedText(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if SealedText.of(sealed) != self:
             raise Malformed("not the one way to write it")
         return sealed
+
+
+class SignatureText(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The content of signature.json; msgspec writes the bytes as base64."""
+
+    signature: bytes
 
 
 class FrameLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -246,6 +261,8 @@ def write_results(
     progress: Progress | None = None,
     outputs: bool = True,
     retry_of: Mapping[str, Any] | None = None,
+    signer: Signer | None = None,
+    retry_report: str | None = None,
 ) -> dict[str, Any]:
     """Write everything that is decided so far into ``folder``; returns the report.
 
@@ -253,9 +270,10 @@ def write_results(
     ``delegate`` is who gave out its keys besides.
     ``network`` are the parameters of the job's network, which a verifier needs for the puzzle. Not
     ``outputs``: only what proves them, for a page that reports the job. ``retry_of`` tells which
-    ``units`` of which ``job`` these are. May be called again later:
-    files are replaced one by one, each atomically. Raises :class:`P2pfleetError` when the folder
-    cannot be written or an output is damaged.
+    ``units`` of which ``job`` these are. ``signer`` is the publisher's key; without it the folder
+    is unsigned. ``retry_report`` is the SHA-256 of the report in ``retry/``, which the signature
+    then covers. May be called again later: files are replaced one by one, each atomically. Raises
+    :class:`P2pfleetError` when the folder cannot be written or an output is damaged.
     """
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -295,20 +313,35 @@ def write_results(
         FRAMES: _json_lines(FrameLine.of(frames[name]) for name in frames if name in wanted),
         CERTIFICATES: _json_lines(lines),
     }
+    # A running job may have settled more units since ``view`` was taken.
+    settled = sum(line.state == "settled" for line in lines)
+    manifest: Manifest = decode(stored.manifest.body, Manifest, MAX_FRAME_BYTES)
     report = {
+        "format": UNSIGNED_FORMAT if signer is None else FORMAT,
         "job": dict(view),
+        "basis": basis_view(manifest, tally_of(view.get("basis")), settled),
         "network": msgspec.to_builtins(NetworkText.of(network)),
         "course": course_at(store, stored, map(opened, frames.values())),
         "retry_of": retry_of,
+        "retry_report": retry_report,
         "unit_names": list(names),
         "files": {name: sha256(text).hex() for name, text in texts.items()},
+        "certificates_without_keys": None if lock is None else sha256(keyless(lines)).hex(),
         "keys_given": None if lock is None else _readers(store, stored.job),
         "key_delegate": None if delegate is None else _delegated(store, stored.job, delegate),
     }
+    data = json.dumps(report, indent=1).encode() + b"\n"
+    if signer is not None:
+        texts[SIGNATURE] = _json_lines([SignatureText(signer.sign_results(stored.job, data))])
     for name, text in texts.items():
         replace_file(folder / name, text)
-    replace_file(folder / REPORT, json.dumps(report, indent=1).encode() + b"\n")
+    replace_file(folder / REPORT, data)
     return report
+
+
+def keyless(lines: Iterable[UnitLine]) -> bytes:
+    """Return certificates.jsonl without a private job's output keys, as an HTML report has it."""
+    return _json_lines(msgspec.structs.replace(line, key=None) for line in lines)
 
 
 def _output(packs: Packs, unit: int, digest: Digest) -> bytes:

@@ -13,7 +13,7 @@ from nacl.exceptions import BadSignatureError
 from nacl.signing import SigningKey, VerifyKey
 
 from p2pfleet.core.errors import BadSignature, Malformed
-from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId
+from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId, sha256
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import (
     SIGNATURE_PREFIX,
@@ -52,6 +52,7 @@ from p2pfleet.core.wire.verified import (
 from p2pfleet.runtime.private_jobs import entrusted
 
 JOB_SECRET = b"p2pfleet-private-job-1:"
+RESULTS_PREFIX = b"p2pfleet-results-1:"
 
 
 class Signer:
@@ -68,6 +69,10 @@ class Signer:
         assert len(raw) <= MAX_FRAME_BYTES
         return Sealed(raw, self.peer, self._key.sign(SIGNATURE_PREFIX + raw).signature)
 
+    def sign_results(self, job: JobId, report: bytes) -> bytes:
+        """Sign the bytes of a job's ``report.json``. The signature is valid for no wire message."""
+        return self._key.sign(RESULTS_PREFIX + job + sha256(report)).signature
+
     def job_secret(self, salt: bytes) -> bytes:
         """The secret of this node's own private job whose manifest has this ``salt``: 32 bytes.
 
@@ -83,6 +88,15 @@ class Signer:
     def signed(self, body: SignedBody) -> Verified:
         """The same, for the core: what one signed oneself need not be verified."""
         return _opened(self.seal(body), body)
+
+
+def signed_results(publisher: PeerId, job: JobId, report: bytes, signature: bytes) -> bool:
+    """Return whether ``signature`` is the publisher's :meth:`Signer.sign_results` of ``report``."""
+    try:
+        VerifyKey(publisher).verify(RESULTS_PREFIX + job + sha256(report), signature)
+    except (BadSignatureError, ValueError, TypeError):
+        return False
+    return True
 
 
 def open_sealed(sealed: Sealed) -> Verified:

@@ -26,6 +26,9 @@ from p2pfleet.training.order import Order
 OURS = "fit."
 _HASH, _MODEL, _ORDER, _LOSSES = "fit.sha256", "fit.model", "fit.order", "fit.losses"
 _OWN = frozenset((_HASH, _MODEL, _ORDER, _LOSSES))
+_FORMAT = "fit.format"
+FORMAT = 2
+"""The version that is written. Format 1 is the same without the array ``fit.format``."""
 
 
 @dataclass(frozen=True)
@@ -52,6 +55,7 @@ class Checkpoint:
         Raises :class:`P2pfleetError`.
         """
         arrays = {
+            _FORMAT: np.array([FORMAT], np.uint64),
             _MODEL: _sha256_of(self.model),
             _ORDER: np.array(self.order, np.uint64),
             _LOSSES: np.array(state.losses, np.float64),
@@ -83,7 +87,8 @@ class Checkpoint:
         """What was saved last, or ``None`` if nothing was. ``parameters`` have the shapes that are
         expected, and ``slots`` are those of the optimizer.
 
-        Raises :class:`P2pfleetError` for a file that is damaged, or belongs to another training.
+        Raises :class:`P2pfleetError` for a file that is damaged, has a newer format, or belongs to
+        another training.
         """
         for name in parameters:
             if name.startswith(OURS):
@@ -96,10 +101,12 @@ class Checkpoint:
         if not os.path.lexists(self.path):
             return None
         arrays = self._read()
+        self._check_format(arrays.get(_FORMAT))
         if not _OWN.issubset(arrays):
             raise self._other("it holds no state of a training")
         if not np.array_equal(arrays.pop(_HASH), _hash(arrays)):
             raise self._damaged("its contents are not what was written")
+        arrays.pop(_FORMAT, None)
         if not np.array_equal(arrays.pop(_MODEL), _sha256_of(self.model)):
             raise self._other("it was made with another train step")
         order = Order(*map(int, arrays.pop(_ORDER)))
@@ -114,6 +121,20 @@ class Checkpoint:
             name: {slot: arrays[f"{OURS}{slot}.{name}"] for slot in slots} for name in parameters
         }
         return State({name: arrays[name] for name in parameters}, kept, losses)
+
+    def _check_format(self, version: Array | None) -> None:
+        """Runs before all other checks, which a newer format may define differently."""
+        if version is None:
+            return
+        if version.dtype != np.uint64 or version.shape != (1,):
+            raise self._damaged("its format version is not a number")
+        if version[0] > FORMAT:
+            raise P2pfleetError(
+                f"the checkpoint {self.path} was written by a newer p2pfleet (it has format "
+                f"{version[0]}; this p2pfleet reads formats up to {FORMAT}).",
+                "Upgrade p2pfleet, or name another file.",
+                ExitCode.DAMAGED,
+            )
 
     def _read(self) -> dict[str, Array]:
         try:

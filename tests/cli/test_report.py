@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from p2pfleet.core.errors import ExitCode
-from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.ids import peer_text, sha256
 from p2pfleet.core.model.network import NetworkParameters
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import JOB, FakeNode, job
-from tests.spec.folders import PUBLISHER, Folder
+from tests.spec.folders import PUBLISHER, Folder, sign
 
 OWNER = peer_text(PUBLISHER)
 OTHER_JOB = "cd" * 32
@@ -66,9 +67,9 @@ def test_a_changed_page_fails_and_one_of_another_version_says_what_was_not_check
     wrong = invoke("verify", "a.html", "--publisher", OWNER)
     assert wrong.exit_code == ExitCode.FAILED
     assert "do not believe it" in wrong.stdout
-    file.write_text(text.replace('content="p2pfleet ', 'content="p2pfleet 9.', 1))
+    file.write_text(file.read_text().replace('content="p2pfleet ', 'content="p2pfleet 9.', 1))
     other = invoke("verify", "a.html", "--publisher", OWNER)
-    assert other.exit_code == 0
+    assert other.exit_code == ExitCode.UNTRUSTED
     assert "the text of the page was not checked" in other.stdout
 
 
@@ -106,6 +107,9 @@ def test_a_retry_is_verified_with_the_results_that_it_completes(
     made.settle(0)
     made.settle(1)
     made.write(results / "retry")
+    report = json.loads((results / "report.json").read_text())
+    retry_report = sha256((results / "retry" / "report.json").read_bytes()).hex()
+    sign(results, report | {"retry_report": retry_report})
     shown = invoke("verify", "results", "--publisher", OWNER)
     assert shown.exit_code == 0
     assert f"retry       job {made.job.hex()[:12]}: 2 of 6 units certified" in shown.stdout
@@ -119,6 +123,7 @@ def test_a_folder_that_is_its_own_retry_comes_to_an_end(invoke: Invoke, results:
     (results / "retry").symlink_to(results)
     found = document(invoke("verify", "results", "--publisher", OWNER, "--json"))
     assert len(found["retries"]) == 16
+    assert any("more than 16 nested retries" in problem for problem in found["problems"])
 
 
 def test_what_failed_is_retried_with_the_limits_given_and_no_other_change(

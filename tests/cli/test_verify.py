@@ -29,6 +29,7 @@ GOOD = Verification(
     outputs=9,
     voters=3,
     problems=(),
+    signed=True,
 )
 
 

@@ -14,9 +14,11 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
+from click.testing import CliRunner
 from onnx import TensorProto, helper
 
 from p2pfleet import Adam, Client, Job, P2pfleetError, UnitFailed, as_completed, fit_here
+from p2pfleet.cli.main import cli
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.results.verify import verify_results
@@ -69,7 +71,10 @@ def test_a_failing_unit_says_why(client: Client) -> None:
     assert "unit 1 failed" in str(error)
 
 
-def test_a_job_streams_and_proves_itself(client: Client, tmp_path: Path) -> None:
+def test_a_job_streams_and_proves_itself(
+    client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path / "home"))
     job = client.publish(Job(DOUBLE, {"x": np.arange(100, dtype=F32)}, split="0:10"))
     results = {result.index: result for result in job.results()}
     joined = np.concatenate([results[index].outputs["y"] for index in range(10)])
@@ -81,6 +86,7 @@ def test_a_job_streams_and_proves_itself(client: Client, tmp_path: Path) -> None
     verification = verify_results(job.save(tmp_path / "results"))
     assert verification.problems == ()
     assert verification.settled == 10
+    assert CliRunner().invoke(cli, ["verify", str(tmp_path / "results")]).exit_code == 0
     with np.load(job.save(tmp_path / "results.npz")) as archive:
         assert archive["y"].tolist() == joined.tolist()
 

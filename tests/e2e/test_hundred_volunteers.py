@@ -31,10 +31,11 @@ HOUR_S = 3600.0
 
 
 def test_a_researcher_has_a_job_done_by_a_hundred_volunteers_within_the_hour(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each volunteer is a process of its own; all share this machine's processors, so that a unit
     takes the time, but not the work, of one that is worth sending."""
+    monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path / "home"))
     digits = resource_path("testnet", "jobs", "digits")
     images = np.load(digits / "digits.npz")["image"]
     labels = np.load(digits / "labels.npy")

@@ -43,7 +43,7 @@ def results(net: Testnet, tmp_path_factory: pytest.TempPathFactory) -> Path:
         "--network", net.network, "--data-dir", elsewhere / "data", "--wait", "--output", "OUT",
         cwd=elsewhere,
     )  # fmt: skip
-    assert submitted["job"]["settled"] == 6
+    assert submitted["job"]["settled"] == submitted["job"]["basis"]["settled"] == 6
     return elsewhere / "OUT"
 
 
@@ -59,6 +59,7 @@ def test_the_results_folder_verifies_offline_for_who_knows_the_publisher(results
     own = p2pfleet("verify", results, "--data-dir", results.parent / "data", "--json")
     assert own.returncode == 0, own.stdout
     document_ = json.loads(own.stdout)
+    assert document_["signed"]
     stranger = p2pfleet("verify", results, "--data-dir", results.parent / "nobody")
     assert stranger.returncode == 3
     named = p2pfleet(

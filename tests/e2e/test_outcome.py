@@ -192,7 +192,12 @@ def test_units_that_failed_are_retried_with_other_limits(honest: Path, tmp_path:
         output = np.load(out / "retry" / "outputs" / f"{number:06d}.npz")["y"]
         assert output.shape == (rows[unit], 16)
     code, found = verified(out, *where)
-    assert (code, found["retries"]) == (0, [{"job": again["id"], "units": 2, "certified": 2}])
+    (retried,) = found["retries"]
+    assert (code, retried.pop("basis")["settled"]) == (0, 2)
+    assert retried == {"job": again["id"], "units": 2, "certified": 2}
+    document("job", "remove", again["id"], *where)
+    p2pfleet("job", "results", job["id"], "--output", out, *where)
+    assert verified(out, *where)[0] == 0, "retry/ stays covered after its job is removed"
     (out / "retry" / "outputs" / "000001.npz").unlink()
     (problem,) = verified(out, *where)[1]["problems"]
     assert problem.startswith("in retry/: ")

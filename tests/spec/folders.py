@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -32,8 +33,9 @@ from p2pfleet.core.wire.messages import (
 from p2pfleet.core.wire.tensors import Tensor, digest_of, encode_bundle
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedSnapshot
 from p2pfleet.ports import Packs, Store, StoredJob
+from p2pfleet.results.reading import read_manifest
 from p2pfleet.results.verify import Verification, verify_results
-from p2pfleet.results.writing import REPORT, write_results
+from p2pfleet.results.writing import REPORT, SIGNATURE, SignatureText, write_results
 from p2pfleet.runtime.private_jobs import JobLock
 from p2pfleet.runtime.signing import Signer
 from tests.votes import Booth
@@ -173,10 +175,10 @@ class Folder:
     def read(self, cid: Cid) -> bytes:
         return self.outputs[cid]
 
-    def write(self, folder: Path) -> dict[str, Any]:
-        """The results folder of all this."""
-        return write_results(
-            folder,
+    def write(self, folder: Path, **changes: Any) -> dict[str, Any]:
+        """The results folder of all this; ``changes`` are other arguments of ``write_results``."""
+        write = partial(
+            write_results,
             stored=StoredJob(self.job, self.sealed, True, "completed", None),
             names=tuple(f"unit {number}" for number in range(UNITS)),
             view={"id": self.job.hex()},
@@ -184,7 +186,9 @@ class Folder:
             store=cast("Store", self),
             packs=cast("Packs", self),
             lock=self.lock,
+            signer=SIGNERS["publisher"],
         )
+        return write(folder, **changes)
 
     def verified(self, folder: Path, trust: VerifiedSnapshot | None = None) -> Verification:
         """Written, and verified."""
@@ -214,8 +218,16 @@ def verified_snapshot(known: dict[PeerId, int], **changes: Any) -> VerifiedSnaps
 
 
 def rewrite(folder: Path, name: str, content: bytes) -> None:
-    """Change a file, and its hash in the report: what a forger would do."""
+    """Change a file, and its hash in the report, and sign: what a dishonest publisher would do."""
     (folder / name).write_bytes(content)
     report = json.loads((folder / REPORT).read_text())
     report["files"][name] = sha256(content).hex()
-    (folder / REPORT).write_text(json.dumps(report))
+    sign(folder, report)
+
+
+def sign(folder: Path, report: dict[str, Any], signer: str = "publisher") -> None:
+    """Replace the folder's report and sign it."""
+    data = json.dumps(report).encode()
+    signature = SIGNERS[signer].sign_results(read_manifest(folder).job, data)
+    (folder / REPORT).write_bytes(data)
+    (folder / SIGNATURE).write_bytes(msgspec.json.encode(SignatureText(signature)) + b"\n")

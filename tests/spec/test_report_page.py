@@ -19,7 +19,17 @@ from p2pfleet.report import evidence, making
 from p2pfleet.report.making import CheckedPage, check_page, make_page
 from p2pfleet.results.writing import CERTIFICATES, FRAMES, REPORT
 from p2pfleet.runtime.private_jobs import JobLock
-from tests.spec.folders import ALICE, BAD, BOB, CAROL, GOOD, MALLORY, Folder, verified_snapshot
+from tests.spec.folders import (
+    ALICE,
+    BAD,
+    BOB,
+    CAROL,
+    GOOD,
+    MALLORY,
+    Folder,
+    sign,
+    verified_snapshot,
+)
 
 SURE = Confidence(error_ppb=1_000_000, faulty_ppm=200_000, replicas_max=16)
 HOSTILE = "</title><script>alert(1)</script>\"'>\u202e\x00&amp;"
@@ -103,7 +113,7 @@ def test_names_from_strangers_stay_text(tmp_path: Path) -> None:
     text["job"]["state"] = HOSTILE
     text["course"]["published_ms"] = HOSTILE
     text["job"]["energy"] = {"joules": -1}
-    (tmp_path / REPORT).write_text(json.dumps(text))
+    sign(tmp_path, text)
     page = _Tags(make_page(tmp_path, outputs=True))
     assert page.tags <= calm
     assert "<script>alert(1)</script>" in page.said
@@ -138,7 +148,7 @@ def test_a_retry_names_the_job_that_it_completes(tmp_path: Path) -> None:
     told = job().write(tmp_path)
     for of, shown in (("ab" * 32, True), ("<b>", False)):
         told["retry_of"] = {"job": of, "units": [1, 2, 4, 5, 8, 9]}
-        (tmp_path / REPORT).write_text(json.dumps(told))
+        sign(tmp_path, told)
         said = _Tags(make_page(tmp_path, outputs=True)).said
         assert (f"{of}: 6 units that it left without an answer" in said) is shown
 
@@ -167,8 +177,8 @@ def test_results_that_do_not_hold_have_no_page(folder: Path) -> None:
 def test_the_evidence_is_a_results_folder_that_anybody_can_unpack(folder: Path, file: Path) -> None:
     (link,) = _Tags(file.read_text()).links
     archive = zipfile.ZipFile(io.BytesIO(base64.b64decode(link.partition(",")[2])))
-    assert archive.namelist() == list(evidence.FILES)
-    for name in evidence.FILES:
+    assert archive.namelist() == list(evidence.SIGNED_FILES)
+    for name in evidence.SIGNED_FILES:
         assert archive.read(name) == (folder / name).read_bytes()
 
 
@@ -216,8 +226,9 @@ def test_a_page_whose_text_was_changed_is_told(file: Path) -> None:
     assert changed(file, "3 of 6", "6 of 6").text is False
 
 
-def test_the_text_of_another_version_is_not_judged(file: Path) -> None:
-    found = changed(file, 'content="p2pfleet ', 'content="p2pfleet 99.')
+def test_other_text_of_another_version_is_not_judged(file: Path) -> None:
+    assert changed(file, 'content="p2pfleet ', 'content="p2pfleet 99.').text is True
+    found = changed(file, "3 of 6", "three of 6")
     assert found.text is None
     assert found.version.startswith("99.")
 

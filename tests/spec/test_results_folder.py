@@ -43,6 +43,7 @@ from tests.spec.folders import (
     Folder,
     rewrite,
     sealed_snapshot,
+    sign,
     verified_snapshot,
 )
 
@@ -307,7 +308,7 @@ def test_a_report_with_other_parameters_than_the_networks_is_told(
     job.write(tmp_path)
     report = json.loads((tmp_path / REPORT).read_text())
     report["network"] = network
-    (tmp_path / REPORT).write_text(json.dumps(report))
+    sign(tmp_path, report)
     (problem,) = verify_results(tmp_path).problems
     assert "network" in problem
 

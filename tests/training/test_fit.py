@@ -162,6 +162,28 @@ def test_a_damaged_checkpoint_is_told_of(tmp_path: Path) -> None:
         assert file.read_bytes() == data, "it is left for its owner to look at"
 
 
+def test_a_checkpoint_without_a_format_version_still_opens(tmp_path: Path) -> None:
+    """p2pfleet 0.1.0 wrote the file, with ``learn(2, file)``."""
+    file = tmp_path / "run.safetensors"
+    file.write_bytes((Path(__file__).parent / "format_1" / "checkpoint.safetensors").read_bytes())
+    assert b"fit.format" not in file.read_bytes()
+    assert len(learn(1, file).losses) == 2
+    assert learn(5, file).losses == pytest.approx(learn(5).losses, rel=1e-4)
+    assert b"fit.format" in file.read_bytes()
+
+
+def test_a_checkpoint_of_a_newer_format_asks_for_an_upgrade(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "run.safetensors"
+    with monkeypatch.context() as newer:
+        newer.setattr("p2pfleet.training.checkpoint.FORMAT", 3)
+        learn(2, file)
+    told = sentence(learn, 3, file)
+    assert "format 3" in told
+    assert "Upgrade" in told
+
+
 def test_a_checkpoint_of_something_else_is_told_of(tmp_path: Path) -> None:
     file = tmp_path / "run.safetensors"
     learn(2, file)
