@@ -220,7 +220,7 @@ def _lines(
     lines = [
         f"job         {found.job}",
         f"publisher   {peer_text(found.publisher)}" + (f" ({root})" if root else ""),
-        f"signature   {'valid' if found.signed else 'NONE that is valid'} (format {found.format})",
+        f"signature   {'valid' if found.signed else 'missing or invalid'} (format {found.format})",
         f"asked for   {found.rule}",
         f"units       {found.units}: {found.certified} certified, {found.settled} of them settled,"
         f" {found.failed} failed, {found.open} open",
@@ -252,8 +252,8 @@ def _lines(
 def _basis_lines(found: Verification, label: str) -> list[str]:
     if found.basis is None:
         return []
-    source = "the publisher signed: " if found.signed else ""
-    return [f"{label}{source}{found.basis['sentence']}"]
+    source = " (signed by the publisher)" if found.signed else ""
+    return [f"{label}{found.basis['sentence']}{source}"]
 
 
 def _page_lines(page: CheckedPage) -> list[str]:

@@ -12,15 +12,19 @@ from typing import Any
 
 import msgspec
 import pytest
+from nacl.signing import VerifyKey
 
 from p2pfleet import __version__
 from p2pfleet.adapters.inputs import write_outputs
+from p2pfleet.cli.output import Output
+from p2pfleet.cli.publication import Findings, finish
 from p2pfleet.core.errors import BadSignature, ExitCode
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import peer_text, sha256
 from p2pfleet.core.model.job import Confidence, Trust
 from p2pfleet.core.model.network import NetworkParameters
 from p2pfleet.core.wire.messages import Sealed
+from p2pfleet.folders import Place
 from p2pfleet.report import evidence
 from p2pfleet.report.facts import facts_of
 from p2pfleet.report.page import page
@@ -134,8 +138,9 @@ def test_stripping_signature_and_version_gives_an_unsigned_folder(
     assert "Not signed by the publisher" in path.read_text()
 
 
-def test_the_signature_is_no_wire_message(made: Folder) -> None:
+def test_the_signature_is_as_specified_and_no_wire_message(made: Folder) -> None:
     signature = SIGNERS["publisher"].sign_results(made.job, b"report")
+    VerifyKey(PUBLISHER).verify(b"p2pfleet-results-1:" + made.job + sha256(b"report"), signature)
     with pytest.raises(BadSignature):
         open_sealed(Sealed(made.job + sha256(b"report"), PUBLISHER, signature))
 
@@ -311,6 +316,17 @@ def test_the_bound_of_a_sampled_job_survives_json() -> None:
     basis = basis_view(manifest, AuditTally(executed=412, covered=19_588), 20_000)
     assert 0.005 < basis["wrong_share_max"] < 0.01
     assert checked_basis(json.loads(json.dumps(basis)), manifest, 20_000, 412) == basis
+
+
+def test_the_summary_of_submit_tells_the_basis_and_a_command_that_finds_the_key(
+    made: Folder, results: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    basis = basis_view(made.manifest, AuditTally(executed=1), 10)
+    over = job(state="completed", settled=10, open=0, basis=basis)
+    finish(Output(), over, results, Findings(), None, Place(tmp_path / "data", None))
+    told = capsys.readouterr().err
+    assert basis["sentence"] in told
+    assert f"verify {results} --data-dir {tmp_path / 'data'}" in told
 
 
 def test_commands_that_collect_a_job_tell_its_basis(invoke: Invoke, node: FakeNode) -> None:
