@@ -238,6 +238,7 @@ class RunningNode:
             volunteers=0,
             lasted_ms=0,
             failures=tuple(failed[:FAILURES_KEPT]),
+            audits=stored.audits,
         )
 
     def _manifest(self, job: JobId) -> Manifest:
