@@ -46,6 +46,7 @@ from p2pfleet.core.wire.tensors import decode_bundle, encode_bundle
 from p2pfleet.core.wire.verified import VerifiedAdmission, VerifiedManifest
 from p2pfleet.own_machines import OwnMachines, Reporter
 from p2pfleet.publishing.preparing import SubmitRequest, prepare, read_signature
+from p2pfleet.publishing.quantisation import is_quantised
 from p2pfleet.publishing.submitting import SUBMITTED
 from p2pfleet.removing import Shelf
 from p2pfleet.running import RunningNode
@@ -282,6 +283,7 @@ async def _running(
             disk=disk,
             metering=metering,
             turns=turns,
+            is_quantised=is_quantised,
         )
         report = executors.strangers.report
         consent = Consent(

@@ -23,9 +23,11 @@ class Terms(TypedDict, total=False):
     confidence: how sure to be of each unit, from 0.5 to below 1, as 0.999;
     assume_faulty: with it, the share of volunteers taken for faulty (default: 0.1);
     replicas_max: a unit is given up after so many executions;
-    exact: every byte counts (the default);
-    tolerance: ``True``, or ``{"output": (absolute, relative)}``: floats may differ so far;
-    audit: the share of certified units that are executed here as well;
+    exact: compare outputs byte for byte (default: floats within a tolerance, integers exactly);
+    tolerance: ``{"output": (absolute, relative)}`` sets the tolerance of these outputs; ``True``
+        is the default, and ``False`` means ``exact=True``;
+    audit: the share of units that the publisher executes again before results are settled
+        (default: 10 % of a small job, falling to 2 % of a large one); 0 turns the sample off;
     ringers: how many hidden units are executed here beforehand;
     model_class: the kind of work, by which records of volunteers are kept;
     memory_mb, cpu_s, output_mb: what one unit may take (MiB, seconds, MiB);
@@ -127,6 +129,8 @@ def request_fields(
     others = {word: value for word, value in terms.items() if word != "tolerance"}
     if "volunteers" in others:
         others["volunteers"] = ",".join(others["volunteers"]) or None
+    if terms.get("tolerance") is False:
+        others["exact"] = True
     tolerances = _tolerances(terms.get("tolerance", False))
     return make_request(
         model, inputs, name=name, split=split, unit_seconds=unit_seconds, tolerances=tolerances,

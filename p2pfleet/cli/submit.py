@@ -66,16 +66,21 @@ class _Submit(click.Command):
     "--replicas-max", type=click.IntRange(1, 64),
     help="Give a unit up after so many replicas (default: twice what has to agree, and 3).",
 )  # fmt: skip
-@click.option("--exact", is_flag=True, help="Outputs agree if every byte does (the default).")
+@click.option(
+    "--exact", is_flag=True,
+    help="Compare outputs byte for byte (default: floating outputs within a tolerance, integers "
+    "exactly).",
+)  # fmt: skip
 @click.option(
     "--tolerance", "tolerances", metavar="[NAME=ABS,REL]", multiple=True,
-    help="Floating outputs agree if they are near enough; for the output NAME: within "
-    "ABS + REL x its largest element, as in y=1e-6,1e-4. May be repeated.",
+    help="Let the floating output NAME differ by ABS + REL x its largest element, as in "
+    "y=1e-6,1e-4 (default for float32: 1e-5,1e-4). May be repeated. Alone, it means the default.",
 )  # fmt: skip
 @click.option(
     "--audit", metavar="SHARE", type=click.FloatRange(0, 1),
-    help="Execute so many of the certified units here as well (default: 0.1 with --confidence, "
-    "else 0).",
+    help="The share of units that the publisher executes again before results are settled "
+    "(default: 10 % of a small job, falling to 2 % of a large one, with --quorum and "
+    "--confidence alike). 0 turns the sample off.",
 )  # fmt: skip
 @click.option(
     "--ringers", metavar="N", type=click.IntRange(0, RINGERS_MAX),

@@ -37,6 +37,7 @@ from p2pfleet.ports import Execution, ModelSignature, Packs, Sandbox, SandboxJob
 from p2pfleet.publishing.effort import effort_of, too_little
 from p2pfleet.publishing.input_files import input_files
 from p2pfleet.publishing.packing import pack, parted
+from p2pfleet.publishing.quantisation import quantisation_notes
 from p2pfleet.publishing.repeating import Fingerprint, SameJob
 from p2pfleet.publishing.request import check_seconds
 from p2pfleet.publishing.ringers import Bench
@@ -171,8 +172,9 @@ async def prepare(
             _pack_inputs, request, child.signature, packs, pin, lock, marks
         )
         fingerprint = marks.of(request, model_cid)
-        if fingerprint in unfinished:
-            raise SameJob(unfinished[fingerprint])
+        for known in (fingerprint, marks.legacy(request, model_cid)):
+            if known in unfinished:
+                raise SameJob(unfinished[known])
         volunteers = min(max(1, crowd()), 1_000_000)
         shards = shards_of(request, len(table.units), volunteers)
         early += _early_warnings(too_little(effort, stop, len(table.units)), request.strict)
@@ -198,6 +200,7 @@ async def prepare(
         )
     finally:
         bench.kill()
+    quantised = await trio.to_thread.run_sync(quantisation_notes, model)
     table_cid = await trio.to_thread.run_sync(_keep, packs, raw_table, pin)
     manifest = Manifest(
         network=network,
@@ -233,7 +236,7 @@ async def prepare(
         (model_cid, table_cid, *table.packs, *ringers.blobs),
         tuple(names),
         (*unconfined(sandbox.report), *early, *misplaced, *trial.warnings, *more.warnings),
-        (*sizes, *_private_notes(request), *trial.notes, *more.notes),
+        (*sizes, *_private_notes(request), *quantised, *trial.notes, *more.notes),
         ringers.ringers,
         ringers.secret if ringers.ringers else b"",
         table,

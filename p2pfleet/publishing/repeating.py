@@ -38,7 +38,18 @@ class Fingerprint:
 
     def of(self, request: SubmitRequest, model: Cid) -> str:
         """The fingerprint, in hexadecimal."""
-        terms = msgspec.to_builtins(request)
+        return self._hashed(request, model, "exact" if request.exact else "tolerance")
+
+    def legacy(self, request: SubmitRequest, model: Cid) -> str:
+        """The fingerprint that the same command had while exact comparison was the default.
+
+        Jobs stored with it are still resumed. No new job has it, so a new ``--exact`` job is not
+        taken for one with the default terms.
+        """
+        return self._hashed(request, model, bool(request.tolerance))
+
+    def _hashed(self, request: SubmitRequest, model: Cid, tolerance: str | bool) -> str:
+        terms = {**msgspec.to_builtins(request), "tolerance": tolerance}
         for name in _NO_TERMS:
             del terms[name]
         told = msgspec.json.encode(terms, order="sorted")

@@ -127,7 +127,8 @@ def make_request(
         "confidence": confidence,
         "assume_faulty": assume_faulty,
         "replicas_max": replicas_max,
-        "tolerance": bool(tolerances),
+        # Omitted by default: a node of an earlier release accepts only true or false.
+        **({"tolerance": not exact} if exact or tolerances else {}),
         "tolerances": [parse_tolerance(text) for text in tolerances if text],
         "model_class": model_class,
         "purpose": purpose,

@@ -49,8 +49,9 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     ``quorum`` votes settle a unit, or as many as make it right with probability ``confidence``
     where a share ``assume_faulty`` of all volunteers is faulty; not both, and without either a
-    quorum of 2. ``tolerance``: floating outputs are compared by distance, those in ``tolerances``
-    by a distance of their own; else every byte counts. ``audit`` of all certified units are
+    quorum of 2. Floating outputs are compared with the default tolerance, or with their entry in
+    ``tolerances``; ``tolerance=False`` without such entries compares every byte instead.
+    ``audit`` of all certified units are
     executed here once more; ``ringers`` units are executed here beforehand. ``model_class`` names
     the kind of work by which records of peers are kept. ``window_s`` seconds a volunteer waits for
     others before it says what it committed to (default: 5). ``shards``: in so many parts the units
@@ -71,7 +72,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     confidence: float | None = None
     assume_faulty: float | None = None
     replicas_max: int | None = None
-    tolerance: bool = False
+    tolerance: bool | None = None
     tolerances: tuple[OutputTolerance, ...] = ()
     audit: float | None = None
     ringers: int | None = None
@@ -97,6 +98,11 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     unit_seconds: float | None = None
     resume: bool = False
     units: tuple[int, ...] = ()
+
+    @property
+    def exact(self) -> bool:
+        """Whether outputs are to be compared byte for byte."""
+        return self.tolerance is False and not self.tolerances
 
 
 def limits_of(request: SubmitRequest) -> Limits:
@@ -175,10 +181,11 @@ def comparison_of(
     """How answers are compared, and what to warn of.
 
     ``outputs`` is the result of one unit, ``signature`` that of its model. Reads all of ``outputs``
-    where a tolerance is asked for: call it in a thread. Raises :class:`P2pfleetError` if an output
-    is named twice, or for warnings with ``strict``.
+    unless the request is exact: call it in a thread. A model without floating outputs is always
+    compared exactly. Raises :class:`P2pfleetError` if an output is named twice, or for warnings
+    with ``strict``.
     """
-    if not request.tolerance and not request.tolerances:
+    if request.exact:
         return Exact(), ()
     named = {one.name: one for one in request.tolerances}
     if len(named) < len(request.tolerances):
@@ -192,8 +199,6 @@ def comparison_of(
             f"it is {dtypes[name]}, compared value by value" if name in dtypes else "there is none"
         )
         warnings.append(f"--tolerance for the output {name!r} sets nothing: {why}")
-    if not set(dtypes.values()) & set(FLOATS):
-        warnings.append("--tolerance sets nothing: no output of the model is floating")
     if warnings and request.strict:
         raise _wrong(
             f"The job was not published: {'; '.join(warnings)}.",
@@ -201,7 +206,8 @@ def comparison_of(
             + (", ".join(repr(name) for name, dtype in dtypes.items() if dtype in FLOATS) or "none")
             + ". Without --strict it is published all the same.",
         )
-    return tolerance, tuple(f"{text}." for text in warnings)
+    floating = any(dtype in FLOATS for dtype in dtypes.values())
+    return tolerance if floating else Exact(), tuple(f"{text}." for text in warnings)
 
 
 def audit_ppm(request: SubmitRequest, units: int = 1) -> int:

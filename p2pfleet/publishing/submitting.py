@@ -236,7 +236,9 @@ def _sized_before(request: SubmitRequest, notes: Iterable[Mapping[str, Any]]) ->
         if found.partition(":")[0] != (request.split or "0"):
             continue
         again = msgspec.structs.replace(request, split=found)
-        if msgspec.json.decode(msgspec.json.encode(again)) == {**note["request"], "resume": True}:
+        # The comparison does not affect a unit's duration, and older notes write it differently.
+        stored = {**note["request"], "resume": True, "tolerance": request.tolerance}
+        if msgspec.json.decode(msgspec.json.encode(again)) == stored:
             return again
     return request
 

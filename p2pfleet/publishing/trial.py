@@ -138,7 +138,7 @@ def findings(first: FirstUnit, *, floats_exact: bool, strict: bool) -> Findings:
         notes.append(
             f"{where}the last digits of {outputs} follow those of the input, and are compared byte "
             "for byte: volunteers whose processors round differently may not agree; --tolerance "
-            "allows for that"
+            "in place of --exact allows for that"
         )
     if first.seconds >= LONG_TRIAL_S:
         notes.append(
@@ -169,7 +169,7 @@ def _instability(first: FirstUnit, floats_exact: bool, strict: bool) -> tuple[st
         if floats_exact:
             advice += (
                 " Or say how far floating outputs may differ and still be right: --tolerance, or "
-                "--tolerance NAME=ABS,REL."
+                "--tolerance NAME=ABS,REL, in place of --exact."
             )
     if strict:
         raise P2pfleetError(

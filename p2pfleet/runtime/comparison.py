@@ -8,6 +8,7 @@ another one.
 
 from __future__ import annotations
 
+import math
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -23,6 +24,15 @@ NEAR: Final = 100
 
 NEAR_MOST: Final = Allowance(10**10, 2 * 10**8)
 """But never more than 1e-2 and a fifth of the largest element: that is another answer."""
+
+QUANTISED_ERROR: Final = 0.6
+"""Relative L2 error up to which a quantised model's output is near. All zeros have an error of 1.
+
+The largest difference is no use here: single elements of honest results differ by over half of the
+largest one. ``protocol/comparison.md`` has the measurements."""
+
+QUANTISED_SHARE: Final = 0.25
+"""Share of a quantised model's integer or boolean output that may differ, rounded up."""
 
 _CHUNK: Final = 2**16
 """Elements that are compared at a time: some hundred kilobytes, however large a tensor is."""
@@ -65,22 +75,27 @@ def same_answer(candidate: bytes, own: bytes, comparison: Exact | Tolerance) -> 
     return _held_together(candidate, own, comparison, 1)
 
 
-def verdict(candidate: bytes, own: bytes, comparison: Exact | Tolerance) -> str:
+def verdict(
+    candidate: bytes, own: bytes, comparison: Exact | Tolerance, *, quantised: bool = False
+) -> str:
     """What ``Compared`` says of the bundle ``candidate`` beside ``own``: same, near or different.
 
     *near* is not the same answer, but within :data:`NEAR` times what the job allows each output, or
     what the defaults allow if that is more (for an exact job always), and never beyond
     :data:`NEAR_MOST`. Whatever has to be equal (integers, truths, the places of NaNs and
-    infinities, names and shapes) is not loosened by it. As :func:`same_answer`, never raises for
-    what is in the bundles.
+    infinities, names and shapes) is not loosened by it. For a ``quantised`` model an output is also
+    near within :data:`QUANTISED_ERROR` or :data:`QUANTISED_SHARE`. As :func:`same_answer`, never
+    raises for what is in the bundles.
     """
     if same_answer(candidate, own, comparison):
         return "same"
     tolerance = Tolerance() if isinstance(comparison, Exact) else comparison
-    return "near" if _held_together(candidate, own, tolerance, NEAR) else "different"
+    return "near" if _held_together(candidate, own, tolerance, NEAR, quantised) else "different"
 
 
-def _held_together(candidate: bytes, own: bytes, tolerance: Tolerance, times: int) -> Sameness:
+def _held_together(
+    candidate: bytes, own: bytes, tolerance: Tolerance, times: int, quantised: bool = False
+) -> Sameness:
     """Whether the bundles lie within ``times`` the tolerance."""
     try:
         theirs = decode_bundle(candidate, len(candidate))
@@ -94,7 +109,7 @@ def _held_together(candidate: bytes, own: bytes, tolerance: Tolerance, times: in
         return Sameness(False, f"it has {len(theirs)} outputs instead of {len(ours)}")
     for one, two in zip(theirs, ours, strict=True):
         reason = _difference(one, two, tolerance, times)
-        if reason:
+        if reason and not (quantised and _quantised_near(one, two)):
             return Sameness(False, f"output {two.name!r}: {reason}")
     return SAME
 
@@ -175,6 +190,39 @@ def changed(one: Tensor, two: Tensor) -> int:
         int(np.count_nonzero(a[start : start + step] != b[start : start + step]))
         for start in range(0, len(one.data) // item, step)
     )
+
+
+def _quantised_near(theirs: Tensor, ours: Tensor) -> bool:
+    """Whether another numeric class may have computed ``theirs`` from a quantised model."""
+    if (theirs.name, theirs.dtype, theirs.shape) != (ours.name, ours.dtype, ours.shape):
+        return False
+    if ours.dtype in FLOATS:
+        found = distance(ours, theirs)
+        if found is None or not math.isfinite(found.diff):
+            return False
+        return _within_l2(theirs, ours, scale=max(found))
+    values = flat(ours)
+    if changed(theirs, ours) <= math.ceil(QUANTISED_SHARE * values.size):
+        return True
+    # Bytes may be quantised values, most of which move by a few steps. Their mean stands in for
+    # the zero point, which would otherwise make any constant answer near.
+    return ours.dtype in ("int8", "uint8") and _within_l2(theirs, ours, zero=float(values.mean()))
+
+
+def _within_l2(theirs: Tensor, ours: Tensor, *, scale: float = 1.0, zero: float = 0.0) -> bool:
+    """Whether ``|theirs - ours| <= QUANTISED_ERROR * |ours - zero|``, over the finite elements.
+
+    Dividing by ``scale`` keeps the squares from overflowing.
+    """
+    one, two = flat(theirs), flat(ours)
+    error = size = 0.0
+    for start in range(0, two.size, _CHUNK):
+        a, b = one[start : start + _CHUNK], two[start : start + _CHUNK]
+        finite = np.isfinite(b)
+        a, b = (each[finite].astype(np.float64) / scale for each in (a, b))
+        error += float(np.square(a - b).sum())
+        size += float(np.square(b - zero).sum())
+    return error <= QUANTISED_ERROR**2 * size
 
 
 def _difference(theirs: Tensor, ours: Tensor, tolerance: Tolerance, times: int) -> str:

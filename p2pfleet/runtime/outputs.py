@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Sequence
+import threading
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 import trio
@@ -18,7 +20,7 @@ from p2pfleet.core.effects import CheckCommitments, Compare, MakeCommitments
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.events import CommitmentsChecked, CommitmentsMade, Event, UnitUnavailable
 from p2pfleet.core.model.comparison import Tolerance
-from p2pfleet.core.model.ids import Digest, NetworkId, PeerId, cid_from_sha256
+from p2pfleet.core.model.ids import Cid, Digest, NetworkId, PeerId, cid_from_sha256
 from p2pfleet.core.model.job import Exact
 from p2pfleet.core.rules.commitment import SEED_BYTES, commitment
 from p2pfleet.core.wire.messages import RevealItem
@@ -44,9 +46,22 @@ def unchecked(effect: CheckCommitments) -> CommitmentsChecked:
 
 
 class Outputs:
-    """What this node, ``me`` in ``network``, does with the outputs in ``packs``."""
+    """What this node, ``me`` in ``network``, does with the outputs in ``packs``.
 
-    def __init__(self, packs: Packs, bulk: Bulk, me: PeerId, network: NetworkId) -> None:
+    ``is_quantised`` tells from a model's bytes whether it gets the wider allowance for *near*.
+    """
+
+    def __init__(
+        self,
+        packs: Packs,
+        bulk: Bulk,
+        me: PeerId,
+        network: NetworkId,
+        is_quantised: Callable[[bytes], bool] | None = None,
+    ) -> None:
+        self._is_quantised = is_quantised
+        self._quantised: dict[Cid, bool] = {}
+        self._reading_model = threading.Lock()
         self._packs = packs
         self._bulk = bulk
         self._me = me
@@ -107,11 +122,15 @@ class Outputs:
     # ---- comparison --------------------------------------------------------------------------
 
     async def compare(
-        self, effect: Compare, comparison: Exact | Tolerance, lock: UnitLock | None = None
+        self,
+        effect: Compare,
+        comparison: Exact | Tolerance,
+        lock: UnitLock | None = None,
+        model: Cid | None = None,
     ) -> str:
         """Fetch the candidate, and what ``verdict`` says of it; or that it could not be had.
 
-        ``lock`` opens the outputs of a private job's unit.
+        ``lock`` opens the outputs of a private job's unit. ``model`` is given for an own job.
         A source that only just does not stop sending is left in time, for nobody withdraws a
         comparison.
         """
@@ -126,9 +145,8 @@ class Outputs:
                         await self._bulk.fetch(candidate, effect.sources)
                     if patience.cancelled_caught:
                         return UNAVAILABLE
-                return await trio.to_thread.run_sync(
-                    self._compare, candidate, effect.own, comparison, lock, limiter=self._readers
-                )
+                work = partial(self._compare, candidate, effect.own, comparison, lock, model)
+                return await trio.to_thread.run_sync(work, limiter=self._readers)
             except (BlobNotFound, P2pfleetError, KeyError) as error:
                 log.info("output %s is not compared: %s", ref.sha256.hex()[:16], error)
                 return UNAVAILABLE
@@ -139,6 +157,7 @@ class Outputs:
         own: Digest,
         comparison: Exact | Tolerance,
         lock: UnitLock | None,
+        model: Cid | None,
     ) -> str:
         mine = self._packs.read(cid_from_sha256(own))
         trio.from_thread.check_cancelled()
@@ -153,4 +172,16 @@ class Outputs:
                 theirs = lock.open("output", theirs)
             except Malformed:
                 return "different"  # whoever has the key can write only what opens
-        return verdict(theirs, mine, comparison)
+        found = verdict(theirs, mine, comparison)
+        if found == "different" and model is not None and self._model_is_quantised(model):
+            return verdict(theirs, mine, comparison, quantised=True)
+        return found
+
+    def _model_is_quantised(self, model: Cid) -> bool:
+        """Read each model once. Raises ``KeyError`` if it is not in the packs."""
+        if self._is_quantised is None:
+            return False
+        with self._reading_model:
+            if model not in self._quantised:
+                self._quantised[model] = self._is_quantised(self._packs.read(model))
+            return self._quantised[model]

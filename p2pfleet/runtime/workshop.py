@@ -105,7 +105,7 @@ class Workshop:
     ``secret_of`` makes the secret from the manifest's salt, if they are private. ``carry_out``
     is ``submit`` that waits until the core has taken the event in. ``manifest_of`` looks up a job
     that may not be open here; it may block, and is called in threads. Strangers' units take
-    ``turns``.
+    ``turns``. ``is_quantised`` is asked about the models of this node's own jobs only.
     """
 
     def __init__(
@@ -128,6 +128,7 @@ class Workshop:
         disk: DiskWatch | None = None,
         metering: Metering | None = None,
         turns: Turns | None = None,
+        is_quantised: Callable[[bytes], bool] | None = None,
     ) -> None:
         self._me = me
         self._packs = packs
@@ -139,7 +140,7 @@ class Workshop:
         self._governor = Governor(cpu_percent)
         self._children = Children(sandbox, slots, self._governor, turns)
         self._own_children = Children(own, 1, self._governor)
-        self._kept = Outputs(packs, bulk, me, network)
+        self._kept = Outputs(packs, bulk, me, network, is_quantised)
         self._samples = Samples(packs, bulk)
         self._fetches = trio.CapacityLimiter(FETCHES_AT_ONCE)
         self._fetches_small = Gatherer(self._start, self._fetch_together, not_fetched)
@@ -415,7 +416,9 @@ class Workshop:
             locks = await self._locks(effect.job, manifest)
             lock = None if locks is None else locks.here(effect.unit)
             if locks is None or lock is not None:
-                verdict = await self._kept.compare(effect, manifest.comparison, lock)
+                # A stranger's model is never parsed outside the sandbox.
+                model = manifest.model if manifest.publisher == self._me else None
+                verdict = await self._kept.compare(effect, manifest.comparison, lock, model)
         await self._submit(compared(effect, verdict))
 
     async def _locks(self, job: JobId, manifest: Manifest) -> Locks | None:

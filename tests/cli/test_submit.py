@@ -42,7 +42,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     confidence: float | None = None
     assume_faulty: float | None = None
     replicas_max: int | None = None
-    tolerance: bool = False
+    tolerance: bool | None = None
     tolerances: tuple[OutputTolerance, ...] = ()
     audit: float | None = None
     ringers: int | None = None
@@ -270,6 +270,7 @@ def test_a_running_node_publishes_the_job(invoke: Invoke, files: Path, node: Fak
         name="model",
         quorum=3,
         split="0:50",
+        tolerance=False,
         cpu_s=2.5,
         resume=True,
     )
@@ -374,7 +375,7 @@ def test_how_sure_to_be_is_asked_of_the_node(invoke: Invoke, files: Path, node: 
     sent = asked(node)
     assert (sent.quorum, sent.confidence, sent.assume_faulty) == (None, 0.999, 0.2)
     assert (sent.replicas_max, sent.audit, sent.ringers) == (12, 0.05, 7)
-    assert (sent.model_class, sent.tolerance, sent.tolerances) == ("faces", False, ())
+    assert (sent.model_class, sent.tolerance, sent.tolerances) == ("faces", None, ())
 
 
 def test_what_a_job_is_for_is_told_to_the_node(invoke: Invoke, files: Path, node: FakeNode) -> None:

@@ -345,16 +345,16 @@ async def test_an_ill_conditioned_job_is_published_with_a_warning(tmp_path: Path
 @guarded
 async def test_strict_refuses_it_and_says_what_to_do(tmp_path: Path) -> None:
     with pytest.raises(P2pfleetError) as caught:
-        await prepared(tmp_path, *CHAOS[:2], strict=True)
+        await prepared(tmp_path, *CHAOS[:2], strict=True, tolerance=False)
     assert "not published" in caught.value.message
     assert "coarser" in caught.value.advice
     assert "--tolerance" in caught.value.advice
-    draft = await prepared(tmp_path, *JOBS["a classifier"][:2], strict=True)
+    draft = await prepared(tmp_path, *JOBS["a classifier"][:2], strict=True, tolerance=False)
     assert draft.warnings == ()
     (note,) = draft.notes
     assert "last digits of 'y'" in note, "bytes will not be equal on every machine"
     assert "--tolerance" in note
-    draft = await prepared(tmp_path, *JOBS["a classifier"][:2], strict=True, tolerance=True)
+    draft = await prepared(tmp_path, *JOBS["a classifier"][:2], strict=True)
     assert draft.warnings == draft.notes == ()
     draft = await prepared(tmp_path, *JOBS["a winner by a clear lead"][:2], strict=True)
     assert draft.warnings == draft.notes == ()

@@ -127,7 +127,7 @@ def _digests(package: Path, model: Path, inputs: Path) -> list[str]:
 
 
 class Network:
-    """A publisher, and ``EACH`` volunteers of every level."""
+    """A publisher, and volunteers of several levels."""
 
     def __init__(self, owner: NodeProcess, volunteers: list[MaskedNode]) -> None:
         self.owner = owner
@@ -144,9 +144,8 @@ class Network:
     def run(self, model: Path, inputs: Path, results: Path, **terms: Any) -> dict[str, Any]:
         """Publish a job, wait for its end, fetch its results."""
         client = self.owner.client
-        answer = client.call(
-            "submit", model=str(model), inputs=[str(inputs)], name="layers", split="0:1", **terms
-        )
+        terms = {"name": "layers", "split": "0:1", **terms}
+        answer = client.call("submit", model=str(model), inputs=[str(inputs)], **terms)
         found = finished(client, answer["job"], JOB_S)
         client.call("results", job=answer["job"], output=str(results))
         return found
@@ -157,7 +156,8 @@ class Network:
 
 
 @contextlib.contextmanager
-def _network(folder: Path, packages: dict[str, Path]) -> Iterator[Network]:
+def masked_network(folder: Path, packages: dict[str, Path], each: int = EACH) -> Iterator[Network]:
+    """Start a publisher, and ``each`` volunteers for every level in ``packages``."""
     file = folder / "network.toml"
     network = NetworkFile(NetworkParameters("testnet-classes", testnet=True))
     save_network(file, network)
@@ -170,9 +170,9 @@ def _network(folder: Path, packages: dict[str, Path]) -> Iterator[Network]:
         owner.start()
         addresses = tuple(owner.client.call("status")["addresses"])
         save_network(file, NetworkFile(network.parameters, addresses))
-        for level in LEVELS:
-            for number in range(EACH):
-                volunteer = MaskedNode(folder / f"{level}-{number}", file, packages[level])
+        for level, package in packages.items():
+            for number in range(each):
+                volunteer = MaskedNode(folder / f"{level}-{number}", file, package)
                 volunteer.begin()
                 volunteers.append(volunteer)
         found = Network(owner, volunteers)
@@ -204,13 +204,13 @@ def test_honest_nodes_of_four_numeric_classes_agree_and_lose_no_reputation(
     differing = sum(len(set(unit)) == wanted for unit in zip(*answers.values(), strict=True))
     assert differing > UNITS // 5, "all classes differ in many units"
 
-    with _network(tmp_path, packages) as network:
+    with masked_network(tmp_path, packages) as network:
         classes = network.classes()
         assert len(set(classes.values())) == wanted
         assert "" not in classes.values()
 
         begin = time.monotonic()
-        job = network.run(float_model, inputs, tmp_path / "near", quorum=3, tolerance=True)
+        job = network.run(float_model, inputs, tmp_path / "near", quorum=3)
         near_s = time.monotonic() - begin
         assert (job["settled"], job["failed"]) == (UNITS, 0), job
         judged = network.contradicted()
@@ -224,7 +224,7 @@ def test_honest_nodes_of_four_numeric_classes_agree_and_lose_no_reputation(
 
         # Byte for byte, two of a class have to meet: it costs more, but nobody is blamed.
         begin = time.monotonic()
-        exact = network.run(float_model, few, tmp_path / "exact", quorum=2)
+        exact = network.run(float_model, few, tmp_path / "exact", quorum=2, tolerance=False)
         exact_s = time.monotonic() - begin
         assert exact["state"] == "completed"
         assert exact["settled"] + exact["failed"] == EXACT_UNITS

@@ -17,7 +17,9 @@ import trio
 from onnx import TensorProto, helper
 
 from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
+from p2pfleet.adapters.sandbox.inside.onnx_writer import node, write_model
 from p2pfleet.adapters.store import FilePacks
+from p2pfleet.api.terms import request_fields
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
@@ -39,6 +41,7 @@ from p2pfleet.ports import Execution, ExecutionFault, ModelSignature, SandboxJob
 from p2pfleet.publishing import ringers as ringing
 from p2pfleet.publishing.packing import read_input
 from p2pfleet.publishing.preparing import Draft, SubmitRequest, prepare
+from p2pfleet.publishing.repeating import Fingerprint, SameJob
 from p2pfleet.publishing.ringers import Bench, Ringers, compute, how_many
 from p2pfleet.publishing.submission import (
     audit_ppm,
@@ -179,8 +182,33 @@ OUTPUTS = bundle(
 SINGLE = OutputTolerance("d", 10_000_000, 100_000)
 
 
-def test_bytes_are_compared_unless_a_tolerance_is_asked_for() -> None:
-    assert comparison_of(request(), OUTPUTS, SIGNATURE) == (Exact(), ())
+def test_floats_are_compared_within_a_tolerance_unless_exact_is_asked_for() -> None:
+    assert comparison_of(request(), OUTPUTS, SIGNATURE) == (Tolerance((SINGLE,)), ())
+    assert comparison_of(request(tolerance=False), OUTPUTS, SIGNATURE) == (Exact(), ())
+
+
+@pytest.mark.parametrize("tolerance", [None, True, False])
+def test_a_model_without_floating_outputs_is_exact_without_a_warning(tolerance: Any) -> None:
+    whole = ModelSignature((), (TensorSpec("i", "int64", (2,)),))
+    asked = request(tolerance=tolerance, strict=True)
+    assert comparison_of(asked, bundle(i=np.array([1])), whole) == (Exact(), ())
+
+
+@pytest.mark.parametrize(
+    ("terms", "exact"),
+    [
+        ({}, False), ({"exact": False}, False), ({"tolerance": True}, False),
+        ({"tolerance": {"y": (0, 1e-3)}}, False), ({"exact": True}, True),
+        ({"tolerance": False}, True), ({"exact": True, "tolerance": False}, True),
+    ],
+)  # fmt: skip
+def test_python_terms_choose_the_comparison(
+    tmp_path: Path, terms: dict[str, Any], exact: bool
+) -> None:
+    save(tmp_path, models.matmul(16), {"x": ROWS})
+    fields = request_fields(tmp_path / "model.onnx", [tmp_path / "first.npz"], terms, name=None)
+    assert msgspec.convert(fields, SubmitRequest).exact is exact
+    assert isinstance(fields.get("tolerance", False), bool), "as an older node requires"
 
 
 def test_a_tolerance_is_suggested_by_the_first_result_and_settable_by_output() -> None:
@@ -201,9 +229,6 @@ def test_a_tolerance_that_sets_nothing_is_warned_of_or_refused() -> None:
     assert "'zz' sets nothing: there is none" in warnings[1]
     strict = request(tolerances=vain, strict=True)
     assert "'i'" in refused(lambda: comparison_of(strict, OUTPUTS, SIGNATURE))
-    whole = ModelSignature((), (TensorSpec("i", "int64", (2,)),))
-    _, warnings = comparison_of(request(tolerance=True), bundle(i=np.array([1])), whole)
-    assert "no output of the model is floating" in warnings[0]
     twice = request(tolerances=(SINGLE, SINGLE))
     assert "twice" in refused(lambda: comparison_of(twice, OUTPUTS, SIGNATURE))
 
@@ -371,7 +396,7 @@ def save(folder: Path, model: bytes, given: dict[str, Any]) -> None:
 
 async def prepared(
     folder: Path, model: bytes, given: dict[str, Any], crowd: int = 5, snapshot: Any = None,
-    **terms: Any,
+    unfinished: Any = (), **terms: Any,
 ) -> Draft:  # fmt: skip
     save(folder, model, given)
     asked = SubmitRequest(
@@ -389,6 +414,7 @@ async def prepared(
             secret_of=lambda salt: salt + salt,
             crowd=lambda: crowd,
             snapshot=snapshot,
+            unfinished=dict(unfinished),
         )
         with trio.fail_after(10):
             while sandbox.children:  # noqa: ASYNC110
@@ -397,6 +423,28 @@ async def prepared(
 
 
 ROWS = np.random.default_rng(4).standard_normal((60, 16)).astype(F32)
+
+
+@guarded
+async def test_a_job_stored_while_exact_was_the_default_is_resumed(tmp_path: Path) -> None:
+    job = (models.matmul(16), {"x": ROWS[:2]})
+    exact = await prepared(tmp_path / "exact", *job, tolerance=False)
+    default = await prepared(tmp_path / "default", *job, unfinished={exact.fingerprint: b"new"})
+    assert (exact.manifest.comparison, default.manifest.comparison) == (Exact(), Tolerance())
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Fingerprint, "of", Fingerprint.legacy)
+        old = await prepared(tmp_path / "old", *job, tolerance=False)
+    with pytest.RaisesGroup(SameJob, allow_unwrapped=True, flatten_subgroups=True):
+        await prepared(tmp_path / "again", *job, unfinished={old.fingerprint: b"old"})
+
+
+@guarded
+async def test_only_a_quantised_model_gets_the_note_on_numeric_classes(tmp_path: Path) -> None:
+    nodes = [node("DynamicQuantizeLinear", "x", "q s z"), node("DequantizeLinear", "q s z", "y")]
+    model = write_model(nodes, {"x": ROWS[:1]}, {"y": "float32"}, {})
+    for name, data, notes in (("quantised", model, 1), ("float", models.matmul(16), 0)):
+        draft = await prepared(tmp_path / name, data, {"x": ROWS[:2]})
+        assert sum("quantised" in note for note in draft.notes) == notes
 
 
 @guarded

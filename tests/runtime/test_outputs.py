@@ -199,6 +199,32 @@ async def test_a_candidate_is_fetched_and_compared_by_the_rule_of_the_job(
 
 
 @guarded()
+async def test_only_the_publisher_reads_a_model_for_quantisation_and_only_once(
+    packs: FilePacks,
+) -> None:
+    coarse = bundle(y=np.float32([1, 2, 3.2]))
+    packs.add(OWN)
+    read: list[bytes] = []
+
+    def is_quantised(model: bytes) -> bool:
+        read.append(model)
+        return True
+
+    async with bench(packs, peers=Peers((coarse, WRONG)), is_quantised=is_quantised) as there:
+        own = job_of(packs, b"in", publisher=ME)
+        for manifest, candidate, verdict in (
+            (job_of(packs, b"in"), coarse, "different"),
+            (own, coarse, "near"),
+            (own, WRONG, "different"),
+            (job_of(packs, b"in", publisher=ME, model=cid_of(b"gone")), coarse, "unavailable"),
+        ):
+            there.known[JOB] = manifest  # no lane is open
+            there.act(compare(candidate))
+            assert (await there.next(Compared)).verdict == verdict
+    assert read == [packs.read(own.model)]
+
+
+@guarded()
 async def test_a_job_that_is_open_here_need_not_be_looked_up(packs: FilePacks) -> None:
     packs.add(OWN)
     async with bench(packs, peers=Peers((SAME,))) as there:

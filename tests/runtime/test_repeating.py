@@ -45,3 +45,17 @@ def test_every_other_difference_does() -> None:
         ),
     ]  # fmt: skip
     assert len({mark(), *others}) == 1 + len(others)
+
+
+def test_the_default_is_a_tolerance_and_not_exact() -> None:
+    tolerant, exact = (msgspec.structs.replace(ASKED, tolerance=value) for value in (True, False))
+    assert mark() == mark(tolerant) != mark(exact)
+
+
+def test_legacy_fingerprints_are_those_that_the_first_release_stored() -> None:
+    exact = "4795592f1d3113f044d5267fbfb6b13e5328c66edcd35b0cd1adf941de5f914b"
+    tolerant = "9ad4b45b5695af7418b1b818921a302468debcc8ba7941d275b6daa4d44c8061"
+    for tolerance, stored in ((None, exact), (False, exact), (True, tolerant)):
+        request = msgspec.structs.replace(ASKED, tolerance=tolerance)
+        assert Fingerprint().legacy(request, MODEL) == stored
+        assert Fingerprint().of(request, MODEL) not in (exact, tolerant)

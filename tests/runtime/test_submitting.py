@@ -121,6 +121,14 @@ def test_the_size_that_was_found_for_units_stays_with_the_job(desk: Desk) -> Non
     assert (again.split, again.deadline, again.budget) == ("0:7", None, None)
 
 
+def test_a_job_stored_while_exact_was_the_default_keeps_its_split_and_its_terms(desk: Desk) -> None:
+    job = desk.submit(unit_seconds=5.0, tolerance=False)
+    desk.submit(unit_seconds=5.0, resume=True)
+    assert desk.looked_at[-1].split == "0:7"
+    desk.retry(job, 1)
+    assert desk.requests[-1].exact
+
+
 def test_a_retry_needs_the_same_model_and_inputs(desk: Desk) -> None:
     job = desk.submit()
     desk.inputs = "changed"

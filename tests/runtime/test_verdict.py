@@ -152,3 +152,35 @@ def test_the_hundredfold_is_the_one_that_the_defaults_were_chosen_for() -> None:
     """Single precision that is handed out as doubles is a processor's, or a compiler's, matter."""
     assert NEAR * DEFAULTS["float64"].relative / RELATIVE_UNIT > np.finfo(F32).eps / 2
     assert math.isclose(NEAR * DEFAULTS["float32"].relative / RELATIVE_UNIT, 1e-2)
+
+
+LABELS = np.arange(20)
+LEVELS = np.uint8([108, 148] * 10)
+
+
+@pytest.mark.parametrize(
+    ("candidate", "own", "expected"),
+    [
+        (F32([3, 4.0001]), F32([3, 4]), "same"),
+        (F32([3, 6.9]), F32([3, 4]), "near"),
+        (F32([3, 7.1]), F32([3, 4]), "different"),
+        (F32([0, 0]), F32([3, 4]), "different"),
+        (F32([6, 8]), F32([3, 4]), "different"),  # the candidate does not set the scale
+        (F32([3, 5, NAN]), F32([3, 4, NAN]), "near"),
+        (F32([3, 4, NAN]), F32([3, 4, 0]), "different"),
+        (F32([[3, 4]]), F32([3, 4]), "different"),
+        (F64([3e300, 5e300]), F64([3e300, 4e300]), "near"),
+        (F64([0, 0]), F64([3e300, 4e300]), "different"),
+        (F64([-1.7e308]), F64([1.7e308]), "different"),
+        (LABELS + (LABELS < 5), LABELS, "near"),
+        (LABELS + (LABELS < 6), LABELS, "different"),
+        (np.int64([7]), np.int64([2]), "near"),
+        (LEVELS + 2, LEVELS, "near"),
+        (np.full(20, 128, np.uint8), LEVELS, "different"),
+    ],
+)
+def test_a_quantised_model_is_near_within_a_wider_allowance(
+    candidate: Any, own: Any, expected: str
+) -> None:
+    assert verdict(bundle(y=candidate), bundle(y=own), DEFAULT, quantised=True) == expected
+    assert said(candidate, own) == ("same" if expected == "same" else "different")

@@ -1,0 +1,45 @@
+"""Detect models that quantise their activations (``protocol/comparison.md``).
+
+Rounding to eight bits turns a difference in the last digit into a whole quantisation step, so such
+models differ between numeric classes by several per cent. The model is parsed in this process: use
+this only for the publisher's own models, which its sandbox has admitted.
+"""
+
+from __future__ import annotations
+
+from p2pfleet.adapters.sandbox.inside.admission.onnx_graph import Graph, Reader
+from p2pfleet.adapters.sandbox.inside.admission.protobuf import Wire
+
+# DequantizeLinear is absent on purpose: alone it only unpacks weights, equally on every CPU.
+_OPERATORS = frozenset((
+    "QuantizeLinear", "MatMulInteger", "MatMulIntegerToFloat", "ConvInteger", "QGemm", "QAttention",
+    "QEmbedLayerNormalization",
+))  # fmt: skip
+_PREFIXES = ("DynamicQuantize", "QLinear")
+
+NOTE = (
+    "the model is quantised: processors with different instruction sets may give results that "
+    "differ by several per cent. A unit then needs agreeing volunteers of one numeric class, or is "
+    "executed here, and such differences do not lower anybody's reputation. Use the float32 model "
+    "if results must agree closely on all processors"
+)
+
+
+def is_quantised(model: bytes) -> bool:
+    """Tell whether an admitted model has a quantising operator, in any subgraph or function."""
+    parsed = Reader(Wire(model)).model()
+    return any(map(_quantises, (parsed.graph, *(one.body for one in parsed.functions))))
+
+
+def quantisation_notes(model: bytes) -> tuple[str, ...]:
+    """Return the note that ``submit`` shows for a quantised model, or nothing."""
+    return (NOTE,) if is_quantised(model) else ()
+
+
+def _quantises(graph: Graph) -> bool:
+    return any(
+        node.op in _OPERATORS
+        or node.op.startswith(_PREFIXES)
+        or any(_quantises(inner) for given in node.attributes.values() for inner in given.graphs)
+        for node in graph.nodes
+    )
