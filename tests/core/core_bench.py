@@ -28,6 +28,7 @@ from core_samples import (
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.machines.consent import Consent
+from p2pfleet.core.machines.grants import Grants
 from p2pfleet.core.machines.node import Node
 from p2pfleet.core.machines.publisher import Publisher
 from p2pfleet.core.machines.settlement import Settlement
@@ -177,6 +178,11 @@ class Bench:
     def settlement(self) -> Settlement:
         (job,) = self.node.jobs.values()
         return job.settlement
+
+    def seasoned(self, *peers: PeerId) -> None:
+        """Let peers claim as many units at once as after a long time of work."""
+        for who in peers:
+            self.settlement().grants.setdefault(who, Grants()).committed += 10_000
 
     def unit(self, number: int) -> Unit:
         return self.settlement().unit(number)

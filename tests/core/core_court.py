@@ -6,11 +6,12 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from core_bench import Bench, moves, publishing
-from core_samples import GOOD, OUTPUT_BYTES, Poll
+from core_bench import Bench, moves, only, publishing
+from core_samples import GOOD, OUTPUT_BYTES, Poll, record
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
+from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.ids import Digest, JobId, PeerId
 from p2pfleet.core.model.job import Confidence, Trust
 from p2pfleet.core.rules.admission import ringers_hash
@@ -63,16 +64,35 @@ def attend(
         waiting.extend(more)
 
 
+def unable(bench: Bench, told: list[Any]) -> list[Any]:
+    """Answer the publisher that its own job cannot be opened, as often as it asks."""
+    found = list(told)
+    while asked := only(ef.OpenJob, told):
+        told = bench.tell(ev.JobUnavailable(asked[0].job, "no model here", final=False))
+        found += told
+    return found
+
+
+def foreigner(bench: Bench, *peers: PeerId) -> None:
+    """Meet peers of another numeric class than the bench's own."""
+    other = Capability("A", b"other processors", "1.32.0")
+    for who in peers:
+        bench.tell(ev.PeerConnected(who))
+        bench.tell(ev.HelloReceived(who, record(who, capability=other, sequence=2)))
+
+
 def court(stop: Confidence | None = TWO_NEWCOMERS, **how: Any) -> tuple[Bench, JobId, Poll]:
     """A publisher of a job that asks for two newcomers' votes a unit."""
     return publishing(votes=(), stop=stop, **how)
 
 
-def with_ringers(known: dict[int, Digest], **how: Any) -> tuple[Bench, JobId, Poll]:
+def with_ringers(
+    known: dict[int, Digest], audit_ppm: int = 0, **how: Any
+) -> tuple[Bench, JobId, Poll]:
     """The same, with units whose answers it knows."""
     ringers = tuple(ms.Ringer(unit, known[unit]) for unit in sorted(known))
     hidden = Digest(ringers_hash(ms.OpenRingers(SECRET, ringers)))
-    bench, job, poll = court(trust=Trust(ringers=hidden), **how)
+    bench, job, poll = court(trust=Trust(ringers=hidden, audit_ppm=audit_ppm), **how)
     bench.tell(ev.RingersKnown(job, SECRET, ringers))
     return bench, job, poll
 

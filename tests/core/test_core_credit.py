@@ -312,12 +312,6 @@ def test_an_answer_that_was_not_committed_to_earns_nothing_even_if_it_is_right()
     assert [row.peer for row in table.credit(settled)] == [ALICE]
 
 
-def test_a_poisoned_job_pays_by_its_certificates_alone() -> None:
-    table = Table()
-    table.judge.poisoned = True
-    assert len(table.credit(table.settle(0, ALICE, BOB))) == 2
-
-
 def test_a_unit_under_comparison_waits_unless_the_job_ends() -> None:
     table = Table()
     table.judge.trials[0] = Trial(Digest(sha256(b"answer")), "contradicted")

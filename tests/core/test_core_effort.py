@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 from cluster import Cluster
 from core_bench import Bench, arrive, executed_units, only, publishing, working
+from core_court import unable
 from core_samples import (
     ALICE,
     BAD,
@@ -118,6 +119,7 @@ def test_answers_that_have_to_be_committed_to_again_outlast_the_budget() -> None
 def test_a_lost_output_is_made_again_however_much_else_the_budget_leaves_open() -> None:
     bench, job = working(units=40, effort=Effort(budget=14))
     poll = Poll(job.job)
+    bench.seasoned(BOB)
     bench.hear(*poll.closed({BOB: dict.fromkeys(range(12), GOOD)}))
     bench.hear(*poll.closed({who: {39: GOOD} for who in (BOB, CAROL)}))
     told = [*bench.tell(ev.WantedReceived(PAULA, job.job, (39,))), *bench.wait(10_000)]
@@ -188,6 +190,7 @@ def test_an_output_that_nobody_has_an_hour_after_the_deadline_holds_up_no_job() 
     while job in bench.node.jobs:
         for fetch in only(ef.Fetch, told):
             bench.tell(ev.BlobFailed(job, fetch.ref, "gone"))
+        unable(bench, told)
         assert bench.node.wall_ms(bench.now) < WALL_MS + 10_000 + LOST_MS + 120_000
         told = bench.wait(30_000)
     assert bench.node.ended[job].failures == ((0, LOST),)

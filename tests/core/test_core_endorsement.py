@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from cluster import Cluster
 from core_bench import Bench, entries, execute, frames, only, publishing, states, working
+from core_court import attend, unable
 from core_samples import (
     ALICE,
     BAD,
@@ -224,23 +225,21 @@ def test_a_unit_does_not_fail_before_its_answers_could_be_endorsed() -> None:
     assert states(told) == [(0, "certified")]
 
 
-def test_a_unit_fails_once_nobody_has_endorsed_any_of_its_answers() -> None:
+def test_the_publisher_executes_a_unit_once_nobody_has_endorsed_any_of_its_answers() -> None:
     stop = FixedQuorum(quorum=2, replicas_max=3)
     bench, job, poll = publishing(votes=(), units=1, stop=stop, comparison=Tolerance())
     revealed_by(bench, poll, {ALICE: GOOD, BOB: BAD, CAROL: digest("a third")})
-    told = bench.wait(ENDORSED_BY_MS)
-    assert states(told) == [(0, "failed")]
-    assert bench.node.ended[job].counts == {"failed": 1}
+    attend(bench, [*bench.effects, *bench.wait(ENDORSED_BY_MS)])
+    assert bench.node.ended[job].counts == {"settled": 1}
 
 
-def test_what_waits_in_vain_for_votes_that_count_together_fails_at_last() -> None:
+def test_what_waits_in_vain_for_votes_that_count_together_fails_if_it_cannot_be_executed() -> None:
     stop = FixedQuorum(quorum=2, replicas_max=4)
     bench, job, poll = publishing(votes=(), units=1, stop=stop, comparison=Tolerance())
     apart(bench, poll)
-    told = bench.wait(IN_VAIN_MS - 5_000)
-    assert "failed" not in [state for _, state in states(told)]
-    told += bench.wait(20_000)
-    assert states(told)[-1] == (0, "failed")
+    bench.wait(2 * STALLED_MS)
+    assert "failed" not in [state for _, state in states(bench.effects)]
+    assert states(unable(bench, bench.effects))[-1] == (0, "failed")
     assert bench.node.ended[job].counts == {"failed": 1}
 
 

@@ -8,6 +8,7 @@ from core_bench import (
     Bench,
     arrive,
     entries,
+    executed_units,
     frames,
     moves,
     only,
@@ -18,10 +19,9 @@ from core_bench import (
 from core_court import (
     ALL,
     SECRET,
-    Verdict,
     attend,
     court,
-    different,
+    foreigner,
     kinds,
     with_ringers,
 )
@@ -29,7 +29,6 @@ from core_samples import (
     ALICE,
     BAD,
     BOB,
-    CAPABILITY,
     CAROL,
     DAVE,
     GOOD,
@@ -39,17 +38,14 @@ from core_samples import (
     Poll,
     digest,
     peer,
-    record,
 )
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines import deciding
-from p2pfleet.core.machines.settlement import Outcome
-from p2pfleet.core.model.capability import Capability
+from p2pfleet.core.machines.judge import COMPARED_AT_ONCE
 from p2pfleet.core.model.comparison import Tolerance
-from p2pfleet.core.model.job import Trust
 from p2pfleet.core.model.record import MILLI, Record
+from p2pfleet.core.rules.audit import optional_checks
 from p2pfleet.core.rules.certificate import check_certificate
 from p2pfleet.core.rules.reputation import served
 from p2pfleet.core.wire import messages as ms
@@ -114,6 +110,7 @@ def test_an_audit_within_the_tolerance_confirms_the_answer_that_the_volunteers_g
 
 def test_answers_that_are_near_move_nothing() -> None:
     bench, _, poll = court(trust=ALL)
+    foreigner(bench, CAROL)
     said = {who: {0: GOOD} for who in (ALICE, BOB, DAVE)} | {CAROL: {0: UGLY}}
     told = bench.hear(*poll.closed(said), source=ALICE)
     told = attend(bench, told, verdict=lambda one, two: "near")
@@ -121,32 +118,39 @@ def test_answers_that_are_near_move_nothing() -> None:
     assert bench.node.standing.record(CAROL) == Record()
 
 
-def test_an_answer_that_is_gone_is_blamed_only_beside_one_of_the_same_processors() -> None:
+def test_a_near_result_passes_an_audit_only_if_it_comes_from_another_class() -> None:
+    for foreign in (True, False):
+        bench, _, poll = court(trust=ALL)
+        foreigner(bench, *((ALICE, BOB) if foreign else ()))
+        told = bench.hear(*poll.closed({ALICE: {0: UGLY}, BOB: {0: UGLY}}))
+        attend(bench, told, verdict=lambda one, two: "near")
+        tally = bench.publisher().judge.tally
+        assert (tally.near, tally.findings) == ((1, 0) if foreign else (0, 1))
+        assert bench.node.standing.record(ALICE) == Record()
+
+
+def test_a_mismatch_is_a_penalty_only_within_the_publishers_own_numeric_class() -> None:
+    for verdict in ("different", "unavailable"):
+        bench, _, poll = court(trust=ALL)
+        bench.meet(MALLORY)
+        foreigner(bench, DAVE)
+        said = {who: {0: GOOD} for who in (ALICE, BOB, *(peer(str(n)) for n in range(3)))}
+        told = bench.hear(*poll.closed({**said, MALLORY: {0: BAD}, DAVE: {0: UGLY}}), source=ALICE)
+        told = attend(bench, told, verdict=lambda one, two, verdict=verdict: verdict)
+        assert (kinds(told)[0, MALLORY], kinds(told)[0, DAVE]) == ("failed audit", "differed")
+        assert bench.node.standing.record(DAVE) == Record()
+        assert list(bench.settlement().excluded) == [MALLORY]
+
+
+def test_a_liar_that_claims_another_class_is_excluded_after_three_mismatches() -> None:
     bench, _, poll = court(trust=ALL)
-    other = Capability("A", b"other processors", "1.32.0")
-    for who, capability in ((MALLORY, CAPABILITY), (DAVE, other)):
-        bench.tell(ev.PeerConnected(who))
-        bench.tell(ev.HelloReceived(who, record(who, capability=capability)))
-    said = {who: {0: GOOD} for who in (ALICE, BOB)}
-    said |= {MALLORY: {0: BAD}, DAVE: {0: UGLY}}
-    more = {peer(str(number)): {0: GOOD} for number in range(3)}
-    told = bench.hear(*poll.closed({**said, **more}), source=ALICE)
-    told = attend(bench, told, verdict=lambda one, two: "unavailable")
-    assert kinds(told)[0, MALLORY] == "failed audit"
-    assert (0, DAVE) not in kinds(told)
-
-
-def test_which_units_are_audited_is_drawn_by_a_secret_coin() -> None:
-    drawn = []
-    for coin in (b"a" * 32, b"b" * 32):
-        bench, _, poll = court(units=61, trust=Trust(audit_ppm=300_000))
-        bench.publisher().judge.coin = coin
-        answers = {unit: digest(f"answer {unit}") for unit in range(60)}
-        told = bench.hear(*poll.closed({ALICE: answers, BOB: answers}))
-        attend(bench, told, right=lambda unit: digest(f"answer {unit}"))
-        drawn.append({unit for unit in range(60) if bench.publisher().judge.drawn.get(unit)})
-    assert all(8 <= len(units) <= 30 for units in drawn)
-    assert drawn[0] != drawn[1]
+    foreigner(bench, MALLORY)
+    for unit in range(3):
+        assert not bench.settlement().excluded
+        said = {ALICE: {unit: GOOD}, BOB: {unit: GOOD}, CAROL: {unit: GOOD}, MALLORY: {unit: BAD}}
+        attend(bench, bench.hear(*poll.closed(said)))
+    assert list(bench.settlement().excluded) == [MALLORY]
+    assert list(restarted(bench).settlement().excluded) == [MALLORY]
 
 
 def test_nobody_knows_of_an_audit_before_it_has_ended() -> None:
@@ -185,14 +189,11 @@ def test_an_output_that_is_gone_when_commitments_are_opened_is_fetched_again() -
     assert bench.publisher().judge.checking == {}
 
 
-def test_a_peer_that_is_not_believed_wins_its_vote_back_by_right_answers() -> None:
+def test_a_peer_that_is_not_served_wins_its_vote_back_by_right_answers() -> None:
     bench, _, poll = court(trust=ALL, units=20)
+    bench.node.standing.restore(ef.RecordRow("any", MALLORY, Record(0, 4)))
+    assert not served(bench.node.standing.record(MALLORY))
     for unit in range(4):
-        said = {ALICE: {unit: GOOD}, BOB: {unit: GOOD}, MALLORY: {unit: BAD}}
-        attend(bench, bench.hear(*poll.closed(said)))
-    fallen = bench.node.standing.record(MALLORY)
-    assert not served(fallen)
-    for unit in range(4, 14):
         said = {who: {unit: GOOD} for who in (ALICE, BOB, MALLORY)}
         told = attend(bench, bench.hear(*poll.closed(said)))
         assert kinds(told)[unit, MALLORY] == "audited"
@@ -238,58 +239,55 @@ def test_ringers_stay_hidden_until_the_job_ends_and_are_opened_then() -> None:
 # ---- who is caught ---------------------------------------------------------------------------
 
 
-def test_a_caught_peers_votes_are_withdrawn_from_what_is_not_settled() -> None:
-    bench, _, poll = with_ringers({0: GOOD, 2: GOOD})
+def caught() -> tuple[Bench, Poll, list[Any]]:
+    """Mallory voted on unit 1, which waits for its lot, and has then failed the ringer 0."""
+    bench, _, poll = with_ringers({0: GOOD, 2: GOOD}, audit_ppm=100_000)
     attend(bench, bench.hear(*poll.closed({who: {2: GOOD} for who in (ALICE, MALLORY)})))
     attend(bench, bench.hear(*poll.closed({who: {1: GOOD} for who in (ALICE, MALLORY)})))
     assert [bench.state(unit) for unit in (0, 1, 2)] == ["open", "certified", "settled"]
     told = attend(bench, bench.hear(*poll.closed({BOB: {0: BAD}, MALLORY: {0: BAD}})))
+    return bench, poll, told
+
+
+def test_a_wrong_result_reopens_everything_unsettled_from_its_voters() -> None:
+    bench, _, told = caught()
     assert [bench.state(unit) for unit in (0, 1, 2)] == ["settled", "open", "settled"]
     assert (1, "open") in states(told)
     assert bench.settlement().missing(1, (), bench.now) == 1
-    told = bench.wait(20_000)
-    wanted = [e.message.units for e in only(ef.Send, told) if isinstance(e.message, ms.Wanted)]
-    assert (1,) in wanted, "the others, who still count the vote, are told"
 
 
-def test_a_restarted_publisher_withdraws_the_same_votes_and_none_that_came_later() -> None:
-    bench, _, poll = with_ringers({0: GOOD}, units=5)
-    for unit in (1, 2):
-        attend(bench, bench.hear(*poll.closed({who: {unit: GOOD} for who in (ALICE, MALLORY)})))
-    attend(bench, bench.hear(*poll.closed({BOB: {0: BAD}, MALLORY: {0: BAD}})))
-    later = {who: {3: GOOD} for who in (ALICE, MALLORY)}
-    attend(bench, bench.hear(*poll.closed(later)))
-    attend(bench, bench.hear(*poll.closed({MALLORY: {2: GOOD}}, attempt=1)))
-    states_before = [bench.state(unit) for unit in range(5)]
-    withdrawn_before = [bench.unit(unit).withdrawn for unit in range(5)]
-    assert states_before == ["settled", "open", "certified", "certified", "open"]
-    assert withdrawn_before[1:] == [{(MALLORY, 0): True}, {(MALLORY, 0): True}, {}, {}]
-    again = restarted(bench)
-    again.meet(ALICE, BOB, CAROL)
-    assert [again.state(unit) for unit in range(5)] == states_before
-    assert [again.unit(unit).withdrawn for unit in range(5)] == withdrawn_before
-    # To decide it anew, without the certificate of before, comes to the same.
-    deciding.decide(
-        again.node.jobs[poll.job].settlement,
-        3,
-        again.now,
-        again.node.standing.honest,
-        Outcome(),
-        keep=False,
-    )
-    assert again.state(3) == "certified"
+def test_volunteers_are_told_who_is_excluded_at_once_and_with_what_is_wanted() -> None:
+    bench, poll, told = caught()
+    message = ms.Excluded(poll.job, tuple(sorted((BOB, MALLORY))))
+    assert message in [each.message for each in only(ef.Send, told) if ALICE in each.peers]
+    later = [each.message for each in only(ef.Send, bench.wait(8_000))]
+    assert message in later
+    assert ms.Wanted(poll.job, (1,)) in later
 
 
-def test_a_unit_that_is_certified_again_by_others_waits_for_their_checks() -> None:
-    bench, _, poll = with_ringers(dict.fromkeys((0, 5, 6, 7, 8), GOOD))
-    for unit in (5, 6, 7):
-        attend(bench, bench.hear(*poll.closed({who: {unit: GOOD} for who in (ALICE, CAROL)})))
-    attend(bench, bench.hear(*poll.closed({who: {1: GOOD} for who in (ALICE, MALLORY)})))
-    attend(bench, bench.hear(*poll.closed({BOB: {0: BAD}, MALLORY: {0: BAD}})))
-    assert bench.state(1) == "open"
-    told = attend(bench, bench.hear(*poll.closed({CAROL: {1: GOOD}}, attempt=1)))
-    assert bench.state(1) == "certified", "neither has passed a check since"
-    assert (1, CAROL) in kinds(told)
+def test_a_caught_key_counts_for_nothing_in_the_job_also_after_a_restart() -> None:
+    first, poll, _ = caught()
+    for bench in (restarted(first), first):
+        assert bench.state(1) == "open"
+        assert set(bench.settlement().excluded) == {BOB, MALLORY}
+    told = bench.hear(*poll.closed({who: {3: UGLY} for who in (BOB, MALLORY)}))
+    assert (bench.state(3), only(ef.Fetch, told)) == ("open", [])
+
+
+def test_the_answers_of_a_caught_key_are_not_fetched_for_comparison() -> None:
+    bench, poll, _ = caught()
+    said = {ALICE: {3: GOOD}, CAROL: {3: GOOD}, MALLORY: {3: UGLY}}
+    assert only(ef.Compare, attend(bench, bench.hear(*poll.closed(said)))) == []
+
+
+def test_caught_keys_use_up_no_replicas() -> None:
+    bench, _, poll = publishing(votes=(), replicas_max=3, trust=ALL)
+    liars = {peer(f"liar {n}"): digest(f"lie {n}") for n in range(3)}
+    bench.meet(*liars)
+    said = {who: {0: lie, 1: lie} for who, lie in liars.items()}
+    told = attend(bench, bench.hear(*poll.closed(said)))
+    assert executed_units(told) == [0]
+    assert (bench.state(1), bench.settlement().missing(1, (), bench.now)) == ("open", 2)
 
 
 def test_a_lie_after_a_good_record_costs_all_of_it() -> None:
@@ -302,76 +300,85 @@ def test_a_lie_after_a_good_record_costs_all_of_it() -> None:
     assert bench.node.standing.record(MALLORY).checks == 0
 
 
-def test_when_an_answer_turns_the_moves_that_it_made_turn_with_it() -> None:
-    bench, _, poll = court()
-    liars = (MALLORY, DAVE)
-    bench.meet(*liars)
-    told = attend(bench, bench.hear(*poll.closed({who: {0: BAD} for who in liars})))
-    assert kinds(told) == {(0, who): "matched" for who in liars}
-    honest = [ALICE, BOB, CAROL, *(peer(str(number)) for number in range(3))]
-    said = {who: {0: GOOD} for who in honest}
-    told = attend(bench, bench.hear(*poll.closed(said, attempt=1), source=ALICE))
-    assert {kinds(told)[0, who] for who in liars} == {"contradicted"}
-    for who in liars:
-        assert bench.node.standing.record(who) == Record(0, 1, 0, 0)
-    for who in honest:
-        assert bench.node.standing.record(who).agreed == 1
+def test_a_proved_penalty_stays_however_many_volunteers_are_wrong() -> None:
+    bench, _, poll = publishing(votes=(), units=20, trust=ALL)
+    liars = [peer(f"liar {n}") for n in range(16)]
+    for unit in range(8):
+        pair = liars[2 * unit : 2 * unit + 2]
+        bench.meet(*pair)
+        attend(bench, bench.hear(*poll.closed({who: {unit: BAD} for who in pair})))
+    for node in (bench.node, restarted(bench).node):
+        assert [node.standing.record(who) for who in liars] == [Record(0, 1)] * 16
 
 
-# ---- poisoned jobs ---------------------------------------------------------------------------
+# ---- disputes and failures -------------------------------------------------------------------
 
 
-def poison(bench: Bench, poll: Poll, units: range, verdict: Verdict = different) -> list[Any]:
-    """On each unit two of three agree, and everybody is the third in turn."""
-    told: list[Any] = []
-    trio = (ALICE, BOB, CAROL)
-    for unit in units:
-        said = {who: {unit: BAD if trio.index(who) == unit % 3 else GOOD} for who in trio}
-        told += attend(bench, bench.hear(*poll.closed(said)), verdict=verdict)
-    return told
+def test_an_outvoted_volunteer_is_vindicated_by_execution() -> None:
+    bench, _, poll = publishing(votes=(), units=100)
+    said = {ALICE: {0: GOOD}, MALLORY: {0: BAD}, DAVE: {0: BAD}}
+    bench.meet(MALLORY, DAVE)
+    told = attend(bench, bench.hear(*poll.closed(said)))
+    assert ms.Audit(0, GOOD) in entries(told)
+    assert kinds(told) == {
+        (0, ALICE): "audited",
+        (0, MALLORY): "failed audit",
+        (0, DAVE): "failed audit",
+    }
 
 
-def test_a_poisoned_job_moves_nothing_and_takes_back_what_it_moved() -> None:
-    bench, job, poll = publishing(votes=(), units=20)
-    told = poison(bench, poll, range(3))
-    assert "contradicted" in kinds(told).values()
-    assert bench.node.standing.record(ALICE) != Record()
-    told = poison(bench, poll, range(3, 8))
-    assert only(ef.VoidMoves, told) == [ef.VoidMoves(job)]
-    for who in (ALICE, BOB, CAROL):
-        assert bench.node.standing.record(who) == Record()
-    assert moves(poison(bench, poll, range(8, 12))) == []
-    assert "same answer everywhere" in bench.node.jobs[job].reason
-    assert bench.state(11) == "settled", "its units are decided all the same"
-
-
-def test_a_poisoned_job_stays_so_when_its_publisher_restarts() -> None:
-    bench, job, poll = publishing(votes=(), units=40)
-    assert only(ef.VoidMoves, poison(bench, poll, range(8))) == [ef.VoidMoves(job)]
-    again = restarted(bench)
-    again.meet(ALICE, BOB, CAROL)
-    assert moves(poison(again, poll, range(8, 14))) == []
-    said = {who: {20: GOOD} for who in (ALICE, BOB)}
-    assert moves(attend(again, again.hear(*poll.closed(said)))) == []
-    assert again.state(20) == "settled", "its units are decided all the same"
-    for who in (ALICE, BOB, CAROL):
-        assert again.node.standing.record(who) == Record()
-    assert "same answer everywhere" in again.node.jobs[job].reason
-    assert again.publisher().judge.poisoned
-
-
-def test_a_job_in_which_few_lie_is_not_poisoned() -> None:
-    bench, _, poll = publishing(votes=(), units=20)
-    told: list[Any] = []
-    for unit in range(12):
-        said = {ALICE: {unit: GOOD}, BOB: {unit: GOOD}, CAROL: {unit: GOOD}, MALLORY: {unit: BAD}}
+def test_fresh_keys_get_a_limited_number_of_executions_and_nobody_is_blamed_without_one() -> None:
+    bench, _, poll = publishing(votes=(), units=40)
+    told = []
+    for unit in range(30):
+        said = {peer(str(unit)): {unit: BAD}, ALICE: {unit: GOOD}, BOB: {unit: GOOD}}
         told += attend(bench, bench.hear(*poll.closed(said)))
-    assert only(ef.VoidMoves, told) == []
-    assert bench.node.standing.record(MALLORY).contradicted > 0
+    assert executed_units(told) == list(range(optional_checks(40)))
+    assert [bench.state(unit) for unit in range(30)] == ["settled"] * 30
+    assert bench.node.standing.record(peer("29")) == Record()
+    said = {ALICE: {30: GOOD}, DAVE: {30: BAD}, MALLORY: {30: BAD}}
+    bench.meet(DAVE, MALLORY)
+    told = attend(bench, bench.hear(*poll.closed(said)))
+    assert ms.Audit(30, GOOD) in entries(told), "who has passed a check is always heard"
 
 
-def test_where_processors_differ_by_little_no_record_moves_and_nothing_is_poisoned() -> None:
+def test_one_key_that_disputes_every_unit_costs_one_execution_and_few_downloads() -> None:
+    bench, _, poll = publishing(votes=(), units=61)
+    bench.seasoned(ALICE, BOB, MALLORY)
+    right, junk = dict.fromkeys(range(60), GOOD), {n: digest(str(n)) for n in range(60)}
+    told = attend(bench, bench.hear(*poll.closed({MALLORY: junk, ALICE: right, BOB: right})))
+    assert len(only(ef.Execute, told)) == 1
+    assert len(only(ef.Compare, told)) <= COMPARED_AT_ONCE + 1
+    assert bench.settlement().count("settled") == 60
+
+
+def report_failures(bench: Bench, poll: Poll, units: range) -> list[Any]:
+    reports = [ms.Failure(unit, 0, "model: no") for unit in units]
+    return bench.hear(*(poll[who].says(ms.Claim(tuple(units)), *reports) for who in (ALICE, BOB)))
+
+
+def test_a_unit_fails_only_when_the_publishers_own_execution_fails() -> None:
+    bench, job, poll = publishing(votes=(), units=1)
+    report_failures(bench, poll, range(1))
+    assert executed_units(bench.tell(ev.JobOpened(job))) == [0]
+    bench.tell(ev.UnitFaulted(job, 0, "wall", "this machine is busy"))
+    assert bench.state(0) == "open", "bad luck here confirms nothing"
+    bench.tell(ev.UnitFaulted(job, 0, "memory", "too much"))
+    assert bench.node.ended[job].failures == ((0, "memory: too much"),)
+
+
+def test_false_failure_reports_fail_nothing_and_cost_three_executions() -> None:
+    bench, _, poll = publishing(votes=(), units=8)
+    told = attend(bench, report_failures(bench, poll, range(8)))
+    assert len(executed_units(told)) == 3
+    assert bench.settlement().tally == {"certified": 0, "settled": 3}
+    assert set(bench.settlement().excluded) == {ALICE, BOB}
+    assert bench.node.standing.record(ALICE) == Record(), "its machine may be too small"
+
+
+def test_answers_that_are_near_are_no_dispute() -> None:
     bench, _, poll = publishing(votes=(), units=20)
-    told = poison(bench, poll, range(8), verdict=lambda one, two: "near")
-    assert only(ef.VoidMoves, told) == []
-    assert set(kinds(told).values()) == {"matched"}
+    said = {ALICE: {0: GOOD}, BOB: {0: GOOD}, CAROL: {0: BAD}}
+    told = attend(bench, bench.hear(*poll.closed(said)), verdict=lambda one, two: "near")
+    assert only(ef.Execute, told) == []
+    assert kinds(told) == {(0, ALICE): "matched", (0, BOB): "matched"}

@@ -24,6 +24,7 @@ from core_samples import (
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.machines import intake
+from p2pfleet.core.machines.grants import Grants
 from p2pfleet.core.machines.leases import GRACE_MS, HEARSAY_MS, HOLD_LEASES, TRIES_MAX, Leases
 from p2pfleet.core.machines.settlement import Settlement
 from p2pfleet.core.model.ids import Millis, PeerId
@@ -239,6 +240,7 @@ def test_a_failure_that_came_too_early_says_nothing() -> None:
 def debtor(desk: Settlement, who: PeerId, units: int = 1) -> tuple[Poll, VerifiedFrame, Millis]:
     """A peer that committed to units from 900 on and has not revealed them in time."""
     poll = Poll(SAMPLE.job)
+    desk.grants[who] = Grants(committed=units)
     made = poll[who].commits({900 + unit: GOOD for unit in range(units)})
     intake.apply(desk, made, NOW, everybody)
     return poll, made, after(desk.debt_ms)

@@ -73,9 +73,11 @@ def judging() -> Bench:
     )
     bench, job, poll = publishing(votes=(), units=20, stop=STOP, trust=trust)
     bench.tell(ev.RingersKnown(job, bytes(32), ringers))
-    answers = {unit: GOOD if unit % 2 else BAD for unit in range(12)}
-    bench.hear(*poll.closed(dict.fromkeys((ALICE, BOB), answers)))
-    arrive(bench, job)
+    bench.seasoned(ALICE, BOB)
+    for units in (range(2, 12), range(2)):
+        answers = {unit: GOOD if unit % 2 else BAD for unit in units}
+        bench.hear(*poll.closed(dict.fromkeys((ALICE, BOB), answers)))
+        arrive(bench, job)
     bench.tell(ev.JobOpened(job))
     bench.prompt = False
     bench.hear(*poll.closed({CAROL: {13: GOOD}, BOB: {13: UGLY}}))
@@ -119,7 +121,8 @@ def test_the_scenes_have_something_of_everything() -> None:
     assert volunteer.settlement().weights
     assert volunteer.node.proofs
     assert judge.here
-    assert judge.drawn
+    assert judge.lots.drawn
+    assert judge.lots.waiting
     assert judge.trials
     assert judge.executing
     assert judge.ringers

@@ -14,6 +14,7 @@ from core_bench import (
     states,
     working,
 )
+from core_court import unable
 from core_samples import (
     ALICE,
     BAD,
@@ -123,6 +124,7 @@ def test_a_publisher_that_fetches_as_much_as_it_may_waits_without_spinning() -> 
     bench, job, poll = publishing(units=FETCHES_MAX + 1)
     (fetch,) = only(ef.Fetch, bench.effects)
     bench.tell(ev.BlobFailed(job, fetch.ref, "nobody has it"))
+    bench.seasoned(ALICE, BOB)
     for first in range(1, FETCHES_MAX + 1, 256):
         answers = {unit: digest(f"answer {unit}") for unit in range(first, first + 256)}
         bench.hear(*poll.closed({ALICE: answers, BOB: answers}))
@@ -247,7 +249,7 @@ def test_a_publisher_of_many_shards_looks_for_those_who_have_its_outputs() -> No
     assert {who for want in wants for who in want.whom} == {BOB, CAROL}
     told += bench.wait(REACH_MS - 15_000)
     assert not bench.publisher().lost_units(), "not met yet is not lost"
-    bench.wait(30_000)
+    unable(bench, bench.wait(30_000))
     assert bench.publisher().lost_units() == [unit]
     (fetch,) = only(ef.Fetch, bench.meet(CAROL))
     assert fetch.sources == (CAROL,)

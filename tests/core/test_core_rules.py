@@ -127,7 +127,7 @@ def after(*kinds: str, record: Record | None = None) -> Record:
 
 
 def test_every_move_passes_catches_or_is_one_that_needed_the_vote() -> None:
-    assert set(PASSED) | set(CAUGHT) | {"matched"} == set(get_args(Kind))
+    assert set(PASSED) | set(CAUGHT) | {"matched", "differed"} == set(get_args(Kind))
     assert not set(PASSED) & set(CAUGHT)
 
 

@@ -27,7 +27,7 @@ from p2pfleet.core.machines.units import ATTEMPTS_A_PEER
 from p2pfleet.core.model.ids import Digest, Millis, PeerId
 from p2pfleet.core.model.job import Trust
 from p2pfleet.core.wire.codec import decode
-from p2pfleet.core.wire.messages import Audit, Certificate, Commit, Failure, Reveal
+from p2pfleet.core.wire.messages import Audit, Certificate, Claim, Commit, Failure, Reveal
 from p2pfleet.core.wire.verified import VerifiedFrame
 
 NOW = Millis(1_000_000)
@@ -56,7 +56,7 @@ class Desk:
         return self.takes(*self.poll.closed({who: {unit: said[who]} for who in said}, attempt))
 
     def fails(self, author: PeerId, why: str, unit: int = 0) -> Outcome:
-        return self.takes(self.poll[author].says(Failure(unit, 0, why)))
+        return self.takes(self.poll[author].says(Claim((unit,)), Failure(unit, 0, why)))
 
     def state(self, unit: int = 0) -> str:
         return self.settlement.unit(unit).state
@@ -171,7 +171,7 @@ def test_who_commits_twice_in_one_frame_cannot_choose_what_to_reveal() -> None:
     desk = Desk()
     mallory = desk.poll[MALLORY]
     made = [mallory.commits({0: answer}) for answer in (GOOD, BAD)]
-    both = mallory.says(*(each.frame.entries[0] for each in made))
+    both = mallory.says(*(each.frame.entries[0] for each in made), Claim((0,)))
     second = msgspec.structs.replace(mallory.opening(made[1]), commit=both.hash, index=1)
     desk.takes(both, mallory.says(second))
     assert desk.settlement.units[0].votes == {}
@@ -365,15 +365,10 @@ def test_who_counts_for_nothing_uses_no_replica_up() -> None:
     assert desk.state() == "certified"
 
 
-@pytest.mark.parametrize("how", ["withdrawn", "opened"])
-def test_votes_that_count_no_more_agree_with_nobody(how: str) -> None:
+def test_a_vote_with_a_false_commitment_agrees_with_nobody() -> None:
     desk = Desk(replicas_max=3)
     desk.votes({ALICE: GOOD, CAROL: BAD})
-    unit = desk.settlement.units[0]
-    if how == "withdrawn":
-        unit.withdrawn[ALICE, 0] = True
-    else:
-        unit.opened[ALICE, 0] = False
+    desk.settlement.units[0].opened[ALICE, 0] = False
     outcome = desk.votes({BOB: GOOD}, attempt=1)
     assert [(row.state, row.detail) for row in outcome.rows] == [
         ("failed", b"3 replicas gave 2 different answers")
@@ -383,7 +378,7 @@ def test_votes_that_count_no_more_agree_with_nobody(how: str) -> None:
 def test_who_was_found_out_does_not_keep_a_unit_from_failing_that_cannot_be_run() -> None:
     desk = Desk()
     desk.votes({MALLORY: BAD})
-    desk.settlement.units[0].withdrawn[MALLORY, 0] = True
+    desk.settlement.units[0].opened[MALLORY, 0] = False
     desk.fails(ALICE, "memory: too much")
     outcome = desk.fails(BOB, "memory: too much")
     assert [(row.state, row.detail) for row in outcome.rows] == [("failed", b"memory: too much")]

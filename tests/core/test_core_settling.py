@@ -2,112 +2,222 @@
 
 from __future__ import annotations
 
+import math
+from collections import Counter
+
+import msgspec
 import pytest
 from core_bench import (
+    Bench,
     arrive,
     entries,
+    executed_units,
     moves,
     only,
+    publishing,
     restarted,
     states,
 )
-from core_court import (
-    ALL,
-    attend,
-    court,
-    kinds,
-    with_ringers,
-)
+from core_court import ALL, attend, court, kinds, unable, with_ringers
 from core_samples import (
     ALICE,
     BAD,
     BOB,
     CAROL,
+    DAVE,
     GOOD,
     MALLORY,
     PAULA,
+    Poll,
     digest,
+    manifest,
+    peer,
+    received,
+    seal,
 )
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Move
+from p2pfleet.core.machines.lots import Lots
+from p2pfleet.core.machines.publisher import UNCHECKED_BYTES
 from p2pfleet.core.machines.stalls import STALLED_MS
-from p2pfleet.core.model.job import Confidence
+from p2pfleet.core.model.audit import AuditTally
+from p2pfleet.core.model.ids import Digest, JobId
+from p2pfleet.core.model.job import Confidence, Limits, Trust
+from p2pfleet.core.rules import audit as plan
 from p2pfleet.core.wire import messages as ms
 
 # ---- settled ---------------------------------------------------------------------------------
 
 
-def test_a_unit_is_settled_only_after_three_checks_that_each_of_its_voters_passed_since() -> None:
-    ringers = {unit: digest(f"ringer {unit}") for unit in range(1, 8)}
-    bench, _, poll = with_ringers(ringers)
-    attend(bench, bench.hear(*poll.closed({who: {0: GOOD} for who in (ALICE, BOB)})))
-    assert bench.state(0) == "certified"
-    alone = dict.fromkeys(range(1, 1 + PASSES), (ALICE, CAROL))
-    for unit, pair in alone.items():
-        attend(bench, bench.hear(*poll.closed({who: {unit: ringers[unit]} for who in pair})))
-    assert bench.state(0) == "certified", "Bob has passed none"
-    for unit in range(4, 4 + PASSES):
-        assert bench.state(0) == "certified"
-        attend(
-            bench, bench.hear(*poll.closed({who: {unit: ringers[unit]} for who in (BOB, CAROL)}))
-        )
-    assert bench.state(0) == "settled"
+def answer(unit: int) -> Digest:
+    return digest(f"answer {unit}")
 
 
-def test_who_agrees_once_a_unit_is_certified_holds_its_settling_up_no_longer() -> None:
-    ringers = {unit: digest(f"ringer {unit}") for unit in range(1, 4)}
-    bench, _, poll = with_ringers(ringers)
-    attend(bench, bench.hear(*poll.closed({who: {0: GOOD} for who in (ALICE, BOB)})))
-    attend(bench, bench.hear(*poll.closed({CAROL: {0: GOOD}}, attempt=1)))
-    for unit, answer in ringers.items():
-        attend(bench, bench.hear(*poll.closed({who: {unit: answer} for who in (ALICE, BOB)})))
-    assert bench.state(0) == "settled"
+def sampled(units: int) -> tuple[Bench, JobId, Poll]:
+    """The publisher of a job with a quorum of two and the default sample."""
+    made = publishing(votes=(), units=units, trust=Trust(audit_ppm=plan.default_ppm(units)))
+    made[0].seasoned(ALICE, BOB, CAROL, DAVE, MALLORY)
+    return made
 
 
-def test_checks_that_were_passed_before_a_vote_do_not_settle_it() -> None:
-    ringers = {unit: digest(f"ringer {unit}") for unit in range(1, 5)}
-    bench, _, poll = with_ringers(ringers)
-    for unit, answer in ringers.items():
-        attend(bench, bench.hear(*poll.closed({who: {unit: answer} for who in (ALICE, BOB)})))
-    attend(bench, bench.hear(*poll.closed({who: {0: GOOD} for who in (ALICE, BOB)})))
-    assert bench.state(0) == "certified"
+def vote(bench: Bench, poll: Poll, units: range, voters=(ALICE, BOB), said=answer) -> list:
+    frames = poll.closed({who: {unit: said(unit) for unit in units} for who in voters})
+    return attend(bench, bench.hear(*frames), right=answer)
 
 
-def test_the_sweep_at_the_end_settles_everything() -> None:
-    bench, job, poll = court(units=12)
-    answers = {unit: digest(f"answer {unit}") for unit in range(12)}
-    told = bench.hear(*poll.closed({ALICE: answers, BOB: answers}))
-    told = attend(bench, told, right=lambda unit: answers[unit])
-    told += bench.wait(60)
-    assert bench.node.ended[job].counts == {"settled": 12}
-    runs = [effect.unit for effect in only(ef.Execute, told)]
-    assert len(runs) == len(set(runs))
-    assert PASSES <= len(runs) < 12, "some checks of a voter stand for all of its units"
+@pytest.mark.parametrize("units", [1, 4, 10, 15, 19, 25, 200, 839, 2_000, 5_000, 20_000, 10**6])
+def test_the_default_sample_is_a_tenth_at_most_and_two_per_cent_of_a_large_job(units) -> None:
+    audits = math.ceil(units / plan.block_units(plan.default_ppm(units)))
+    assert 1 <= audits <= max(1, units // 10)
+    assert units < 5_000 or audits == units // 50
 
 
-def test_the_sweep_finds_a_wrong_answer_that_was_certified_last() -> None:
-    bench, job, poll = court(units=2)
-    told = bench.hear(*poll.closed({ALICE: {0: GOOD}, BOB: {0: GOOD}}))
-    told += attend(bench, told)
-    told = attend(bench, bench.hear(*poll.closed({MALLORY: {1: BAD}, CAROL: {1: BAD}})))
-    told += bench.wait(60)
-    assert bench.node.ended[job].counts == {"settled": 2}
-    assert ms.Audit(1, GOOD) in entries(told)
-    assert kinds(told)[1, MALLORY] == "failed audit"
+@pytest.mark.parametrize(("units", "share"), [(200, 0.05), (2_000, 0.01), (100_000, 0.01)])
+def test_the_best_single_attempt_on_a_lot_gains_less_than_the_target(units, share) -> None:
+    ppm = plan.default_ppm(units)
+    lot, block = plan.lot_units(ppm, units), plan.block_units(ppm)
+    assert max(wrong * (1 - 1 / block) ** wrong for wrong in range(lot)) < share * lot
+    assert lot <= units / 2 + block
 
 
-def test_a_publisher_that_cannot_run_its_own_units_settles_them_by_another_vote() -> None:
-    bench, job, poll = court(units=1)
+def test_results_are_settled_in_lots_while_the_job_runs() -> None:
+    bench, job, poll = sampled(100)
+    assert len(executed_units(vote(bench, poll, range(49)))) == 4
+    assert bench.settlement().count("settled") == 4, "only what was executed here"
+    vote(bench, poll, range(49, 50))
+    assert bench.settlement().count("settled") == 50
+    vote(bench, poll, range(50, 100))
+    assert bench.node.ended[job].audits == AuditTally(executed=10, covered=90)
+
+
+def test_the_last_block_is_audited_however_short_it_is() -> None:
+    bench, job, poll = sampled(4)
+    assert len(executed_units(vote(bench, poll, range(4)))) == 1
+    assert bench.node.ended[job].audits == AuditTally(executed=1, covered=3)
+
+
+def test_the_draw_is_uniform_and_depends_on_the_publishers_secret() -> None:
+    drawn = Counter()
+    for number in range(2_000):
+        lots = Lots(100_000, 100)
+        for unit in range(10):
+            assert lots.draw(b"", last=False) is None, "not before the block's votes are fixed"
+            lots.add(unit)
+        drawn[lots.draw(b"secret %d" % number, last=False)] += 1
+    assert all(150 < drawn[unit] < 250 for unit in range(10))
+    samples = set()
+    for coin in (b"a" * 32, b"b" * 32):
+        bench, _, poll = sampled(100)
+        bench.publisher().judge.coin = coin
+        samples.add(tuple(executed_units(vote(bench, poll, range(90)))))
+    assert len(samples) == 2
+
+
+def cheated() -> tuple[Bench, Poll, list]:
+    """Three blocks of a lot have passed; then a block of wrong results comes."""
+    bench, _, poll = sampled(200)
+    vote(bench, poll, range(30))
+    bench.meet(DAVE, MALLORY)
+    return bench, poll, vote(bench, poll, range(30, 40), (DAVE, MALLORY), lambda unit: BAD)
+
+
+def test_a_finding_has_the_whole_lot_sampled_anew_at_twice_the_rate() -> None:
+    bench, _, told = cheated()
+    assert len([unit for unit in executed_units(told) if unit < 30]) == 27 // 5
+    assert bench.settlement().count("open") == 169
+    tally = AuditTally(executed=9, wrong=1, findings=1, level=1)
+    assert bench.publisher().judge.tally == tally
+    again = restarted(bench).publisher().judge
+    assert (again.tally, again.lots.level) == (tally, 1)
+
+
+def test_after_a_finding_further_fresh_keys_are_checked_without_raising_the_sample() -> None:
+    bench, poll, _ = cheated()
+    pair = (peer("one"), peer("two"))
+    bench.meet(*pair)
+    told = vote(bench, poll, range(40, 42), pair, lambda unit: BAD)
+    assert executed_units(told) == [40]
+    assert (bench.state(41), bench.publisher().judge.lots.level) == ("open", 1)
+
+
+def test_clean_lots_lower_a_raised_rate_again() -> None:
+    lots = Lots(20_000, 10**6, level=2)
+    levels = []
+    for _ in range(5):
+        lots.add(0)
+        lots.accept(lots.draw(b"", last=True))
+        lots.take(last=True)
+        lots.take(last=True)  # an empty lot proves nothing
+        levels.append(lots.level)
+    assert levels == [2, 1, 1, 0, 0]
+
+
+def test_a_cancelled_job_keeps_the_blocks_that_have_passed() -> None:
+    bench, job, poll = sampled(100)
+    vote(bench, poll, range(35))
+    told = bench.tell(ev.CancelRequested(job))
+    assert bench.node.ended[job].counts == {"settled": 30, "certified": 5}
+    assert len([row for each in only(ef.SaveEarnings, told) for row in each.rows]) == 2 * 27
+
+
+def test_without_a_sample_results_are_settled_at_once_and_nothing_is_executed() -> None:
+    bench, _, poll = publishing(votes=(), units=100)
+    assert executed_units(vote(bench, poll, range(5))) == []
+    assert bench.settlement().count("settled") == 5
+    assert bench.publisher().judge.tally == AuditTally()
+
+
+def test_a_publisher_that_cannot_execute_settles_by_the_votes_and_claims_no_cover() -> None:
+    bench, job, poll = sampled(8)
+    bench.hear(*poll.closed({who: dict.fromkeys(range(8), GOOD) for who in (ALICE, BOB)}))
+    unable(bench, arrive(bench, job))
+    assert bench.node.ended[job].counts == {"settled": 8}
+    assert bench.node.ended[job].audits == AuditTally()
+
+
+def test_outputs_are_fetched_only_so_far_ahead_of_the_audit() -> None:
+    body = msgspec.structs.replace(
+        manifest(units=100, trust=Trust(audit_ppm=500_000)), limits=Limits(2**28, 60_000, 2**26)
+    )
+    bench = Bench(PAULA, slots=0)
+    bench.meet(ALICE, BOB)
+    bench.tell(received(PAULA, seal(body)))
+    (job,) = bench.node.jobs
+    bench.seasoned(ALICE, BOB)
+    junk = {unit: answer(unit) for unit in range(100)}
+    bench.hear(*Poll(job).closed({ALICE: junk, BOB: junk}, length=2**26))
+    for _ in range(10):
+        arrive(bench, job)
+    assert len(only(ef.Fetch, bench.effects)) * 2**26 <= 2 * UNCHECKED_BYTES
+
+
+# ---- units that volunteers do not decide -----------------------------------------------------
+
+
+def test_the_publisher_takes_nothing_over_while_volunteers_work() -> None:
+    bench, _, poll = court()
     bench.hear(*poll.closed({ALICE: {0: GOOD}}))
-    bench.hear(*poll.closed({BOB: {0: GOOD}}, attempt=1))
-    arrive(bench, job)
-    (opening,) = only(ef.OpenJob, bench.effects)
-    assert opening.sources == (PAULA,)
-    told = bench.tell(ev.JobUnavailable(job, "no sandbox here", final=False))
-    assert (0, "settled") in states(told)
-    assert bench.node.ended[job].state == "completed"
+    for _ in range(8):
+        bench.hear(poll[BOB].says(ms.Claim((1,))))
+        assert only(ef.OpenJob, bench.wait(8_000)) == []
+    assert executed_units(attend(bench, bench.wait(3 * STALLED_MS))) == [0]
+
+
+def test_a_quorum_waits_for_a_second_volunteer_but_not_for_two_that_disagree() -> None:
+    bench, _, poll = publishing(votes=())
+    bench.hear(*poll.closed({ALICE: {0: GOOD, 1: GOOD}, BOB: {1: BAD}}))
+    told = attend(bench, bench.wait(10 * STALLED_MS), verdict=lambda one, two: "near")
+    assert executed_units(told) == [1]
+    assert [bench.state(0), bench.state(1)] == ["open", "settled"]
+
+
+def test_the_publisher_finishes_a_job_whose_volunteers_are_all_excluded() -> None:
+    bench, job, _ = publishing(answer=BAD, trust=ALL, units=5)
+    attend(bench, bench.effects)
+    attend(bench, bench.wait(2 * STALLED_MS))
+    assert bench.node.ended[job].counts == {"settled": 5}
 
 
 def test_a_unit_whose_replicas_are_used_up_is_executed_by_its_publisher() -> None:
@@ -145,23 +255,10 @@ def test_a_unit_that_nobody_agrees_on_fails_if_its_publisher_cannot_run_it_eithe
     stop = Confidence(error_ppb=100_000_000, faulty_ppm=100_000, replicas_max=2)
     bench, job, poll = court(stop=stop, units=1)
     bench.hear(*poll.closed({ALICE: {0: GOOD}, MALLORY: {0: BAD}}))
-    told = bench.tell(ev.JobUnavailable(job, "no sandbox here", final=False))
+    told = unable(bench, bench.effects)
     assert (0, "failed") in states(told)
     ended = bench.node.ended[job]
     assert ended.failures == ((0, "2 replicas gave 2 different answers"),)
-
-
-def test_a_publisher_that_cannot_run_a_unit_asks_others_to_check_a_single_vote() -> None:
-    one_newcomer = Confidence(error_ppb=500_000_000, faulty_ppm=100_000, replicas_max=8)
-    bench, job, poll = court(stop=one_newcomer, units=1)
-    bench.hear(*poll.closed({ALICE: {0: GOOD}}))
-    arrive(bench, job)
-    bench.tell(ev.JobUnavailable(job, "no sandbox here", final=False))
-    assert bench.state(0) == "certified"
-    sent = [effect.message for effect in only(ef.Send, bench.wait(10_000))]
-    assert ms.Wanted(job, (0,)) in sent
-    told = bench.hear(*poll.closed({BOB: {0: GOOD}}, attempt=1))
-    assert (0, "settled") in states(told)
 
 
 # ---- restarts --------------------------------------------------------------------------------
@@ -169,7 +266,7 @@ def test_a_publisher_that_cannot_run_a_unit_asks_others_to_check_a_single_vote()
 
 @pytest.mark.parametrize("audited", [True, False])
 def test_a_publisher_that_comes_back_still_distrusts_whom_it_caught(audited: bool) -> None:
-    bench, _, poll = with_ringers({0: GOOD})
+    bench, _, poll = with_ringers({0: GOOD}, audit_ppm=100_000)
     attend(bench, bench.hear(*poll.closed({who: {1: GOOD} for who in (ALICE, MALLORY)})))
     if audited:
         attend(bench, bench.hear(*poll.closed({BOB: {0: BAD}, MALLORY: {0: BAD}})))
@@ -180,7 +277,7 @@ def test_a_publisher_that_comes_back_still_distrusts_whom_it_caught(audited: boo
 
 
 def test_an_audit_that_a_crash_cut_off_is_not_forgotten() -> None:
-    bench, job, poll = court(units=1)
+    bench, job, poll = court(units=1, trust=Trust(audit_ppm=100_000))
     bench.hear(*poll.closed({who: {0: BAD} for who in (ALICE, MALLORY)}))
     arrive(bench, job)
     assert only(ef.OpenJob, bench.effects) != []

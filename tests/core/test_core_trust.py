@@ -260,12 +260,8 @@ def test_records_of_one_class_say_nothing_in_another() -> None:
     assert found.record(ALICE) == Record(1, 5, MILLI), "for people, all together"
 
 
-def test_a_job_that_ends_leaves_totals_and_a_poisoned_one_nothing() -> None:
-    found = standing(Move(0, ALICE, "audited"))
-    found.open(OTHER, "any")
-    found.move(OTHER, [Move(0, ALICE, "contradicted"), Move(0, BOB, "audited")])
-    assert found.void(OTHER) == sorted((ALICE, BOB))
-    assert found.end(OTHER) == []
+def test_a_job_that_ends_leaves_totals() -> None:
+    found = standing(Move(0, ALICE, "audited"), Move(1, ALICE, "differed"))
     assert found.end(JOB) == [RecordRow("any", ALICE, Record(1, 0, MILLI))]
     assert found.totals == {("any", ALICE): Record(1, 0, MILLI)}
     assert found.current["any", ALICE] == Record(1, 0, MILLI)

@@ -46,6 +46,7 @@ ASCENDING: dict[type[Any], dict[str, Callable[[Any], Any]]] = {
     Tolerance: {"outputs": lambda each: each.name},
     ms.Keep: {"digests": lambda each: each},
     ms.Drop: {"digests": lambda each: each},
+    ms.Excluded: {"peers": lambda each: each},
     ms.ShardsSummary: {"rows": lambda each: each.shard},
 }
 """Fields whose items stand in ascending order of a key, each key once."""

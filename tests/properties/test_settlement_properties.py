@@ -177,7 +177,7 @@ STEPS = st.lists(
                 max_size=4,
             ),
         ),
-        st.tuples(st.sampled_from(["open", "void", "end"]), st.sampled_from(JOBS)),
+        st.tuples(st.sampled_from(["open", "end"]), st.sampled_from(JOBS)),
     ),
     max_size=40,
 )
@@ -193,8 +193,6 @@ def test_records_are_the_totals_and_the_moves_of_open_jobs_in_their_order(steps:
             standing.open(job, "any" if job != JOBS[2] else "other")
         elif job in standing.classes and what == "move":
             standing.move(job, rows[0])
-        elif job in standing.classes and what == "void":
-            standing.void(job)
         elif job in standing.classes and what == "end":
             standing.end(job)
     again = Standing()

@@ -12,6 +12,7 @@ from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Malformed
+from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, JobId, NetworkId, cid_of, sha256
 from p2pfleet.core.model.job import Exact, FixedQuorum, Limits
 from p2pfleet.core.model.record import Record
@@ -99,7 +100,8 @@ def anything(chance: random.Random) -> Iterator[ef.Write]:
                 yield ef.SaveUnits(job, (row,))
             case _:
                 if chance.random() < 0.3:
-                    yield ef.ForgetJob(job) if chance.random() < 0.5 else ef.VoidMoves(job)
+                    audits = ef.SaveAudits(job, AuditTally(executed=chance.randrange(9)))
+                    yield ef.ForgetJob(job) if chance.random() < 0.5 else audits
 
 
 @pytest.mark.parametrize("seed", range(8))

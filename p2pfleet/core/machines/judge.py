@@ -44,6 +44,8 @@ MISHAPS = ("wall", "killed", "crash", "unavailable")
 MISHAPS_MAX = 3
 DISSENT = "dissent"
 AGREES = ("same", "near")
+UNEXPLAINED = "unexplained"
+"""Near, but from the publisher's own numeric class, where no processor accounts for it."""
 
 
 class Context(msgspec.Struct, frozen=True):
@@ -456,11 +458,16 @@ class Judge(msgspec.Struct):
             self.dissent[number] = trial
             return []
         self.audited[number] = True
+        own = context.numeric_class(self.me)
+        for digest, verdict in trial.verdicts.items():
+            classes = {context.numeric_class(peer) for peer, _ in unit.holders(digest)}
+            if verdict == "near" and own and classes == {own}:
+                trial.verdicts[digest] = UNEXPLAINED
         self._judge_voters(unit, number, trial, context)
         verdict = "same" if trial.certified is None else trial.verdict(trial.certified)
         drawn = number in self.lots.drawn
         # The output of a drawn unit is here, so only one outside the sample can be unavailable.
-        wrong = verdict == "different" or (drawn and verdict not in AGREES)
+        wrong = verdict in ("different", UNEXPLAINED) or (drawn and verdict not in AGREES)
         self._count(wrong=wrong, near=verdict == "near", findings=drawn and wrong)
         if drawn and wrong:
             for other in self.lots.reject(number):
@@ -494,8 +501,10 @@ class Judge(msgspec.Struct):
                 self.conduct.note(peer, trial.kind)
             elif digest not in trial.verdicts:
                 continue  # it came too late, or counts for nothing and was not fetched
-            elif self._foreign(peer, context) or (
-                verdict == "unavailable" and not context.numeric_class(peer)
+            elif (
+                self._foreign(peer, context)
+                or verdict == UNEXPLAINED
+                or (verdict == "unavailable" and not context.numeric_class(peer))
             ):
                 self.moves.append(Move(number, peer, DIFFERED))
             else:
@@ -535,7 +544,9 @@ class Judge(msgspec.Struct):
         return SaveUnits(settlement.job, tuple(rows))
 
     def _count(self, **more: int) -> None:
-        sums = {name: getattr(self.tally, name) + count for name, count in more.items()}
+        # A crash between a verdict and its Audit entry has a unit counted twice.
+        most = self.lots.units
+        sums = {name: min(most, getattr(self.tally, name) + count) for name, count in more.items()}
         self.tally = msgspec.structs.replace(self.tally, **sums)
 
     def save(self, settlement: Settlement) -> list[Effect]:

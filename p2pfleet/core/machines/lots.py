@@ -122,8 +122,8 @@ class Lots(msgspec.Struct):
         size = plan.lot_units(self.audit_ppm, self.units) if self.audit_ppm else 1
         if len(self.passed) + self.audits < size and not last:
             return {}
+        self.clean += self.audits > 0
         lot, self.passed, self.audits = self.passed, {}, 0
-        self.clean += 1
         if self.level and self.clean >= CLEAN_LOTS:
             self.level, self.clean = self.level - 1, 0
         return lot

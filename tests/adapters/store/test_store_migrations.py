@@ -41,6 +41,7 @@ from p2pfleet.core.effects import (
     SaveMembers,
 )
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import PeerId, sha256
 from p2pfleet.core.model.metering import Amount, Entry
 from p2pfleet.core.model.record import Record
@@ -123,6 +124,7 @@ ADDED: dict[int, list[Row]] = {
     13: [("UPDATE units SET over_ms = 77", ())],
     14: [("INSERT INTO delegations VALUES (1, ?, 0)", (bytes(112),))],
     15: [],
+    16: [("UPDATE jobs SET audits = ? WHERE number = 1", (encode(AuditTally(executed=3)),))],
 }  # fmt: skip
 
 
@@ -130,6 +132,7 @@ def written_by(version: int, path: Path) -> None:
     kind = dataclasses.replace(schema.STORE, migrations=schema.MIGRATIONS[:version])
     Database.open(path, kind).close()
     rows = [row for number in VERSIONS if number <= version for row in ADDED[number]]
+    rows = [row for row in rows if version < 16 or "withdrawn" not in row[0]]
     with closing(sqlite3.connect(path)) as connection:
         for statement, values in rows + (JUDGED if version < 3 else []):
             connection.execute(statement, values)
@@ -162,7 +165,7 @@ def test_everything_that_an_older_version_wrote_is_found_again(
         JOB, manifest(), True, "active",
     )  # fmt: skip
     assert (ended.job, ended.state, ended.closure) == (ENDED, "completed", closure(ENDED, True))
-    assert (active.poisoned, ended.poisoned) == (False, version >= 5)
+    assert (active.audits.executed, ended.audits) == (3 * (version >= 16), AuditTally())
     numbers = range(4 if version >= 9 else 3)
     assert store.frames() == [(JOB, frame(number)) for number in numbers]
     assert store.frame_range(JOB, BOB, 7, 0, 9) == [frame(number) for number in range(3)]
@@ -181,8 +184,6 @@ def test_everything_that_an_older_version_wrote_is_found_again(
     assert store.snapshots(JOB) == ([SNAPSHOT] if version >= 3 else [])
     assert store.earnings(JOB) == ([Earning(5, BOB, 15)] if version >= 4 else [])
     assert store.receipts(JOB) == ([RECEIPT] if version >= 4 else [])
-    withdrawn = store._database.rows("SELECT job, unit, peer, attempt FROM withdrawn")
-    assert withdrawn == ([(1, 5, 1, 0)] if version >= 6 else [])
     assert store.members() == ([PAGE] if version >= 7 else [])
     assert store.acceptances() == ([acceptance(ALICE)] if version >= 7 else [])
     assert store.jobs_records() == ([OWN_JOBS] if version >= 8 else [])

@@ -25,18 +25,17 @@ from p2pfleet.core.effects import (
     ForgetJob,
     Move,
     RecordRow,
+    SaveAudits,
     SaveMoves,
     SaveProof,
     SaveRecords,
     SaveSeed,
     SaveSnapshot,
     SaveUnits,
-    SaveWithdrawn,
     UnitRow,
-    VoidMoves,
-    Withdrawn,
 )
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.record import Record
 from p2pfleet.ports import Store
@@ -116,35 +115,12 @@ def test_a_move_taken_back_in_the_transaction_that_made_it_never_was(store: Stor
     assert store.moves(JOB) == store.story(BOB) == []
 
 
-def test_nothing_of_a_poisoned_job_stays(store: Store, path: Path) -> None:
-    store.apply([moves(Move(1, BOB, "matched")), moves(Move(1, BOB, "matched"), job=OTHER)])
-
-    store.apply([VoidMoves(JOB)])
-
-    store = again(store, path)
-    assert store.moves(JOB) == []
-    assert store.moves(OTHER) == [Move(1, BOB, "matched")]
-
-
-def test_votes_that_were_withdrawn_stay_so_and_each_is_kept_once(store: Store, path: Path) -> None:
-    rows = (Withdrawn(7, BOB, 1), Withdrawn(2, CAROL, 0), Withdrawn(7, BOB, 0))
-    store.apply([SaveWithdrawn(JOB, rows), SaveWithdrawn(OTHER, rows[:1])])
-    store.apply([SaveWithdrawn(JOB, rows[1:])])
+def test_the_last_audit_counts_of_a_job_are_known_after_a_restart(store: Store, path: Path) -> None:
+    tally = AuditTally(executed=9, wrong=2, near=1, findings=1, covered=70, level=1)
+    store.apply([SaveAudits(JOB, AuditTally(executed=1)), SaveAudits(JOB, tally)])
 
     store = again(store, path)
-    assert store.withdrawn(JOB) == sorted(rows, key=lambda row: (row.unit, row.peer, row.attempt))
-    assert store.withdrawn(OTHER) == [rows[0]]
-
-
-def test_that_a_job_was_poisoned_is_known_after_a_restart(store: Store, path: Path) -> None:
-    store.apply([VoidMoves(JOB)])
-
-    store = again(store, path)
-    assert {stored.job: stored.poisoned for stored in store.jobs()} == {JOB: True, OTHER: False}
-    poisoned, sound = store.job(JOB), store.job(OTHER)
-    assert poisoned is not None
-    assert sound is not None
-    assert (poisoned.poisoned, sound.poisoned) == (True, False)
+    assert {each.job: each.audits for each in store.jobs()} == {JOB: tally, OTHER: AuditTally()}
 
 
 def test_the_story_of_a_peer_tells_its_moves_over_all_jobs_in_order(
