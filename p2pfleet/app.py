@@ -311,6 +311,7 @@ async def _running(
                 config.network.terms,
                 _vouched(config),
                 config.custody_mb * 2**20,
+                config.disk_mb * 2**20 // 2,
             ),
             store=store,
             network=network,

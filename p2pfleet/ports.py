@@ -404,8 +404,8 @@ class Packs(BlobReader, Protocol):
         """Keep these as long as ``owner`` (a job id) needs them; the rest may be evicted."""
         ...
 
-    def unpin(self, owner: bytes) -> None:
-        """``owner`` needs nothing any more."""
+    def unpin(self, owner: bytes, cids: Sequence[Cid] | None = None) -> None:
+        """Remove the pins of ``owner`` on ``cids``, or all of its pins."""
         ...
 
 

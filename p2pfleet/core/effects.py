@@ -10,7 +10,7 @@ import msgspec
 
 from p2pfleet.core.errors import Verdict
 from p2pfleet.core.model.audit import AuditTally
-from p2pfleet.core.model.ids import Digest, JobId, PeerId
+from p2pfleet.core.model.ids import Cid, Digest, JobId, PeerId
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.wire.messages import Manifest, Message, RevealItem, Sealed, SignedBody
@@ -399,10 +399,14 @@ class Withdraw(_Effect, frozen=True, tag="Withdraw"):
 
 
 class ShutJob(_Effect, frozen=True, tag="ShutJob"):
-    """Stop everything for this job and end its child; unless ``keep``, let its blobs be evicted."""
+    """Stop everything for this job and end its child; unless ``keep``, let its blobs be evicted.
+
+    The blobs in ``unpin`` may be evicted in either case.
+    """
 
     job: JobId
     keep: bool
+    unpin: tuple[Cid, ...] = ()
 
 
 class SetPaused(_Effect, frozen=True, tag="SetPaused"):

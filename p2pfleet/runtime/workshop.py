@@ -226,6 +226,8 @@ class Workshop:
                     self._lanes[job].withdraw(effect.units, effect.kill)
             case ShutJob(job=job, keep=keep):
                 self._shut(job, keep)
+                if keep and effect.unpin:
+                    self._nursery.start_soon(self._let_go, job, effect.unpin)
             case SetPaused(paused=paused, kill=kill):
                 self._children.set_paused(paused)
                 self._own_children.set_paused(paused)
@@ -305,6 +307,13 @@ class Workshop:
                 await self._submit(JobUnavailable(effect.job, NOT_CHOSEN, final=True))
                 return
             await self.fetch(effect.job, model, effect.sources)
+            # A blob that was here already was not fetched by its length, which the core relies on.
+            for ref in (model, table):
+                place = await trio.to_thread.run_sync(self._packs.locate, ref.cid)
+                if place is not None and place[2] != ref.length:
+                    why = f"the manifest gives {ref.length} bytes for a blob of {place[2]} bytes"
+                    await self._submit(JobUnavailable(effect.job, why, final=True))
+                    return
         except (BlobNotFound, P2pfleetError) as error:
             await self._submit(JobUnavailable(effect.job, str(error)[:300], final=False))
             return
@@ -476,10 +485,10 @@ class Workshop:
         assert self._nursery is not None
         self._nursery.start_soon(self._let_go, job)
 
-    async def _let_go(self, job: JobId) -> None:
+    async def _let_go(self, job: JobId, cids: Sequence[Cid] | None = None) -> None:
         while True:
             try:
-                await trio.to_thread.run_sync(self._packs.unpin, bytes(job))
+                await trio.to_thread.run_sync(self._packs.unpin, bytes(job), cids)
             except DiskTrouble as error:
                 self._disk.report(error)
                 await self._disk.room()

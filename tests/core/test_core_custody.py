@@ -99,6 +99,13 @@ def kept(effects: list[Any]) -> list[Digest]:
     return [blob for entry in found for blob in entry.digests]
 
 
+def vouch(bench: Bench, job: JobId, blob: Digest, *keepers: PeerId) -> None:
+    """These peers sign for a blob and pass a challenge."""
+    bench.hear(*(Poll(job)[one].says(ms.Keep((blob,))) for one in keepers))
+    for one in keepers:
+        bench.tell(ev.ChallengeAnswered(job, blob, one, "good"))
+
+
 def test_who_ranks_lowest_fetches_at_once_and_signs_when_it_has_it() -> None:
     bench, job = keeping()
     with_pack(bench, job, meant_for(0, job.job))
@@ -122,8 +129,7 @@ def test_what_three_others_keep_is_left_to_them_until_one_is_gone_for_long() -> 
     bench, job = keeping()
     blob = meant_for(0, job.job, (BOB, CAROL, DAVE))
     with_pack(bench, job, blob)
-    poll = Poll(job.job)
-    bench.hear(*(poll[one].says(ms.Keep((blob,))) for one in (BOB, CAROL, DAVE)))
+    vouch(bench, job.job, blob, BOB, CAROL, DAVE)
     assert wanted(bench.wait(5_000)) == []
     bench.tell(ev.PeerDisconnected(BOB))
     assert wanted(bench.wait(GRACE_MS - 2_000)) == [], "it may come back"
@@ -136,8 +142,7 @@ def test_whoever_left_a_shard_in_good_order_still_has_what_it_keeps() -> None:
         bench.node.jobs[job.job].shards.home = 0
         blob = meant_for(0, job.job, (BOB, CAROL, DAVE))
         with_pack(bench, job, blob)
-        poll = Poll(job.job)
-        bench.hear(*(poll[one].says(ms.Keep((blob,))) for one in (BOB, CAROL, DAVE)))
+        vouch(bench, job.job, blob, BOB, CAROL, DAVE)
         bench.wait(2_000)
         if parts:  # it serves the shard no more, and says so
             bench.tell(ev.FramesSummaryReceived(BOB, job.job, (), serving=False))
@@ -169,8 +174,8 @@ def test_beyond_the_quota_nothing_is_taken_and_one_publisher_gets_half_of_it() -
     bench.wait(1_000)
     assert bench.node.kept_bytes == 500
     assert not bench.node._has_room(PAULA, 1), "half of it for one publisher"
-    assert bench.node._has_room(peer("pete"), 500)
-    assert not bench.node._has_room(peer("pete"), 501), "and the rest for the others"
+    assert bench.node._has_room(peer("pete"), 250)
+    assert not bench.node._has_room(peer("pete"), 251), "the next one gets half of the rest"
 
 
 def test_what_is_missing_after_a_restart_is_dropped_and_the_rest_still_kept() -> None:

@@ -17,6 +17,7 @@ from p2pfleet.core.events import (
     Event,
     InputsKnown,
     JobOpened,
+    JobUnavailable,
     UnitExecuted,
     UnitFaulted,
     UnitUnavailable,
@@ -64,6 +65,28 @@ async def test_the_time_in_which_the_share_stood_still_counts_for_how_long_units
         there.workshop.set_share(60)
         assert there.workshop.cpu_percent == 60
     assert executed.wall_ms == 5, "one millisecond at a fifth of the time"
+
+
+@guarded()
+async def test_a_suspended_job_unpins_its_model_and_keeps_its_outputs(packs: FilePacks) -> None:
+    async with bench(packs) as there:
+        manifest = job_of(packs, INPUT)
+        await there.open(manifest)
+        there.act(Execute(JOB, 0, ()))
+        output = cid_from_sha256((await there.next(UnitExecuted)).digest)
+        there.act(ShutJob(JOB, keep=True, unpin=(manifest.model,)))
+        await until(lambda: not packs._index.is_pinned(manifest.model))
+    packs.remove(bytes(JOB))  # deletes exactly what the job still pins
+    assert (packs.has(manifest.model), packs.has(output)) == (True, False)
+
+
+@guarded()
+async def test_a_job_that_misstates_the_length_of_a_stored_model_is_refused(
+    packs: FilePacks,
+) -> None:
+    async with bench(packs) as there:
+        there.act(OpenJob(JOB, job_of(packs, INPUT, model_bytes=1), ()))
+        assert (await there.next(JobUnavailable)).final
 
 
 # ---- jobs of one's own -------------------------------------------------------------------------

@@ -283,8 +283,12 @@ class PackIndex:
         )
         return [(Cid(cid), length) for cid, length in rows]
 
-    def unpin(self, owner: bytes) -> None:
-        """Forget what ``owner`` needs."""
+    def unpin(self, owner: bytes, cids: Iterable[Cid] | None = None) -> None:
+        """Remove the pins of ``owner`` on ``cids``, or all of its pins."""
         self._sort_in()
         with self._database.transaction() as connection:
+            if cids is not None:
+                rows = [(owner, cid) for cid in cids]
+                connection.executemany("DELETE FROM pins WHERE owner = ? AND cid = ?", rows)
+                return
             connection.execute("DELETE FROM pins WHERE owner = ?", (owner,))

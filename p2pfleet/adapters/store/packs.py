@@ -243,10 +243,10 @@ class FilePacks:
                 self._index.pin(owner, here)
         return set(here)
 
-    def unpin(self, owner: bytes) -> None:
-        """``owner`` needs nothing any more."""
+    def unpin(self, owner: bytes, cids: Sequence[Cid] | None = None) -> None:
+        """Remove the pins of ``owner`` on ``cids``, or all of its pins."""
         with self._lock:
-            self._index.unpin(owner)
+            self._index.unpin(owner, cids)
 
     def spare(self, owner: bytes, but: Sequence[Cid] = ()) -> None:
         """Keep what ``owner`` pinned only as long as nobody needs the room, ``but`` for these."""

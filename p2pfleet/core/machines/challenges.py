@@ -1,7 +1,8 @@
 """Challenges: keepers of one job show pieces of blobs to whoever has them as well.
 
-Who cannot is no longer counted, by this node, as a keeper of that blob; after a second such blob,
-of none. Nobody else hears of it. Whom to ask, and for what, is drawn by a private coin.
+A keeper that fails no longer counts, at this node, for that blob. It counts for no blob after a
+second one, or at once if it has never passed a challenge. The verdict stays local. New keepers are
+probed immediately; after that a private coin draws periodic challenges.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from p2pfleet.core.model.ids import Digest, Millis, PeerId
 
 CHALLENGE_MS = 60_000
 FIRST_CHALLENGE_MS = 5_000
+PROBES_MAX = 8
+PROBE_TIMEOUT_MS = 300_000
 AGAIN_MS = 5_000
 ABSENT_MAX = 2
 LIES_MAX = 2
@@ -25,7 +28,8 @@ GOOD, ABSENT, WRONG, LOST = "good", "absent", "wrong", "lost"
 class Challenges(msgspec.Struct):
     """``failed`` says how often a keeper could not show a blob, ``liars`` for how many blobs one
     could not, ``again`` who is to be asked once more for what, ``tried`` when each was asked last.
-    ``at`` is when the next challenge is due, ``turn`` how many there were."""
+    ``at`` is when the next challenge is due, ``turn`` how many there were. ``passed`` holds the
+    blobs that each keeper has shown; ``probing`` says until when a keeper gets no further probe."""
 
     me: PeerId
     coin: bytes
@@ -35,13 +39,39 @@ class Challenges(msgspec.Struct):
     again: tuple[Digest, PeerId] | None = None
     at: Millis | None = None
     turn: int = 0
+    passed: dict[PeerId, dict[Digest, bool]] = {}
+    probing: dict[PeerId, Millis] = {}
 
     def caught(self, digest: Digest, peer: PeerId) -> bool:
         """Whether a keeper of a blob is not believed any more: it could not show it, or others."""
         if not self.failed and not self.liars:
             return False
         failed = self.failed.get((digest, peer), 0) >= ABSENT_MAX
-        return failed or self.liars.get(peer, 0) >= LIES_MAX
+        return failed or self.discredited(peer)
+
+    def discredited(self, peer: PeerId) -> bool:
+        """Return whether none of a peer's Keep entries count."""
+        return self.liars.get(peer, 0) >= (LIES_MAX if peer in self.passed else 1)
+
+    def probe(
+        self, blobs: Mapping[PeerId, Sequence[Digest]], now: Millis
+    ) -> list[tuple[Digest, PeerId]]:
+        """Choose immediate challenges among ``blobs``, at most one in flight per keeper.
+
+        Keepers that have passed before go first, so new keys cannot take every turn.
+        """
+        self.probing = {peer: until for peer, until in self.probing.items() if until > now}
+        waiting = [peer for peer in blobs if peer not in self.probing]
+        waiting.sort(key=lambda peer: (peer not in self.passed, self.tried.get(peer, -1), peer))
+        chosen = []
+        for peer in waiting[: max(0, PROBES_MAX - len(self.probing))]:
+            self.turn += 1
+            self.probing[peer] = Millis(now + PROBE_TIMEOUT_MS)
+            self.tried[peer] = now
+            failed = [digest for digest in blobs[peer] if (digest, peer) in self.failed]
+            among = failed or blobs[peer]
+            chosen.append((among[self._drawn(b"which", len(among))], peer))
+        return chosen
 
     def due(self, now: Millis, here: Callable[[PeerId], bool], keepers: Sequence[PeerId]) -> bool:
         """Whether somebody is to be asked now: soon, while a keeper is here that never was."""
@@ -79,6 +109,10 @@ class Challenges(msgspec.Struct):
         key = (digest, peer)
         if verdict == GOOD:
             self.failed.pop(key, None)
+            self.passed.setdefault(peer, {})[digest] = True
+            self.probing.pop(peer, None)
+            return False
+        self.probing[peer] = Millis(now + AGAIN_MS)
         if verdict not in (ABSENT, WRONG):
             return False
         failures = ABSENT_MAX if verdict == WRONG else self.failed.get(key, 0) + 1
@@ -89,7 +123,7 @@ class Challenges(msgspec.Struct):
             self.again = key
             return False
         self.liars[peer] = self.liars.get(peer, 0) + 1
-        return self.liars[peer] == LIES_MAX
+        return self.discredited(peer)
 
     def _drawn(self, what: bytes, below: int) -> int:
         """A number below ``below``, by this node's private coin."""

@@ -16,7 +16,7 @@ import msgspec
 
 from p2pfleet.core.effects import Challenge, Effect, Fetch
 from p2pfleet.core.events import KnownPacks
-from p2pfleet.core.machines.challenges import LOST, Challenges
+from p2pfleet.core.machines.challenges import GOOD, LOST, Challenges
 from p2pfleet.core.machines.settlement import Settlement
 from p2pfleet.core.model.ids import Digest, Millis, PeerId, cid_from_sha256, cid_sha256
 from p2pfleet.core.model.job import BlobRef
@@ -27,6 +27,7 @@ LOOK_MS = 1_000
 SHORT_MS = 4_000
 AWAY_MS = 5_000
 GRACE_MS = 30_000
+TRIAL_MS = 30_000
 PARTED_MS = 600_000
 ROUND_MS = 900_000
 RETRY_MS = 3_000
@@ -73,7 +74,8 @@ class Custody(msgspec.Struct):
     those that are short are looked at again when they have been ``waiting`` for a while;
     ``around`` is who was there then. Inputs are looked at in ``turn``. ``kept_inputs`` says how
     many inputs each custodian keeps, by which ``ordered`` sources are; it is counted anew when
-    ``claims_changed``.
+    ``claims_changed``. Until ``trial_until`` a blob's keepers count without having passed a
+    challenge. ``uncheckable`` are inputs that the publisher has no copy of to compare with.
     """
 
     me: PeerId
@@ -109,6 +111,8 @@ class Custody(msgspec.Struct):
     turn: int = 0
     claims_changed: bool = True
     ordered: tuple[tuple[PeerId, ...], tuple[PeerId, ...]] | None = None
+    trial_until: dict[Digest, Millis] = {}
+    uncheckable: dict[Digest, bool] = {}
 
     @classmethod
     def create(cls, me: PeerId, coin: bytes, visits: bool = False) -> Custody:
@@ -140,7 +144,7 @@ class Custody(msgspec.Struct):
                 self.custodians[frame.author] = True
                 for digest in entry.digests:
                     self.claimed.setdefault(digest, {})[frame.author] = True
-                    self.stirred[digest] = True
+                    self._stir_output(digest)
                     if frame.author == self.me and digest not in self.mine:
                         if digest not in self.arrived:  # said before a restart
                             self.unsure[digest] = True
@@ -150,10 +154,15 @@ class Custody(msgspec.Struct):
                 self.claims_changed = True
                 for digest in entry.digests:
                     self.claimed.get(digest, {}).pop(frame.author, None)
-                    self.stirred[digest] = True
+                    self._stir_output(digest)
                     if frame.author == self.me:
                         self.used -= self.mine.pop(digest, 0)
                         self.unsure.pop(digest, None)
+
+    def _stir_output(self, digest: Digest) -> None:
+        """Queue an output for review. Invented digests would delay the real ones."""
+        if digest in self.outputs:
+            self.stirred[digest] = True
 
     def certified(self, settlement: Settlement, numbers: Iterable[int]) -> None:
         """These units changed: note which digest is certified for each now."""
@@ -181,7 +190,9 @@ class Custody(msgspec.Struct):
     def _counts(self, digest: Digest, peer: PeerId, near: Neighbours, now: Millis) -> bool:
         if self.challenges.caught(digest, peer) or not near.counts(peer):
             return False
-        return self._near(peer, near, now)
+        # The trial belongs to the blob: a trial per key could be renewed with fresh keys.
+        on_trial = now < self.trial_until.get(digest, now + 1)
+        return (on_trial or peer in self.challenges.passed) and self._near(peer, near, now)
 
     def _near(self, peer: PeerId, near: Neighbours, now: Millis) -> bool:
         return near.present(peer) or self._short_of_grace(peer, now)
@@ -243,7 +254,9 @@ class Custody(msgspec.Struct):
             return True
         most = self.offered.get(digest, 0)
         voters = self._voters(settlement, digest) if most else {}
-        others = {*self.nearby, *self.claimed.get(digest, ())} - {*voters, self.me}
+        # Keys that only signed a Keep take no rank: enough of them would outrank every volunteer.
+        keepers = (one for one in self.claimed.get(digest, ()) if one in self.challenges.passed)
+        others = {*self.nearby, *keepers} - {*voters, self.me}
         if peer not in others or place(settlement.job, digest, peer, others) >= most:
             return False
         self.entitled.setdefault(digest, {})[peer] = True  # it may come in pieces
@@ -271,6 +284,7 @@ class Custody(msgspec.Struct):
             self.look_at = Millis(now + LOOK_MS)
             self._presence(settlement, near, now)
             self._look(settlement, near, now)
+            effects.extend(self._probe(settlement, near, now))
             effects.extend(self._challenge(settlement, near, now))
         while near.willing and self.todo and self._may_begin():
             effects.extend(self._fetch(settlement, self.todo.pop(), near))
@@ -308,7 +322,8 @@ class Custody(msgspec.Struct):
         self.kept_inputs = {}
         for digest in self.inputs:
             for peer in self.claimed.get(digest, ()):
-                self.kept_inputs[peer] = self.kept_inputs.get(peer, 0) + 1
+                if not self.challenges.caught(digest, peer):
+                    self.kept_inputs[peer] = self.kept_inputs.get(peer, 0) + 1
 
     def _away(self, now: Millis) -> bool:
         """Whether the publisher has been gone for more than a moment."""
@@ -350,7 +365,7 @@ class Custody(msgspec.Struct):
                 self.short.pop(digest, None)
                 self.offered.pop(digest, None)
             self.waiting.pop(digest, None)
-            if digest in self.short:
+            if digest in self.short or now < self.trial_until.get(digest, now):
                 self.waiting[digest] = now
 
     def _concerned(self, served: tuple[int, ...]) -> tuple[Digest, ...]:
@@ -416,6 +431,8 @@ class Custody(msgspec.Struct):
         output: bool = False,
     ) -> None:
         """See whether a blob has its copies, and whether this node is meant to make one."""
+        if self.claimed.get(digest):
+            self.trial_until.setdefault(digest, Millis(now + TRIAL_MS))
         holders = self.holders(settlement, digest, near, now)
         missing = COPIES - len(holders)
         if missing <= 0:
@@ -431,7 +448,8 @@ class Custody(msgspec.Struct):
             return
         if self.retry_at.get(digest, 0) > now or any(map(near.busy, self.outputs.get(digest, ()))):
             return
-        others = set(near.volunteers).difference(holders)
+        # A peer whose Keep does not count will write no other: do not wait for it.
+        others = set(near.volunteers).difference(holders, self.claimed.get(digest, ()))
         before = place(settlement.job, digest, self.me, others)
         if now - since >= wait_ms(before, missing, length) and near.room(length):
             self.todo.append(digest)
@@ -491,6 +509,7 @@ class Custody(msgspec.Struct):
         for length in self.fetching.values():
             self.used -= length
         self.fetching.clear()
+        self.challenges.probing.clear()
         self.todo.clear()
 
     def barred(self, number: int, settlement: Settlement) -> bool:
@@ -503,6 +522,45 @@ class Custody(msgspec.Struct):
 
     # ---- challenges --------------------------------------------------------------------------
 
+    def _probe(self, settlement: Settlement, near: Neighbours, now: Millis) -> list[Effect]:
+        """Challenge connected keepers whose Keep entries do not count until they pass.
+
+        The publisher checks every copy of an input. A volunteer checks each keeper once: on an
+        input that both keep, else on the model, which every keeper has fetched to open the job.
+        """
+        checks = self.challenges
+        peers = [
+            peer
+            for peer in self.custodians
+            if peer != self.me and near.present(peer) and not checks.discredited(peer)
+            if settlement.judge or peer not in checks.passed
+        ]
+        if not peers or not self.known:
+            return []
+        digests = [
+            digest
+            for digest in self.inputs
+            if settlement.judge or (digest in self.mine and digest not in self.unsure)
+        ]
+        model = Digest(cid_sha256(settlement.manifest.model))
+        blobs: dict[PeerId, list[Digest]] = {}
+        for peer in peers:
+            unchecked = [
+                digest
+                for digest in digests
+                if peer in self.claimed.get(digest, ())
+                and not (self._checked(digest, peer) or checks.caught(digest, peer))
+            ]
+            if unchecked or (not settlement.judge and model in self.inputs):
+                blobs[peer] = unchecked or [model]
+        return [
+            Challenge(settlement.job, digest, self._length(settlement, digest), peer)
+            for digest, peer in checks.probe(blobs, now)
+        ]
+
+    def _checked(self, digest: Digest, peer: PeerId) -> bool:
+        return digest in self.challenges.passed.get(peer, ()) or digest in self.uncheckable
+
     def _challenge(self, settlement: Settlement, near: Neighbours, now: Millis) -> list[Effect]:
         """Now and then, have one keeper show a piece of one blob that is here as well."""
         if not self.challenges.due(now, near.present, tuple(self.custodians)):
@@ -511,7 +569,8 @@ class Custody(msgspec.Struct):
         for digest in self._comparable(settlement):
             for peer in self.claimed.get(digest, ()):
                 caught = self.challenges.caught(digest, peer)
-                if peer != self.me and near.present(peer) and not caught:
+                probed = peer in self.challenges.probing
+                if peer != self.me and near.present(peer) and not (caught or probed):
                     blobs.setdefault(peer, []).append(digest)
         chosen = self.challenges.choose(blobs, now)
         if chosen is None:
@@ -522,7 +581,7 @@ class Custody(msgspec.Struct):
     def _comparable(self, settlement: Settlement) -> list[Digest]:
         """Blobs under custody that this node has as well; what it voted for, and what it keeps."""
         if settlement.judge:
-            return sorted(self.claimed)
+            return sorted(d for d in (*self.inputs, *self.outputs) if d in self.claimed)
         voted = [
             digest
             for digest, numbers in self.outputs.items()
@@ -532,19 +591,39 @@ class Custody(msgspec.Struct):
         ]
         return sorted({*(d for d in self.mine if d not in self.unsure), *voted})
 
-    def challenged(self, digest: Digest, peer: PeerId, verdict: str, now: Millis) -> None:
-        """A keeper showed its piece, or did not; nobody else hears of it."""
-        self.stirred[digest] = True
+    def challenged(
+        self, digest: Digest, peer: PeerId, verdict: str, now: Millis, own: bool
+    ) -> None:
+        """Record the verdict of a challenge; ``own`` says that this node published the job."""
+        self._stir_output(digest)
+        if own and verdict == LOST and digest in self.inputs:
+            self.uncheckable[digest] = True
+        if own and verdict == GOOD and self.look_at is not None:
+            self.look_at = now  # probe the next copy: a detaching publisher waits for all of them
         if self.challenges.answered(digest, peer, verdict, now):
             self.around = ()  # whatever it keeps is to be looked at again
+            self.claims_changed = True
         if verdict == LOST and digest in self.mine:
             self.unsure[digest] = True  # our own copy is gone: get it again, or drop it
 
     # ---- for people --------------------------------------------------------------------------
 
-    def kept(self, near: Neighbours, now: Millis) -> dict[Digest, int]:
-        """Of the job's inputs, how many keepers each has."""
-        return {digest: len(self.keepers(digest, near, now)) for digest in self.inputs}
+    def kept(self, settlement: Settlement, near: Neighbours, now: Millis) -> dict[Digest, int]:
+        """Count the keepers of each input.
+
+        The publisher counts only copies that passed a challenge. In a job of several shards it
+        cannot connect to every keeper, and takes the word of those that are not connected.
+        """
+
+        def counts(digest: Digest, peer: PeerId) -> bool:
+            if not settlement.judge or self._checked(digest, peer):
+                return True
+            return settlement.manifest.shards > 1 and not near.present(peer)
+
+        return {
+            digest: sum(counts(digest, peer) for peer in self.keepers(digest, near, now))
+            for digest in self.inputs
+        }
 
     def kept_outputs(
         self, settlement: Settlement, near: Neighbours, now: Millis

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Collection
 
 import msgspec
@@ -23,6 +24,7 @@ CROWD_ENTRIES = 65_536
 CROWD_A_UNIT = 128
 CROWD_RENEWS = 24
 CROWD_SHARES = 64
+CROWD_SHARES_CONNECTED = 16
 MARK_BYTES = 8
 
 
@@ -30,7 +32,7 @@ class FrameLog(msgspec.Struct):
     """Positions by (author, incarnation): all below ``next`` is here, and some ahead of it.
 
     ``marks`` are the first bytes of the frames' hashes, by number; ``written`` is what all authors
-    count together.
+    count together. ``cursor`` is the last (author, incarnation) of an answer that was cut short.
     """
 
     job: JobId
@@ -40,6 +42,7 @@ class FrameLog(msgspec.Struct):
     entries: dict[PeerId, int] = {}
     written: int = 0
     marks: dict[tuple[PeerId, int], dict[int, bytes]] = {}
+    cursor: tuple[PeerId, int] | None = None
 
     def differs(self, frame: VerifiedFrame) -> bool:
         """Whether another frame of the same number is here already."""
@@ -48,7 +51,13 @@ class FrameLog(msgspec.Struct):
         return mark is not None and mark != frame.hash[:MARK_BYTES]
 
     def admit(
-        self, verified: VerifiedFrame, units: int, leases: int = 0, bounded: bool = True
+        self,
+        verified: VerifiedFrame,
+        units: int,
+        leases: int = 0,
+        bounded: bool = True,
+        connected: bool = False,
+        publisher: bool = False,
     ) -> str | None:
         """Why a frame is not taken, or ``None``: then it is counted as here.
 
@@ -57,6 +66,9 @@ class FrameLog(msgspec.Struct):
         job has lasted so far; blobs that it keeps come out of the same. When all together have
         written more than honest authors do, those go on who have written little.
         Not ``bounded`` are the node's own frames, and those that it took before a restart.
+
+        One peer can relay frames of any number of keys, but connections are scarce. So the limits
+        that all authors share do not shut out a ``connected`` author or the ``publisher``.
         """
         frame = verified.frame
         key = (frame.author, frame.incarnation)
@@ -67,9 +79,10 @@ class FrameLog(msgspec.Struct):
             return "a frame of this number is here already"
         if frame.sequence - position > AHEAD_MAX or len(ahead) >= AHEAD_MAX:
             return "too far ahead of what is here"
-        if known is None and len(self.next) >= AUTHORS_MAX:
+        shared = bounded and not publisher
+        if known is None and shared and not connected and len(self.next) >= AUTHORS_MAX:
             return "too many authors"
-        if known is None and bounded and self._begins_too_often(frame.author):
+        if known is None and bounded and self._begins_too_often(frame.author, publisher):
             return "its author has begun anew too often"
         more = sum(map(weight, frame.entries))
         count = self.entries.get(frame.author, 0) + more
@@ -78,7 +91,8 @@ class FrameLog(msgspec.Struct):
         if bounded and count > allowed:
             return "its author has written more than this job can need"
         crowd = CROWD_ENTRIES + CROWD_A_UNIT * units + CROWD_RENEWS * renewals
-        if bounded and self.written > crowd and count > crowd // CROWD_SHARES:
+        share = crowd // (CROWD_SHARES_CONNECTED if connected else CROWD_SHARES)
+        if shared and self.written > crowd and count > share:
             return "too much is written about this job, and much of it by its author"
         self.entries[frame.author] = count
         self.written += more
@@ -97,19 +111,20 @@ class FrameLog(msgspec.Struct):
             self.ahead.pop(key, None)
         return None
 
-    def _begins_too_often(self, author: PeerId) -> bool:
+    def _begins_too_often(self, author: PeerId, publisher: bool) -> bool:
         """Whether the room that is left is for others: an incarnation costs nothing, so one key
         alone would keep all out who come later."""
         if len(self.next) < LIVES_FREE:
             return False
-        return sum([other == author for other, _ in self.next]) >= LIVES_FEW
+        lives = sum([other == author for other, _ in self.next])
+        return lives >= (LIVES_FREE if publisher else LIVES_FEW)
 
     def positions(self) -> tuple[AuthorPosition, ...]:
-        """What is here, for a summary; sorted."""
-        return tuple(
-            AuthorPosition(author, incarnation, position)
-            for (author, incarnation), position in sorted(self.next.items())
-        )
+        """Return the positions for a summary, sorted: the highest ones if not all of them fit."""
+        rows = sorted(self.next.items())
+        if len(rows) > AUTHORS_MAX:
+            rows = sorted(sorted(rows, key=lambda row: -row[1])[:AUTHORS_MAX])
+        return tuple(AuthorPosition(*key, position) for key, position in rows)
 
     def missing(
         self,
@@ -122,11 +137,16 @@ class FrameLog(msgspec.Struct):
         REPLY_FRAMES_MAX frames at a time at most.
 
         Its own frames not excepted: whose store was put back from a backup has lost some of them.
+        After a full answer the next one starts at the following author: frames that the asker
+        refuses would otherwise fill every answer.
         """
         have = {(item.author, item.incarnation): item.next_sequence for item in theirs}
         replies: list[SendFrames] = []
         room = REPLY_FRAMES_MAX
-        for (author, incarnation), position in sorted(self.next.items()):
+        keys = sorted(self.next)
+        start = 0 if self.cursor is None else bisect_right(keys, self.cursor)
+        for author, incarnation in keys[start:] + keys[:start]:
+            position = self.next[author, incarnation]
             if author in without or (only is not None and author != only):
                 continue
             first = have.get((author, incarnation), 0)
@@ -137,5 +157,7 @@ class FrameLog(msgspec.Struct):
             found = SendFrames(peer, self.job, author, incarnation, first, end, self.shard)
             replies.append(found)
             if room <= 0:
+                if only is None:
+                    self.cursor = (author, incarnation)
                 break
         return replies

@@ -122,12 +122,15 @@ class Job(msgspec.Struct):
         """Whether this node takes part: publishes it, or has the model and runs units of it."""
         return self.publisher is not None or (self.volunteer is not None and self.volunteer.open)
 
-    def admit(self, frame: VerifiedFrame, wall_ms: int, bounded: bool) -> str | None:
+    def admit(
+        self, frame: VerifiedFrame, wall_ms: int, bounded: bool, connected: bool = False
+    ) -> str | None:
         """Why a frame is not taken, or ``None``: then it is counted as here."""
         terms, shard = self.sealed.manifest, frame.frame.shard
         leases = max(0, wall_ms - terms.issued_ms) // terms.lease_ms
+        units, publisher = size_of(terms.units, terms.shards, shard), terms.publisher
         return self.log(shard).admit(
-            frame, size_of(terms.units, terms.shards, shard), leases, bounded
+            frame, units, leases, bounded, connected, frame.author == publisher
         )
 
     def log(self, shard: int) -> FrameLog:

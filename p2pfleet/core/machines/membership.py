@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 import msgspec
 
@@ -50,10 +50,14 @@ class Membership(msgspec.Struct):
         self.connected[peer] = False
         if self.terms.votes_a_subnet:
             if len(self.subnets) >= RECORDS_MAX and peer not in self.subnets:
-                self.subnets.pop(next(iter(self.subnets)))
+                self.subnets.pop(self._oldest(self.subnets))
             self.subnets[peer] = subnet(address)
         self._changed()
         return self.hello(peer)
+
+    def _oldest(self, peers: Collection[PeerId]) -> PeerId:
+        """Choose the entry to evict, so that visitors do not displace connected peers."""
+        return next((peer for peer in peers if peer not in self.connected), next(iter(peers)))
 
     def corner(self, peer: PeerId, others: Iterable[PeerId]) -> bool:
         """Whether as many of ``others`` as the network allows are of the same subnet as ``peer``.
@@ -86,7 +90,7 @@ class Membership(msgspec.Struct):
         known = self.records.get(peer)
         if known is None or known.sequence < record.sequence:
             if len(self.records) >= RECORDS_MAX and peer not in self.records:
-                self.records.pop(next(iter(self.records)))
+                self.records.pop(self._oldest(self.records))
             self.records[peer] = record
         first = not self.connected[peer]
         self.connected[peer] = True

@@ -25,7 +25,7 @@ from p2pfleet.core.effects import (
 )
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.events import Event
-from p2pfleet.core.machines.book import Book
+from p2pfleet.core.machines.book import Book, worked_for
 from p2pfleet.core.machines.consent import Consent
 from p2pfleet.core.machines.directory import Directory
 from p2pfleet.core.machines.handlers import (
@@ -36,6 +36,7 @@ from p2pfleet.core.machines.handlers import (
     directory,
     frames,
     jobs,
+    models,
     peers,
     private,
     restart,
@@ -71,6 +72,7 @@ JOBS_SUMMARY_MS = 10_000
 ANNOUNCE_MS = 150_000  # gossip swallows the same bytes for two minutes
 RECORD_LIFE_MS = 3600 * 1000
 CUSTODY_BYTES = 2**31
+MODEL_BYTES = 5 * 2**30
 WATCH_MS = 1_000
 ATTEND_MS = 5_000
 WANTS_MAX = 64
@@ -81,7 +83,8 @@ class Node(msgspec.Struct):
 
     ``slots`` is how many units it runs at once (0: it volunteers for nothing); ``roles`` is what
     it says of itself; ``consent`` decides whose work it runs. ``custody_bytes`` are kept for others
-    at most, half of them for one publisher.
+    at most, and ``model_bytes`` of their models and tables. ``frames_grown`` is how much memory
+    frames have taken since the last check, which found the ``rationed`` jobs too large.
     """
 
     me: PeerId
@@ -101,6 +104,9 @@ class Node(msgspec.Struct):
     pace: Pace = msgspec.field(default_factory=Pace)
     portions: Portions = msgspec.field(default_factory=Portions)
     custody_bytes: int = CUSTODY_BYTES
+    model_bytes: int = MODEL_BYTES
+    frames_grown: int = 0
+    rationed: dict[JobId, bool] = {}
     coin: bytes = bytes(32)
     snapshots: dict[str, VerifiedSnapshot] = {}
     snapshot_at: dict[str, Millis] = {}
@@ -135,6 +141,7 @@ class Node(msgspec.Struct):
         terms: NetworkTerms | None = None,
         vouched: tuple[PeerId, ...] = (),
         custody_bytes: int = CUSTODY_BYTES,
+        model_bytes: int = MODEL_BYTES,
     ) -> Node:
         """A node that knows nothing yet; without ``terms`` the network asks for nothing.
 
@@ -155,6 +162,7 @@ class Node(msgspec.Struct):
             roster=roster,
             directory=Directory(me),
             custody_bytes=custody_bytes,
+            model_bytes=model_bytes,
         )
 
     @property
@@ -325,6 +333,9 @@ class Node(msgspec.Struct):
             if self.openings.wait(publisher, job.id, now, self._waits_to_open):
                 volunteer.open_at = None
                 return []
+            postponed = models.postpone(self, job, now)
+            if postponed is not None:
+                return postponed
             begun = volunteer.start_opening(job.settlement, self.sources(job))
             if begun:
                 self.openings.begin(publisher, job.id)
@@ -373,11 +384,22 @@ class Node(msgspec.Struct):
         return None if deadline_ms is None else Millis(deadline_ms - self.wall_offset)
 
     def _has_room(self, publisher: PeerId, length: int) -> bool:
-        """Whether so many more bytes may be kept for others, and for this publisher."""
-        theirs = [j.custody.used for j in self.jobs.values() if j.manifest.publisher == publisher]
-        if sum(theirs) + length > self.custody_bytes // 2:
-            return False
-        return self.kept_bytes + length <= self.custody_bytes
+        """Return whether ``length`` more bytes may be kept for a publisher.
+
+        A stranger may hold as much as it leaves free. If the owner named publishers, a quarter of
+        the quota is reserved for them; each may hold up to half of the quota.
+        """
+        jobs = [job for job in self.jobs.values() if job.manifest.publisher == publisher]
+        theirs = length + sum(job.custody.used for job in jobs)
+        free = self.custody_bytes - self.kept_bytes - length
+        if self.consent.names(publisher):
+            return free >= 0 and theirs <= self.custody_bytes // 2
+        named = self.consent.trusted or self.consent.choice.allow
+        return free >= max(theirs, self.custody_bytes // 4 if named else 0)
+
+    def prefers(self, publisher: PeerId) -> bool:
+        """Return whether a publisher is more than a key: connected, or named by the owner."""
+        return self.membership.here(publisher) or self.consent.names(publisher)
 
     # ---- asked from outside ------------------------------------------------------------------
 
@@ -388,7 +410,7 @@ class Node(msgspec.Struct):
 
     def kept(self, job: Job, now: Millis) -> dict[Digest, int]:
         """Of the inputs of a job, how many keepers each has; empty while they are unknown."""
-        return job.custody.kept(neighbours(job, self._around(job), now), now)
+        return job.custody.kept(job.settlement, neighbours(job, self._around(job), now), now)
 
     def kept_outputs(self, job: Job, now: Millis) -> tuple[int, int]:
         """How many different outputs of a job are certified, and how many have their copies."""
@@ -429,6 +451,9 @@ class Node(msgspec.Struct):
         if self.jobs_summary_at is not None and self.jobs_summary_at <= now:
             self.tell_jobs_later(now)
             self.book.sweep(self.wall_ms(now) - CLOCK_SKEW_MS)
+            self.openings.sweep(self.jobs)
+            if self.rationed:
+                effects.extend(frames.make_room(self, now))
             for peer, greeted in self.membership.connected.items():
                 if not greeted:  # one of the two hellos may have been lost
                     effects.extend(self.membership.hello(peer))
@@ -493,7 +518,8 @@ class Node(msgspec.Struct):
         """With whom to be connected from now on; looked at on the way, like :meth:`_watch`."""
         self.attend_at = Millis(now + ATTEND_MS)
         here = self.membership.here
-        wants = tuple(want for job in self.jobs.values() for want in job.attend(here, now))
+        ranked = sorted(self.jobs.values(), key=lambda job: (not job.own, not worked_for(job)))
+        wants = tuple(want for job in ranked for want in job.attend(here, now))
         wants = wants[:WANTS_MAX]
         if wants == self.attending:
             return []

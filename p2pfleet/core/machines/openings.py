@@ -7,7 +7,7 @@ publisher's own greeting, ends the waiting.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from itertools import islice
 
 import msgspec
@@ -22,12 +22,17 @@ PUBLISHERS_MAX = 1_024
 
 class Openings(msgspec.Struct):
     """All by publisher: jobs that are ``begun``, and ``queued`` in the order in which they come;
-    ``failures``: how many failed one after the other; ``until``: when the next may be begun."""
+    ``failures``: how many failed one after the other; ``until``: when the next may be begun.
+
+    By job: ``active_at`` is when this node last opened it or wrote a frame of it; before
+    ``rest_until`` it displaces no other job's model."""
 
     begun: dict[PeerId, dict[JobId, bool]] = {}
     queued: dict[PeerId, dict[JobId, bool]] = {}
     failures: dict[PeerId, int] = {}
     until: dict[PeerId, Millis] = {}
+    active_at: dict[JobId, Millis] = {}
+    rest_until: dict[JobId, Millis] = {}
 
     def wait(
         self, publisher: PeerId, job: JobId, now: Millis, wanted: Callable[[JobId], bool]
@@ -76,6 +81,11 @@ class Openings(msgspec.Struct):
         """Forget the waiting that is over."""
         if self.until:
             self.until = {who: until for who, until in self.until.items() if until > now}
+
+    def sweep(self, open_jobs: Container[JobId]) -> None:
+        """Forget the jobs that have ended."""
+        self.active_at = {job: at for job, at in self.active_at.items() if job in open_jobs}
+        self.rest_until = {job: at for job, at in self.rest_until.items() if job in open_jobs}
 
     def deadlines(self) -> list[Millis]:
         """When publishers have waited enough."""

@@ -22,13 +22,15 @@ from p2pfleet.core.effects import (
     Unlock,
 )
 from p2pfleet.core.machines.delegation import Delegation
-from p2pfleet.core.machines.settlement import Settlement
+from p2pfleet.core.machines.settlement import DECIDED, Settlement
 from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.rules.sortition import allowance
 from p2pfleet.core.wire.messages import KEYS_MAX, Claim, Entry, Reader
 
 ASK_AGAIN_MS = 1_000
 PATIENCE_MS = 10_000
 READERS_A_REPLICA = 2
+UNANSWERED_SPARE = 12
 
 Counts = Callable[[PeerId], bool]
 
@@ -40,7 +42,8 @@ class Private(msgspec.Struct):
 
     ``asked`` are a volunteer's claimed units without a key: when to ask again, and since when it
     waits; ``unlocked`` those with one. ``keeper`` is who can be asked: the publisher, else its
-    delegate, else nobody. ``given`` says by unit who was given its key.
+    delegate, else nobody. ``given`` says by unit who was given its key; ``unanswered`` by
+    peer the units whose keys it has without having answered, ``answered`` how many it did answer.
     """
 
     chosen: dict[PeerId, bool] | None = None
@@ -48,6 +51,8 @@ class Private(msgspec.Struct):
     unlocked: dict[int, bool] = {}
     keeper: PeerId | None = None
     given: dict[int, dict[PeerId, bool]] = {}
+    unanswered: dict[PeerId, dict[int, bool]] = {}
+    answered: dict[PeerId, int] = {}
     delegation: Delegation = msgspec.field(default_factory=Delegation)
 
     def opened(self, chosen: tuple[PeerId, ...], delegate: PeerId | None, own: bool) -> None:
@@ -127,6 +132,7 @@ class Private(msgspec.Struct):
         """Who was given keys before a restart."""
         for row in rows:
             self.given.setdefault(row.unit, {})[row.peer] = True
+            self.unanswered.setdefault(row.peer, {})[row.unit] = True
 
     def give(
         self,
@@ -139,19 +145,22 @@ class Private(msgspec.Struct):
     ) -> list[Effect]:
         """Give ``peer`` the keys of those of ``units`` that it is to run now, if it ``counts``.
 
-        Each unit's key goes to a bounded number of peers, so that nobody reads all of a job by
-        claiming and never answering; a unit that this leaves without readers the publisher runs
-        itself.
+        Each unit's key goes to a bounded number of peers; a unit that this leaves without readers
+        the publisher runs itself. Each peer gets a bounded number of keys ahead of its answers, so
+        that it cannot use up the readers of every unit by claiming and releasing.
         """
         secret = self.delegation.box
         most = READERS_A_REPLICA * settlement.manifest.stop.replicas_max
         may: list[int] = []
         fresh: list[KeyGiven] = []
+        room = self._room(settlement, peer, most, now)
         for unit in sorted(set(units)):
             if not self._runs(settlement, peer, unit, now, counts):
                 continue
             readers = self.given.setdefault(unit, {})
             if peer not in readers:
+                if len(fresh) >= room:
+                    continue
                 if len(readers) >= most:
                     if not secret:
                         settlement.unit(unit)
@@ -159,6 +168,7 @@ class Private(msgspec.Struct):
                         settlement.touched[unit] = True
                     continue
                 readers[peer] = True
+                self.unanswered.setdefault(peer, {})[unit] = True
                 if secret:
                     self.delegation.readers.append(Reader(unit, peer))
                 fresh.append(KeyGiven(unit, peer))
@@ -168,6 +178,22 @@ class Private(msgspec.Struct):
         job, salt = settlement.job, settlement.manifest.salt
         saved: list[Effect] = [SaveKeysGiven(job, tuple(fresh))] if fresh else []
         return [*saved, GiveKeys(job, peer, recipient, tuple(may), salt, secret)]
+
+    def _room(self, settlement: Settlement, peer: PeerId, most: int, now: Millis) -> int:
+        """Return how many more keys a peer may get. A unit that others decided no longer counts
+        against it, unless all ``most`` readers of that unit were used up."""
+        theirs = self.unanswered.get(peer, {})
+        for number in list(theirs):
+            unit = settlement.units.get(number)
+            if unit is None:
+                continue
+            if peer in unit.commits or peer in unit.failures:
+                self.answered[peer] = self.answered.get(peer, 0) + 1
+                del theirs[number]
+            elif unit.state in DECIDED and len(self.given[number]) < most:
+                del theirs[number]
+        answered = 0 if settlement.in_debt(peer, now) else self.answered.get(peer, 0)
+        return allowance(answered, 0) + UNANSWERED_SPARE - len(theirs)
 
     def _runs(
         self, settlement: Settlement, peer: PeerId, unit: int, now: Millis, counts: Counts

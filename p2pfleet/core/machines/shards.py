@@ -25,6 +25,7 @@ STALE_MS = 300_000
 TELL_MS = 600_000
 RECALLED_MS = 30_000
 DOUBT_MS = 60_000
+OVERSTATED = 4
 MEMBERS_MAX = 256
 HELD_MAX = 64
 AGE_MAX_S = 3_600
@@ -73,7 +74,8 @@ class Shards(msgspec.Struct):
     ``members`` and ``holders`` are by shard who of those that are here serves it, or keeps its
     frames; ``heard`` is what others tell. ``starving`` says since when a shard has too few members,
     ``spare_since`` since when there is nothing left to do at home, ``recalled`` when the publisher
-    last wanted something of one that was done.
+    last wanted something of one that was done. ``doubted`` is the shard that this node entered
+    to check what it had heard of it, with that hearsay; ``misled`` says that it was false.
     """
 
     me: PeerId
@@ -98,6 +100,8 @@ class Shards(msgspec.Struct):
     order: list[int] = []
     look_at: Millis | None = None
     doubt_at: Millis | None = None
+    doubted: tuple[int, Heard] | None = None
+    misled: bool = False
     spare_since: Millis | None = None
     visited: list[int] = []
     visit_at: Millis = Millis(0)
@@ -299,6 +303,7 @@ class Shards(msgspec.Struct):
             self.order = rule.preference(self.salt, self.count, self.me)
         before = self.served
         self.leaving = None
+        self._check_hearsay(around)
         over = self.home is not None and self._over(self.home, around, now)
         self.spare_since = (self.spare_since or now) if over else None
         if self.home is None or over or self._crowded(now):
@@ -321,6 +326,18 @@ class Shards(msgspec.Struct):
         if any(not self.settled_in(shard, now) for shard in self.served):
             self.look_at = Millis(now + CAUGHT_UP_MS)
         return joined, left
+
+    def _check_hearsay(self, around: Around) -> None:
+        """Note if this node has work in a shard that was said to have less of it, or far more
+        members. Each such finding lets it check the next shard without waiting."""
+        if self.doubted is None:
+            return
+        shard, heard = self.doubted
+        if shard != self.home or around.free(shard):
+            return
+        members = 1 + len(self.members.get(shard, ()))
+        if around.undecided(shard) > heard.open or heard.members > OVERSTATED * members:
+            self.doubted, self.misled = None, True
 
     def settled_in(self, shard: int, now: Millis) -> bool:
         """Whether this node has been in a shard for long enough to know what others do there: who
@@ -384,18 +401,23 @@ class Shards(msgspec.Struct):
                 return shard
             if full is None:
                 full = shard
+        if self.home is None and full is None and doubtful is not None:
+            return self._doubt(doubtful)
         if self.home is None:
-            return full if full is not None else self.order[0] if doubtful is None else doubtful
+            return self.order[0] if full is None else full
         # That all are done is what others say: see for yourself, now and then, and not all at once.
         if doubtful is None or not self._done(self.home, around, now):
             return None
         if self.doubt_at is None:
             chance = int.from_bytes(rule.rank(self.salt, self.home, self.me)[-4:], "big")
             self.doubt_at = Millis(now + DOUBT_MS + chance % DOUBT_MS)
-        if self.doubt_at > now:
-            return None
-        self.doubt_at = None
-        return doubtful
+        return self._doubt(doubtful) if self.misled or self.doubt_at <= now else None
+
+    def _doubt(self, shard: int) -> int:
+        heard = self.heard.get(shard)
+        self.doubted = None if heard is None else (shard, heard)
+        self.doubt_at, self.misled = None, False
+        return shard
 
     def _members(self, shard: int, now: Millis) -> int | None:
         """How many volunteers serve a shard, as far as is known."""

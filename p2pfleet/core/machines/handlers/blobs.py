@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect
-from p2pfleet.core.machines.handlers import Table
+from p2pfleet.core.machines.handlers import Table, models
 from p2pfleet.core.machines.handlers.jobs import end
 from p2pfleet.core.machines.private import Private
 from p2pfleet.core.model.ids import Digest, Millis
@@ -26,6 +26,9 @@ def _opened(node: Node, event: ev.JobOpened, now: Millis) -> list[Effect]:
     if job is None or job.volunteer is None:
         return []
     effects = job.volunteer.opened_job(job.settlement, now, node.sources(job))
+    effects.extend(models.make_room(node, job, now))
+    if not job.joined:
+        return effects
     if job.manifest.shards > 1:
         job.look(now)
         node.attend_at = now
@@ -51,7 +54,7 @@ def _unavailable(node: Node, event: ev.JobUnavailable, now: Millis) -> list[Effe
     if event.final:
         return end(node, job, "refused", None, now)
     job.volunteer.not_opened(now)
-    return []
+    return [models.unpin(job)]  # else what did arrive would stay pinned, outside every share
 
 
 def _inputs_known(node: Node, event: ev.InputsKnown, now: Millis) -> list[Effect]:
@@ -75,7 +78,7 @@ def _ringers_known(node: Node, event: ev.RingersKnown, now: Millis) -> list[Effe
 def _challenge_answered(node: Node, event: ev.ChallengeAnswered, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is not None:
-        job.custody.challenged(event.digest, event.peer, event.verdict, now)
+        job.custody.challenged(event.digest, event.peer, event.verdict, now, job.own)
     return []
 
 

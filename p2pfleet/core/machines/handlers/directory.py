@@ -56,7 +56,8 @@ def due(node: Node, now: Millis) -> list[Effect]:
     own = [(job.id, job.manifest) for job in node.jobs.values() if job.own]
     wall_ms, terms = node.wall_ms(now), node.membership.terms
     effects = node.directory.sign(terms, own, node.book.tombstones, now, wall_ms)
-    keeps_for, open_of = partial(_keeps_for, node), partial(_open_of, node)
+    keeps_for = partial(_keeps_for, node)
+    open_of = {job.manifest.publisher for job in node.jobs.values()}.__contains__
     return effects + node.directory.due(node.membership.here, keeps_for, open_of, now, wall_ms)
 
 

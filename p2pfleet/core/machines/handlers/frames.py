@@ -13,8 +13,8 @@ from p2pfleet.core.machines.handlers.jobs import end
 from p2pfleet.core.machines.job import Job
 from p2pfleet.core.machines.rounds import counts, rows
 from p2pfleet.core.machines.settlement import Corner
-from p2pfleet.core.model.ids import Millis, sha256
-from p2pfleet.core.rules.admission import judge_frame
+from p2pfleet.core.model.ids import JobId, Millis, PeerId, sha256
+from p2pfleet.core.rules.admission import judge_frame, weight
 from p2pfleet.core.wire.messages import Deliver, Endorse, Reveal
 from p2pfleet.core.wire.verified import VerifiedFrame
 
@@ -26,6 +26,8 @@ UNIT_BYTES = 1_500
 ENTRY_BYTES = 400
 ROOM_BYTES = 2**30
 STEP_BYTES = 2**24
+RATION_ENTRIES = 1_024
+RATION_TIMES_OWN = 4
 _VOTES = (Reveal, Endorse)
 
 
@@ -46,7 +48,10 @@ def _frame(node: Node, event: ev.FrameReceived, now: Millis) -> list[Effect]:
             [] if shard not in job.logs else job.asking.tell(job, source, shard, now, whole=False)
         )
     before = 0 if job.own else room_taken(job)  # only the jobs of others are left for it
-    taken = job.admit(frame, node.wall_ms(now), bounded=not own) is None
+    connected = node.membership.here(author)
+    if job.id in node.rationed and not own and not _within_ration(node, job, frame, connected):
+        return []
+    taken = job.admit(frame, node.wall_ms(now), not own, connected) is None
     if told:
         job.asking.heard(taken)
     if not taken:
@@ -56,12 +61,13 @@ def _frame(node: Node, event: ev.FrameReceived, now: Millis) -> list[Effect]:
         return [Prove(job.id, frame.author, *place, frame.sealed, shard)]
     effects: list[Effect] = [SaveFrame(job.id, frame.sealed)]
     if not told:
+        node.openings.active_at[job.id] = now
         others = job.mates(shard, node.membership.present())
         if others:
             effects.append(Send(others, Deliver(frame.sealed)))
             node.pace.left(len(others), now)
     else:
-        if node.membership.here(author):
+        if connected:
             job.join(author, shard if source == author else None)
         job.settlement.leases.heard_of(author, now)
         if job.logs[shard].ahead:
@@ -95,9 +101,21 @@ def _frame(node: Node, event: ev.FrameReceived, now: Millis) -> list[Effect]:
         place = (one.place.incarnation, one.place.sequence)
         effects.append(Prove(job.id, one.author, *place, frame.sealed, one.place.shard))
     effects.extend(node.advance(job, now))
-    if not job.own and room_taken(job) // STEP_BYTES > before // STEP_BYTES:
-        effects.extend(_make_room(node, now))
+    if not job.own:
+        node.frames_grown += room_taken(job) - before
+        if node.frames_grown >= STEP_BYTES:
+            effects.extend(make_room(node, now))
     return effects
+
+
+def _within_ration(node: Node, job: Job, frame: VerifiedFrame, connected: bool) -> bool:
+    """Return whether to take a frame while memory is short: only from the publisher, and from
+    connected authors that have not written far more than this node has."""
+    if frame.author == job.manifest.publisher:
+        return True
+    entries = job.log(frame.frame.shard).entries
+    count = entries.get(frame.author, 0) + sum(map(weight, frame.frame.entries))
+    return connected and count <= RATION_ENTRIES + RATION_TIMES_OWN * entries.get(node.me, 0)
 
 
 def room_taken(job: Job) -> int:
@@ -106,15 +124,27 @@ def room_taken(job: Job) -> int:
     return UNIT_BYTES * len(job.settlement.units) + ENTRY_BYTES * written
 
 
-def _make_room(node: Node, now: Millis) -> list[Effect]:
-    """Leave the largest job of others when all of theirs take more than may be: a few megabytes of
-    frames about a million units are a gigabyte here, whoever wrote them."""
-    theirs = {job.id: room_taken(job) for job in node.jobs.values() if not job.own}
-    if sum(theirs.values()) <= ROOM_BYTES:
+def make_room(node: Node, now: Millis) -> list[Effect]:
+    """Bound the memory for frames of others' jobs: a few megabytes of frames about a million units
+    are a gigabyte here, whoever wrote them.
+
+    From three quarters of the limit on, jobs of at least average size are rationed. Beyond the
+    limit the node leaves the largest job of the publisher whose jobs take the most.
+    """
+    node.frames_grown = 0
+    sizes = {job.id: room_taken(job) for job in node.jobs.values() if not job.own and job.logs}
+    total = sum(sizes.values())
+    short = 4 * total > 3 * ROOM_BYTES
+    node.rationed = {job: True for job in sizes if short and sizes[job] * len(sizes) >= total}
+    if total <= ROOM_BYTES:
         return []
-    largest = node.jobs[max(theirs, key=lambda one: theirs[one])]
+    by_publisher: dict[PeerId, list[JobId]] = {}
+    for job in sizes:
+        by_publisher.setdefault(node.jobs[job].manifest.publisher, []).append(job)
+    theirs = max(by_publisher.values(), key=lambda jobs: sum(sizes[job] for job in jobs))
+    largest = node.jobs[max(theirs, key=sizes.__getitem__)]
     largest.reason = "what its volunteers write takes too much of this machine's memory"
-    return end(node, largest, "refused", None, now)
+    return [*end(node, largest, "refused", None, now), *make_room(node, now)]
 
 
 def outlive(node: Node, frame: VerifiedFrame) -> None:

@@ -22,6 +22,7 @@ from p2pfleet.core.effects import (
 from p2pfleet.core.errors import Accept, Ignore, Reject
 from p2pfleet.core.machines import deciding
 from p2pfleet.core.machines.asking import Asking
+from p2pfleet.core.machines.book import worked_for
 from p2pfleet.core.machines.custody import Custody
 from p2pfleet.core.machines.handlers import Table
 from p2pfleet.core.machines.handlers.consent import consents
@@ -88,12 +89,20 @@ def _manifest(node: Node, event: ev.ManifestReceived, now: Millis) -> list[Effec
         return [Report(source, Ignore("its publisher is refused here"))]
     room: list[Effect] = []
     if not own and node.book.crowded(sealed.manifest.publisher):
-        other = node.book.gives_way(sealed.manifest.publisher)
+        other = node.book.gives_way(sealed.manifest.publisher, node.prefers)
         if other is None:
             return [Report(source, Ignore("too many jobs are known already"))]
         room = end(node, other, "refused", None, now)
-        node.book.forget(other.id)
-        node.ledger.forget((other.id,))
+        # A job that starts again would reuse frame numbers and answer its units a second time in
+        # one incarnation, so a job that this node wrote frames of keeps its tombstone.
+        if not worked_for(other):
+            node.book.forget(other.id)
+            node.ledger.forget((other.id,))
+    if node.book.lost_worked:  # this may be such a job: continue in a new incarnation
+        node.book.lost_worked = False
+        node.incarnation += 1
+        for known in node.jobs.values():
+            known.sequences.clear()
     if recalled:
         return [*room, *_recall(node, source, sealed, now)]
     job = new_job(node, sealed, own, now)
