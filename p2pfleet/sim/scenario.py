@@ -49,6 +49,8 @@ Adversary = Literal[
     "staller",
     "squatter",
     "boaster",
+    "false-keeper",
+    "job-flooder",
 ]
 FaultKind = Literal["crash", "restart", "pause", "leave", "partition", "backup", "die"]
 

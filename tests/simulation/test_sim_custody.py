@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from p2pfleet.core.machines.custody import Custody
+from p2pfleet.core.model.ids import Digest, PeerId
 from p2pfleet.resources import resource_path
 from p2pfleet.sim.run import simulate
 from p2pfleet.sim.scenario import Scenario, load_scenario
@@ -29,15 +32,23 @@ def test_without_custody_outputs_die_with_their_voters_and_the_checker_says_so(
     assert {violation.checker for violation in outcome.violations} >= {"custody"}
 
 
+def test_false_keepers_cost_copies_when_their_trial_never_ends(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    attack = load_scenario(resource_path("testnet", "scenarios", "false-keepers.toml"))
+    monkeypatch.setattr("p2pfleet.core.machines.custody.TRIAL_MS", 10**9)
+    assert "custody" in {violation.checker for violation in simulate(attack, 1).violations}
+
+
 def test_who_only_says_that_it_keeps_something_is_found_out_by_challenges(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     found: dict[bytes, int] = {}
     challenged = Custody.challenged
 
-    def watch(self: Custody, digest: object, peer: bytes, verdict: str, now: object) -> None:
-        challenged(self, digest, peer, verdict, now)  # type: ignore[arg-type]
-        if self.challenges.liars.get(peer, 0) >= 2:  # type: ignore[call-overload]
+    def watch(self: Custody, digest: Digest, peer: PeerId, *rest: Any) -> None:
+        challenged(self, digest, peer, *rest)
+        if self.challenges.discredited(peer):
             found[peer] = found.get(peer, 0) + 1
 
     monkeypatch.setattr(Custody, "challenged", watch)

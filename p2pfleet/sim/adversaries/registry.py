@@ -9,9 +9,11 @@ from p2pfleet.sim.adversaries.colluder import Colluder
 from p2pfleet.sim.adversaries.copier import Copier
 from p2pfleet.sim.adversaries.crook import Crook
 from p2pfleet.sim.adversaries.equivocator import Equivocator
+from p2pfleet.sim.adversaries.false_keeper import FalseKeeper
 from p2pfleet.sim.adversaries.forger import Failer, Forger, Intruder, Squatter, Staller
 from p2pfleet.sim.adversaries.free_rider import FreeRider
 from p2pfleet.sim.adversaries.hoarder import Hoarder
+from p2pfleet.sim.adversaries.job_flooder import JobFlooder
 from p2pfleet.sim.adversaries.leaver import Leaver
 from p2pfleet.sim.adversaries.liar import Liar
 from p2pfleet.sim.adversaries.on_off import OnOff
@@ -42,4 +44,6 @@ ADVERSARIES: dict[str, type[Behaviour]] = {
     "staller": Staller,
     "squatter": Squatter,
     "boaster": Boaster,
+    "false-keeper": FalseKeeper,
+    "job-flooder": JobFlooder,
 }
