@@ -10,7 +10,7 @@ estimator = SVC().fit(images[1000:], labels[1000:])
 
 with Client.local(nodes=4) as client:
     batches = np.array_split(images[:1000], 20)
-    futures = client.map(export.sklearn(estimator), batches, tolerance=True)
+    futures = client.map(export.sklearn(estimator), batches)
     found = np.concatenate([future.result()["predict"] for future in futures])
 
 same = np.sum(found == estimator.predict(images[:1000]))

@@ -176,7 +176,7 @@ def _summary(
     )
     liars = sum(node["liar"] for node in document["nodes"])
     if liars and document["liars_outvoted"]:
-        lie = f"outvoted on {document['liars_outvoted']} units; none of their answers counted"
+        lie = "caught by the publisher's own execution, and excluded from the job"
     else:
         lie = "none of them was heard" if liars else "there were none"
     lines = [

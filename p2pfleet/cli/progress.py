@@ -76,7 +76,8 @@ class JobProgress:
     def update(self, job: Mapping[str, Any]) -> None:
         """Show the state in the job dictionary ``job``."""
         now = time.monotonic()
-        units, done = int(job["units"]), done_units(job)
+        units, final = int(job["units"]), done_units(job)
+        done = min(units, final + int(job["certified"]))  # results are settled in a few large lots
         left = self._pace.update(done, units, now)
         facts = [
             f"{int(job['certified'])} certified" if job["certified"] else "",
@@ -93,7 +94,7 @@ class JobProgress:
             self._bar.update(self._bar.task_ids[0], completed=done, description=text)
             return
         line = f"{int(job['settled'])} of {units} units settled, {text}"
-        if line != self._line and (now >= self._line_at or done == units):
+        if line != self._line and (now >= self._line_at or final == units):
             self._output.note(line)
             self._line = line
             self._line_at = now + LINE_EVERY_S

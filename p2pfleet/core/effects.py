@@ -410,8 +410,8 @@ class ShutJob(_Effect, frozen=True, tag="ShutJob"):
 
 
 class SetPaused(_Effect, frozen=True, tag="SetPaused"):
-    """Freeze (or thaw) all children, start nothing while paused. ``kill``: end those that run
-    strangers' models instead, with whatever they are at."""
+    """Freeze (or thaw) the children that run strangers' models, and start none while paused.
+    ``kill``: end them instead, with whatever they are at."""
 
     paused: bool
     kill: bool = False

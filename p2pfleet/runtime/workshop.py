@@ -139,7 +139,9 @@ class Workshop:
         self.key_box = KeyBox()
         self._governor = Governor(cpu_percent)
         self._children = Children(sandbox, slots, self._governor, turns)
-        self._own_children = Children(own, 1, self._governor)
+        # The owner's limits are on work for others; an own job would never settle under a pause.
+        self._own_governor = Governor()
+        self._own_children = Children(own, 1, self._own_governor)
         self._kept = Outputs(packs, bulk, me, network, is_quantised)
         self._samples = Samples(packs, bulk)
         self._fetches = trio.CapacityLimiter(FETCHES_AT_ONCE)
@@ -230,7 +232,6 @@ class Workshop:
                     self._nursery.start_soon(self._let_go, job, effect.unpin)
             case SetPaused(paused=paused, kill=kill):
                 self._children.set_paused(paused)
-                self._own_children.set_paused(paused)
                 if kill:
                     self._children.close()
             case Challenge(job=job):
@@ -327,7 +328,9 @@ class Workshop:
         inputs = Inputs(effect.job, units, self._packs, self.fetch, self._bulk)
         tools = self._tools
         if own:
-            tools = replace(tools, children=self._own_children, twist=None)
+            tools = replace(
+                tools, children=self._own_children, governor=self._own_governor, twist=None
+            )
         locks = None
         if isinstance(units, PrivateTable):
             locks = await self._locks(effect.job, manifest) if own else Locks(manifest, None)

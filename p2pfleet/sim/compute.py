@@ -368,7 +368,7 @@ class Compute:
     def _work(self) -> None:
         for own, queue in self._queues.items():
             slots = 1 if own else self.host.kind.slots
-            while queue and not self.paused:
+            while queue and (own or not self.paused):
                 if sum(self._is_own(task) is own for task in self._under_way) >= slots:
                     break
                 task = next(iter(queue))
@@ -392,7 +392,7 @@ class Compute:
     def _finish(self, task: Task, token: int, wall_ms: int = 1) -> None:
         if self._under_way.get(task) != token:
             return
-        if self.paused:
+        if self.paused and not self._is_own(task):
             self._frozen.append((task, token))
             return
         self.executed += 1

@@ -52,3 +52,9 @@ def test_elsewhere_there_is_a_line_now_and_then() -> None:
     )
     assert "0 of 36 units settled, 1 certified" in done.stderr
     assert "36 of 36 units settled" in done.stderr
+
+
+def test_the_bar_counts_results_that_wait_for_their_lot() -> None:
+    code, seen = on_a_terminal(SHOW.replace("(0, 12, 36)", "(2,)").replace("fied=1", "fied=15"))
+    assert code == 0, seen
+    assert "17/36 units" in seen

@@ -215,3 +215,10 @@ def test_the_code_in_the_readme_works(tmp_path: Path) -> None:
         )
         assert done.returncode == 0, done.stderr
         assert "1797 images, 99.7% read as labelled" in done.stdout
+
+
+def test_every_result_is_right_though_four_of_six_volunteers_lie() -> None:
+    with Client.local(nodes=6, liars=4) as outnumbered:
+        futures = outnumbered.map(DOUBLE, [np.full(2, number, F32) for number in range(150)])
+        answers = [future.result(180)["y"].tolist() for future in futures]
+    assert answers == [[2 * number] * 2 for number in range(150)]

@@ -15,6 +15,7 @@ from tests.e2e.local import (
     Testnet,
     affine_model,
     document,
+    finished,
     inputs,
     node,
     p2pfleet,
@@ -175,27 +176,21 @@ def test_the_liar_loses_its_vote_and_the_others_do_not(net: Testnet, tmp_path: P
     with publisher(tmp_path / "publisher", net.network) as node_:
         model = affine_model(tmp_path / "model.onnx")
         files = [str(path) for path in inputs(tmp_path / "in", 8)]
-        # Nobody waits for a known liar: seven honest votes could end the job before it is heard.
-        net.client(0).call("pause")
-        try:
-            job = node_.client.call(
-                "submit", model=str(model), inputs=files, name="all vote", quorum=7, replicas_max=12
-            )["job"]
-            wait_until(
-                "the other seven have voted",
-                lambda: node_.client.call("job", job=job)["votes"] >= 7 * len(files),
-            )
-        finally:
-            net.client(0).call("resume")
         liar = net.client(7).call("status")["peer"]
-
-        def judged() -> bool:
-            records = {row["peer"]: row for row in node_.client.call("reputation")}
-            return node_.client.call("job", job=job)["state"] == "completed" and (
-                records.get(liar, {}).get("contradicted", 0) >= 2
-            )
-
-        wait_until("the liar was contradicted", judged)
+        # One execution excludes it from a job; the second costs it its vote in all later ones.
+        for name in ("first", "second"):
+            # Nobody waits for a liar: seven honest votes could end the job before it is heard.
+            net.client(0).call("pause")
+            try:
+                terms = {"name": name, "quorum": 7, "replicas_max": 12}
+                job = node_.client.call("submit", model=str(model), inputs=files, **terms)["job"]
+                wait_until(
+                    "the other seven have voted",
+                    lambda job=job: node_.client.call("job", job=job)["votes"] >= 7 * len(files),
+                )
+            finally:
+                net.client(0).call("resume")
+            assert finished(node_.client, job)["settled"] == len(files)
         records = {row["peer"]: row for row in node_.client.call("reputation")}
         honest = [row for peer, row in records.items() if peer != liar]
         assert len(honest) == 7

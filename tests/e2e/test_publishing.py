@@ -95,7 +95,7 @@ def test_without_a_word_two_have_to_agree() -> None:
     assert stop_of(request(quorum=3)) == FixedQuorum(3, 9)
     assert stop_of(request(quorum=32)) == FixedQuorum(32, 64)
     assert stop_of(request(quorum=3, replicas_max=3)) == FixedQuorum(3, 3)
-    assert audit_ppm(request()) == 0
+    assert [audit_ppm(request(), units) for units in (200, 20_000)] == [100_000, 20_000]
 
 
 def test_a_confidence_becomes_an_accepted_error_in_billionths() -> None:
@@ -475,10 +475,10 @@ async def test_a_confident_job_says_all_that_it_asks_for(tmp_path: Path) -> None
 
 
 @guarded
-async def test_a_quorum_job_has_neither_ringers_nor_audits(tmp_path: Path) -> None:
+async def test_a_quorum_job_has_audits_but_no_ringers(tmp_path: Path) -> None:
     draft = await prepared(tmp_path, models.matmul(16), {"x": ROWS}, crowd=0, snapshot=bytes(32))
     trust = draft.manifest.trust
-    assert (trust.ringers, trust.snapshot, trust.audit_ppm, trust.crowd) == (None, None, 0, 1)
+    assert (trust.ringers, trust.snapshot, trust.audit_ppm, trust.crowd) == (None, None, 100_000, 1)
     assert (draft.ringers, draft.ringers_secret) == ((), b"")
     assert draft.terms()["stop"] == "quorum"
     assert (draft.terms()["quorum"], draft.terms()["ringers"]) == (2, 0)

@@ -30,6 +30,7 @@ model = "{DIGITS / "digits.onnx"}"
 inputs = ["{DIGITS / "digits.npz"}"]
 split = "0:200"
 quorum = 1
+audit = 0
 
 [expect]
 within_s = 120

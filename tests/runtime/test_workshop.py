@@ -169,17 +169,17 @@ async def test_a_job_says_when_the_quota_keeps_its_blobs_out(
 
 
 @guarded()
-async def test_a_pause_and_the_share_hold_for_units_of_own_jobs_too(packs: FilePacks) -> None:
+async def test_a_pause_does_not_hold_up_the_audits_of_own_jobs(packs: FilePacks) -> None:
     async with bench(packs) as there:
         await there.open(job_of(packs, INPUT, publisher=ME), OWN_JOB)
         await there.open(job_of(packs, INPUT))
         there.act(SetPaused(True))
         for job in (OWN_JOB, JOB):
             there.act(Execute(job, 0, ()))
-        await trio.testing.wait_all_tasks_blocked(0.02)
-        assert there.own.started == there.sandbox.started == []
+        assert (await there.next(UnitExecuted)).job == OWN_JOB
+        assert there.sandbox.started == []
         there.act(SetPaused(False))
-        assert {(await there.next(UnitExecuted)).job for _ in range(2)} == {OWN_JOB, JOB}
+        assert (await there.next(UnitExecuted)).job == JOB
 
 
 @guarded()

@@ -268,10 +268,10 @@ class Judge(msgspec.Struct):
             return ""
         if number in settlement.stuck:
             return "needed"
-        affordable = self.optional < plan.optional_checks(settlement.manifest.units)
+        limit = plan.optional_checks(settlement.manifest.units)
         if unit.certificate is None:
             split = unit.votes_against and unit.used > settlement.of_newcomers
-            return "optional" if split and affordable else ""
+            return "optional" if split and self.optional < limit else ""
         disputing = []
         trial = self.dissent.get(number)
         if trial is not None and trial.digest == unit.certificate.digest:
@@ -286,7 +286,9 @@ class Judge(msgspec.Struct):
             return "needed"
         alarmed = self.lots.audit_ppm and (settlement.excluded or self.tally.wrong)
         untested = alarmed and not any(map(self.conduct.proven, unit.voters_for))
-        return "optional" if (disputing or untested) and affordable else ""
+        if not disputing:  # a quarter is kept for disputes, each of which exposes somebody
+            limit = limit * 3 // 4 if untested else 0
+        return "optional" if self.optional < limit else ""
 
     def _foreign(self, peer: PeerId, context: Context) -> bool:
         """Whether a peer says that it has another numeric class than this node."""
@@ -347,7 +349,10 @@ class Judge(msgspec.Struct):
         """Whether no further result can be expected to join the lot."""
         if settlement.count("open") or settlement.count("contested"):
             return False
-        return len(self.reviewed) == settlement.count("certified") or self.stalls.idle
+        # An output that is lost and cannot be made here must not hold up all the others.
+        unlisted = [settlement.units[n] for n in self.unable if n not in self.reviewed]
+        lost = [u for u in unlisted if u.certificate and u.certificate.digest not in self.here]
+        return len(self.reviewed) + len(lost) == settlement.count("certified")
 
     def _may_take_over(self, number: int) -> bool:
         return not (number in self.unable or number in self.audited or self._under_way(number))

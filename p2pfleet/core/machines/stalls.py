@@ -21,10 +21,9 @@ QUEUE_MAX = 1_024
 
 
 class Stalls(msgspec.Struct):
-    """The units to take over, the next one last; ``idle`` while no volunteer works on the job."""
+    """The units to take over, the next one last."""
 
     queue: list[int] = []
-    idle: bool = False
     look_at: Millis = Millis(0)
 
     def look(
@@ -47,13 +46,12 @@ class Stalls(msgspec.Struct):
         if now < self.look_at:
             return
         self.look_at = Millis(now + LOOK_MS)
-        self.queue, self.idle = [], False
+        self.queue = []
         if now - settlement.active_at < STALLED_MS:
             return
         if any(settlement.flying(number, now, counts) for number in settlement.begun):
             settlement.active_at = now
             return
-        self.idle = True
         found = {*lost(), *(n for n in settlement.begun if _hopeless(settlement, n))}
         if not found and deserted():
             units = settlement.units

@@ -17,7 +17,7 @@ AUDITS_MIDSIZE = 84
 """Audits between those two sizes: two lots that keep the expected error of the job under 1 %."""
 LOT_BLOCKS_MAX = 56
 """37 blocks hold one attempt to 1 % of a lot; 56 also cover further attempts after a finding."""
-OPTIONAL_MIN = 8
+OPTIONAL_MIN = 16
 OPTIONAL_PERCENT = 8
 
 

@@ -177,6 +177,8 @@ def _excluded(node: Node, event: ev.ExcludedReceived, now: Millis) -> list[Effec
         return []
     outcome = deciding.exclude(job.settlement, event.peers, now, counts(job, node.standing))
     job.volunteer.rescan_at = None
+    if node.me in event.peers:
+        job.reason = "its publisher excluded this node: its answers differed from the publisher's"
     return [*rows(job, outcome), *node.advance(job, now)]
 
 

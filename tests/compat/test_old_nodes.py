@@ -1,0 +1,68 @@
+"""Real nodes of release 0.1.0, taken from the git history, beside nodes of this code."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import subprocess
+import tarfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from tests.e2e.local import COMMAND, affine_model, inputs
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
+
+RELEASE = "163c5ea"
+CHECKOUT = Path(__file__).parents[2]
+UNITS = 60
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("release")
+    archive = subprocess.run(
+        ["git", "archive", RELEASE], cwd=CHECKOUT, capture_output=True, check=True
+    )
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        files.extractall(folder, filter="data")
+    return folder
+
+
+def run(code: Path, *arguments, codes=(0,)) -> str:
+    done = subprocess.run(
+        [*COMMAND, *map(str, arguments)],
+        env=os.environ | {"PYTHONPATH": str(code)},
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
+    assert done.returncode in codes, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize("released", ["publisher", "volunteers"])
+def test_a_job_with_a_liar_completes_across_versions(old, released, tmp_path):
+    publisher, volunteers = (old, CHECKOUT) if released == "publisher" else (CHECKOUT, old)
+    # A publisher of 0.1.0 does not audit, so it stands one liar only.
+    liars = 1 if released == "publisher" else 2
+    model, files = affine_model(tmp_path / "model.onnx"), inputs(tmp_path / "in", UNITS)
+    net, results, data = tmp_path / "net", tmp_path / "results", tmp_path / "data"
+    run(volunteers, "testnet", "up", "--nodes", 5, "--liars", liars, "--dir", net)
+    try:
+        run(
+            publisher, "submit", model, *files, "--network", net / "network.toml",
+            "--data-dir", data, "--output", results,
+        )  # fmt: skip
+    finally:
+        run(volunteers, "testnet", "down", "--dir", net)
+    report = json.loads((results / "report.json").read_text())
+    assert ("basis" in report) == (released == "volunteers"), "the intended version published"
+    outputs = [np.load(path)["y"] for path in sorted((results / "outputs").iterdir())]
+    assert len(outputs) == UNITS
+    assert all(np.all(np.abs(each) <= 1) for each in outputs), "a liar's bytes are no tanh"
+    run(CHECKOUT, "verify", results, "--data-dir", data, codes=(0,) if "basis" in report else (3,))
