@@ -105,7 +105,8 @@ def sim(
 
     SCENARIO is a file, or the name of one of those in testnet/scenarios, or 'all'. The same
     scenario and seed give the same run, told by its trace hash. Exits with 1 if anything that must
-    hold did not; then the seed's story is printed, and how to run it again.
+    hold did not; then the seed's story is printed, and how to run it again. A bound on the
+    mean share of wrong results passes only with as many --seeds as the scenario asks for.
 
     A SCENARIO of the kind "fleet" is a fleet of parked cars on paper: statistics, no simulator.
     """
@@ -131,6 +132,9 @@ def sim(
         return
     if vehicles is not None:
         raise click.UsageError("--vehicles is about a fleet on paper, such as: sim fleet.")
+    import msgspec
+
+    from p2pfleet.sim.rates import wrong_rate
     from p2pfleet.sim.run import simulate
 
     # A run makes much and leaves no cycles until it ends: looking for them often is a twentieth of
@@ -141,6 +145,7 @@ def sim(
     runs: list[dict[str, Any]] = []
     lines: list[str] = []
     hashes: list[str] = []
+    rates = []
     events = core_events = 0
     spent = 0.0
     plans = _scenarios(scenario, output)
@@ -151,7 +156,7 @@ def sim(
             output.note(f"{count} of {len(plans)} scenarios are done, about {duration(left)} left")
         if story is not None:
             lines += _told(plan, seed, story, job)
-        rows = []
+        outcomes = []
         for number in range(seed, seed + seeds):
             before = time.process_time()
             outcome = simulate(plan, number)
@@ -160,15 +165,18 @@ def sim(
             core_events += outcome.core_events
             hashes.append(f"{plan.name} {number} {outcome.trace}")
             runs.append(_document(outcome))
-            rows.append(_row(outcome))
+            outcomes.append(outcome)
             if not outcome.held:
                 output.note(f"{plan.name}, seed {number}: something that must hold did not")
                 lines += _failure(plan, path, outcome)
-        lines += ["", f"{plan.name}: {plan.about}", *table(_HEADINGS, rows)]
+        lines += ["", f"{plan.name}: {plan.about}", *table(_HEADINGS, [*map(_row, outcomes)])]
+        if (wrong := wrong_rate(plan, outcomes)) is not None:
+            rates.append(wrong)
+            lines.append(str(wrong))
     if traces is not None:
         _write(traces, hashes)
     rate = events / max(spent, 1e-9)
-    held = all(run["held"] for run in runs)
+    held = all(run["held"] for run in runs) and all(each.held is not False for each in rates)
     lines += [
         "",
         f"{len(runs)} runs, {events} simulated events ({core_events} of them into a core) "
@@ -176,6 +184,7 @@ def sim(
         "Everything that must hold held." if held else "NOT everything that must hold held.",
     ]
     document = {"held": held, "runs": runs, "events": events, "events_a_second": round(rate)}
+    document["rates"] = msgspec.to_builtins(rates)
     output.result(document, lines[1:] if lines[0] == "" else lines)
     if not held:
         raise SystemExit(ExitCode.FAILED)

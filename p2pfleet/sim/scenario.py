@@ -176,14 +176,28 @@ class Fault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What must hold: wrong results settled and units failed at most, and by when all is over.
+    """What must hold.
 
-    ``within_ms`` counts from the end of the last fault (or from the publication of the last job).
+    Attributes:
+        wrong_settled_max: Wrong results settled in one run. By default 0, or unlimited if
+            ``wrong_share_max`` is given.
+        wrong_share_max: The mean share of units settled wrong, over all seeds (``sim/rates``).
+        seeds_min: How many seeds that mean needs to pass.
+        failed_max: Units failed in one run.
+        within_ms: Time from the end of the last fault, or the last publication, to the end.
     """
 
-    wrong_settled_max: Annotated[int, Meta(ge=0, le=UNITS_MAX)] = 0
+    wrong_settled_max: Annotated[int, Meta(ge=0, le=UNITS_MAX)] | None = None
+    wrong_share_max: Share | None = None
+    seeds_min: Annotated[int, Meta(ge=1, le=10_000)] = 20
     failed_max: Annotated[int, Meta(ge=0, le=UNITS_MAX)] = 0
     within_ms: Annotated[int, Meta(ge=1_000, le=DAY_MS)] = 600_000
+
+    def allows(self, wrong: int) -> bool:
+        """Whether a single run may settle this many wrong results."""
+        if self.wrong_settled_max is None:
+            return not wrong or self.wrong_share_max is not None
+        return wrong <= self.wrong_settled_max
 
 
 class Scenario(msgspec.Struct, frozen=True):

@@ -70,7 +70,8 @@ class Safety(Checker):
             self.violated(machine.name, "settled without its output", job, row.unit)
         if not self._right(job, row.unit, certificate.digest):
             self.wrong[key] = True
-            if len(self.wrong) == self.cluster.scenario.expect.wrong_settled_max + 1:
+            allows = self.cluster.scenario.expect.allows
+            if allows(len(self.wrong) - 1) and not allows(len(self.wrong)):
                 self.violated(machine.name, "a wrong result was settled", job, row.unit)
 
     def _right(self, job: JobId, unit: int, digest: Digest) -> bool:
