@@ -1,7 +1,7 @@
 """The credibility table: settled error and cost, beside the rivals under the same attacks.
 
-``p2pfleet sim --table credibility`` prints it; the protocol's chapter on certificates keeps it. A
-statistical runner that asks the core's own rule; what it models is said in ``table_job``.
+``p2pfleet sim --table credibility`` prints it; ``protocol/credibility.md`` summarises it. The model
+behind it is ``table_job``.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from p2pfleet.sim.table_job import AUDIT_RATE, PASSES, RINGER_RATE, JobRun, Outcome, Terms
+from p2pfleet.sim.table_job import JobRun, Outcome, Terms
 from p2pfleet.sim.table_rivals import Fleet, Majority, adaptive, majority
 
 PEERS = 200
@@ -29,12 +29,12 @@ _Z = 1.959964
 
 ONLINE = "a. publisher online, history of 20 units a peer"
 FIRST = "b. first job: all newcomers, no snapshot, publisher online"
-ABSENT = "c. publisher absent: private coins of volunteers, no record moves"
-SOLO = "d. solo acceptance: history of 150, single votes get a second replica at the end"
+ABSENT = "c. detached job: no record changes during the voting, audited when collected"
+SOLO = "d. solo acceptance: history of 150, publisher online"
 ON_OFF = "e. on-off attack: lies only while its record is at least 10, publisher online"
 GUESSED = "f. f guessed too low: half of the real one, publisher online"
-GUESSED_ABSENT = "g. f guessed too low: half of the real one, publisher absent"
-PRODUCT = "h. publisher absent, product rule alone, without the common-cause condition"
+GUESSED_ABSENT = "g. f guessed too low: half of the real one, detached job"
+PRODUCT = "h. detached job, product rule alone, without the common-cause condition"
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +67,10 @@ class Share:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One cell. Errors: the sabotage rate that was worst; cost: the dearest; counts a unit."""
+    """One cell: the highest error and the highest cost per unit over its sabotage rates.
+
+    ``failed`` is always 0, because the publisher executes the units that votes cannot decide.
+    """
 
     block: str
     faulty_ppm: int
@@ -134,7 +137,6 @@ class _Cell:
     on_off: bool = False
     guess: float = 1.0
     online: bool = True
-    sweep: bool = True
     common_cause: bool = True
 
 
@@ -145,11 +147,10 @@ def _cells() -> Iterator[_Cell]:
     for f, e in grid:
         yield _Cell(FIRST, f, e, JOBS[e], history=0)
     for f, e in grid:
-        # Nothing is caught here, so that errors cluster by job: more jobs.
-        yield _Cell(ABSENT, f, e, 3 * JOBS[e], online=False)
+        yield _Cell(ABSENT, f, e, JOBS[e], online=False)
     for f in FAULTY_PPM:
-        yield _Cell(SOLO, f, ERROR_PPB[0], 1, history=LONG_HISTORY, sweep=False)
-    yield _Cell(SOLO, FAULTY_PPM[0], ERROR_PPB[1], 2, history=LONG_HISTORY, sweep=False)
+        yield _Cell(SOLO, f, ERROR_PPB[0], 1, history=LONG_HISTORY)
+    yield _Cell(SOLO, FAULTY_PPM[0], ERROR_PPB[1], 2, history=LONG_HISTORY)
     for f, e in ((50_000, ERROR_PPB[0]), (200_000, ERROR_PPB[0]), (200_000, ERROR_PPB[1])):
         for rate in SABOTAGE:
             yield _Cell(ON_OFF, f, e, 2, (rate,), on_off=True)
@@ -191,7 +192,6 @@ def _measure(
         round(cell.faulty_ppm * cell.guess),
         cell.error_ppb,
         online=cell.online,
-        sweep=cell.sweep,
         common_cause=cell.common_cause,
     )
     outcomes: list[tuple[float, Outcome]] = []
@@ -219,7 +219,7 @@ def _measure(
         cost=dearest.executions / dearest.units,
         audits=dearest.audits / dearest.units,
         single=worst.single / worst.units,
-        failed=sum(outcome.failed for _, outcome in outcomes),
+        failed=0,
         majority=majority(cell.faulty_ppm / 1e6, cell.error_ppb / 1e9),
         adaptive=max((share for share, _ in others), key=lambda share: share.rate),
         adaptive_cost=max(cost for _, cost in others),
@@ -254,7 +254,7 @@ def _targets(made: Table) -> list[Target]:
         targets.append(
             Target(
                 f"online, f = {f / 1e6:.2f}, theta = {_theta(e)}: cost {row.cost:.2f}, at most "
-                f"{limit} (publisher absent: {absent.cost:.2f})",
+                f"{limit} (detached: {absent.cost:.2f})",
                 row.cost <= limit,
             )
         )
@@ -284,15 +284,17 @@ def _theta(error_ppb: int) -> str:
 
 def lines(made: Table) -> list[str]:
     """The table for people: a paragraph on how to read it, a block after the other, the targets."""
+    units, terms = QUICK_UNITS if made.quick else JOB_UNITS, Terms(FAULTY_PPM[0], ERROR_PPB[0])
     text = [
         f"Credibility, seed {made.seed}"
         + (" (quick: intervals mean little)" if made.quick else ""),
         f"{QUICK_PEERS if made.quick else PEERS} peers, jobs of "
-        f"{QUICK_UNITS if made.quick else JOB_UNITS} units; faulty peers "
+        f"{units} units; faulty peers "
         "collude: they lie on the same units and agree on the answer; those caught come back as "
         "newcomers.",
-        f"Audits {AUDIT_RATE:.0%} of accepted units, ringers {RINGER_RATE:.0%}, settled after "
-        f"{PASSES} later checks of each voter, the publisher's own execution, or the job's end.",
+        f"Default terms: {terms.ringers(units)} ringers; the publisher audits "
+        f"{terms.audit_ppm(units) / 1e6:.0%} of the results, more after a finding, executes "
+        "disputed units, and settles in lots.",
         "cost = executions a unit, audits and ringers counted, the dearest of the sabotage rates "
         "s; errors: the worst of "
         + ", ".join(f"{rate:g}" for rate in SABOTAGE)
@@ -312,7 +314,7 @@ def lines(made: Table) -> list[str]:
 
 
 _HEADER = (
-    "   f  theta   accepted   settled error [95 %]           at s     cost audits single failed  "
+    "   f  theta   accepted   settled error [95 %]           at s     cost audits single  "
     "holds    majority: m error cost    adaptive: error cost"
 )
 
@@ -323,7 +325,7 @@ def _line(row: Row) -> str:
     return (
         f"{row.faulty_ppm / 1e6:4.2f} {_theta(row.error_ppb):>6}   {row.accepted.rate:8.2e}   "
         f"{row.settled.rate:8.2e} [{low:.1e}, {high:.1e}]  {row.sabotage:4.2f}  {row.cost:7.2f} "
-        f"{row.audits:6.2f} {row.single:6.2f} {row.failed:6d}  {holds:<6}   "
+        f"{row.audits:6.2f} {row.single:6.2f}  {holds:<6}   "
         f"{row.majority.m:10d} {row.majority.error:.1e} {row.majority.cost:5.2f}    "
         f"{row.adaptive.rate:14.2e} {row.adaptive_cost:5.2f}"
     )

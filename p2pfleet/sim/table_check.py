@@ -1,18 +1,22 @@
-"""Cells of the credibility table once more, in the full simulator: machines, network and all.
+"""Run cells of the credibility table in the full simulator (``sim --table credibility --check``).
 
-``p2pfleet sim --table credibility --check``. The table's statistical model knows of no claims that
-cross, no windows, no newcomers who wait; this shows what they cost, and that as little wrong is
-settled. A few hundred units tell nothing of errors below a percent, but all of costs.
+A cell passes if every checker holds and the mean share of wrong settled results is at most
+1 - theta. Costs are reported with their standard errors and get no verdict: the model leaves out
+the replicas that concurrent claims add, so the two are not expected to be equal.
 """
 
 from __future__ import annotations
 
+import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from statistics import fmean, stdev
 
+from p2pfleet.sim.rates import wrong_rate
 from p2pfleet.sim.run import simulate
 from p2pfleet.sim.scenario import (
+    Adversary,
     ClockQuality,
     DiskQuality,
     Expectation,
@@ -22,44 +26,46 @@ from p2pfleet.sim.scenario import (
     Scenario,
 )
 from p2pfleet.sim.table import HISTORY, Share
-from p2pfleet.sim.table_job import AUDIT_RATE, RINGER_RATE, JobRun, Outcome, Terms
+from p2pfleet.sim.table_job import JobRun, Terms
 from p2pfleet.sim.table_rivals import Fleet
 
-PEERS = 20
-UNITS = 300
-SEEDS = 2
-QUICK_UNITS = 100
-QUICK_SEEDS = 1
+PEERS = 10
+UNITS = 100
+SEEDS = 20
+QUICK_SEEDS = 3
 MODEL_JOBS = 100
-CELLS = ((200_000, 10_000_000), (50_000, 10_000_000))
-SABOTAGE = (0.3, 1.0)
-COST_RATIO_MAX = 1.5
-"""How much dearer than the model the full protocol may be before something is amiss in either."""
+CELLS = ((200_000, 10_000_000), (100_000, 10_000_000))
+SABOTAGE = (0.05, 0.3)
+"""Peers that always lie have no record after the history, and are exposed at once."""
 
 
 @dataclass(frozen=True, slots=True)
 class Compared:
-    """One cell in both: ``costs`` are executions a unit, audits and ringers counted."""
+    """One cell in the model and in the full simulator.
+
+    Costs are executions per unit, audits and ringers included; each ``_error`` is the standard
+    error of that mean over jobs. ``held``: no checker found a violation in any run.
+    ``within_theta``: the mean share of wrong settled results is at most 1 - theta.
+    """
 
     faulty_ppm: int
     error_ppb: int
     sabotage: float
     model: Share
     model_cost: float
+    model_cost_error: float
     full: Share
     full_cost: float
+    full_cost_error: float
     audits: float
     failed: int
     held: bool
+    within_theta: bool
 
     @property
     def agrees(self) -> bool:
-        """Whether everything held, no more is wrong than accepted, and the cost is near."""
-        return (
-            self.held
-            and self.full.interval[0] <= self.error_ppb / 1e9
-            and self.full_cost <= COST_RATIO_MAX * self.model_cost
-        )
+        """Whether the cell passes."""
+        return self.held and self.within_theta
 
 
 @dataclass(slots=True)
@@ -73,59 +79,68 @@ class CrossCheck:
 
     @property
     def agrees(self) -> bool:
-        """Whether each of them does."""
+        """Whether every cell passes."""
         return all(cell.agrees for cell in self.cells)
 
 
 def cross_check(seed: int, quick: bool, progress: Callable[[str], None]) -> CrossCheck:
-    """Run the cells in both; the same seed gives the same answer on every machine."""
-    made = CrossCheck(seed, QUICK_UNITS if quick else UNITS, QUICK_SEEDS if quick else SEEDS)
+    """Run every cell; the same seed gives the same answer on every machine."""
+    made = CrossCheck(seed, UNITS, QUICK_SEEDS if quick else SEEDS)
+    seeds = range(seed, seed + made.seeds)
     for faulty_ppm, error_ppb in CELLS:
         for rate in SABOTAGE:
             progress(f"f = {faulty_ppm / 1e6:g}, s = {rate:g}, in the full simulator")
-            fleet = Fleet(PEERS, made.units, faulty_ppm, rate, HISTORY)
-            made.cells.append(_compare(fleet, error_ppb, made))
+            fleet = Fleet(PEERS, UNITS, faulty_ppm, rate, HISTORY)
+            made.cells.append(compare(fleet, Terms(faulty_ppm, error_ppb), seeds))
     return made
 
 
-def _compare(fleet: Fleet, error_ppb: int, made: CrossCheck) -> Compared:
-    model = Outcome()
-    for job in range(MODEL_JOBS):
-        name = f"{made.seed}/check/{fleet.faulty_ppm}/{error_ppb}/{fleet.sabotage}/{job}"
-        model.add(JobRun(fleet, Terms(fleet.faulty_ppm, error_ppb), random.Random(name)).run())  # noqa: S311
-    wrong = failed = executions = audits = 0
-    held = True
-    for number in range(made.seed, made.seed + made.seeds):
-        chance = random.Random(f"{number}/history/{fleet.faulty_ppm}/{fleet.sabotage}")  # noqa: S311
-        ringers = max(1, round(RINGER_RATE * fleet.units))
-        outcome = simulate(_scenario(fleet, error_ppb, ringers, chance), number)
-        wrong += outcome.wrong
-        failed += outcome.failed
-        executions += outcome.executions + ringers
-        audits += outcome.audits
-        held = held and outcome.held
-    units = made.seeds * fleet.units
+def compare(fleet: Fleet, terms: Terms, seeds: range) -> Compared:
+    """Run one cell in the model, and in the full simulator under two or more ``seeds``."""
+    cell = f"{fleet.faulty_ppm}/{terms.error_ppb}/{fleet.sabotage}"
+    model = [
+        JobRun(fleet, terms, random.Random(f"{seeds[0]}/check/{cell}/{job}")).run()  # noqa: S311
+        for job in range(MODEL_JOBS)
+    ]
+    scenarios = [
+        _scenario(fleet, terms, len(seeds), random.Random(f"{seed}/history/{cell}"))  # noqa: S311
+        for seed in seeds
+    ]
+    full = list(map(simulate, scenarios, seeds))
+    rate = wrong_rate(scenarios[0], full)
+    assert rate is not None
+    units = fleet.units
+    model_costs = [run.executions / units for run in model]
+    full_costs = [(run.executions + terms.ringers(units)) / units for run in full]
     return Compared(
         faulty_ppm=fleet.faulty_ppm,
-        error_ppb=error_ppb,
+        error_ppb=terms.error_ppb,
         sabotage=fleet.sabotage,
-        model=Share(model.settled_wrong, model.units),
-        model_cost=model.executions / model.units,
-        full=Share(wrong, units),
-        full_cost=executions / units,
-        audits=audits / units,
-        failed=failed,
-        held=held,
+        model=Share(sum(run.settled_wrong for run in model), len(model) * units),
+        model_cost=fmean(model_costs),
+        model_cost_error=_standard_error(model_costs),
+        full=Share(sum(run.wrong for run in full), len(full) * units),
+        full_cost=fmean(full_costs),
+        full_cost_error=_standard_error(full_costs),
+        audits=fmean(run.audits / units for run in full),
+        failed=sum(run.failed for run in full),
+        held=all(run.held for run in full),
+        within_theta=bool(rate.held),
     )
 
 
-def _scenario(fleet: Fleet, error_ppb: int, ringers: int, chance: random.Random) -> Scenario:
-    """The cell as a scenario; what each peer has passed before stands on the publisher's disk."""
+def _standard_error(values: Sequence[float]) -> float:
+    return stdev(values) / math.sqrt(len(values))
+
+
+def _scenario(fleet: Fleet, terms: Terms, seeds: int, chance: random.Random) -> Scenario:
+    """Return the cell as a scenario, with each peer's history in the publisher's records."""
     peers = zip(fleet.faulty(), fleet.records(chance), strict=True)
+    adversary: Adversary = "on-off" if fleet.on_off else "sybil"
     volunteers = tuple(
         MachineKind(
             name=f"peer{number}",
-            adversary="colluder" if faulty else "",
+            adversary=adversary if faulty else "",
             rate=fleet.sabotage,
             ring="ring",
             history=passed,
@@ -135,12 +150,10 @@ def _scenario(fleet: Fleet, error_ppb: int, ringers: int, chance: random.Random)
     job = JobPlan(
         publisher="publisher-0",
         units=fleet.units,
-        confidence=1 - error_ppb / 1e9,
-        assume_faulty=fleet.faulty_ppm / 1e6,
-        audit=AUDIT_RATE,
-        ringers=ringers,
-        crowd=fleet.peers,
-        replicas_max=fleet.peers,
+        confidence=1 - terms.error_ppb / 1e9,
+        assume_faulty=terms.assumed_ppm / 1e6,
+        audit=terms.audit_ppm(fleet.units) / 1e6,
+        ringers=terms.ringers(fleet.units),
     )
     return Scenario(
         name="check",
@@ -151,35 +164,31 @@ def _scenario(fleet: Fleet, error_ppb: int, ringers: int, chance: random.Random)
         machines=(MachineKind(name="publisher", slots=0), *volunteers),
         jobs=(job,),
         faults=(),
-        # What is settled wrongly is counted, and judged by its share.
-        expect=Expectation(wrong_settled_max=fleet.units),
+        expect=Expectation(wrong_share_max=terms.error_ppb / 1e9, seeds_min=seeds),
     )
 
 
 def lines(made: CrossCheck) -> list[str]:
-    """The comparison for people."""
-    text = [
+    """Format the comparison as text."""
+    return [
         f"The table's model beside the full simulator, seed {made.seed}",
         f"{PEERS} peers with a history of {HISTORY} units each, publisher online; jobs of "
         f"{made.units} units, {MODEL_JOBS} in the model and {made.seeds} in the full simulator; "
         "faulty peers collude and lie on the share s.",
-        "cost = executions a unit, audits and ringers counted; in brackets the 95 % interval.",
+        "cost = executions per unit, audits and ringers included, with its standard error.",
         "",
-        "   f  theta    s   model: settled error  cost   full: settled error [95 %]         cost "
-        "audits failed   full/model",
+        "   f  theta    s   model: wrong          cost   full: wrong          cost audits failed",
+        *map(_line, made.cells),
+        "",
+        f"{'Passed' if made.agrees else 'FAILED'}: in the full simulator every checker must hold, "
+        "and at most 1 - theta of the results may be wrong. Costs are not judged.",
     ]
-    text += [_line(cell) for cell in made.cells]
-    verdict = "They agree" if made.agrees else "They do NOT agree"
-    bound = f"no more wrong than theta allows, at {COST_RATIO_MAX:g} times the cost at most"
-    return [*text, "", f"{verdict}: everything held, {bound}."]
 
 
 def _line(cell: Compared) -> str:
-    low, high = cell.full.interval
-    ratio = cell.full_cost / cell.model_cost
     return (
         f"{cell.faulty_ppm / 1e6:4.2f} {1 - cell.error_ppb / 1e9:6g} {cell.sabotage:4.2f}   "
-        f"{cell.model.rate:20.1e} {cell.model_cost:5.2f}   {cell.full.rate:.1e} "
-        f"[{low:.1e}, {high:.1e}]  {cell.full_cost:9.2f} {cell.audits:6.2f} {cell.failed:6d}   "
-        f"{ratio:10.2f}{'' if cell.agrees else '  NO'}"
+        f"{cell.model.rate:12.2%}  {cell.model_cost:4.2f} +- {cell.model_cost_error:4.2f}   "
+        f"{cell.full.rate:11.2%}  {cell.full_cost:4.2f} +- {cell.full_cost_error:4.2f} "
+        f"{cell.audits:6.2f} {cell.failed:6d}{'' if cell.agrees else '  FAILED'}"
     )

@@ -193,7 +193,7 @@ def test_without_faulty_peers_on_the_move_a_job_costs_its_votes_and_its_audits()
     fleet = Fleet(40, 1000, TWENTIETH, 0.0, history=20)
     outcome = JobRun(fleet, Terms(TWENTIETH, PER_MILLE), random.Random(1)).run()
     assert outcome.settled_wrong == outcome.accepted_wrong == outcome.reopened == 0
-    assert outcome.executions == 2 * 1000 + outcome.audits + 2 * outcome.ringers
+    assert outcome.executions == 2 * 1000 + outcome.audits + outcome.ringers
 
 
 def test_what_a_caught_cheat_had_given_is_reopened_before_it_settles() -> None:
@@ -201,7 +201,7 @@ def test_what_a_caught_cheat_had_given_is_reopened_before_it_settles() -> None:
     ours = JobRun(fleet, Terms(TWENTIETH, PER_CENT), random.Random(2)).run()
     rival = adaptive(fleet, random.Random(2))
     assert ours.accepted_wrong > 0
-    assert ours.reopened >= ours.accepted_wrong
+    assert ours.reopened >= ours.accepted_wrong - ours.settled_wrong > 0
     assert ours.settled_wrong * 10 < rival.wrong
 
 
