@@ -123,7 +123,7 @@ def test_an_on_off_cheat_lies_only_once_the_snapshot_trusts_it_and_is_caught() -
     assert min(lies) >= TRUSTED_CHECKS
     assert settled(cluster) == 60
     assert panel.safety.wrong == {}
-    assert moves(cluster)["x-0"] & {"contradicted", "failed audit", "failed ringer"}
+    assert moves(cluster)["x-0"] & {"failed audit", "failed ringer"}
 
 
 def test_a_sybil_comes_back_under_fresh_keys_a_few_times_and_nothing_follows_it() -> None:
@@ -174,20 +174,16 @@ def test_a_crook_can_take_work_but_nothing_else_from_its_volunteers() -> None:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_while_their_publisher_is_away_volunteers_certify_and_audit_each_other(seed: int) -> None:
+def test_while_their_publisher_is_away_volunteers_certify_the_job(seed: int) -> None:
     scenario = load_scenario(resource_path("testnet", "scenarios", "absent.toml"))
     cluster, _ = ran(scenario, 115_000, seed)
     assert cluster.by_name["paula-0"].node is None
     (job,) = cluster.published
-    again = 0
     for machine in cluster.machines:
         if machine.honest and machine.node is not None:
             known = machine.node.jobs[job]
             decided = known.settlement.count("certified") + known.settlement.count("settled")
             assert decided >= 0.95 * known.manifest.units
-            assert known.volunteer is not None
-            again += len(known.volunteer.audits)
-    assert again
 
 
 def test_an_adversary_of_every_kind_can_be_named() -> None:

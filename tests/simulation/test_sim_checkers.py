@@ -20,7 +20,8 @@ def found(outcome: Outcome) -> set[str]:
 
 
 def test_colluders_in_the_majority_are_seen_to_settle_wrong_results() -> None:
-    outcome = simulate(world(machines=with_adversary("colluder", 8)), 1)
+    jobs = [{"publisher": "paula-0", "units": 20, "audit": 0.0}]
+    outcome = simulate(world(machines=with_adversary("colluder", 8), jobs=jobs), 1)
     assert outcome.wrong > 0
     assert "safety" in found(outcome)
 

@@ -51,7 +51,12 @@ def test_every_mistake_in_a_scenario_is_reported_at_once() -> None:
     [
         ({"jobs": []}, "there is none"),
         ({"jobs": [{"publisher": "nobody", "units": 1}]}, "no machine is called 'nobody'"),
-        ({"jobs": [{"publisher": "paula-0", "units": 1, "quorum": 9}]}, "less than the quorum"),
+        (
+            {"jobs": [{"publisher": "paula-0", "units": 1, "quorum": 9, "replicas_max": 8}]},
+            "less than the quorum",
+        ),
+        ({"expect": {"wrong_share_max": 1.5}}, "expect.wrong_share_max"),
+        ({"expect": {"seeds_min": 0}}, "expect.seeds_min"),
         ({"machines": [{"name": "paula"}, {"name": "paula"}]}, "the same name"),
         ({"machines": [{"name": "paula"}, {"name": "v", "count": 512}]}, "more than 512"),
         ({"faults": [{"kind": "crash", "machines": "w"}]}, "no kind is called 'w'"),

@@ -9,8 +9,11 @@ import sys
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
+from p2pfleet.core.machines.judge import Judge
 from p2pfleet.resources import resource_path
+from p2pfleet.sim.rates import wrong_rate
 from p2pfleet.sim.run import simulate
 from p2pfleet.sim.scenario import is_simulation, load_scenario
 
@@ -29,11 +32,37 @@ def test_what_a_scenario_says_must_hold_does(name: str, seed: int) -> None:
     scenario = load_scenario(SIMULATIONS[name])
     outcome = simulate(scenario, seed)
     assert outcome.violations == ()
+    rate = wrong_rate(scenario, [outcome])
+    assert rate is None or rate.held is not False
     crooks = {kind.name for kind in scenario.machines if kind.adversary}
     honest = [job for job in scenario.jobs if job.publisher.rpartition("-")[0] not in crooks]
     # What becomes of the units of a publisher that cheats is nobody's loss.
     assert outcome.settled + outcome.failed >= sum(job.units for job in honest)
     assert len(honest) < len(scenario.jobs) or outcome.settled + outcome.failed == outcome.units
+
+
+@pytest.mark.parametrize(
+    ("name", "terms"), [("squatter", {"lease_ms": 90_000}), ("staller", {"window_ms": 30_000})]
+)
+def test_a_stalling_scenario_fails_if_units_are_held_longer(name: str, terms: dict) -> None:
+    scenario = load_scenario(SIMULATIONS[name])
+    outcome = simulate(replace(scenario, jobs=(replace(scenario.jobs[0], **terms),)), 1)
+    assert {violation.checker for violation in outcome.violations} == {"liveness"}
+
+
+def test_the_failer_scenario_fails_if_the_publisher_believes_failure_reports(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    review = Judge.review
+
+    def credulous(self, settlement, number, context):
+        self.unable.update(dict.fromkeys(settlement.stuck, True))
+        return review(self, settlement, number, context)
+
+    monkeypatch.setattr(Judge, "review", credulous)
+    outcome = simulate(load_scenario(SIMULATIONS["failer"]), 1)
+    assert outcome.failed > 0
+    assert not outcome.held
 
 
 def test_the_order_of_pythons_sets_changes_no_bit_of_a_trace(tmp_path: Path) -> None:
