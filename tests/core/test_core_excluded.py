@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from core_bench import executed_units, only, working
+from core_bench import execute, executed_units, only, working
 from core_samples import ALICE, BAD, BOB, CAROL, PAULA, Poll
 from test_core_commit_reveal import committed
 
@@ -26,13 +26,16 @@ def test_an_exclusion_for_an_unknown_job_is_ignored() -> None:
     assert only(ef.Report, bench.tell(ev.ExcludedReceived(BOB, JobId(bytes(32)), (CAROL,)))) == []
 
 
-def test_a_volunteer_reopens_what_excluded_peers_certified_or_failed() -> None:
+def test_a_volunteer_reopens_what_excluded_peers_failed_and_what_is_wanted() -> None:
     bench, job = working(units=2, effort=Effort(budget=4))
     poll = Poll(job.job)
     bench.hear(*poll.closed({who: {0: BAD} for who in (BOB, CAROL)}))
     bench.hear(*(poll[who].says(Claim((1,)), Failure(1, 0, "no")) for who in (BOB, CAROL)))
     assert [bench.state(0), bench.state(1)] == ["certified", "failed"]
     told = bench.tell(ev.ExcludedReceived(PAULA, job.job, tuple(sorted((BOB, CAROL)))))
+    told += bench.wait(2_000)
+    assert executed_units(told) == [1], "the publisher may have settled unit 0 long ago"
+    told += [*bench.tell(ev.WantedReceived(PAULA, job.job, (0,))), *execute(bench, job, 1)]
     told += bench.wait(2_000)
     assert [bench.state(0), bench.state(1)] == ["open", "open"]
     assert sorted(executed_units(told)) == [0, 1], "and the budget that they spent is free again"

@@ -275,9 +275,13 @@ def test_a_caught_key_counts_for_nothing_in_the_job_also_after_a_restart() -> No
 
 
 def test_the_answers_of_a_caught_key_are_not_fetched_for_comparison() -> None:
-    bench, poll, _ = caught()
-    said = {ALICE: {3: GOOD}, CAROL: {3: GOOD}, MALLORY: {3: UGLY}}
-    assert only(ef.Compare, attend(bench, bench.hear(*poll.closed(said)))) == []
+    bench, _, poll = court(trust=ALL)
+    bench.meet(MALLORY)
+    for unit, compared in ((0, 1), (1, 0)):
+        said = {MALLORY: {unit: UGLY}, ALICE: {unit: GOOD}, BOB: {unit: GOOD}, CAROL: {unit: GOOD}}
+        told = attend(bench, bench.hear(*poll.closed(said)))
+        assert bench.state(unit) == "settled"
+        assert bool(only(ef.Compare, told)) == compared
 
 
 def test_caught_keys_use_up_no_replicas() -> None:

@@ -197,11 +197,12 @@ def test_an_expired_job_ends_by_itself_everywhere() -> None:
 
 
 def test_a_publisher_that_comes_back_goes_on_fetching_what_is_certified() -> None:
-    bench, _, _ = publishing()
+    bench, job, _ = publishing()
     again = restarted(bench)
     assert only(ef.SaveMoves, again.effects) == []
-    again.meet(BOB)
-    (fetch,) = only(ef.Fetch, again.effects)
+    (local,) = only(ef.Fetch, again.effects)
+    again.tell(ev.BlobFailed(job, local.ref, "not on this disk"))
+    (fetch,) = only(ef.Fetch, again.meet(BOB))
     assert fetch.sources == (BOB,)
 
 

@@ -39,6 +39,7 @@ from core_samples import (
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Move
+from p2pfleet.core.machines.conduct import Conduct
 from p2pfleet.core.machines.lots import Lots
 from p2pfleet.core.machines.publisher import UNCHECKED_BYTES
 from p2pfleet.core.machines.stalls import STALLED_MS
@@ -142,16 +143,62 @@ def test_after_a_finding_further_fresh_keys_are_checked_without_raising_the_samp
     assert (bench.state(41), bench.publisher().judge.lots.level) == ("open", 1)
 
 
-def test_clean_lots_lower_a_raised_rate_again() -> None:
-    lots = Lots(20_000, 10**6, level=2)
-    levels = []
-    for _ in range(5):
-        lots.add(0)
-        lots.accept(lots.draw(b"", last=True))
-        lots.take(last=True)
-        lots.take(last=True)  # an empty lot proves nothing
-        levels.append(lots.level)
-    assert levels == [2, 1, 1, 0, 0]
+def test_one_passed_check_does_not_put_a_returning_key_beside_those_with_many() -> None:
+    conduct = Conduct()
+    for who, passes in ((ALICE, 9), (BOB, 3), (MALLORY, 2)):
+        for _ in range(passes):
+            conduct.note(who, "audited")
+    assert [conduct.established(who) for who in (ALICE, BOB, MALLORY, DAVE)] == [1, 1, 0, 0]
+
+
+@pytest.mark.parametrize(("units", "levels"), [(10**6, [1, 0, 0]), (2_000, [2, 2, 2])])
+def test_a_clean_lot_lowers_a_raised_rate_only_in_a_job_of_many_lots(units, levels) -> None:
+    lots = Lots(plan.default_ppm(units), units, level=2)
+    found, audits = [], 0
+    for number in range(10_000):
+        lots.add(number)
+        if (drawn := lots.draw(b"", last=False)) is not None:
+            lots.accept(drawn)
+            audits += 1
+        if lots.take(last=False):
+            assert audits >= plan.LOT_BLOCKS_MAX
+            found, audits = [*found, lots.level], 0
+    assert found[:3] == levels
+
+
+def drawn_from_junk() -> tuple[Bench, JobId, Poll, int]:
+    """One block of wrong results, whose audit is in the sandbox."""
+    bench, job, poll = sampled(100)
+    bench.meet(DAVE, MALLORY)
+    bench.hear(*poll.closed({who: dict.fromkeys(range(10), BAD) for who in (DAVE, MALLORY)}))
+    arrive(bench, job)
+    (unit,) = executed_units(bench.tell(ev.JobOpened(job)))
+    return bench, job, poll, unit
+
+
+def test_a_drawn_result_cannot_be_retracted_once_it_is_being_compared() -> None:
+    bench, job, poll, unit = drawn_from_junk()
+    told = bench.tell(ev.UnitExecuted(job, unit, GOOD, 1, 1))
+    told += bench.hear(*poll.closed({who: {unit: GOOD} for who in (ALICE, BOB)}, attempt=1))
+    assert bench.state(unit) == "contested"
+    attend(bench, told)
+    assert bench.publisher().judge.tally.findings == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "state", "findings"), [("model", "failed", 1), ("cpu", "certified", 0)]
+)
+def test_a_result_for_a_unit_that_the_model_refuses_is_wrong(kind, state, findings) -> None:
+    bench, job, _, unit = drawn_from_junk()
+    bench.tell(ev.UnitFaulted(job, unit, kind, "no"))
+    assert (bench.state(unit), bench.publisher().judge.tally.findings) == (state, findings)
+
+
+def test_a_restarted_publisher_finds_fetched_outputs_on_its_disk_without_their_voters() -> None:
+    bench, _, poll = sampled(100)
+    vote(bench, poll, range(5))
+    asked = only(ef.Fetch, restarted(bench).effects)
+    assert {each.ref.sha256 for each in asked} == {answer(unit) for unit in range(5)}
 
 
 def test_a_cancelled_job_keeps_the_blocks_that_have_passed() -> None:

@@ -1,7 +1,7 @@
 """Attacks on a job with the default terms, as rates over many seeds (``protocol/audits.md``).
 
     python -m tests.simulation.attacks --units 200 --seeds 100
-    python -m tests.simulation.attacks --units 2000 --seeds 100 --only keys-200@0.01
+    python -m tests.simulation.attacks --units 2000 --seeds 100 --only keys-20@0.02
 
 Exits with 1 if a target is missed.
 """
@@ -28,7 +28,10 @@ from p2pfleet.sim.scenario import (
 )
 
 TERMS = {"default": {}, "confidence": {"confidence": 0.99}}
-RATES = (0.01, 0.03, 0.1, 0.3, 1.0)
+RATES = (0.01, 0.02, 0.1, 0.3, 1.0)
+"""A cheat does best with one block's worth of lies in each lot: 0.1 of 200 units, 0.02 of 2,000."""
+UNIT_MS = {200: (50, 400), 2000: (5, 40)}
+"""Short units share frames, which makes a large job faster to simulate."""
 WRONG_MAX = {200: 0.05, 2000: 0.01}
 PUBLISHER_MAX = 0.25
 
@@ -55,7 +58,7 @@ ATTACKS = {
     "two-thirds-ambush": Attack(3, {"adversary": "ambusher", "count": 6}),
     "fast-trusted": Attack(
         4,
-        {"adversary": "liar", "history": 40, "slots": 32, "unit_ms": (5, 20)},
+        {"adversary": "liar", "history": 40, "slots": 32, "unit_ms": (1, 4)},
         third=True,
         history=40,
     ),
@@ -64,10 +67,12 @@ ATTACKS = {
 
 def scenario(attack: Attack, rate: float, units: int, **terms) -> Scenario:
     """One job with the default terms but for ``terms``. Every unit has to be settled."""
+    speed = {"unit_ms": UNIT_MS[units]}
+    faulty = [{"name": "faulty", "rate": rate, **speed, **attack.faulty}] if attack.faulty else []
     machines = (
-        MachineKind(name="publisher", slots=0),
-        MachineKind(name="honest", count=attack.honest, history=attack.history),
-        *([MachineKind(name="faulty", rate=rate, **attack.faulty)] if attack.faulty else []),
+        MachineKind(name="publisher", slots=0, **speed),
+        MachineKind(name="honest", count=attack.honest, history=attack.history, **speed),
+        *(MachineKind(**each) for each in faulty),
     )
     return Scenario(
         "attack", "", NetworkQuality(), DiskQuality(), ClockQuality(), machines,

@@ -16,11 +16,13 @@ class Conduct(msgspec.Struct):
 
     passes: dict[PeerId, int] = {}
     mismatches: dict[PeerId, int] = {}
+    most_passes: int = 0
 
     def note(self, peer: PeerId, kind: str) -> bool:
         """Count one move; return whether it excludes the peer from the job."""
         if kind in EXECUTED:
             self.passes[peer] = self.passes.get(peer, 0) + 1
+            self.most_passes = max(self.most_passes, self.passes[peer])
         elif kind == DIFFERED:
             self.mismatches[peer] = self.mismatches.get(peer, 0) + 1
             return self.mismatches[peer] > MISMATCHES_FREE + self.passes.get(peer, 0)
@@ -29,3 +31,10 @@ class Conduct(msgspec.Struct):
     def proven(self, peer: PeerId) -> bool:
         """Whether the peer has passed more checks in this job than it has failed."""
         return self.passes.get(peer, 0) > self.mismatches.get(peer, 0)
+
+    def established(self, peer: PeerId) -> bool:
+        """Whether the peer is proven and has passed at least a third as many checks as any other.
+
+        A caught key that returns as a new one passes a single check easily, but not that many.
+        """
+        return self.proven(peer) and 3 * self.passes[peer] >= self.most_passes

@@ -59,6 +59,8 @@ def decide(
         winner = first
     elif len(ranking) > 1:
         winner = next((each for each in ranking[1:] if each.holds(stop, trusting)), None)
+    if winner is None and settlement.excluded and not (settlement.judge or unit.asked):
+        winner = _winner_before_exclusions(settlement, number, now, counts)
     if winner is not None:
         if (
             unit.state == "certified"
@@ -85,6 +87,24 @@ def decide(
         or (isinstance(stop, FixedQuorum) and len(ranking[1].votes) >= stop.quorum)
     )
     settlement.enter(number, "contested" if split else "open", None, "", outcome)
+
+
+def _winner_before_exclusions(
+    settlement: Settlement, number: int, now: Millis, counts: Counts
+) -> rule.Candidate | None:
+    """Return the result that is certified if the votes of excluded peers count as well.
+
+    A volunteer cannot tell whether the publisher settled that result before it excluded them. It
+    leaves the unit alone until the publisher asks for it, or it would redo all their past work.
+    """
+    if settlement.excluded.keys().isdisjoint(settlement.units[number].votes):
+        return None
+    terms = settlement.manifest
+    votes = ballots.counted(
+        settlement, number, now, lambda p: p in settlement.excluded or counts(p)
+    )
+    ranking = rule.ranking(votes, terms.stop, terms.salt, number)
+    return next((each for each in ranking if each.holds(terms.stop, settlement.trusting)), None)
 
 
 def _hopeless(
@@ -173,7 +193,7 @@ def due(settlement: Settlement, now: Millis, counts: Counts) -> Outcome:
 def exclude(
     settlement: Settlement, peers: Sequence[PeerId], now: Millis, counts: Counts
 ) -> Outcome:
-    """Count nothing of these peers in this job any more, and reopen what rested on them."""
+    """Count nothing of these peers in this job any more, and decide their units again."""
     outcome = Outcome()
     fresh = {peer for peer in peers if peer not in settlement.excluded}
     if not fresh:

@@ -159,7 +159,9 @@ class Judge(msgspec.Struct):
         """Take the next step for a unit that has changed."""
         unit = settlement.units[number]
         digest = None if unit.certificate is None else unit.certificate.digest
-        if unit.state != "certified" or self.reviewed.get(number) != digest:
+        # A comparison tells its source which unit was drawn: it is too late then to retract it.
+        changed = unit.state != "certified" or self.reviewed.get(number) != digest
+        if changed and number not in self.trials:
             self._unlist(number)
         if unit.final:
             return []
@@ -244,6 +246,7 @@ class Judge(msgspec.Struct):
         self.here.pop(digest, None)
         for key in lost:
             self.checking.pop(key, None)
+            self._unlist(key[0])
 
     # ---- doubts ------------------------------------------------------------------------------
 
@@ -285,7 +288,7 @@ class Judge(msgspec.Struct):
         if any(map(self.conduct.proven, disputing)):
             return "needed"
         alarmed = self.lots.audit_ppm and (settlement.excluded or self.tally.wrong)
-        untested = alarmed and not any(map(self.conduct.proven, unit.voters_for))
+        untested = alarmed and not any(map(self.conduct.established, unit.voters_for))
         if not disputing:  # a quarter is kept for disputes, each of which exposes somebody
             limit = limit * 3 // 4 if untested else 0
         return "optional" if self.optional < limit else ""
@@ -318,9 +321,8 @@ class Judge(msgspec.Struct):
             else:
                 settlement.touched[number] = True
         if not self._checks_pending():
-            for number in list(
-                islice(self.uncompared, max(0, COMPARED_AT_ONCE - len(self.trials)))
-            ):
+            room = max(0, COMPARED_AT_ONCE - len(self.trials))
+            for number in list(islice(self.uncompared, room)):
                 del self.uncompared[number]
                 settlement.touched[number] = True
         if not (self._checks_pending() and self.lots.audit_ppm):
@@ -386,7 +388,7 @@ class Judge(msgspec.Struct):
             self.answers[number] = digest
 
     def faulted(self, settlement: Settlement, number: int, kind: str, reason: str) -> list[Effect]:
-        """An execution failed. That confirms the failure of a unit that has no certified result."""
+        """An execution failed. Unless this machine may be the cause, the unit fails."""
         if number not in self.executing:
             return []
         if kind in MISHAPS:
@@ -396,11 +398,15 @@ class Judge(msgspec.Struct):
                 return []
         del self.executing[number]
         self.unable[number] = settlement.touched[number] = True
-        if number in self.lots.drawn:
-            self.lots.skip(number)
         unit = settlement.unit(number)
-        if unit.certificate is not None:
-            return []  # this machine may be too small for what volunteers could run
+        if unit.certificate is not None and kind in ("model", "input", "output"):
+            # No machine can run it, so the result is invented.
+            self.moves += [Move(number, peer, DIFFERED) for peer in unit.voters_for]
+            self._sampled(settlement, number, wrong=True)
+        elif unit.certificate is not None:  # this machine may be too small for it
+            if number in self.lots.drawn:
+                self.lots.skip(number)
+            return []
         if kind != "unavailable" and (unit.failures or kind not in MISHAPS):
             return _fail(settlement, number, f"{kind}: {reason}"[:200])
         if unit.used >= settlement.manifest.stop.replicas_max:
@@ -470,10 +476,20 @@ class Judge(msgspec.Struct):
                 trial.verdicts[digest] = UNEXPLAINED
         self._judge_voters(unit, number, trial, context)
         verdict = "same" if trial.certified is None else trial.verdict(trial.certified)
-        drawn = number in self.lots.drawn
         # The output of a drawn unit is here, so only one outside the sample can be unavailable.
-        wrong = verdict in ("different", UNEXPLAINED) or (drawn and verdict not in AGREES)
-        self._count(wrong=wrong, near=verdict == "near", findings=drawn and wrong)
+        wrong = verdict not in AGREES and (verdict != "unavailable" or number in self.lots.drawn)
+        self._count(near=verdict == "near")
+        self._sampled(settlement, number, wrong)
+        certified = None if unit.certificate is None else unit.certificate.digest
+        for voted in (certified, unit.leading):
+            if voted is not None and voted in self.here and trial.verdict(voted) == "same":
+                return [Audit(number, voted)]
+        return [Audit(number, trial.digest)]
+
+    def _sampled(self, settlement: Settlement, number: int, wrong: bool) -> None:
+        """Count the result of an execution, and pass or reject the lot if the unit was drawn."""
+        drawn = number in self.lots.drawn
+        self._count(wrong=wrong, findings=drawn and wrong)
         if drawn and wrong:
             for other in self.lots.reject(number):
                 del self.reviewed[other]
@@ -482,11 +498,6 @@ class Judge(msgspec.Struct):
         self._unlist(number)
         if wrong:  # the same cheat may have other keys, none of which has passed a check
             settlement.touched.update(dict.fromkeys(self.reviewed, True))
-        certified = None if unit.certificate is None else unit.certificate.digest
-        for digest in (certified, unit.leading):
-            if digest is not None and digest in self.here and trial.verdict(digest) == "same":
-                return [Audit(number, digest)]
-        return [Audit(number, trial.digest)]
 
     def _judge_voters(self, unit: Unit, number: int, trial: Trial, context: Context) -> None:
         """Move the record of everybody who answered a unit that was executed here.

@@ -13,8 +13,6 @@ import msgspec
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.rules import audit as plan
 
-CLEAN_LOTS = 2
-"""Lots in a row without a finding that halve a raised sampling rate."""
 DRAWS_MAX = 3
 """Draws from one block that the publisher cannot execute before it gives up on that block."""
 
@@ -36,7 +34,6 @@ class Lots(msgspec.Struct):
         passed: Results of the current lot; ``False`` where their block could not be audited.
         audits: Audits passed in the current lot.
         level: How many times the sampling rate is doubled.
-        clean: Lots settled since the level last changed.
     """
 
     audit_ppm: int = 0
@@ -47,7 +44,6 @@ class Lots(msgspec.Struct):
     passed: dict[int, bool] = {}
     audits: int = 0
     level: int = 0
-    clean: int = 0
     draws: int = 0
 
     def add(self, number: int) -> None:
@@ -103,7 +99,7 @@ class Lots(msgspec.Struct):
         again = [*self.passed, *(each for block in blocks for each in block.units), *self.waiting]
         self.waiting = dict.fromkeys(again, True)
         self.drawn, self.redraw, self.passed = {}, [], {}
-        self.audits = self.clean = 0
+        self.audits = 0
         self.level += plan.block_units(self.audit_ppm, self.level) > 1
         return others
 
@@ -119,13 +115,15 @@ class Lots(msgspec.Struct):
 
     def take(self, last: bool) -> dict[int, bool]:
         """Return the lot if it is full or the ``last``: by unit, whether the sample covers it."""
-        size = plan.lot_units(self.audit_ppm, self.units) if self.audit_ppm else 1
-        if len(self.passed) + self.audits < size and not last:
+        ppm = self.audit_ppm
+        full = not ppm or len(self.passed) + self.audits >= plan.lot_units(
+            ppm, self.units, self.level
+        )
+        if not (full or last):
             return {}
-        self.clean += self.audits > 0
+        if full and self.level and plan.has_many_lots(ppm, self.units):
+            self.level -= 1
         lot, self.passed, self.audits = self.passed, {}, 0
-        if self.level and self.clean >= CLEAN_LOTS:
-            self.level, self.clean = self.level - 1, 0
         return lot
 
     @property

@@ -35,6 +35,7 @@ class Publisher(msgspec.Struct):
     ``unreached`` is since when nobody who has an output was connected: in a large network that says
     nothing for ``reach_ms``, it takes the publisher a while to get round. ``lengths`` are those of
     the outputs under way; ``unchecked_bytes`` were requested since the judge had ``checked`` units.
+    ``stored`` outputs were certified before a restart, and may be on the disk already.
     """
 
     judge: Judge
@@ -51,6 +52,7 @@ class Publisher(msgspec.Struct):
     lengths: dict[Digest, int] = {}
     unchecked_bytes: int = 0
     checked: int = 0
+    stored: dict[Digest, bool] = {}
 
     def certified(self, settlement: Settlement, numbers: list[int]) -> None:
         """Note which of these units are certified, whose outputs are therefore wanted."""
@@ -96,7 +98,7 @@ class Publisher(msgspec.Struct):
                 continue
             sources = tuple(peer for peer in voters if here(peer))
             sources += tuple(peer for peer in keepers(digest, here) if peer not in sources)
-            if not sources:
+            if not (self.stored.pop(digest, False) or sources):
                 since = self.unreached.setdefault(digest, now)
                 if now - since >= self.reach_ms:
                     self._later(digest, now)

@@ -174,9 +174,11 @@ def _move(job: Job, around: Around, now: Millis) -> list[Effect]:
     standing.move(job.id, moves)
     exposed = [move.peer for move in moves if judge.conduct.note(move.peer, move.kind)]
     effects: list[Effect] = [SaveMoves(job.id, tuple(moves))] if moves else []
-    if any(peer not in job.settlement.excluded for peer in exposed):
+    excluded = job.settlement.excluded
+    if any(peer not in excluded for peer in exposed):
+        told = sorted(p for p in job.participants if around.present(p) and p not in excluded)
         effects += rows(job, deciding.exclude(job.settlement, exposed, now, counts(job, standing)))
-        effects += job.tell_excluded(sorted(filter(around.present, job.participants)))
+        effects += job.tell_excluded(told)
     return effects
 
 

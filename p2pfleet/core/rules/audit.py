@@ -32,7 +32,12 @@ def block_units(audit_ppm: int, level: int = 0) -> int:
     return max(1, (MILLION // audit_ppm) >> level)
 
 
-def lot_units(audit_ppm: int, units: int) -> int:
+def has_many_lots(audit_ppm: int, units: int) -> bool:
+    """Whether a job is so large that each lot meets the bound alone, at any sampling rate."""
+    return _ceil(units, block_units(audit_ppm)) > 2 * LOT_BLOCKS_MAX
+
+
+def lot_units(audit_ppm: int, units: int, level: int = 0) -> int:
     """Return how many results are settled together.
 
     A job with more than one block has at least two lots, so that results arrive while it runs.
@@ -40,7 +45,9 @@ def lot_units(audit_ppm: int, units: int) -> int:
     block = block_units(audit_ppm)
     if block == 1:
         return 1
-    return block * min(LOT_BLOCKS_MAX, _ceil(_ceil(units, block), 2))
+    if has_many_lots(audit_ppm, units):
+        return LOT_BLOCKS_MAX * block_units(audit_ppm, level)
+    return block * _ceil(_ceil(units, block), 2)
 
 
 def optional_checks(units: int) -> int:

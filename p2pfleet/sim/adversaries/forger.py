@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
+from itertools import islice
 
 import msgspec
 
@@ -39,7 +40,7 @@ class Forger(Behaviour):
         self._sequences: dict[tuple[JobId, PeerId], int] = {}
         self._answered: dict[tuple[JobId, PeerId], int] = {}
         self._used: dict[tuple[JobId, int], dict[PeerId, bool]] = {}
-        self._targets: dict[JobId, list[int]] = {}
+        self._targets: dict[JobId, dict[int, bool]] = {}
         for key in self._keys:
             machine.world.by_peer[key] = machine.world.network.by_peer[key] = machine
         machine.world.kernel.later(TURN_MS, self._turn, machine.life)
@@ -54,11 +55,10 @@ class Forger(Behaviour):
             if job is None or machine.node.membership.own is None:
                 continue
             if job_id in self._targets:
+                self._choose(job)
                 self._attack(job)
             else:
-                ring = machine.name.encode()
-                units = range(manifest.units)
-                self._targets[job_id] = [n for n in units if self.share(job_id, n, ring)]
+                self._targets[job_id] = {}
                 self._greet(manifest.publisher, machine.node.membership.own.record)
         world.kernel.later(TURN_MS, self._turn, life)
 
@@ -70,6 +70,16 @@ class Forger(Behaviour):
             assert isinstance(verified, VerifiedRecord)
             other.hear(ev.PeerConnected(key))
             other.hear(ev.HelloReceived(key, verified))
+
+    def _choose(self, job: Job) -> None:
+        """Add untouched units to the targets, in step with the job: a sample finds a burst."""
+        settlement, targets, rate = job.settlement, self._targets[job.id], self.machine.kind.rate
+        units = job.manifest.units
+        due = units if rate >= 1 else int(rate * (units - settlement.count("open")))
+        if len(targets) < due:
+            taken = (targets, settlement.units, settlement.leases.units)
+            free = (n for n in range(units) if rate >= 1 or not any(n in each for each in taken))
+            targets.update(dict.fromkeys(list(islice(free, due - len(targets))), True))
 
     def _attack(self, job: Job) -> None:
         settlement = job.settlement

@@ -163,6 +163,10 @@ def _wanted(node: Node, event: ev.WantedReceived, now: Millis) -> list[Effect]:
         return [Report(event.peer, Reject("only its publisher says what a job wants"))]
     wanted = job.recalled(event.units, now)
     reopened = rows(job, job.settlement.ask(wanted))
+    if job.settlement.excluded:  # their votes may be all that certifies a unit here
+        reopened += rows(
+            job, deciding.again(job.settlement, wanted, now, counts(job, node.standing))
+        )
     job.volunteer.wanted(job.settlement, wanted)
     return [*reopened, *node.advance(job, now)]
 

@@ -48,6 +48,8 @@ def _job_restored(node: Node, event: ev.JobRestored, now: Millis) -> list[Effect
     if job.publisher is not None:
         judge = job.publisher.judge
         judge.restore(event.audits)
+        waiting = [u.certificate for u in job.settlement.units.values() if u.state == "certified"]
+        job.publisher.stored = {each.digest: True for each in waiting if each is not None}
         exposed = [move.peer for move in event.moves if judge.conduct.note(move.peer, move.kind)]
         job.settlement.excluded.update(dict.fromkeys(exposed, True))
     if event.keys_given or event.delegation is not None:
