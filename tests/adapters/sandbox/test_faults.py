@@ -140,10 +140,12 @@ async def test_an_endless_loop_is_ended_by_the_cpu_limit() -> None:
 async def test_each_unit_has_the_whole_cpu_limit() -> None:
     async with open_sandbox(CONFIG) as sandbox:
         limits = msgspec.structs.replace(LIMITS, cpu_ms=600)
-        job = await sandbox.load(models.counting_loop(150_000), limits)
-        used = 0
-        while used <= 900:
-            used += (await job.execute(ONE)).cpu_ms
+        # Many short units, so that none comes near the limit on a slow machine.
+        job = await sandbox.load(models.counting_loop(5_000), limits)
+        used: list[int] = []
+        while sum(used) <= 1.5 * limits.cpu_ms:
+            used.append((await job.execute(ONE)).cpu_ms)
+        assert max(used) < limits.cpu_ms
 
 
 @guarded()
