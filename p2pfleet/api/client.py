@@ -36,7 +36,7 @@ from p2pfleet.api.local import local_client
 from p2pfleet.api.terms import Terms, checked_terms, in_python, merged
 from p2pfleet.api.trio_client import Job, KnownModel, TrioClient, open_client
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.publishing.company import PATIENCE_S
+from p2pfleet.jobs.submit.no_volunteer_timeout import PATIENCE_S
 from p2pfleet.training import ADAM, Fitted, Optimizer, Plan, Round, fit
 
 AHEAD = 4_096

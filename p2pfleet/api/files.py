@@ -21,8 +21,8 @@ from numpy.lib import format as npy
 
 from p2pfleet.adapters.inputs import Array, arrays_from_bundle
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.ports import ModelSignature
-from p2pfleet.scratch import scratch_folder
 
 
 @runtime_checkable

@@ -53,7 +53,7 @@ def fit_here(
 
     It runs what they run. On processors that round alike the outcome is the same to the bit.
     """
-    from p2pfleet.publishing.own_model import OwnModel  # imports onnxruntime
+    from p2pfleet.jobs.submit.local_model import OwnModel  # imports onnxruntime
 
     def compute(model: bytes, units: Mapping[int, Arrays], number: int) -> list[Arrays]:
         own = OwnModel(model)

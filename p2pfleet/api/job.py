@@ -18,12 +18,12 @@ from p2pfleet.api.files import Files
 from p2pfleet.api.link import Link
 from p2pfleet.api.terms import UnitFailed
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.publishing.company import Company, is_over
-from p2pfleet.results.folder import check_results_folder
-from p2pfleet.results.one_file import destination, write_results_file
-from p2pfleet.results.outcomes import ANSWERS_MAX, LETTERS, Answer
-from p2pfleet.results.own import remember_publisher
-from p2pfleet.runtime.private_jobs import UnitLock
+from p2pfleet.jobs.results.folder import check_results_folder
+from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, LETTERS, Answer
+from p2pfleet.jobs.results.single_file import destination, write_results_file
+from p2pfleet.jobs.submit.no_volunteer_timeout import Company, is_over
+from p2pfleet.node.own_publishers import remember_publisher
+from p2pfleet.runtime.crypto.private_jobs import UnitLock
 
 LOOK_S, SOON_S = 2.0, 0.2
 READ_BYTES = 16 * 2**20

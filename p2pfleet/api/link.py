@@ -14,11 +14,11 @@ import trio
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.control.server import Method
-from p2pfleet.app import open_node
 from p2pfleet.config.node_file import load_config
-from p2pfleet.control_methods import methods_of
-from p2pfleet.folders import Place, check_network, ready_folder
-from p2pfleet.logs import logged_aside
+from p2pfleet.node.app import open_node
+from p2pfleet.node.data_dir import Place, check_network, ready_folder
+from p2pfleet.node.logs import logged_aside
+from p2pfleet.node.rpc import methods_of
 
 LOG_FILE = "client.log"
 

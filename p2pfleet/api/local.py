@@ -14,8 +14,8 @@ import trio
 
 from p2pfleet.api.trio_client import TrioClient, open_client
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.interruptions import Interruptions
-from p2pfleet.local_network import MAX_NODES, LocalNetwork
+from p2pfleet.node.signals import Interruptions
+from p2pfleet.testnet.cluster import MAX_NODES, LocalNetwork
 
 log = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ import msgspec
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.labels import SUBJECTS
-from p2pfleet.publishing.request import make_request
-from p2pfleet.publishing.submission import SubmitRequest, stop_of
+from p2pfleet.jobs.submit.request import make_request
+from p2pfleet.jobs.submit.submission import SubmitRequest, stop_of
 
 
 class Terms(TypedDict, total=False):

@@ -20,15 +20,15 @@ import numpy as np
 import trio
 
 from p2pfleet.adapters.inputs import Array, bundle_from_arrays
+from p2pfleet.api.batching import Answer, Basket, Outputs
 from p2pfleet.api.files import Arrays, Files, Model, named
-from p2pfleet.api.gathering import Answer, Basket, Outputs
 from p2pfleet.api.job import JobWarning, TrioJob
 from p2pfleet.api.link import Link, open_link
 from p2pfleet.api.terms import Terms, checked_terms, in_python, merged, request_fields
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.folders import Place
+from p2pfleet.jobs.submit.no_volunteer_timeout import PATIENCE_S
+from p2pfleet.node.data_dir import Place
 from p2pfleet.ports import ModelSignature
-from p2pfleet.publishing.company import PATIENCE_S
 
 _PATHS = (str, os.PathLike)
 _LIMITS = ("memory_mb", "cpu_s", "output_mb")

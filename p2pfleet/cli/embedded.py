@@ -18,7 +18,7 @@ import trio
 from p2pfleet.config.node_file import NodeConfig
 
 if TYPE_CHECKING:
-    from p2pfleet.app import RunningNode
+    from p2pfleet.node.app import RunningNode
 
 Result = TypeVar("Result")
 
@@ -179,7 +179,7 @@ async def _with_node(
     ended: Ended[Result],
     stopper: _Stopper,
 ) -> None:
-    from p2pfleet.app import open_node
+    from p2pfleet.node.app import open_node
 
     async with trio.open_nursery() as nursery:
         stopper.begin(nursery.cancel_scope)

@@ -22,66 +22,75 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 # In the order of --help: first what sets a node up, then what talks to it. Where each is, and the
 # first sentence of its help, which is told without importing it.
 _COMMANDS = {
-    "init": ("init:init", "Set up a data folder: identity, network and configuration."),
-    "config": ("config_check:config", "The configuration of a node."),
+    "init": ("node.init:init", "Set up a data folder: identity, network and configuration."),
+    "config": ("node.config_check:config", "The configuration of a node."),
     "network": (
-        "network:network",
+        "network.commands:network",
         "The file by which nodes find each other and know what they agree on.",
     ),
-    "run": ("run:run", "Run a node until SIGINT or SIGTERM."),
+    "run": ("node.run:run", "Run a node until SIGINT or SIGTERM."),
     "doctor": (
-        "doctor:doctor",
+        "doctor.command:doctor",
         "Examine everything that a volunteer needs, and say what to do about what is wrong.",
     ),
-    "identity": ("identity:identity", "The node's secret key: who it is on the network."),
-    "status": ("control:status", "Show what the running node does, and why if it does nothing."),
-    "pause": ("control:pause", "Stop computing at once; the node stays on the network."),
+    "identity": ("node.identity:identity", "The node's secret key: who it is on the network."),
+    "status": (
+        "node.control:status",
+        "Show what the running node does, and why if it does nothing.",
+    ),
+    "pause": ("node.control:pause", "Stop computing at once; the node stays on the network."),
     "finish": (
-        "control:finish",
+        "node.control:finish",
         "Finish the units that run, begin no more, and then stop computing.",
     ),
-    "resume": ("control:resume", "Go on computing, as far as your preferences allow."),
+    "resume": ("node.control:resume", "Go on computing, as far as your preferences allow."),
     "work": (
-        "work:work",
+        "node.work:work",
         "Show for whom the running node works, on what, and why not for others; or change it.",
     ),
     "agreement": (
-        "agreement:agreement",
+        "node.agreement:agreement",
         "Show what volunteering means for this machine, and whether somebody agreed to it.",
     ),
-    "submit": ("submit:submit", "Publish a job: run MODEL.onnx on every one of INPUTS."),
-    "job": ("job:job", "The jobs that a running node knows."),
-    "unit": ("unit:unit", "Single work units of a job."),
-    "verify": ("verify:verify", "Check every certificate and every output in RESULTS, offline."),
+    "submit": ("jobs.submit:submit", "Publish a job: run MODEL.onnx on every one of INPUTS."),
+    "job": ("jobs.job:job", "The jobs that a running node knows."),
+    "unit": ("jobs.unit:unit", "Single work units of a job."),
+    "verify": (
+        "jobs.verify:verify",
+        "Check every certificate and every output in RESULTS, offline.",
+    ),
     "peers": (
-        "control:peers",
+        "node.control:peers",
         "List the peers that the node is connected to, or those that it refuses.",
     ),
     "reputation": (
-        "control:reputation",
+        "node.control:reputation",
         "Show what this node's own jobs have shown of every peer, or the whole story of PEER.",
     ),
     "credit": (
-        "credit:credit",
+        "node.credit:credit",
         "Show what this node has earned, by publisher and job, and what it owes for its own jobs.",
     ),
-    "energy": ("energy:energy", "Show the energy that this node used, by day, job and unit."),
-    "policy": ("policy:policy", "When this machine may compute."),
+    "energy": ("node.energy:energy", "Show the energy that this node used, by day, job and unit."),
+    "policy": ("node.policy:policy", "When this machine may compute."),
     "privacy": (
-        "privacy:privacy",
+        "node.privacy:privacy",
         "Show what leaves this machine, to whom, why, and how to switch it off.",
     ),
     "machines": (
-        "machines:machines",
+        "node.machines:machines",
         "Your machines, shown together: each tells the others how it does, and nobody else.",
     ),
-    "testnet": ("testnet:testnet", "A network of real nodes on this machine, for trying things."),
+    "testnet": (
+        "dev.testnet:testnet",
+        "A network of real nodes on this machine, for trying things.",
+    ),
     "demo": (
-        "demo:demo",
+        "dev.demo:demo",
         "See it work: volunteers, one of them a liar, read 1797 handwritten digits.",
     ),
     "sim": (
-        "sim:sim",
+        "dev.sim:sim",
         "Run SCENARIO in the simulator: the core of real nodes in a world made of one seed.",
     ),
 }

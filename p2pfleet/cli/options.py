@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 import click
 
 from p2pfleet.cli.output import Output
-from p2pfleet.folders import Place
-from p2pfleet.publishing.effort import span_ms
+from p2pfleet.jobs.submit.effort import span_ms
+from p2pfleet.node.data_dir import Place
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 

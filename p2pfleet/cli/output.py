@@ -15,7 +15,7 @@ from typing import Any
 import click
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.logs import clean
+from p2pfleet.node.logs import clean
 
 MEANINGS = {
     ExitCode.OK: "it worked",

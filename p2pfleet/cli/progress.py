@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from p2pfleet.cli.output import Output, duration
-from p2pfleet.publishing.company import done_units
+from p2pfleet.jobs.submit.no_volunteer_timeout import done_units
 
 if TYPE_CHECKING:
     from rich.progress import Progress as Bar

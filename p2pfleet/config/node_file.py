@@ -75,7 +75,8 @@ class NodeConfig(msgspec.Struct, frozen=True):
     when the node may compute, ``departures`` when the car leaves, ``meter`` what the owner says of
     this machine's power and battery, ``work`` for whom it works, ``agreed`` that
     somebody agreed to that before the first start; ``sources`` are what the energy policy is told
-    by, if somebody read them (``p2pfleet.sources``). ``slow_s`` is for how many seconds more a
+    by, if somebody read them (``p2pfleet.node.telemetry_setup``).
+    ``slow_s`` is for how many seconds more a
     testnet's node holds each unit; no file can say it.
     """
 

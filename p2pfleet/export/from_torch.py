@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.export.checking import admitted, apart, first_line, run, wrong
-from p2pfleet.publishing.own_model import OwnModel
+from p2pfleet.jobs.submit.local_model import OwnModel
 
 OPSET = 20
 

@@ -12,9 +12,9 @@ from typing import Final
 import trio
 
 from p2pfleet.core.events import ClockSet, Event
-from p2pfleet.core.machines.node import Node
 from p2pfleet.core.model.energy import Clock as LocalClock
 from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.state.node.node import Node
 from p2pfleet.ports import Clock
 
 log = logging.getLogger(__name__)

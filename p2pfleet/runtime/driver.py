@@ -75,10 +75,10 @@ from p2pfleet.core.events import (
     Tick,
     UnitNews,
 )
-from p2pfleet.core.machines.node import Node
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.rules.jobs_record import jobs_key
 from p2pfleet.core.rules.spending import told_step
+from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import (
     Deliver,
@@ -106,12 +106,12 @@ from p2pfleet.core.wire.verified import (
     VerifiedSnapshot,
 )
 from p2pfleet.ports import Clock, Network, PeerGone, Store
+from p2pfleet.runtime.crypto.private_jobs import JobLock, entrusting
+from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 from p2pfleet.runtime.disk import DiskWatch
-from p2pfleet.runtime.private_jobs import JobLock, entrusting
+from p2pfleet.runtime.executor.executor import Workshop
 from p2pfleet.runtime.recording import Recorder
-from p2pfleet.runtime.signing import Signer, open_sealed
 from p2pfleet.runtime.traffic import Traffic, kind_of
-from p2pfleet.runtime.workshop import Workshop
 
 log = logging.getLogger(__name__)
 

@@ -19,8 +19,8 @@ import msgspec
 from p2pfleet.core.effects import Effect
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.events import Event
-from p2pfleet.core.machines.node import Node
 from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.state.node.node import Node
 
 log = logging.getLogger(__name__)
 

@@ -7,9 +7,6 @@ from typing import Any
 
 import msgspec
 
-from p2pfleet.core.machines.job import Ended, Job
-from p2pfleet.core.machines.node import Node
-from p2pfleet.core.machines.standing import Standing
 from p2pfleet.core.model.ids import JobId, Millis, PeerId, peer_text
 from p2pfleet.core.model.job import PRIORITIES, Effort, FixedQuorum, StopRule
 from p2pfleet.core.model.labels import Labels
@@ -17,11 +14,14 @@ from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.rules.metering import UJ_A_J
 from p2pfleet.core.rules.reputation import score, served
 from p2pfleet.core.rules.spending import energy_uj
+from p2pfleet.core.state.job.job import Ended, Job
+from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.state.peers.reputation import Standing
 from p2pfleet.core.wire.names import PROTOCOL_VERSION
 from p2pfleet.core.wire.versions import upgrade_sentence
 from p2pfleet.ports import Ban, SandboxReport
 from p2pfleet.runtime.basis import basis_view
-from p2pfleet.runtime.steward import Steward
+from p2pfleet.runtime.power.controller import Steward
 
 MEANINGS = {
     "matched": "its answer was certified",

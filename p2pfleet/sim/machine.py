@@ -14,12 +14,12 @@ from typing import Any, Protocol, assert_never, get_args
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Malformed
-from p2pfleet.core.machines.consent import Consent
-from p2pfleet.core.machines.node import Node
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256
 from p2pfleet.core.rules.metering import UJ_A_J
 from p2pfleet.core.rules.spending import told_step
+from p2pfleet.core.state.node.consent import Consent
+from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedFrame
 from p2pfleet.sim.adversaries.behaviour import Behaviour

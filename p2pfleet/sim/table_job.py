@@ -1,7 +1,7 @@
 """A statistical model of one job with a confidence rule, without a network or a clock.
 
 A unit gets votes until the rule certifies a result. The publisher executes ringers, disputed units
-and the sample that the core's ``Lots`` draws, as ``core/machines/judge`` does; other results are
+and the sample that the core's ``Lots`` draws, as ``Judge`` does; other results are
 settled with their lot. Only such an execution exposes a peer. Its unsettled votes are then
 withdrawn, and it returns as a newcomer.
 """
@@ -13,11 +13,11 @@ import random
 from collections import deque
 from dataclasses import dataclass
 
-from p2pfleet.core.machines.lots import Lots
 from p2pfleet.core.model.record import MILLI, Record
 from p2pfleet.core.rules import audit, credibility
 from p2pfleet.core.rules import terms as defaults
 from p2pfleet.core.rules.reputation import moved
+from p2pfleet.core.state.publisher.lots import Lots
 from p2pfleet.core.wire.messages import RINGERS_MAX
 from p2pfleet.sim.table_rivals import TRUSTED_FROM, Fleet
 from p2pfleet.sim.table_rule import QuickRule

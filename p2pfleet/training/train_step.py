@@ -31,7 +31,7 @@ class Step:
     """
 
     def __init__(self, model: bytes, parameters: Mapping[str, Array]) -> None:
-        from p2pfleet.publishing.own_model import OwnModel  # imports onnxruntime
+        from p2pfleet.jobs.submit.local_model import OwnModel  # imports onnxruntime
 
         try:
             signature = OwnModel(model).signature

@@ -52,7 +52,7 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.core.wire.names import announcements_topic, rendezvous_key
 from p2pfleet.core.wire.tensors import Tensor, digest_of, encode_bundle
-from p2pfleet.runtime.signing import Signer
+from p2pfleet.runtime.crypto.signing import Signer
 
 Case = dict[str, Any]
 _NAMED = ("member", "publisher", "author", "owner", "key", "peer")

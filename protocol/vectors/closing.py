@@ -35,7 +35,7 @@ from p2pfleet.core.rules import closed
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Acceptance, Invitation, MemberEntry, Members
 from p2pfleet.core.wire.verified import VerifiedAcceptance, VerifiedAdmission
-from p2pfleet.runtime.signing import Signer, open_sealed
+from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 
 Case = dict[str, Any]
 SKEW_MS = 120_000

@@ -17,7 +17,7 @@ from p2pfleet.core.rules import credit as rule
 from p2pfleet.core.rules.spending import energy_uj, judge_spent, told_step
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import WORK_MAX, Manifest, Receipt, job_id
-from p2pfleet.runtime.signing import Signer
+from p2pfleet.runtime.crypto.signing import Signer
 
 Case = dict[str, Any]
 DAY_MS = 24 * 3600 * 1000

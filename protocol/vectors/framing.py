@@ -21,7 +21,6 @@ from samples import (
     frame,
 )
 
-from p2pfleet.core.machines.frames import FrameLog
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import (
     Digest,
@@ -33,6 +32,7 @@ from p2pfleet.core.model.job import Trust
 from p2pfleet.core.model.network import network_id, network_terms
 from p2pfleet.core.rules import admission
 from p2pfleet.core.rules.shards import units_of
+from p2pfleet.core.state.job.frames import FrameLog
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import (
     Audit,
@@ -55,7 +55,7 @@ from p2pfleet.core.wire.messages import (
     job_id,
 )
 from p2pfleet.core.wire.verified import VerifiedFrame
-from p2pfleet.runtime.signing import Signer
+from p2pfleet.runtime.crypto.signing import Signer
 
 Case = dict[str, Any]
 _CROWD = "abcdefghijklmnopqrstuvwxyz012345"

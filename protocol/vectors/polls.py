@@ -48,7 +48,7 @@ from p2pfleet.core.wire.messages import (
     job_id,
 )
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedSnapshot
-from p2pfleet.runtime.signing import Signer
+from p2pfleet.runtime.crypto.signing import Signer
 
 Case = dict[str, Any]
 SURE = Confidence(1_000_000, 200_000, 16)

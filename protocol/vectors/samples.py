@@ -93,7 +93,7 @@ from p2pfleet.core.wire.messages import (
     job_id,
 )
 from p2pfleet.core.wire.own_machines import MachineReport
-from p2pfleet.runtime.signing import Signer
+from p2pfleet.runtime.crypto.signing import Signer
 
 GIB = 2**30
 DAY_MS = 24 * 3600 * 1000

@@ -16,7 +16,7 @@ from samples import ALICE, MANIFEST, PRIVATE_TABLE, PUBLISHER, seed_of
 from p2pfleet.core.model.ids import cid_of, sha256
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import job_id
-from p2pfleet.runtime.private_jobs import JobLock, Purpose, UnitLock, padded_length
+from p2pfleet.runtime.crypto.private_jobs import JobLock, Purpose, UnitLock, padded_length
 
 Case = dict[str, Any]
 SALT = MANIFEST.salt

@@ -47,7 +47,7 @@ from p2pfleet.core.wire.messages import (
     VoteRef,
 )
 from p2pfleet.core.wire.verified import VerifiedFrame
-from p2pfleet.runtime.signing import Signer
+from p2pfleet.runtime.crypto.signing import Signer
 
 Case = dict[str, Any]
 SEED = sha256(b"p2pfleet vectors: a seed")

@@ -21,8 +21,8 @@ from numpy.typing import NDArray
 
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.interruptions import Interruptions
-from p2pfleet.local_network import PROGRAM, LocalNetwork
+from p2pfleet.node.signals import Interruptions
+from p2pfleet.testnet.cluster import PROGRAM, LocalNetwork
 
 Arrays = dict[str, NDArray[Any]]
 OWN_END_S = 10.0

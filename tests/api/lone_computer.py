@@ -20,14 +20,14 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import NetworkId, PeerId, cid_from_sha256, cid_of, cid_sha256, sha256
 from p2pfleet.core.wire.codec import encode
-from p2pfleet.folders import Place
+from p2pfleet.jobs.results.outcomes import LETTERS, Answer
+from p2pfleet.jobs.submit.estimate import Network, estimate
+from p2pfleet.jobs.submit.packing import read_input
+from p2pfleet.jobs.submit.prepare import Draft, prepare, read_signature
+from p2pfleet.jobs.submit.submission import limits_of
+from p2pfleet.jobs.submit.submitter import answer, request_of, told_of
+from p2pfleet.node.data_dir import Place
 from p2pfleet.ports import ExecutionFault, Sandbox
-from p2pfleet.publishing.estimating import Network, estimate
-from p2pfleet.publishing.packing import read_input
-from p2pfleet.publishing.preparing import Draft, prepare, read_signature
-from p2pfleet.publishing.submission import limits_of
-from p2pfleet.publishing.submitting import answer, request_of, told_of
-from p2pfleet.results.outcomes import LETTERS, Answer
 
 CONFIG = SandboxConfig(idle=False, nice=0)
 

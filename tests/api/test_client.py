@@ -23,7 +23,7 @@ import p2pfleet
 from p2pfleet import Client, Job, P2pfleetError, UnitFailed, as_completed, open_client
 from p2pfleet.api.files import Files
 from p2pfleet.api.terms import Terms, in_python
-from p2pfleet.publishing.submission import SubmitRequest
+from p2pfleet.jobs.submit.submission import SubmitRequest
 from tests.adapters.sandbox import models
 from tests.api.lone_computer import LoneComputer, lone_link
 

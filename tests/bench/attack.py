@@ -136,7 +136,7 @@ def peer_ids(folder: Path, kinds: Sequence[str] = KINDS) -> set[str]:
     import hashlib
 
     from p2pfleet.core.model.ids import peer_text
-    from p2pfleet.runtime.signing import Signer
+    from p2pfleet.runtime.crypto.signing import Signer
 
     seeds = [hashlib.sha256(f"{folder}-{kind}".encode()).digest() for kind in kinds]
     return {peer_text(Signer(seed).peer) for seed in seeds}

@@ -31,9 +31,9 @@ from stored_values import JOB, save_job
 
 from p2pfleet.adapters.meter import open_meter
 from p2pfleet.adapters.store import SqliteStore
-from p2pfleet.core.machines.metering import Accounts
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.metering import UNKNOWN, Interval, MeterConfig
+from p2pfleet.core.state.energy.metering import Accounts
 
 TARGET_UNIT_US = 100.0
 CONFIG = MeterConfig()

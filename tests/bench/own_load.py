@@ -34,8 +34,8 @@ from loads import LOADS, Load
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.interruptions import Interruptions
-from p2pfleet.local_network import HERE, LocalNetwork, Seat
+from p2pfleet.node.signals import Interruptions
+from p2pfleet.testnet.cluster import HERE, LocalNetwork, Seat
 
 VOLUNTEERS = 4
 LOOK_EVERY_S = 0.1

@@ -37,8 +37,8 @@ from variants import SINGLE, UNKEPT, seat
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.rules.claims import LEASE_UNITS_MAX
-from p2pfleet.interruptions import Interruptions
-from p2pfleet.local_network import HERE, PROGRAM
+from p2pfleet.node.signals import Interruptions
+from p2pfleet.testnet.cluster import HERE, PROGRAM
 
 LOOK_EVERY_S = 0.02
 START_PATIENCE_S = 60.0

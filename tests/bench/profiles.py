@@ -32,13 +32,13 @@ NODES = {"a volunteer": "volunteer 1", "the publisher": "publisher"}
 TOP = 10
 LOOP = "trio's loop, waking threads, other libraries"
 AREAS = {
-    "p2pfleet/publishing/": "cutting and trying the job, before it is announced",
-    "p2pfleet/core/machines/": "the core: claims, commitments, votes, certificates",
+    "p2pfleet/jobs/submit/": "cutting and trying the job, before it is announced",
+    "p2pfleet/core/state/": "the core: claims, commitments, votes, certificates",
     "p2pfleet/adapters/network/bulk/": "blobs on their way: TLS, hashes, files",
-    "p2pfleet/runtime/outputs": "making and opening commitments",
-    "p2pfleet/runtime/keeping": "writing outputs",
-    "p2pfleet/runtime/inputs": "reading and checking inputs",
-    "p2pfleet/runtime/reception": "decoding, verifying signatures",
+    "p2pfleet/runtime/executor/outputs": "making and opening commitments",
+    "p2pfleet/runtime/executor/output_writer": "writing outputs",
+    "p2pfleet/runtime/executor/inputs": "reading and checking inputs",
+    "p2pfleet/runtime/inbound": "decoding, verifying signatures",
     "p2pfleet/adapters/store/": "SQLite, packs",
     "p2pfleet/adapters/sandbox/": "calls of the sandbox",
     "p2pfleet/adapters/network/": "libp2p",

@@ -36,7 +36,7 @@ from onnx import TensorProto, helper
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.core.machines.book import ENDED_MAX
+from p2pfleet.core.state.node.job_registry import ENDED_MAX
 
 SERIES = ("memory_mb", "tasks", "open_files", "threads", "peers")
 SAMPLE_S = 10.0

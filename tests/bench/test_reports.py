@@ -19,8 +19,8 @@ def test_bars_are_as_long_as_the_medians() -> None:
 def test_a_sample_counts_once_for_its_area_and_for_our_innermost_function() -> None:
     areas, functions = tally(
         "run (/p2pfleet/runtime/driver.py:1);"
-        "apply (/p2pfleet/core/machines/intake.py:2);f (/x.py:3) 5\n"
+        "apply (/p2pfleet/core/state/job/intake.py:2);f (/x.py:3) 5\n"
         "main (/p2pfleet/cli/main.py:1);run (/site-packages/trio/_run.py:2) 3\n"
     )
-    assert areas == {AREAS["p2pfleet/core/machines/"]: 5, LOOP: 3}
-    assert functions == {"`core/machines/intake.py` `apply`": 5}
+    assert areas == {AREAS["p2pfleet/core/state/"]: 5, LOOP: 3}
+    assert functions == {"`core/state/job/intake.py` `apply`": 5}

@@ -11,9 +11,9 @@ import sys
 from dataclasses import replace
 
 from p2pfleet.cli.main import cli
-from p2pfleet.core.machines import custody
 from p2pfleet.core.rules import claims
-from p2pfleet.local_network import HERE, PROGRAM, Seat
+from p2pfleet.core.state.replication import custody
+from p2pfleet.testnet.cluster import HERE, PROGRAM, Seat
 
 SINGLE = "ours with leases of one unit"
 UNKEPT = "ours without custodians"

@@ -11,9 +11,9 @@ import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
-from p2pfleet import folders
 from p2pfleet.cli.main import cli
 from p2pfleet.core.model.network import NetworkFile
+from p2pfleet.node import data_dir
 from tests.cli.fake_node import FakeNode, serving
 
 Invoke = Callable[..., Result]
@@ -31,9 +31,9 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.fixture(autouse=True)
 def quick_default_network(monkeypatch: pytest.MonkeyPatch) -> NetworkFile:
     """The network of those who name none, but for the seconds that its puzzle takes."""
-    parameters = msgspec.structs.replace(folders.DEFAULT_NETWORK.parameters, puzzle_bits=4)
+    parameters = msgspec.structs.replace(data_dir.DEFAULT_NETWORK.parameters, puzzle_bits=4)
     quick = NetworkFile(parameters)
-    monkeypatch.setattr("p2pfleet.cli.init.DEFAULT_NETWORK", quick)
+    monkeypatch.setattr("p2pfleet.cli.node.init.DEFAULT_NETWORK", quick)
     return quick
 
 

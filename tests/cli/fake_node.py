@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from p2pfleet.adapters.control.place import socket_path
+from p2pfleet.adapters.control.socket_path import socket_path
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 
 NETWORK = NetworkFile(NetworkParameters("testnet-fake", testnet=True))

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from p2pfleet.adapters.store import KeptFile
-from p2pfleet.cli import agreement as module
-from p2pfleet.cli.agreement import AGREEMENT_FILE, IP_NOTE, VERSION, Agreement
+from p2pfleet.cli.node import agreement as module
+from p2pfleet.cli.node.agreement import AGREEMENT_FILE, IP_NOTE, VERSION, Agreement
 from p2pfleet.config.network_file import save_network
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import ExitCode
@@ -38,7 +38,7 @@ def earnest(home: Path) -> Path:
 def started(monkeypatch: pytest.MonkeyPatch) -> Started:
     """The nodes that ``run`` would have run."""
     found: Started = []
-    monkeypatch.setattr("p2pfleet.cli.run.run_node", lambda _, config: found.append(config))
+    monkeypatch.setattr("p2pfleet.cli.node.run.run_node", lambda _, config: found.append(config))
     return found
 
 

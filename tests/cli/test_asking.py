@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 import p2pfleet
-from p2pfleet.cli.asking import QUESTION
+from p2pfleet.cli.jobs.interrupt_prompt import QUESTION
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.errors import ExitCode
 from tests.cli.fake_node import JOB, NETWORK, FakeNode, job
@@ -31,7 +31,7 @@ from p2pfleet.cli import waiting
 from p2pfleet.cli.main import main
 from tests.cli.fake_node import KEPT, job
 from tests.cli.test_submit import FakeApp
-app = sys.modules["p2pfleet.app"] = FakeApp()
+app = sys.modules["p2pfleet.node.app"] = FakeApp()
 app.states = [job(custody=KEPT)]
 main()
 """

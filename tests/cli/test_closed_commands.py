@@ -13,7 +13,7 @@ from p2pfleet.config.network_file import load_network
 from p2pfleet.config.toml_file import ConfigError
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text, sha256
 from p2pfleet.core.model.swarm_key import swarm_key_text
-from p2pfleet.runtime.closed import listed, read_admission, read_invitation
+from p2pfleet.runtime.crypto.membership import listed, read_admission, read_invitation
 from tests.cli.conftest import Invoke
 
 BOB = peer_text(PeerId(sha256(b"bob")))

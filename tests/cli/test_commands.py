@@ -14,7 +14,7 @@ import pytest
 from p2pfleet.cli.main import cli
 from p2pfleet.cli.output import duration, table
 from p2pfleet.core.errors import ExitCode
-from p2pfleet.logs import clean
+from p2pfleet.node.logs import clean
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import JOB, FakeNode
 

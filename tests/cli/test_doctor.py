@@ -16,14 +16,13 @@ import msgspec
 import pytest
 import trio
 
-from p2pfleet.adapters.control.place import socket_path
-from p2pfleet.cli import doctor
-from p2pfleet.cli.checkup import installation, machine, network, sensors
-from p2pfleet.cli.checkup.finding import Patient
+from p2pfleet.adapters.control.socket_path import socket_path
+from p2pfleet.cli.doctor import command, installation, machine, network, sensors
+from p2pfleet.cli.doctor.finding import Patient
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.network import SignedRequirement
-from p2pfleet.sources import read_sources
+from p2pfleet.node.telemetry_setup import read_sources
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import FakeNode, serving
 
@@ -85,7 +84,7 @@ def test_a_node_that_hangs_is_a_problem_and_holds_nothing_up(
     invoke: Invoke, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     invoke("init")
-    monkeypatch.setattr(doctor, "ANSWER_S", 0.2)
+    monkeypatch.setattr(command, "ANSWER_S", 0.2)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as hung:
         with socket_path(home) as path:
             hung.bind(path)

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.publishing import request
-from p2pfleet.publishing.input_files import input_files
-from p2pfleet.publishing.request import make_request
+from p2pfleet.jobs.submit import request
+from p2pfleet.jobs.submit.input_files import input_files
+from p2pfleet.jobs.submit.request import make_request
 
 
 @pytest.fixture

@@ -8,9 +8,9 @@ import struct
 
 import pytest
 
-from p2pfleet.cli.internet.line import FLYING_MAX_BYTES, QUEUE_MIN_BYTES, Line
-from p2pfleet.cli.internet.switch import Switch, too_big
-from p2pfleet.cli.internet.weather import CLEAR, MTU_FAIR, MTU_FOUL, Weather
+from p2pfleet.testnet.netns.link import FLYING_MAX_BYTES, QUEUE_MIN_BYTES, Line
+from p2pfleet.testnet.netns.link_conditions import CLEAR, MTU_FAIR, MTU_FOUL, Weather
+from p2pfleet.testnet.netns.switch import Switch, too_big
 
 ALICE, BOB, CAROL, ROUTER = (bytes([10, 77, 0, number]) for number in range(2, 6))
 

@@ -13,7 +13,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.model.puzzle import DEFAULT_BITS
-from p2pfleet.runtime.requirements import opened_requirement
+from p2pfleet.runtime.crypto.requirements import opened_requirement
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import NETWORK, PEER, FakeNode
 

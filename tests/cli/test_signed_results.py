@@ -16,27 +16,27 @@ from nacl.signing import VerifyKey
 
 from p2pfleet import __version__
 from p2pfleet.adapters.inputs import write_outputs
+from p2pfleet.cli.jobs.publication import Findings, finish
 from p2pfleet.cli.output import Output
-from p2pfleet.cli.publication import Findings, finish
 from p2pfleet.core.errors import BadSignature, ExitCode
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import peer_text, sha256
 from p2pfleet.core.model.job import Confidence, Trust
 from p2pfleet.core.model.network import NetworkParameters
 from p2pfleet.core.wire.messages import Sealed
-from p2pfleet.folders import Place
-from p2pfleet.report import evidence
-from p2pfleet.report.facts import facts_of
-from p2pfleet.report.page import page
-from p2pfleet.results.basis import checked_basis
-from p2pfleet.results.folder import check_results_folder
-from p2pfleet.results.own import remember_publisher
-from p2pfleet.results.reading import read_manifest, signed_retry
-from p2pfleet.results.verify import examine
-from p2pfleet.results.writing import CERTIFICATES, REPORT, RETRY, SIGNATURE, UnitLine, keyless
+from p2pfleet.jobs.report import evidence
+from p2pfleet.jobs.report.facts import facts_of
+from p2pfleet.jobs.report.page import page
+from p2pfleet.jobs.results.basis import checked_basis
+from p2pfleet.jobs.results.folder import check_results_folder
+from p2pfleet.jobs.results.reader import read_manifest, signed_retry
+from p2pfleet.jobs.results.verify import examine
+from p2pfleet.jobs.results.writer import CERTIFICATES, REPORT, RETRY, SIGNATURE, UnitLine, keyless
+from p2pfleet.node.data_dir import Place
+from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.runtime.basis import basis_view
-from p2pfleet.runtime.private_jobs import JobLock
-from p2pfleet.runtime.signing import open_sealed
+from p2pfleet.runtime.crypto.private_jobs import JobLock
+from p2pfleet.runtime.crypto.signing import open_sealed
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import JOB, FakeNode, job
 from tests.spec.folders import GOOD, PUBLISHER, SIGNERS, Folder, sign

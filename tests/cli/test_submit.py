@@ -19,7 +19,7 @@ import pytest
 import trio
 
 import p2pfleet
-from p2pfleet.cli import publication, submit, waiting
+from p2pfleet.cli.jobs import publication, submit, waiting
 from p2pfleet.config.network_file import save_network
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
@@ -112,12 +112,12 @@ class EmbeddedNode:
 
 
 class FakeApp(ModuleType):
-    """Stands in for ``p2pfleet.app``, so that no test here opens a network."""
+    """Stands in for ``p2pfleet.node.app``, so that no test here opens a network."""
 
     SubmitRequest = SubmitRequest
 
     def __init__(self) -> None:
-        super().__init__("p2pfleet.app")
+        super().__init__("p2pfleet.node.app")
         self.states = [job(), DONE]
         self.refusal: P2pfleetError | None = None
         self.draft = Draft()
@@ -152,7 +152,7 @@ class FakeApp(ModuleType):
 @pytest.fixture
 def app(monkeypatch: pytest.MonkeyPatch) -> FakeApp:
     fake = FakeApp()
-    monkeypatch.setitem(sys.modules, "p2pfleet.app", fake)
+    monkeypatch.setitem(sys.modules, "p2pfleet.node.app", fake)
     monkeypatch.setattr(waiting, "LOOK_EVERY_S", 0.05)
     return fake
 
@@ -685,7 +685,7 @@ from p2pfleet.cli.main import main
 from tests.cli.fake_node import DONE, job
 from tests.cli.test_submit import FakeApp, signal_once
 phase = sys.argv.pop(1)
-app = sys.modules["p2pfleet.app"] = FakeApp()
+app = sys.modules["p2pfleet.node.app"] = FakeApp()
 embedded.CLOSE_PATIENCE_S = 0.3
 waiting.LOOK_EVERY_S = 0.05
 app.opening_hangs = phase == "opening"
@@ -731,7 +731,7 @@ def test_run_ends_with_code_0_on_sigterm(
 ) -> None:
     monkeypatch.setattr(EmbeddedNode, "peer", bytes(32), raising=False)
     monkeypatch.setattr(EmbeddedNode, "addresses", ("/ip4/127.0.0.1/tcp/7",), raising=False)
-    monkeypatch.setattr("p2pfleet.cli.run._announce", announce_and(app))
+    monkeypatch.setattr("p2pfleet.cli.node.run._announce", announce_and(app))
     signal_once(app, signal.SIGTERM)
     result = invoke(
         "run", "--network", "fake.toml", "--listen", "/ip4/127.0.0.1/tcp/0", "--slots", 2, "--json"
@@ -745,7 +745,7 @@ def test_run_ends_with_code_0_on_sigterm(
 
 
 def announce_and(app: FakeApp) -> Any:
-    from p2pfleet.cli import run
+    from p2pfleet.cli.node import run
 
     announce = run._announce
 

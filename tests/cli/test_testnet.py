@@ -16,10 +16,10 @@ import msgspec
 import pytest
 
 import p2pfleet
-from p2pfleet import local_network, processes
 from p2pfleet.config.network_file import load_network
 from p2pfleet.core.errors import ExitCode
-from p2pfleet.processes import ProcessName, is_alive, name_process, stop_processes
+from p2pfleet.testnet import cluster, processes
+from p2pfleet.testnet.processes import ProcessName, is_alive, name_process, stop_processes
 from tests.cli.conftest import Invoke, document
 
 ROOT = Path(p2pfleet.__file__).parents[1]
@@ -31,9 +31,9 @@ def net(
     tmp_path: Path, home: Path, invoke: Invoke, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Path]:
     """A folder for a testnet of fake nodes; whatever runs there is stopped at the end."""
-    monkeypatch.setattr(local_network, "PROGRAM", FAKE_PROGRAM)
+    monkeypatch.setattr(cluster, "PROGRAM", FAKE_PROGRAM)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    monkeypatch.setattr(local_network, "_LOOK_EVERY_S", 0.05)
+    monkeypatch.setattr(cluster, "_LOOK_EVERY_S", 0.05)
     folder = tmp_path / "net"
     yield folder
     assert invoke("testnet", "down", "--dir", folder).exit_code == 0
@@ -112,7 +112,7 @@ def test_a_node_that_dies_at_its_start_is_explained_and_the_others_are_stopped(
 def test_a_node_that_ignores_sigterm_is_killed(
     invoke: Invoke, net: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(local_network, "STOP_PATIENCE_S", 0.5)
+    monkeypatch.setattr(cluster, "STOP_PATIENCE_S", 0.5)
     monkeypatch.setenv("FAKE_NODE_STUBBORN", "0")
     nodes = document(invoke("testnet", "up", "--nodes", 1, "--dir", net, "--json"))["nodes"]
     down = invoke("testnet", "down", "--dir", net)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from p2pfleet.cli.testnet_apart import Apart, Line
 from p2pfleet.core.model.ids import JobId, NetworkId, PeerId
 from p2pfleet.core.wire.messages import Endorse, Frame, Reveal, RevealItem, VoteRef
+from p2pfleet.testnet.scenarios.partitions import Apart, Line
 
 PEERS = {number: PeerId(bytes([number]) * 32) for number in range(5)}
 SIDES = {"left": [0, 1], "right": [2, 3]}

@@ -10,16 +10,16 @@ from typing import Any, cast
 import onnx
 import pytest
 
-from p2pfleet.cli.internet import Weather
-from p2pfleet.cli.testnet_groups import members
-from p2pfleet.cli.testnet_hosts import ScenarioHosts
-from p2pfleet.cli.testnet_publication import enlarge_model
-from p2pfleet.cli.testnet_scenario import NetworkScenario, parse_network_scenario
-from p2pfleet.cli.testnet_stage import Stage
-from p2pfleet.interruptions import Interruptions
-from p2pfleet.local_network import LocalNetwork
+from p2pfleet.cli.dev.testnet_publication import enlarge_model
+from p2pfleet.node.signals import Interruptions
 from p2pfleet.resources import resource_path
 from p2pfleet.sim.scenario import ScenarioError
+from p2pfleet.testnet.cluster import LocalNetwork
+from p2pfleet.testnet.netns import Weather
+from p2pfleet.testnet.scenarios.fault_schedule import Stage
+from p2pfleet.testnet.scenarios.groups import members
+from p2pfleet.testnet.scenarios.hosts import ScenarioHosts
+from p2pfleet.testnet.scenarios.scenario import NetworkScenario, parse_network_scenario
 
 DIGITS = resource_path("testnet", "jobs", "digits")
 BEGIN = """

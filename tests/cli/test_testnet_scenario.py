@@ -7,18 +7,18 @@ from typing import Any
 
 import pytest
 
-from p2pfleet.cli.testnet_scenario import (
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.job import Confidence
+from p2pfleet.core.rules.certificate import holds
+from p2pfleet.jobs.submit.submission import stop_of
+from p2pfleet.resources import resource_path
+from p2pfleet.sim.fleet.assumptions import is_fleet
+from p2pfleet.sim.scenario import MAX_FILE_BYTES, ScenarioError, is_simulation
+from p2pfleet.testnet.scenarios.scenario import (
     find_scenario,
     load_network_scenario,
     parse_network_scenario,
 )
-from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.core.model.job import Confidence
-from p2pfleet.core.rules.certificate import holds
-from p2pfleet.publishing.submission import stop_of
-from p2pfleet.resources import resource_path
-from p2pfleet.sim.fleet.assumptions import is_fleet
-from p2pfleet.sim.scenario import MAX_FILE_BYTES, ScenarioError, is_simulation
 from tests.cli.conftest import Invoke, document
 
 DIGITS = resource_path("testnet", "jobs", "digits")

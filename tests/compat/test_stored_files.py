@@ -14,14 +14,14 @@ import trio
 from p2pfleet.adapters.store.sqlite_store import SqliteStore
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.consent import Consent
-from p2pfleet.core.machines.node import Node
-from p2pfleet.core.machines.stalls import STALLED_MS
 from p2pfleet.core.model.capability import Capability
+from p2pfleet.core.state.node.consent import Consent
+from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.state.publisher.stalls import STALLED_MS
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.runtime.recording import SaveWithdrawn, replay
-from p2pfleet.runtime.restoration import restore
+from p2pfleet.runtime.restore import restore
 from p2pfleet.runtime.views import ended_view
 from tests.e2e.test_recording import config
 

@@ -31,11 +31,11 @@ from core_samples import (
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.consent import Consent
-from p2pfleet.core.machines.node import Node
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, JobId, Millis, PeerId, cid_from_sha256
 from p2pfleet.core.rules.commitment import commitment
+from p2pfleet.core.state.node.consent import Consent
+from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.names import MAX_ANNOUNCEMENT_BYTES, MAX_MESSAGE_BYTES

@@ -27,15 +27,15 @@ from core_samples import (
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.consent import Consent
-from p2pfleet.core.machines.grants import Grants
-from p2pfleet.core.machines.node import Node
-from p2pfleet.core.machines.publisher import Publisher
-from p2pfleet.core.machines.settlement import Settlement
-from p2pfleet.core.machines.units import Unit
-from p2pfleet.core.machines.volunteer import Volunteer
 from p2pfleet.core.model.ids import Digest, FrameHash, JobId, Millis, PeerId, sha256
 from p2pfleet.core.rules.commitment import commitment
+from p2pfleet.core.state.node.consent import Consent
+from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.state.publisher.publisher import Publisher
+from p2pfleet.core.state.volunteer.volunteer import Volunteer
+from p2pfleet.core.state.voting.grants import Grants
+from p2pfleet.core.state.voting.settlement import Settlement
+from p2pfleet.core.state.voting.units import Unit
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedManifest
 

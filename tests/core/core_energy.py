@@ -7,7 +7,6 @@ from typing import Any
 
 import msgspec
 
-from p2pfleet.core.machines.energy import Energy
 from p2pfleet.core.model.energy import (
     HOME,
     VEHICLE,
@@ -21,6 +20,7 @@ from p2pfleet.core.model.energy import (
     hear,
 )
 from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.state.energy.policy import Energy
 
 MONDAY_MS = 1_767_571_200_000
 """2026-01-05 00:00 UTC, a Monday."""

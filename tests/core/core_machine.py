@@ -7,9 +7,9 @@ from collections.abc import Callable
 from core_disk import Disk
 from core_samples import CAPABILITY, honest, peer
 
-from p2pfleet.core.machines.node import Node
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.ids import Digest, JobId, sha256
+from p2pfleet.core.state.node.node import Node
 
 Task = tuple[JobId, int]
 

@@ -7,7 +7,6 @@ from functools import lru_cache
 from typing import Any
 
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.consent import Consent
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.ids import (
     Cid,
@@ -29,6 +28,7 @@ from p2pfleet.core.model.job import (
     Trust,
 )
 from p2pfleet.core.rules import commitment as rule
+from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES

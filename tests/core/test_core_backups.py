@@ -21,8 +21,8 @@ from test_core_commit_reveal import FLUSH_MS, WINDOW_MS, committed
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.settlement import DEBT_WINDOWS
 from p2pfleet.core.rules.evidence import fault
+from p2pfleet.core.state.voting.settlement import DEBT_WINDOWS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedManifest
 

@@ -25,11 +25,13 @@ from test_core_proofs import two_answers
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Ignore
-from p2pfleet.core.machines import book, job, membership
-from p2pfleet.core.machines.frames import AUTHORS_MAX, LIVES_FREE, FrameLog
-from p2pfleet.core.machines.handlers import frames, jobs, trust
 from p2pfleet.core.model.ids import JobId, sha256
 from p2pfleet.core.rules import sortition
+from p2pfleet.core.state.job import job
+from p2pfleet.core.state.job.frames import AUTHORS_MAX, LIVES_FREE, FrameLog
+from p2pfleet.core.state.node import job_registry
+from p2pfleet.core.state.node.handlers import frames, jobs, trust
+from p2pfleet.core.state.peers import membership
 from p2pfleet.core.wire import messages as ms
 
 
@@ -103,8 +105,8 @@ def test_records_and_memories_of_jobs_are_bounded_in_number(monkeypatch) -> None
         bench.tell(ev.HelloReceived(who, record(who)))
         bench.tell(ev.PeerDisconnected(who))
     assert len(bench.node.membership.records) == 5
-    monkeypatch.setattr(book, "ENDED_MAX", 2)
-    monkeypatch.setattr(book, "TOMBSTONES_MAX", 3)
+    monkeypatch.setattr(job_registry, "ENDED_MAX", 2)
+    monkeypatch.setattr(job_registry, "TOMBSTONES_MAX", 3)
     for number in range(6):
         bad = unseal(seal(manifest(publisher=MALLORY, name=f"bad {number}")))
         bench.tell(ev.ManifestReceived(BOB, bad))
@@ -114,8 +116,8 @@ def test_records_and_memories_of_jobs_are_bounded_in_number(monkeypatch) -> None
 
 
 def test_a_few_publishers_cannot_fill_the_table_of_jobs_for_all_others(monkeypatch) -> None:
-    monkeypatch.setattr(book, "JOBS_MAX", 5)
-    monkeypatch.setattr(book, "JOBS_A_PUBLISHER", 3)
+    monkeypatch.setattr(job_registry, "JOBS_MAX", 5)
+    monkeypatch.setattr(job_registry, "JOBS_A_PUBLISHER", 3)
     bench, mine = working()
 
     def hear(who: str, number: int) -> JobId:

@@ -34,16 +34,17 @@ from test_core_shards import Desk
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines import book, membership
-from p2pfleet.core.machines import frames as logs
-from p2pfleet.core.machines.custody import TRIAL_MS
-from p2pfleet.core.machines.frames import AUTHORS_MAX, REPLY_FRAMES_MAX, FrameLog
-from p2pfleet.core.machines.handlers import frames as handler
-from p2pfleet.core.machines.handlers.models import IDLE_MS, RETRY_MS
-from p2pfleet.core.machines.shards import DOUBT_MS
 from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256, cid_of
 from p2pfleet.core.rules import custody as rule
 from p2pfleet.core.rules.shards import meeting_key
+from p2pfleet.core.state.job import frames as logs
+from p2pfleet.core.state.job.frames import AUTHORS_MAX, REPLY_FRAMES_MAX, FrameLog
+from p2pfleet.core.state.job.shards import DOUBT_MS
+from p2pfleet.core.state.node import job_registry
+from p2pfleet.core.state.node.handlers import frames as handler
+from p2pfleet.core.state.node.handlers.models import IDLE_MS, RETRY_MS
+from p2pfleet.core.state.peers import membership
+from p2pfleet.core.state.replication.custody import TRIAL_MS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.names import MAX_MESSAGE_BYTES
@@ -186,7 +187,7 @@ def test_two_publishers_cannot_fill_the_custody_quota_and_named_ones_have_a_rese
 
 
 def test_a_connected_publisher_gets_into_a_table_full_of_single_jobs(monkeypatch) -> None:
-    monkeypatch.setattr(book, "JOBS_MAX", 20)
+    monkeypatch.setattr(job_registry, "JOBS_MAX", 20)
     bench = Bench()
     bench.meet(BOB, PAULA)
     flood = [announce(bench, one) for one in keys(21)]
@@ -197,7 +198,7 @@ def test_a_connected_publisher_gets_into_a_table_full_of_single_jobs(monkeypatch
 
 
 def test_jobs_without_work_are_evicted_before_those_of_a_larger_publisher(monkeypatch) -> None:
-    monkeypatch.setattr(book, "JOBS_MAX", 5)
+    monkeypatch.setattr(job_registry, "JOBS_MAX", 5)
     bench = Bench()
     bench.meet(BOB)
     honest = [work(bench, announce(bench, PAULA, name)) for name in "abc"]
@@ -222,7 +223,7 @@ def replay(bench: Bench, name: str) -> None:
 
 
 def test_evicting_a_job_and_bringing_it_again_reuses_no_frame_number(monkeypatch) -> None:
-    monkeypatch.setattr(book, "JOBS_MAX", 2)
+    monkeypatch.setattr(job_registry, "JOBS_MAX", 2)
     bench = Bench()
     bench.meet(BOB)
     _, second = (work(bench, announce(bench, MALLORY, name)) for name in "ab")
@@ -233,7 +234,7 @@ def test_evicting_a_job_and_bringing_it_again_reuses_no_frame_number(monkeypatch
 
 
 def test_flushing_a_tombstone_reuses_no_frame_number(monkeypatch) -> None:
-    monkeypatch.setattr(book, "TOMBSTONES_MAX", 2)
+    monkeypatch.setattr(job_registry, "TOMBSTONES_MAX", 2)
     bench = Bench()
     bench.meet(BOB)
     jobs = {name: work(bench, announce(bench, MALLORY, name)) for name in "abc"}
@@ -246,8 +247,8 @@ def test_flushing_a_tombstone_reuses_no_frame_number(monkeypatch) -> None:
 
 
 def test_closed_jobs_in_bulk_do_not_flush_one_that_was_worked_for(monkeypatch) -> None:
-    monkeypatch.setattr(book, "TOMBSTONES_MAX", 8)
-    monkeypatch.setattr(book, "ENDED_MAX", 4)
+    monkeypatch.setattr(job_registry, "TOMBSTONES_MAX", 8)
+    monkeypatch.setattr(job_registry, "ENDED_MAX", 4)
     bench = Bench()
     bench.meet(BOB)
     honest = work(bench, announce(bench, PAULA, expires_ms=WALL_MS + 60_000))

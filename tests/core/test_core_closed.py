@@ -27,11 +27,11 @@ from core_samples import (
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Accept, Ignore, Reject
-from p2pfleet.core.machines.node import Node
-from p2pfleet.core.machines.roster import Roster
 from p2pfleet.core.model.ids import Millis, NetworkId, PeerId, sha256
 from p2pfleet.core.model.network import NetworkTerms
 from p2pfleet.core.rules.closed import page_of
+from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.state.peers.roster import Roster
 from p2pfleet.core.wire import messages as ms
 
 NETWORK = NetworkId(sha256(b"a closed network of tests"))

@@ -22,10 +22,10 @@ from core_samples import ALICE, BAD, BOB, CAROL, DAVE, GOOD, OUTPUT_BYTES, Poll,
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.settlement import DEBT_WINDOWS
 from p2pfleet.core.model.ids import Digest, FrameHash, PeerId
 from p2pfleet.core.model.job import Trust
 from p2pfleet.core.model.permission import PAUSED
+from p2pfleet.core.state.voting.settlement import DEBT_WINDOWS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.verified import VerifiedManifest

@@ -39,14 +39,14 @@ from core_samples import (
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ACCEPT, Ignore, Reject
-from p2pfleet.core.machines.asking import SUMMARY_MS
-from p2pfleet.core.machines.consent import Consent
-from p2pfleet.core.machines.node import JOBS_SUMMARY_MS, Node
-from p2pfleet.core.machines.openings import AT_ONCE
 from p2pfleet.core.model.capability import Capability, Grade
 from p2pfleet.core.model.choice import Choice, Said
 from p2pfleet.core.model.ids import NetworkId, PeerId, peer_text
 from p2pfleet.core.rules.consent import judge_requirement, refused, unwanted, version_at_least
+from p2pfleet.core.state.job.anti_entropy import SUMMARY_MS
+from p2pfleet.core.state.node.consent import Consent
+from p2pfleet.core.state.node.node import JOBS_SUMMARY_MS, Node
+from p2pfleet.core.state.node.open_queue import AT_ONCE
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.runtime.views import idle_reason
 

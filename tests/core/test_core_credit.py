@@ -11,23 +11,6 @@ import pytest
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Accept, Ignore, Reject, Verdict
-from p2pfleet.core.machines import intake
-from p2pfleet.core.machines.book import ENDED_MAX
-from p2pfleet.core.machines.consent import Consent
-from p2pfleet.core.machines.judge import Judge, Trial
-from p2pfleet.core.machines.ledger import (
-    BACKLOG_MS,
-    ISSUE_EVERY_MS,
-    TELL_AGAIN_TIMES,
-    TOLD_AGAIN,
-    TOLD_AT_HELLO,
-    Answer,
-    Dues,
-    Ledger,
-)
-from p2pfleet.core.machines.node import JOBS_SUMMARY_MS, Node
-from p2pfleet.core.machines.settlement import Settlement
-from p2pfleet.core.machines.units import Place, Vote
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.ids import (
     Digest,
@@ -43,6 +26,23 @@ from p2pfleet.core.model.job import MAX_UNITS, Exact, FixedQuorum, Limits
 from p2pfleet.core.model.network import NetworkParameters, NetworkTerms, network_terms
 from p2pfleet.core.model.puzzle import fits
 from p2pfleet.core.rules import credit as rule
+from p2pfleet.core.state.job import intake
+from p2pfleet.core.state.node.consent import Consent
+from p2pfleet.core.state.node.job_registry import ENDED_MAX
+from p2pfleet.core.state.node.node import JOBS_SUMMARY_MS, Node
+from p2pfleet.core.state.publisher.credit import (
+    BACKLOG_MS,
+    ISSUE_EVERY_MS,
+    TELL_AGAIN_TIMES,
+    TOLD_AGAIN,
+    TOLD_AT_HELLO,
+    Answer,
+    Dues,
+    Ledger,
+)
+from p2pfleet.core.state.publisher.judge import Judge, Trial
+from p2pfleet.core.state.voting.settlement import Settlement
+from p2pfleet.core.state.voting.units import Place, Vote
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedReceipt
 from p2pfleet.sim.signatures import peer_of, seal, unseal
@@ -270,7 +270,7 @@ def test_everybody_in_the_certificate_earns_all_of_the_unit_and_nobody_else() ->
 
 
 def test_an_endorsement_in_the_certificate_earns_too() -> None:
-    from p2pfleet.core.machines.units import Endorsement
+    from p2pfleet.core.state.voting.units import Endorsement
 
     table = Table()
     settled = table.settle(0, ALICE)

@@ -26,10 +26,10 @@ from core_samples import (
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.challenges import CHALLENGE_MS
-from p2pfleet.core.machines.custody import GRACE_MS, PARTED_MS, ROUND_MS
 from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256, cid_sha256
 from p2pfleet.core.rules import custody as rule
+from p2pfleet.core.state.replication.challenges import CHALLENGE_MS
+from p2pfleet.core.state.replication.custody import GRACE_MS, PARTED_MS, ROUND_MS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedManifest
 

@@ -26,11 +26,11 @@ from test_core_cluster import check_ledger, finish
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Reject
-from p2pfleet.core.machines.consent import Consent
-from p2pfleet.core.machines.delegation import DELEGATED_MAX, LIST_PATIENCE_MS
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.model.permission import Permission
+from p2pfleet.core.state.job.delegation import DELEGATED_MAX, LIST_PATIENCE_MS
+from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.wire import messages as ms
 
 BOX = b"s" * 112

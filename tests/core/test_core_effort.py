@@ -26,11 +26,11 @@ from core_samples import (
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.ending import LOST, LOST_MS
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import JobId, Millis
 from p2pfleet.core.model.job import Effort
 from p2pfleet.core.rules.effort import COLLECT_MS, QUIET_MS, outranked, part_of, passed
+from p2pfleet.core.state.voting.expiry import LOST, LOST_MS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.runtime.views import job_view
 

@@ -26,15 +26,15 @@ from test_core_cluster import check_ledger, check_records, records
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Reject
-from p2pfleet.core.machines import ballots
-from p2pfleet.core.machines.answers import COMPARE_RETRY_MS
-from p2pfleet.core.machines.ballots import ENDORSED_BY_MS
-from p2pfleet.core.machines.stalls import STALLED_MS
-from p2pfleet.core.machines.units import ATTEMPTS_A_PEER
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, PeerId
 from p2pfleet.core.model.job import Confidence, FixedQuorum, Trust
 from p2pfleet.core.rules.certificate import check_certificate
+from p2pfleet.core.state.publisher.stalls import STALLED_MS
+from p2pfleet.core.state.volunteer.answers import COMPARE_RETRY_MS
+from p2pfleet.core.state.voting import ballots
+from p2pfleet.core.state.voting.ballots import ENDORSED_BY_MS
+from p2pfleet.core.state.voting.units import ATTEMPTS_A_PEER
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedManifest
 

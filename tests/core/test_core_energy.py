@@ -10,7 +10,6 @@ import msgspec
 import pytest
 from core_energy import AT_HOME, HOUR_S, MONDAY_MS, PARKED, Machine, bare, car, desktop
 
-from p2pfleet.core.machines.energy import Energy
 from p2pfleet.core.model.energy import (
     EVERY_DAY,
     HOME,
@@ -35,8 +34,7 @@ from p2pfleet.core.model.energy import (
 )
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.permission import Permission
-from p2pfleet.core.rules.energy.policy import LEVELS, SOFT, TIMED, open_until, permission
-from p2pfleet.core.rules.energy.sentences import (
+from p2pfleet.core.rules.energy.messages import (
     MISSING,
     SENTENCES,
     clock_text,
@@ -44,7 +42,9 @@ from p2pfleet.core.rules.energy.sentences import (
     number,
     sentence,
 )
+from p2pfleet.core.rules.energy.policy import LEVELS, SOFT, TIMED, open_until, permission
 from p2pfleet.core.rules.energy.week import midnight, next_time, share_at, timetable
+from p2pfleet.core.state.energy.policy import Energy
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS

@@ -7,9 +7,9 @@ from core_bench import Bench, only, working
 from core_samples import ALICE, BAD, BOB, CAROL, DAVE, GOOD, MALLORY, SAMPLE, frame, vote
 
 from p2pfleet.core.effects import Send, SendFrames
-from p2pfleet.core.machines import frames
-from p2pfleet.core.machines.frames import AHEAD_MAX, REPLY_FRAMES_MAX, FrameLog
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.state.job import frames
+from p2pfleet.core.state.job.frames import AHEAD_MAX, REPLY_FRAMES_MAX, FrameLog
 from p2pfleet.core.wire.messages import AuthorPosition, Claim, FramesSummary
 
 

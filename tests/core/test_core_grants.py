@@ -9,9 +9,9 @@ from core_bench import only, publishing
 from core_samples import ALICE, BAD, BOB, GOOD, MALLORY, SAMPLE, Poll, manifest, peer
 
 from p2pfleet.core import effects as ef
-from p2pfleet.core.machines import intake
-from p2pfleet.core.machines.settlement import Settlement
 from p2pfleet.core.model.job import Effort
+from p2pfleet.core.state.job import intake
+from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.messages import Claim, Failure, Release, Wanted
 
 NOW = 1_000_000

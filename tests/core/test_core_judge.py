@@ -42,12 +42,12 @@ from core_samples import (
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.judge import COMPARED_AT_ONCE
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.record import MILLI, Record
 from p2pfleet.core.rules.audit import optional_checks
 from p2pfleet.core.rules.certificate import check_certificate
 from p2pfleet.core.rules.reputation import served
+from p2pfleet.core.state.publisher.judge import COMPARED_AT_ONCE
 from p2pfleet.core.wire import messages as ms
 
 

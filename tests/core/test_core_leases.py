@@ -23,15 +23,15 @@ from core_samples import (
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines import intake
-from p2pfleet.core.machines.grants import Grants
-from p2pfleet.core.machines.leases import GRACE_MS, HEARSAY_MS, HOLD_LEASES, TRIES_MAX, Leases
-from p2pfleet.core.machines.settlement import Settlement
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.job import Trust
 from p2pfleet.core.model.permission import FREE, PAUSED
 from p2pfleet.core.rules.claims import rank
 from p2pfleet.core.rules.sortition import ALLOWANCE_BASE
+from p2pfleet.core.state.job import intake
+from p2pfleet.core.state.voting.grants import Grants
+from p2pfleet.core.state.voting.leases import GRACE_MS, HEARSAY_MS, HOLD_LEASES, TRIES_MAX, Leases
+from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.messages import Claim, Failure, Release
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedManifest
 

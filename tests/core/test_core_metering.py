@@ -7,7 +7,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from p2pfleet.core.machines.metering import ENDED_MAX, Accounts, circumstances
 from p2pfleet.core.model.energy import Flag, Reading, Sensors, Stretch, Tariff
 from p2pfleet.core.model.ids import JobId, Millis
 from p2pfleet.core.model.metering import (
@@ -20,6 +19,7 @@ from p2pfleet.core.model.metering import (
     MeterConfig,
 )
 from p2pfleet.core.rules import metering as rules
+from p2pfleet.core.state.energy.metering import ENDED_MAX, Accounts, circumstances
 
 JOB, OTHER = JobId(b"\1" * 32), JobId(b"\2" * 32)
 PLAIN = MeterConfig()

@@ -26,11 +26,11 @@ from core_samples import (
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.node import Node
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, Millis
 from p2pfleet.core.model.job import Confidence, Trust
 from p2pfleet.core.rules.admission import ringers_hash
+from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire import messages as ms
 
 STOP = Confidence(error_ppb=100_000_000, faulty_ppm=100_000, replicas_max=8)

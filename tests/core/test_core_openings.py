@@ -9,8 +9,8 @@ from core_samples import BOB, MALLORY, PAULA, manifest, peer, record, seal, unse
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.openings import AT_ONCE, PAUSE_MAX_MS, PUBLISHERS_MAX, Openings
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
+from p2pfleet.core.state.node.open_queue import AT_ONCE, PAUSE_MAX_MS, PUBLISHERS_MAX, Openings
 
 
 def job(publisher: PeerId, number: int) -> Any:

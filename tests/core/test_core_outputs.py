@@ -21,10 +21,10 @@ from core_samples import (
     seal,
 )
 
-from p2pfleet.core.machines.consent import Consent
-from p2pfleet.core.machines.node import Node
 from p2pfleet.core.model.ids import Cid, Digest, cid_from_sha256, cid_of
 from p2pfleet.core.model.job import Trust
+from p2pfleet.core.state.node.consent import Consent
+from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire import messages as ms
 
 WINDOW_MS = Trust().window_ms

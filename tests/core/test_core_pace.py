@@ -7,8 +7,8 @@ from core_samples import PAULA, manifest, peer, seal, unseal
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.job import FLUSH_MS
-from p2pfleet.core.machines.pace import BURST_MS, MESSAGE_MS
+from p2pfleet.core.state.job.job import FLUSH_MS
+from p2pfleet.core.state.node.send_pacing import BURST_MS, MESSAGE_MS
 from p2pfleet.core.wire.messages import Deliver, Frame, Release
 
 PEERS = 20

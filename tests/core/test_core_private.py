@@ -27,9 +27,9 @@ from test_core_cluster import check_ledger, finish, fleet, torment
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Reject
-from p2pfleet.core.machines.private import PATIENCE_MS, READERS_A_REPLICA
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.rules.claims import rank
+from p2pfleet.core.state.job.private import PATIENCE_MS, READERS_A_REPLICA
 from p2pfleet.core.wire import messages as ms
 
 BOX = bytes(32)

@@ -38,12 +38,12 @@ from core_samples import (
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ACCEPT, Proven, Reject
-from p2pfleet.core.machines.handlers.peers import PROOFS_TOLD
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, NetworkId, PeerId
 from p2pfleet.core.model.job import Trust
 from p2pfleet.core.rules.evidence import fault
 from p2pfleet.core.rules.reputation import score
+from p2pfleet.core.state.node.handlers.peers import PROOFS_TOLD
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedFrame
 

@@ -32,10 +32,10 @@ from core_samples import (
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.publisher import FETCHES_MAX, REACH_MS
 from p2pfleet.core.model.ids import JobId, cid_from_sha256
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.rules.shards import units_of
+from p2pfleet.core.state.publisher.publisher import FETCHES_MAX, REACH_MS
 from p2pfleet.core.wire import messages as ms
 
 

@@ -27,8 +27,6 @@ from core_samples import (
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ACCEPT, Ignore, Reject, Verdict
-from p2pfleet.core.machines.consent import Consent
-from p2pfleet.core.machines.node import Node
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, FrameHash, Millis, NetworkId, PeerId
 from p2pfleet.core.model.job import Confidence, Limits, Trust
@@ -45,6 +43,8 @@ from p2pfleet.core.rules.admission import (
 )
 from p2pfleet.core.rules.claims import gives_way, lease_units, preference, rank
 from p2pfleet.core.rules.reputation import CAUGHT, PASSED, Kind, moved, score, served
+from p2pfleet.core.state.node.consent import Consent
+from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.messages import (
     Audit,
     Claim,

@@ -21,11 +21,12 @@ from core_samples import (
     peer,
 )
 
-from p2pfleet.core.machines import ballots, deciding, intake
-from p2pfleet.core.machines.settlement import Outcome, Settlement
-from p2pfleet.core.machines.units import ATTEMPTS_A_PEER
 from p2pfleet.core.model.ids import Digest, Millis, PeerId
 from p2pfleet.core.model.job import Trust
+from p2pfleet.core.state.job import intake
+from p2pfleet.core.state.voting import ballots, decision
+from p2pfleet.core.state.voting.settlement import Outcome, Settlement
+from p2pfleet.core.state.voting.units import ATTEMPTS_A_PEER
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Audit, Certificate, Claim, Commit, Failure, Reveal
 from p2pfleet.core.wire.verified import VerifiedFrame
@@ -252,7 +253,7 @@ def test_votes_that_are_withdrawn_reopen_only_what_is_not_final() -> None:
     assert [desk.wants(unit) for unit in range(4)] == [0, 1, 0, 1]
 
     desk.muted.add(MALLORY)
-    deciding.again(desk.settlement, [0, 1, 2, 3], NOW, desk.counts)
+    decision.again(desk.settlement, [0, 1, 2, 3], NOW, desk.counts)
     assert [desk.state(unit) for unit in range(4)] == ["open", "open", "settled", "open"]
     assert [desk.wants(unit) for unit in range(4)] == [1, 2, 0, 1]
 
@@ -262,7 +263,7 @@ def test_a_contested_unit_is_decided_when_the_liars_lose_their_votes() -> None:
     desk.votes({**LIARS, **HONEST})
     assert desk.state() == "contested"
     desk.muted |= set(LIARS)
-    assert states(deciding.again(desk.settlement, [0], NOW, desk.counts)) == ["certified"]
+    assert states(decision.again(desk.settlement, [0], NOW, desk.counts)) == ["certified"]
     made = desk.certificate()
     assert made is not None
     assert (made.digest, made.against) == (GOOD, ())
@@ -272,7 +273,7 @@ def test_a_vote_whose_commitment_held_other_bytes_counts_no_more() -> None:
     desk = Desk()
     desk.votes({ALICE: GOOD, MALLORY: GOOD})
     desk.settlement.units[0].opened[MALLORY, 0] = False
-    assert states(deciding.again(desk.settlement, [0], NOW, desk.counts)) == ["open"]
+    assert states(decision.again(desk.settlement, [0], NOW, desk.counts)) == ["open"]
     assert desk.wants() == 1
 
 
@@ -351,7 +352,7 @@ def test_who_is_not_eligible_yet_uses_no_replica_up() -> None:
     desk.votes(dict.fromkeys(early[:3], BAD))
     assert (desk.state(), desk.wants()) == ("open", 2)
     due = max(desk.settlement.eligible_at(0, who, NOW) for who in early[:3])
-    deciding.due(desk.settlement, due, desk.counts)
+    decision.due(desk.settlement, due, desk.counts)
     assert desk.state() == "certified", "they count once they are"
 
 

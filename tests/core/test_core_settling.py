@@ -39,14 +39,14 @@ from core_samples import (
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Move
-from p2pfleet.core.machines.conduct import Conduct
-from p2pfleet.core.machines.lots import Lots
-from p2pfleet.core.machines.publisher import UNCHECKED_BYTES
-from p2pfleet.core.machines.stalls import STALLED_MS
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, JobId
 from p2pfleet.core.model.job import Confidence, Limits, Trust
 from p2pfleet.core.rules import audit as plan
+from p2pfleet.core.state.publisher.conduct import Conduct
+from p2pfleet.core.state.publisher.lots import Lots
+from p2pfleet.core.state.publisher.publisher import UNCHECKED_BYTES
+from p2pfleet.core.state.publisher.stalls import STALLED_MS
 from p2pfleet.core.wire import messages as ms
 
 # ---- settled ---------------------------------------------------------------------------------

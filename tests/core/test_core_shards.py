@@ -15,7 +15,11 @@ from core_samples import ALICE, BOB, MALLORY, NETWORK, SAMPLE, WALL_MS, manifest
 from test_core_cluster import check_ledger, finish, torment
 
 from p2pfleet.core.errors import ACCEPT, Reject
-from p2pfleet.core.machines.shards import (
+from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.model.network import NetworkTerms
+from p2pfleet.core.rules import shards as rule
+from p2pfleet.core.rules.admission import judge_frame, judge_manifest
+from p2pfleet.core.state.job.shards import (
     CALL_MORE_MS,
     CAUGHT_UP_MS,
     DOUBT_MS,
@@ -27,10 +31,6 @@ from p2pfleet.core.machines.shards import (
     Around,
     Shards,
 )
-from p2pfleet.core.model.ids import Millis
-from p2pfleet.core.model.network import NetworkTerms
-from p2pfleet.core.rules import shards as rule
-from p2pfleet.core.rules.admission import judge_frame, judge_manifest
 from p2pfleet.core.wire.messages import Claim, Frame, Release, ShardRow
 
 SALT = b"0123456789abcdef"

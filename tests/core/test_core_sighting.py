@@ -9,8 +9,8 @@ from core_samples import ALICE, BOB, CAROL, PAULA, WALL_MS, manifest, record, se
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.sighting import SEEN_MS, SIGN_MS
 from p2pfleet.core.model.ids import JobId
+from p2pfleet.core.state.peers.publisher_liveness import SEEN_MS, SIGN_MS
 from p2pfleet.core.wire import messages as ms
 
 

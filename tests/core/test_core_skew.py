@@ -22,9 +22,9 @@ from core_samples import (
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.skew import FRESH_MS, PEERS_MAX, Skew
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.network import CLOCK_SKEW_MS
+from p2pfleet.core.state.peers.clock_skew import FRESH_MS, PEERS_MAX, Skew
 from p2pfleet.core.wire.messages import Hello, PeerRecord
 
 MINUTE_MS = 60_000

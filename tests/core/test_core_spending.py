@@ -19,8 +19,8 @@ from test_core_credit import (
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Accept, Ignore, Reject
-from p2pfleet.core.machines.node import Node
 from p2pfleet.core.rules.spending import bound_uj
+from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.sim.signatures import peer_of, seal, unseal
 

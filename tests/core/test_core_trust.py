@@ -25,11 +25,11 @@ from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Move, RecordRow
 from p2pfleet.core.errors import Reject
-from p2pfleet.core.machines.handlers.trust import SNAPSHOT_EVERY_MS
-from p2pfleet.core.machines.standing import Standing
 from p2pfleet.core.model.ids import JobId, NetworkId, PeerId
 from p2pfleet.core.model.job import Confidence, Trust
 from p2pfleet.core.model.record import MILLI, Record
+from p2pfleet.core.state.node.handlers.trust import SNAPSHOT_EVERY_MS
+from p2pfleet.core.state.peers.reputation import Standing
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedManifest
 

@@ -30,10 +30,10 @@ from core_samples import (
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.settlement import Settlement
-from p2pfleet.core.machines.volunteer import OPEN_RETRY_MAX_MS, Held, Volunteer
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.permission import FREE, LEAVING, PAUSED, Permission
+from p2pfleet.core.state.volunteer.volunteer import OPEN_RETRY_MAX_MS, Held, Volunteer
+from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedManifest
 

@@ -15,16 +15,16 @@ from typing import Any
 
 import trio
 
-from p2pfleet.app import RunningNode, SubmitRequest
 from p2pfleet.cli.embedded import with_node
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.model.ids import Digest, JobId, NetworkId, PeerId, cid_of, sha256
 from p2pfleet.core.model.job import Exact, Limits, UnitInput, UnitTable
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.jobs.submit.prepare import Draft, Pin
+from p2pfleet.jobs.submit.submission import stop_of
+from p2pfleet.node.app import RunningNode, SubmitRequest
 from p2pfleet.ports import Packs
-from p2pfleet.publishing.preparing import Draft, Pin
-from p2pfleet.publishing.submission import stop_of
 
 
 async def prepare_unseen(

@@ -47,10 +47,10 @@ class Hostile:
         from libp2p.network.config import RetryConfig
         from libp2p.security.noise.transport import PROTOCOL_ID, Transport
 
-        from p2pfleet.adapters.network.containment import tame_library
+        from p2pfleet.adapters.network.fault_isolation import tame_library
         from p2pfleet.core.model.ids import NetworkId
         from p2pfleet.core.wire.names import FRAME_PROTOCOL, announcements_topic
-        from p2pfleet.runtime.signing import Signer
+        from p2pfleet.runtime.crypto.signing import Signer
 
         tame_library()
         seed = hashlib.sha256(plan["seed"].encode()).digest()

@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from p2pfleet.cli.internet import Host, obstacle
+from p2pfleet.testnet.netns import Host, obstacle
 from tests.e2e.local import NodeProcess
 
 PORT = 4001

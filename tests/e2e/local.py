@@ -18,7 +18,7 @@ import psutil
 from onnx import TensorProto, helper, numpy_helper
 
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.warm_start import PROGRAM, WarmProcess, WarmStarter
+from p2pfleet.testnet.fork_server import PROGRAM, WarmProcess, WarmStarter
 
 COMMAND = list(PROGRAM)
 STARTER = WarmStarter()

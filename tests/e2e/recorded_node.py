@@ -44,8 +44,8 @@ def record_everything(record: Record) -> None:
     from libp2p.security.noise.io import BaseNoiseMsgReadWriter
 
     from p2pfleet.adapters.network.bulk.tls_socket import TlsSocket
-    from p2pfleet.adapters.network.quick import QuickStream
-    from p2pfleet.adapters.network.sealed import Sealed
+    from p2pfleet.adapters.network.fast_streams import QuickStream
+    from p2pfleet.adapters.network.noise_io import Sealed
 
     write_message, write, send = BaseNoiseMsgReadWriter.write_msg, QuickStream.write, TlsSocket.send
     begin, write_sealed = Sealed.__init__, Sealed.write
@@ -99,11 +99,11 @@ def become(machine: dict[str, Any]) -> None:
 
 def be_careless(machine: dict[str, Any]) -> None:
     """Tell what nobody should hear."""
-    from p2pfleet import app
-    from p2pfleet.adapters.network.discovery import telling
+    from p2pfleet.adapters.network.discovery import address_filter
+    from p2pfleet.node import app
 
     app.__version__ = machine["hostname"]
-    telling.at_home = lambda address: False
+    address_filter.at_home = lambda address: False
 
 
 def main() -> None:

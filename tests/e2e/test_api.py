@@ -21,7 +21,7 @@ from p2pfleet import Adam, Client, Job, P2pfleetError, UnitFailed, as_completed,
 from p2pfleet.cli.main import cli
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from p2pfleet.results.verify import verify_results
+from p2pfleet.jobs.results.verify import verify_results
 from tests.adapters.sandbox import models
 from tests.e2e.local import wait_until
 from tests.training.steps import LEAST_SQUARES, line, zeros

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pfleet.cli.internet import Internet
 from p2pfleet.resources import resource_path
+from p2pfleet.testnet.netns import Internet
 from tests.e2e.hosts import Tag, wants_hosts
 from tests.e2e.local import NodeProcess, finished, wait_until
 from tests.e2e.test_no_bootstrap import Place, own_id, peers

@@ -17,9 +17,8 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import Execution, ExecutionFault, ModelSignature
-from p2pfleet.publishing import conditioning, trial
-from p2pfleet.publishing.conditioning import (
+from p2pfleet.jobs.submit import conditioning, trial
+from p2pfleet.jobs.submit.conditioning import (
     HALF_STEP,
     LONG_UNIT_MS,
     STEP,
@@ -28,7 +27,8 @@ from p2pfleet.publishing.conditioning import (
     examine,
     perturb,
 )
-from p2pfleet.publishing.preparing import Draft, SubmitRequest, prepare
+from p2pfleet.jobs.submit.prepare import Draft, SubmitRequest, prepare
+from p2pfleet.ports import Execution, ExecutionFault, ModelSignature
 from tests.adapters.sandbox import models
 from tests.adapters.sandbox.models import arrays, bundle
 from tests.e2e.local import document, p2pfleet, publisher

@@ -14,7 +14,7 @@ from p2pfleet.core.model.ids import parse_job, parse_peer
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Claim, Commit, Failure, Release, Sealed
 from p2pfleet.core.wire.verified import VerifiedFrame
-from p2pfleet.runtime.signing import open_sealed
+from p2pfleet.runtime.crypto.signing import open_sealed
 from tests.e2e.local import affine_model, finished, inputs, wait_until
 from tests.e2e.small_network import small_network
 

@@ -17,8 +17,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from p2pfleet.cli.internet import CLEAR, Host, Internet, Router, Weather, sweep
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.testnet.netns import CLEAR, Host, Internet, Router, Weather, sweep
 from tests.e2e.hosts import Tag, devices, in_namespaces, mounted_namespaces, udp, wants_hosts
 from tests.e2e.local import wait_until
 
@@ -291,7 +291,7 @@ def test_nothing_is_left_when_the_block_ends(how: str) -> None:
 
 RUNNER = """
 import sys, time
-from p2pfleet.cli.internet import Internet
+from p2pfleet.testnet.netns import Internet
 internet = Internet()
 internet.open()
 host = internet.host("a")
@@ -359,7 +359,7 @@ def test_who_uses_an_internet_whose_guard_was_killed_is_told(
 def test_who_may_not_build_hosts_is_told_in_a_sentence() -> None:
     script = (
         "import os\n"
-        "from p2pfleet.cli.internet import Internet, obstacle\n"
+        "from p2pfleet.testnet.netns import Internet, obstacle\n"
         "os.seteuid(65534)\n"
         "try:\n"
         "    Internet().open()\n"

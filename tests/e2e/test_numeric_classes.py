@@ -19,7 +19,7 @@ from p2pfleet.adapters.sandbox.inside.onnx_writer import node, write_model
 from p2pfleet.adapters.sandbox.inside.probe_values import floats
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from p2pfleet.results.verify import verify_results
+from p2pfleet.jobs.results.verify import verify_results
 from tests.e2e.local import NodeProcess, finished, wait_until
 from tests.masked_cpus.package import build
 

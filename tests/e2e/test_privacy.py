@@ -24,9 +24,9 @@ from typing import Any
 import msgpack
 import pytest
 
-from p2pfleet.cli.internet import Host, Internet
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.testnet.netns import Host, Internet
 from tests.adapters.telemetry.heard import Publisher
 from tests.adapters.telemetry.mosquitto import find
 from tests.debian import NoProgram

@@ -16,9 +16,9 @@ import pytest
 from p2pfleet.adapters.store import load_or_create_identity
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.results.reading import read_manifest
-from p2pfleet.runtime.private_jobs import JobLock
-from p2pfleet.runtime.signing import Signer
+from p2pfleet.jobs.results.reader import read_manifest
+from p2pfleet.runtime.crypto.private_jobs import JobLock
+from p2pfleet.runtime.crypto.signing import Signer
 from tests.e2e.local import (
     NodeProcess,
     affine_model,

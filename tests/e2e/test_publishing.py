@@ -37,13 +37,12 @@ from p2pfleet.core.rules.admission import ringers_hash
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import RINGERS_MAX, OpenRingers
 from p2pfleet.core.wire.tensors import decode_bundle, digest_of
-from p2pfleet.ports import Execution, ExecutionFault, ModelSignature, SandboxJob, TensorSpec
-from p2pfleet.publishing import ringers as ringing
-from p2pfleet.publishing.packing import read_input
-from p2pfleet.publishing.preparing import Draft, SubmitRequest, prepare
-from p2pfleet.publishing.repeating import Fingerprint, SameJob
-from p2pfleet.publishing.ringers import Bench, Ringers, compute, how_many
-from p2pfleet.publishing.submission import (
+from p2pfleet.jobs.submit import ringers as ringing
+from p2pfleet.jobs.submit.fingerprint import Fingerprint, SameJob
+from p2pfleet.jobs.submit.packing import read_input
+from p2pfleet.jobs.submit.prepare import Draft, SubmitRequest, prepare
+from p2pfleet.jobs.submit.ringers import Bench, Ringers, compute, how_many
+from p2pfleet.jobs.submit.submission import (
     audit_ppm,
     comparison_of,
     limits_of,
@@ -51,9 +50,10 @@ from p2pfleet.publishing.submission import (
     stop_of,
     window_ms,
 )
-from p2pfleet.running import RunningNode
-from p2pfleet.runtime.inputs import packs_known
-from p2pfleet.runtime.private_jobs import JobLock
+from p2pfleet.node.service import RunningNode
+from p2pfleet.ports import Execution, ExecutionFault, ModelSignature, SandboxJob, TensorSpec
+from p2pfleet.runtime.crypto.private_jobs import JobLock
+from p2pfleet.runtime.executor.inputs import packs_known
 from tests.adapters.sandbox import models
 from tests.adapters.sandbox.models import bundle
 
@@ -162,7 +162,7 @@ def test_other_numbers_have_bounds_as_well() -> None:
 
 
 def ringing_checked(count: int) -> None:
-    from p2pfleet.publishing.submission import check_ringers
+    from p2pfleet.jobs.submit.submission import check_ringers
 
     check_ringers(request(ringers=count))
 

@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 import trio
 
-from p2pfleet import app
 from p2pfleet.adapters.store import load_or_create_identity, peer_of
-from p2pfleet.app import SubmitRequest, open_node
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.model.puzzle import fits
+from p2pfleet.node import app
+from p2pfleet.node.app import SubmitRequest, open_node
 from p2pfleet.resources import resource_path
 
 pytestmark = pytest.mark.e2e

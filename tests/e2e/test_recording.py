@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from p2pfleet.app import RunningNode, SubmitRequest, open_node
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.node.app import RunningNode, SubmitRequest, open_node
 from p2pfleet.resources import resource_path
 from p2pfleet.runtime.recording import differences, replay, segments
 

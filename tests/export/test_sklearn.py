@@ -17,7 +17,7 @@ from sklearn.svm import SVC
 from sklearn.tree import DecisionTreeRegressor
 
 from p2pfleet import P2pfleetError, export
-from p2pfleet.publishing.own_model import OwnModel
+from p2pfleet.jobs.submit.local_model import OwnModel
 
 F32 = np.float32
 IMAGES, LABELS = load_digits(return_X_y=True)

@@ -24,7 +24,7 @@ from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.adapters.sandbox.inside.model import open_session
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.job import Limits
-from p2pfleet.publishing.conditioning import examine
+from p2pfleet.jobs.submit.conditioning import examine
 from p2pfleet.resources import resource_path
 from tests.adapters.sandbox.models import bundle
 from tests.masked_cpus.package import build

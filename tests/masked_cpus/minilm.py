@@ -22,7 +22,7 @@ import numpy as np
 from numpy.linalg import norm
 
 from p2pfleet.core.model.comparison import Tolerance
-from p2pfleet.runtime.comparison import verdict
+from p2pfleet.runtime.executor.comparison import verdict
 from tests.adapters.sandbox.models import bundle
 from tests.masked_cpus.levels import LEVELS
 from tests.masked_cpus.package import build

@@ -18,7 +18,7 @@ import pytest
 from p2pfleet.core.model.comparison import MAX_ABSOLUTE, MAX_RELATIVE, OutputTolerance, Tolerance
 from p2pfleet.core.model.job import Exact
 from p2pfleet.core.wire.tensors import decode_bundle
-from p2pfleet.runtime.comparison import distance, same_answer
+from p2pfleet.runtime.executor.comparison import distance, same_answer
 from tests.masked_cpus.handler import CODE, table
 from tests.masked_cpus.levels import LEVELS
 from tests.masked_cpus.package import UD1, build, cpuid_sites

@@ -40,9 +40,9 @@ def _complaints(folder: Path, *command: str) -> str:
 # Where a module is planted, what it does there, and the contract that forbids it. Some imports
 # stand inside a function: a lazy import is an import.
 PLANTED = {
-    "runtime/planted.py": ("import p2pfleet.adapters.store", "The house"),
-    "ports_planted.py": ("", "The house"),
-    "core/wire/planted.py": ("import p2pfleet.core.machines", "The core: machines"),
+    "runtime/planted.py": ("import p2pfleet.adapters.store", "Package layers"),
+    "ports_planted.py": ("", "Package layers"),
+    "core/wire/planted.py": ("import p2pfleet.core.state", "Core layers"),
     "core/rules/planted.py": ("import p2pfleet.core.rules.planted_too", "Rules stand alone"),
     "core/rules/planted_too.py": ("", None),
     "adapters/planted.py": ("import p2pfleet.adapters.store", "Adapters do not know each other"),
@@ -51,7 +51,7 @@ PLANTED = {
         "Adapters are told what to do",
     ),
     "core/model/planted.py": ("def f() -> None:\n    import time", "The core is pure"),
-    "core/machines/planted.py": ("import random", "The core is pure"),
+    "core/state/voting/planted.py": ("import random", "The core is pure"),
     "adapters/sandbox/planted.py": ("import nacl.signing", "The sandbox knows neither"),
     "adapters/sandbox/inside/planted.py": ("import p2pfleet.core.model", "What runs inside"),
 }

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from p2pfleet.cli.internet import obstacle
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.testnet.netns import obstacle
 
 CHECKOUT = Path(__file__).parents[2]
 BOOT = Path(__file__).with_name("boot_service.sh")

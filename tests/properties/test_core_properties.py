@@ -14,7 +14,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pfleet.core.errors import Malformed
-from p2pfleet.core.machines.frames import FrameLog
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.job import (
@@ -28,6 +27,7 @@ from p2pfleet.core.model.job import (
 )
 from p2pfleet.core.model.network import NetworkParameters
 from p2pfleet.core.rules.claims import gives_way, preference
+from p2pfleet.core.state.job.frames import FrameLog
 from p2pfleet.core.wire import blobs
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode, encode

@@ -9,14 +9,14 @@ from hypothesis import strategies as st
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core.errors import Accept
-from p2pfleet.core.machines.judge import Judge, Trial
-from p2pfleet.core.machines.ledger import Answer, Dues
-from p2pfleet.core.machines.settlement import Settlement
-from p2pfleet.core.machines.units import Endorsement, Place, Vote
 from p2pfleet.core.model.ids import Digest, FrameHash, JobId, Millis, PeerId, cid_of, sha256
 from p2pfleet.core.model.job import Exact, FixedQuorum, Limits
 from p2pfleet.core.model.network import NetworkParameters, network_terms
 from p2pfleet.core.rules import credit as rule
+from p2pfleet.core.state.publisher.credit import Answer, Dues
+from p2pfleet.core.state.publisher.judge import Judge, Trial
+from p2pfleet.core.state.voting.settlement import Settlement
+from p2pfleet.core.state.voting.units import Endorsement, Place, Vote
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedReceipt
 from p2pfleet.sim.signatures import peer_of, seal, unseal

@@ -12,7 +12,6 @@ from core_energy import MONDAY_MS
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from p2pfleet.core.machines.energy import Energy
 from p2pfleet.core.model.energy import (
     BOUNDS,
     HOME,
@@ -35,6 +34,7 @@ from p2pfleet.core.model.energy import (
 )
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.rules.energy.policy import SOFT, TIMED, open_until
+from p2pfleet.core.state.energy.policy import Energy
 
 START_MS = 10_000_000
 HOUR_MS = 3_600_000

@@ -13,7 +13,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.wire import messages as ms
-from p2pfleet.runtime.private_jobs import (
+from p2pfleet.runtime.crypto.private_jobs import (
     AROUND_BYTES,
     JobLock,
     KeyBox,

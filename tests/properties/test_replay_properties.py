@@ -25,12 +25,12 @@ from hypothesis import strategies as st
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.node import Node
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, JobId
 from p2pfleet.core.model.job import Confidence, Trust
 from p2pfleet.core.model.permission import FREE, PAUSED
 from p2pfleet.core.rules.admission import ringers_hash
+from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire import messages as ms
 
 UNITS = 6

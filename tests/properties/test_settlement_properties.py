@@ -10,15 +10,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pfleet.core.effects import Move
-from p2pfleet.core.machines import deciding, intake
-from p2pfleet.core.machines.leases import Leases
-from p2pfleet.core.machines.settlement import Settlement
-from p2pfleet.core.machines.standing import Standing
 from p2pfleet.core.model.ids import Digest, JobId, Millis, PeerId
 from p2pfleet.core.model.job import Confidence, FixedQuorum, StopRule
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.rules.reputation import CAUGHT, PASSED, moved
 from p2pfleet.core.rules.sortition import ALLOWANCE_MAX
+from p2pfleet.core.state.job import intake
+from p2pfleet.core.state.peers.reputation import Standing
+from p2pfleet.core.state.voting import decision
+from p2pfleet.core.state.voting.leases import Leases
+from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.verified import VerifiedFrame
@@ -136,7 +137,7 @@ def test_frames_restored_at_once_amount_to_the_same_as_when_they_came_one_by_one
     random.shuffle(frames)
     for item in frames:
         assert intake.apply(read, item, NOW, everybody, decide=False).rows == []
-    deciding.restored(read, NOW, everybody)
+    decision.restored(read, NOW, everybody)
     assert amounts(read) == amounts(lived)
 
 

@@ -12,9 +12,9 @@ from itertools import count
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pfleet.core.machines.turns import Account, Run, Turns
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.core.rules.turns import CATCH_UP_MS, LEAD_MS, entering, lead_ms, next_publisher
+from p2pfleet.core.rules.fair_share import CATCH_UP_MS, LEAD_MS, entering, lead_ms, next_publisher
+from p2pfleet.core.state.volunteer.fair_share import Account, Run, Turns
 
 PEERS = [PeerId(bytes([number]) * 32) for number in range(4)]
 LONGEST_MS = 2_000

@@ -16,7 +16,7 @@ from p2pfleet.core.wire.messages import (
     Sealed,
     Snapshot,
 )
-from p2pfleet.runtime.signing import Signer
+from p2pfleet.runtime.crypto.signing import Signer
 
 NETWORK_FILE = NetworkFile(NetworkParameters("signed-bodies", testnet=True))
 NETWORK = NETWORK_FILE.id

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pfleet.core.model.ids import PeerId, sha256
-from p2pfleet.runtime.budgets import (
+from p2pfleet.runtime.rate_limits import (
     HOUR_MS,
     MINUTE_MS,
     PUBLISHERS_MAX,

@@ -13,8 +13,8 @@ import trio.testing
 
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.ports import ExecutionFault
-from p2pfleet.runtime.children import Children
-from p2pfleet.runtime.governor import Governor
+from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.worker_pool import Children
 from tests.runtime.fake_sandbox import FOREVER, LIMITS, FakeSandbox
 
 JOB = JobId(b"\1" * 32)

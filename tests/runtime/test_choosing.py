@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 import trio
 
-from p2pfleet.choosing import TURNS_FILE, WORK_FILE, Chooser, Wish, wish_of
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.events import ChoiceMade, Event
-from p2pfleet.core.machines.turns import Turns
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.core.state.volunteer.fair_share import Turns
+from p2pfleet.node.work_filter import TURNS_FILE, WORK_FILE, Chooser, Wish, wish_of
 
 PAULA, PETER = PeerId(b"\1" * 32), PeerId(b"\2" * 32)
 CONFIGURED = Choice(deny=(PETER,), shares=((PETER, 3),))

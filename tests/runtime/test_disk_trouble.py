@@ -15,13 +15,13 @@ from p2pfleet.adapters.store.durable_file import explain_os_error
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Execute, SetPaused, Want, Write
 from p2pfleet.core.errors import DiskTrouble
-from p2pfleet.core.machines.consent import Consent
-from p2pfleet.core.machines.node import Node
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.state.node.consent import Consent
+from p2pfleet.core.state.node.node import Node
+from p2pfleet.runtime.crypto.signing import open_sealed
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
-from p2pfleet.runtime.signing import open_sealed
 from tests.runtime.signed_bodies import NETWORK, PAULA, WALL_MS, manifest
 from tests.runtime.test_receipts import StandingClock, guarded
 from tests.runtime.workbench import JOB, bench, job_of

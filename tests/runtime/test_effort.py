@@ -8,7 +8,7 @@ import pytest
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.job import Confidence, Effort, FixedQuorum
-from p2pfleet.publishing.effort import deadline_at, effort_of, span_ms, too_little
+from p2pfleet.jobs.submit.effort import deadline_at, effort_of, span_ms, too_little
 
 NOW_MS = round(datetime(2027, 1, 1, tzinfo=UTC).timestamp() * 1000)
 DAY_MS = 24 * 3600 * 1000

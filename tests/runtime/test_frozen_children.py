@@ -8,8 +8,8 @@ import trio
 from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.job import Limits
-from p2pfleet.runtime.children import Children
-from p2pfleet.runtime.governor import Governor
+from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.worker_pool import Children
 from tests.adapters.sandbox import models
 
 JOB = JobId(b"\1" * 32)

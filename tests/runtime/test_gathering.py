@@ -12,8 +12,8 @@ from p2pfleet.core.effects import Execute, Fetch, ShutJob
 from p2pfleet.core.events import BlobArrived, BlobFailed, Event, UnitExecuted
 from p2pfleet.core.model.ids import JobId, cid_of
 from p2pfleet.core.wire.names import RANGES_MAX, SMALL_RANGE_BYTES
-from p2pfleet.runtime import inputs
-from p2pfleet.runtime.gathering import Gatherer
+from p2pfleet.runtime.executor import inputs
+from p2pfleet.runtime.executor.batcher import Gatherer
 from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.workbench import JOB, PUBLISHER, Peers, bench, job_of, ref_to
 

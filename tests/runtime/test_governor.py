@@ -11,7 +11,7 @@ import pytest
 import trio
 import trio.testing
 
-from p2pfleet.runtime.governor import PERIOD_S, Governor
+from p2pfleet.runtime.executor.governor import PERIOD_S, Governor
 from tests.runtime.fake_sandbox import FOREVER, FakeChild, FakeSandbox
 
 

@@ -9,7 +9,7 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.effects import Execute, ShutJob, Withdraw
 from p2pfleet.core.events import UnitExecuted, UnitFaulted, UnitUnavailable
 from p2pfleet.core.model.ids import cid_of, sha256
-from p2pfleet.runtime import inputs, lane
+from p2pfleet.runtime.executor import inputs, pipeline
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.runtime.fake_sandbox import FOREVER
 from tests.runtime.workbench import JOB, PUBLISHER, Bench, Peers, bench, job_of
@@ -100,7 +100,7 @@ async def test_a_unit_that_is_not_wanted_and_that_its_call_did_not_reach_is_not_
 async def test_inputs_come_ahead_within_a_bound_and_a_shut_job_leaves_no_task(
     packs: FilePacks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lane, "AHEAD_BYTES", 500_000)
+    monkeypatch.setattr(pipeline, "AHEAD_BYTES", 500_000)
     async with bench(packs, peers=Peers(LARGE)) as there:
         there.sandbox.unit_s = FOREVER
         await open_elsewhere(there, monkeypatch)
@@ -116,7 +116,7 @@ async def test_inputs_come_ahead_within_a_bound_and_a_shut_job_leaves_no_task(
 async def test_inputs_that_do_not_come_hold_up_no_other_unit(
     packs: FilePacks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lane, "LINGER_MS", 50)
+    monkeypatch.setattr(pipeline, "LINGER_MS", 50)
     async with bench(packs, peers=Peers(LARGE[:4])) as there:
         there.peers.silent = {sha256(each) for each in LARGE[:3]}
         await open_elsewhere(there, monkeypatch)

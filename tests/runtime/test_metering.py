@@ -18,7 +18,7 @@ from p2pfleet.core.events import UnitExecuted, UnitFaulted
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.metering import Entry, Interval, MeterConfig
 from p2pfleet.ports import EnergyRow, ExecutionFault, MeterState
-from p2pfleet.runtime.metering import IDLE_S, WAITING_MAX, Metering, local_day
+from p2pfleet.runtime.power.metering import IDLE_S, WAITING_MAX, Metering, local_day
 from tests.jumping_clock import run_jumping
 from tests.runtime.workbench import JOB, bench, job_of
 

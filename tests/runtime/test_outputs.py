@@ -31,9 +31,9 @@ from p2pfleet.core.model.ids import Cid, Digest, JobId, PeerId, cid_of, sha256
 from p2pfleet.core.model.job import Exact
 from p2pfleet.core.rules.commitment import commitment
 from p2pfleet.core.wire.messages import RevealItem
-from p2pfleet.runtime import outputs
-from p2pfleet.runtime.gathering import MemoryBlob
-from p2pfleet.runtime.outputs import COMPARED_AT_ONCE
+from p2pfleet.runtime.executor import outputs
+from p2pfleet.runtime.executor.batcher import MemoryBlob
+from p2pfleet.runtime.executor.outputs import COMPARED_AT_ONCE
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.adapters.sandbox.models import bundle
 from tests.runtime.workbench import JOB, ME, NETWORK, Bench, Peers, bench, job_of, ref_to

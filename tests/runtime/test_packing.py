@@ -10,7 +10,7 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.job import UnitTable
 from p2pfleet.core.rules.shards import shard_of
-from p2pfleet.publishing import packing
+from p2pfleet.jobs.submit import packing
 
 SALT = b"0123456789abcdef"
 UNITS = 90

@@ -21,7 +21,7 @@ from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, cid_from_sha256, sha256
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
-from p2pfleet.runtime.private_jobs import JobLock, sealed_length
+from p2pfleet.runtime.crypto.private_jobs import JobLock, sealed_length
 from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.workbench import JOB, ME, PUBLISHER, Bench, bench, job_of, ref_to
 

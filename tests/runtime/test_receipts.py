@@ -23,19 +23,19 @@ from p2pfleet.core.effects import (
     SendReceipts,
 )
 from p2pfleet.core.errors import Malformed, Reject
-from p2pfleet.core.machines.consent import Consent
-from p2pfleet.core.machines.node import Node
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.ids import JobId, PeerId
+from p2pfleet.core.state.node.consent import Consent
+from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import Deliver, Message, Receipt, Sealed
 from p2pfleet.core.wire.names import MAX_ANNOUNCEMENT_BYTES, MAX_MESSAGE_BYTES
 from p2pfleet.core.wire.verified import VerifiedReceipt
 from p2pfleet.ports import Received
+from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 from p2pfleet.runtime.driver import Driver
-from p2pfleet.runtime.reception import announcement_validator, interpret
-from p2pfleet.runtime.restoration import restore
-from p2pfleet.runtime.signing import Signer, open_sealed
+from p2pfleet.runtime.inbound import announcement_validator, interpret
+from p2pfleet.runtime.restore import restore
 from tests.runtime.signed_bodies import (
     BOB,
     CAROL,

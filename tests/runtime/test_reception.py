@@ -18,9 +18,9 @@ from p2pfleet.core.wire.messages import Commit, CommitItem, Deliver, Proof, Seal
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES, MAX_MESSAGE_BYTES
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedSnapshot
 from p2pfleet.ports import Announced, Received
-from p2pfleet.runtime import reception
-from p2pfleet.runtime.reception import announcement_validator, interpret
-from p2pfleet.runtime.signing import open_sealed
+from p2pfleet.runtime import inbound
+from p2pfleet.runtime.crypto.signing import open_sealed
+from p2pfleet.runtime.inbound import announcement_validator, interpret
 from tests.runtime.signed_bodies import (
     BOB,
     CAROL,
@@ -166,7 +166,7 @@ def test_announcements_stay_manifests_and_closures() -> None:
 def test_whoever_delivers_known_bodies_without_end_is_charged_and_nothing_is_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reception, "BODIES_AT_ONCE", 3)
+    monkeypatch.setattr(inbound, "BODIES_AT_ONCE", 3)
     charged: list[tuple[PeerId, Verdict]] = []
     taken: list[Event] = []
 
@@ -183,7 +183,7 @@ def test_whoever_delivers_known_bodies_without_end_is_charged_and_nothing_is_los
         for _ in range(5):
             send.send_nowait(Received(CAROL.peer, encode(Deliver(frame(JOB)))))
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(reception.receive, network, NETWORK, submit, StoppedClock())
+            nursery.start_soon(inbound.receive, network, NETWORK, submit, StoppedClock())
             with trio.fail_after(10):
                 await everything.wait()
             nursery.cancel_scope.cancel()

@@ -14,16 +14,16 @@ from click.testing import CliRunner
 
 from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.adapters.store.pack_index import PackIndex
+from p2pfleet.cli.jobs.remove import tell_fetched
 from p2pfleet.cli.main import cli
-from p2pfleet.cli.removal import tell_fetched
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.effects import CloseJob, SaveJob, SaveUnits, UnitRow, Write
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId, cid_of
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.wire.messages import job_id
-from p2pfleet.folders import Place
-from p2pfleet.removing import Shelf
+from p2pfleet.node.data_dir import Place
+from p2pfleet.node.job_cleanup import Shelf
 from tests.spec.folders import SIGNERS, Folder
 
 MODEL, TABLE = b"m" * 400, b"t" * 10

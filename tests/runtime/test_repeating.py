@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from p2pfleet.core.model.ids import Cid, cid_of
-from p2pfleet.publishing.repeating import Fingerprint
-from p2pfleet.publishing.submission import SubmitRequest
+from p2pfleet.jobs.submit.fingerprint import Fingerprint
+from p2pfleet.jobs.submit.submission import SubmitRequest
 
 MODEL = cid_of(b"model")
 ASKED = SubmitRequest("/a/model.onnx", ("/a/x.npz",), "job")

@@ -38,8 +38,8 @@ from p2pfleet.core.rules import commitment
 from p2pfleet.core.rules.admission import ringers_hash
 from p2pfleet.core.wire.messages import OpenRingers, RevealItem, Ringer, Sealed
 from p2pfleet.core.wire.verified import VerifiedFrame
-from p2pfleet.runtime.restoration import restore
-from p2pfleet.runtime.signing import open_sealed
+from p2pfleet.runtime.crypto.signing import open_sealed
+from p2pfleet.runtime.restore import restore
 from tests.runtime.signed_bodies import (
     BOB,
     CAROL,

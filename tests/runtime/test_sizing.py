@@ -12,11 +12,11 @@ import trio
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import decode_bundle
+from p2pfleet.jobs.submit.request import check_seconds
+from p2pfleet.jobs.submit.ringers import Bench
+from p2pfleet.jobs.submit.sizing import measures, next_size, sized, small_units
+from p2pfleet.jobs.submit.submission import SubmitRequest
 from p2pfleet.ports import Execution, ExecutionFault, ModelSignature, TensorSpec
-from p2pfleet.publishing.request import check_seconds
-from p2pfleet.publishing.ringers import Bench
-from p2pfleet.publishing.sizing import measures, next_size, sized, small_units
-from p2pfleet.publishing.submission import SubmitRequest
 
 FREE = ModelSignature((TensorSpec("x", "float32", (None, 4)),), ())
 

@@ -8,9 +8,9 @@ import pytest
 import trio
 import trio.testing
 
-from p2pfleet.core.machines.turns import Turns
 from p2pfleet.core.model.ids import JobId, PeerId
-from p2pfleet.runtime.slots import Slots
+from p2pfleet.core.state.volunteer.fair_share import Turns
+from p2pfleet.runtime.executor.slots import Slots
 
 PAULA, PETER = PeerId(b"\1" * 32), PeerId(b"\2" * 32)
 

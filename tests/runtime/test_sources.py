@@ -24,10 +24,10 @@ from p2pfleet.config.toml_file import ConfigError
 from p2pfleet.core.model.energy import Preferences
 from p2pfleet.core.model.metering import MeterConfig
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.node.telemetry_setup import OpenSources, read_sources, tell_house, unheard
 from p2pfleet.runtime.clock import SystemClock
-from p2pfleet.runtime.metering import Metering
-from p2pfleet.runtime.steward import Steward
-from p2pfleet.sources import OpenSources, read_sources, tell_house, unheard
+from p2pfleet.runtime.power.controller import Steward
+from p2pfleet.runtime.power.metering import Metering
 from tests.adapters.telemetry.conftest import broker, mosquitto_program
 from tests.adapters.telemetry.mosquitto import Mosquitto
 

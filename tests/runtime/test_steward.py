@@ -21,7 +21,7 @@ from p2pfleet.core.events import Event, PermissionChanged
 from p2pfleet.core.model.energy import Departure, Plan, Preferences, Stretch, Tariff
 from p2pfleet.core.model.permission import Permission
 from p2pfleet.ports import Listener, SourceState
-from p2pfleet.runtime.steward import Steward
+from p2pfleet.runtime.power.controller import Steward
 from tests.jumping_clock import run_jumping
 
 MONDAY_MS = 1_767_571_200_000

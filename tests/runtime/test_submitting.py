@@ -16,11 +16,11 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId, cid_of, sha256
 from p2pfleet.core.wire.codec import encode
-from p2pfleet.publishing.preparing import Draft
-from p2pfleet.publishing.repeating import SameJob
-from p2pfleet.publishing.sizing import measures
-from p2pfleet.publishing.submission import SubmitRequest
-from p2pfleet.publishing.submitting import Submitter
+from p2pfleet.jobs.submit.fingerprint import SameJob
+from p2pfleet.jobs.submit.prepare import Draft
+from p2pfleet.jobs.submit.sizing import measures
+from p2pfleet.jobs.submit.submission import SubmitRequest
+from p2pfleet.jobs.submit.submitter import Submitter
 from tests.spec.folders import Folder
 
 ASKED = SubmitRequest("/a/model.onnx", ("/a/x.npz",), "job", memory_mb=512, shards=3)

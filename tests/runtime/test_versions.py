@@ -14,17 +14,17 @@ import trio
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Forged, Ignore, Malformed, Reject, Verdict
-from p2pfleet.core.machines.consent import Consent
-from p2pfleet.core.machines.node import Node
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.ids import JobId, Millis, NetworkId, PeerId, sha256
+from p2pfleet.core.state.node.consent import Consent
+from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Deliver, Goodbye, Hello, PeerRecord, Sealed, Wanted
 from p2pfleet.core.wire.versions import OURS, goodbye, read_newer, told_versions
 from p2pfleet.ports import Disconnected, NetworkEvent, Received
 from p2pfleet.runtime.clock import SystemClock
-from p2pfleet.runtime.reception import interpret, receive
-from p2pfleet.runtime.signing import Signer
+from p2pfleet.runtime.crypto.signing import Signer
+from p2pfleet.runtime.inbound import interpret, receive
 from p2pfleet.runtime.views import upgrade_reason
 
 VECTORS = Path(__file__).parents[2] / "protocol" / "vectors" / "speaking.json"

@@ -25,7 +25,7 @@ from p2pfleet.core.events import (
 from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256, cid_of, sha256
 from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.ports import ExecutionFault
-from p2pfleet.runtime import keeping
+from p2pfleet.runtime.executor import output_writer
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.runtime.fake_sandbox import FOREVER
 from tests.runtime.workbench import JOB, ME, bench, job_of, ref_to
@@ -141,7 +141,7 @@ async def test_a_job_that_is_shut_while_an_output_is_written_keeps_the_others_if
 
     async with bench(packs) as there:
         await there.open(job_of(packs, INPUT))
-        monkeypatch.setattr(keeping, "digest_of", shut)
+        monkeypatch.setattr(output_writer, "digest_of", shut)
         there.act(Execute(JOB, 0, ()))
         await there.next(UnitExecuted)
         if keep:

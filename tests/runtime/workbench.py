@@ -17,7 +17,7 @@ from p2pfleet.core.model.job import BlobRef, Exact, FixedQuorum, PrivateTable, U
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.ports import BlobNotFound, PartialBlob
-from p2pfleet.runtime.workshop import Workshop
+from p2pfleet.runtime.executor.executor import Workshop
 from tests.runtime.fake_sandbox import LIMITS, FakeSandbox
 
 JOB = JobId(b"\7" * 32)

@@ -12,10 +12,9 @@ import numpy as np
 import pytest
 from fleets import PATH, assumed, crowd, toml
 
+from p2pfleet.cli.dev.sim import _scenarios
 from p2pfleet.cli.main import cli
 from p2pfleet.cli.output import Output
-from p2pfleet.cli.sim import _scenarios
-from p2pfleet.cli.testnet_scenario import load_network_scenario
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.sim.fleet.assumptions import (
     Assumptions,
@@ -34,6 +33,7 @@ from p2pfleet.sim.fleet.week import Moment, Week, live
 from p2pfleet.sim.fleet.whole import FleetWeek, fleet_week, shared
 from p2pfleet.sim.fleet.work import _job_h, durations, spent_h, unit_cost
 from p2pfleet.sim.scenario import ScenarioError
+from p2pfleet.testnet.scenarios.scenario import load_network_scenario
 
 BUSY: dict[str, float] = {
     "fleet__joins_share": 1.0,

@@ -17,9 +17,9 @@ import numpy as np
 import pytest
 from fleets import assumed, crowd
 
-from p2pfleet.core.machines.energy import Energy
 from p2pfleet.core.model.energy import VEHICLE, Clock, Flag, Preferences, Reading, Sensors
 from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.state.energy.policy import Energy
 from p2pfleet.sim.fleet.calendar import Calendar, calendar
 from p2pfleet.sim.fleet.cars import STEPS, Cars
 from p2pfleet.sim.fleet.week import Moment, live

@@ -8,8 +8,8 @@ import pytest
 from worlds import table, with_adversary, world
 
 from p2pfleet.core import effects as ef
-from p2pfleet.core.machines import intake
-from p2pfleet.core.machines.settlement import Settlement
+from p2pfleet.core.state.job import intake
+from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.sim.adversaries.behaviour import Behaviour
 from p2pfleet.sim.run import Outcome, simulate
 from p2pfleet.sim.story import Story

@@ -13,9 +13,9 @@ from worlds import with_adversary, world
 from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.ledger import Dues, Ledger
 from p2pfleet.core.model.ids import JobId, NetworkId, cid_of, sha256
 from p2pfleet.core.model.job import Exact, FixedQuorum, Limits
+from p2pfleet.core.state.publisher.credit import Dues, Ledger
 from p2pfleet.core.wire.messages import Manifest, Receipt
 from p2pfleet.core.wire.verified import VerifiedReceipt
 from p2pfleet.sim.adversaries.behaviour import Behaviour

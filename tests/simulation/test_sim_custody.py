@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from p2pfleet.core.machines.custody import Custody
 from p2pfleet.core.model.ids import Digest, PeerId
+from p2pfleet.core.state.replication.custody import Custody
 from p2pfleet.resources import resource_path
 from p2pfleet.sim.run import simulate
 from p2pfleet.sim.scenario import Scenario, load_scenario
@@ -36,7 +36,7 @@ def test_false_keepers_cost_copies_when_their_trial_never_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     attack = load_scenario(resource_path("testnet", "scenarios", "false-keepers.toml"))
-    monkeypatch.setattr("p2pfleet.core.machines.custody.TRIAL_MS", 10**9)
+    monkeypatch.setattr("p2pfleet.core.state.replication.custody.TRIAL_MS", 10**9)
     assert "custody" in {violation.checker for violation in simulate(attack, 1).violations}
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfleet.core.machines.node import Node
+from p2pfleet.core.state.node.node import Node
 from p2pfleet.resources import resource_path
 from p2pfleet.sim.run import simulate
 from p2pfleet.sim.scenario import load_scenario

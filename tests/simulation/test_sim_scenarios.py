@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from p2pfleet.core.machines.judge import Judge
+from p2pfleet.core.state.publisher.judge import Judge
 from p2pfleet.resources import resource_path
 from p2pfleet.sim.rates import wrong_rate
 from p2pfleet.sim.run import simulate

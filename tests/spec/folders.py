@@ -32,12 +32,12 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.core.wire.tensors import Tensor, digest_of, encode_bundle
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedSnapshot
+from p2pfleet.jobs.results.reader import read_manifest
+from p2pfleet.jobs.results.verify import Verification, verify_results
+from p2pfleet.jobs.results.writer import REPORT, SIGNATURE, SignatureText, write_results
 from p2pfleet.ports import Packs, Store, StoredJob
-from p2pfleet.results.reading import read_manifest
-from p2pfleet.results.verify import Verification, verify_results
-from p2pfleet.results.writing import REPORT, SIGNATURE, SignatureText, write_results
-from p2pfleet.runtime.private_jobs import JobLock
-from p2pfleet.runtime.signing import Signer
+from p2pfleet.runtime.crypto.private_jobs import JobLock
+from p2pfleet.runtime.crypto.signing import Signer
 from tests.votes import Booth
 
 SIGNERS = {

@@ -10,13 +10,13 @@ import pytest
 
 from p2pfleet.adapters.network.guard.swarm_key import key_stream
 from p2pfleet.core.errors import Accept, Ignore, Verdict
-from p2pfleet.core.machines.roster import Roster
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.network import NetworkParameters, network_terms
 from p2pfleet.core.model.swarm_key import parse_swarm_key, swarm_key_text
 from p2pfleet.core.rules import closed
+from p2pfleet.core.state.peers.roster import Roster
 from p2pfleet.core.wire.verified import VerifiedAcceptance, VerifiedAdmission, VerifiedMembers
-from p2pfleet.runtime.signing import open_bytes
+from p2pfleet.runtime.crypto.signing import open_bytes
 
 VECTORS = Path(__file__).parents[2] / "protocol" / "vectors"
 Case = dict[str, Any]

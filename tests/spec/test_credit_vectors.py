@@ -16,7 +16,7 @@ from p2pfleet.core.model.network import NetworkParameters, network_terms
 from p2pfleet.core.rules import credit as rule
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedReceipt
-from p2pfleet.runtime.signing import open_bytes
+from p2pfleet.runtime.crypto.signing import open_bytes
 
 PROTOCOL = Path(__file__).parents[2] / "protocol"
 CASES: list[dict[str, Any]] = json.loads((PROTOCOL / "vectors" / "credit.json").read_text("utf-8"))[

@@ -14,7 +14,7 @@ from p2pfleet.core.rules import custody as rule
 from p2pfleet.core.rules.jobs_record import jobs_key, judge_jobs_record, newest
 from p2pfleet.core.wire.messages import JobsRecord
 from p2pfleet.core.wire.verified import VerifiedJobsRecord
-from p2pfleet.runtime.signing import open_bytes
+from p2pfleet.runtime.crypto.signing import open_bytes
 
 Case = dict[str, Any]
 FILE = Path(__file__).parents[2] / "protocol" / "vectors" / "custody.json"

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from p2pfleet.results.verify import Verification, verify_results
-from p2pfleet.results.writing import CERTIFICATES
+from p2pfleet.jobs.results.verify import Verification, verify_results
+from p2pfleet.jobs.results.writer import CERTIFICATES
 from tests.spec.folders import ALICE, BOB, Folder, rewrite
 
 Line = dict[str, Any]

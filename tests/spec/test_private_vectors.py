@@ -12,7 +12,7 @@ from nacl.public import PrivateKey
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.wire.verified import VerifiedManifest
-from p2pfleet.runtime.private_jobs import (
+from p2pfleet.runtime.crypto.private_jobs import (
     JobLock,
     KeyBox,
     UnitLock,
@@ -20,8 +20,8 @@ from p2pfleet.runtime.private_jobs import (
     padded_length,
     sealed_output,
 )
-from p2pfleet.runtime.signing import Signer, open_bytes
-from p2pfleet.runtime.workshop import checked_table
+from p2pfleet.runtime.crypto.signing import Signer, open_bytes
+from p2pfleet.runtime.executor.executor import checked_table
 
 Case = dict[str, Any]
 FILE = Path(__file__).parents[2] / "protocol" / "vectors" / "private.json"

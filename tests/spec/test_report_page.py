@@ -15,10 +15,10 @@ import pytest
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.model.labels import Labels
-from p2pfleet.report import evidence, making
-from p2pfleet.report.making import CheckedPage, check_page, make_page
-from p2pfleet.results.writing import CERTIFICATES, FRAMES, REPORT
-from p2pfleet.runtime.private_jobs import JobLock
+from p2pfleet.jobs.report import build, evidence
+from p2pfleet.jobs.report.build import CheckedPage, check_page, make_page
+from p2pfleet.jobs.results.writer import CERTIFICATES, FRAMES, REPORT
+from p2pfleet.runtime.crypto.private_jobs import JobLock
 from tests.spec.folders import (
     ALICE,
     BAD,
@@ -158,8 +158,8 @@ def test_a_long_table_is_folded_and_ends_somewhere(
 ) -> None:
     job().write(tmp_path)
     assert "<details open>" in make_page(tmp_path, outputs=True)
-    monkeypatch.setattr("p2pfleet.report.page.OPEN_ROWS", 3)
-    monkeypatch.setattr("p2pfleet.report.page.ROWS_MAX", 2)
+    monkeypatch.setattr("p2pfleet.jobs.report.page.OPEN_ROWS", 3)
+    monkeypatch.setattr("p2pfleet.jobs.report.page.ROWS_MAX", 2)
     folded = make_page(tmp_path, outputs=True)
     assert "<details>" in folded
     assert "and 2 more, which stand in the evidence" in folded
@@ -248,7 +248,7 @@ def test_evidence_that_was_changed_proves_nothing(folder: Path, file: Path) -> N
 def test_a_page_that_cannot_carry_its_evidence_names_the_folder(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(making.evidence, "packed", lambda _: None)
+    monkeypatch.setattr(build.evidence, "packed", lambda _: None)
     with pytest.raises(P2pfleetError, match="too large") as caught:
         make_page(folder, outputs=False)
     assert "--results DIR" in caught.value.advice

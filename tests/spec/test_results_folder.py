@@ -17,9 +17,9 @@ from p2pfleet.core.model.network import NetworkParameters, network_terms
 from p2pfleet.core.model.puzzle import fits
 from p2pfleet.core.wire.messages import Claim, Ringer
 from p2pfleet.core.wire.tensors import digest_of
-from p2pfleet.results.reading import read_trust
-from p2pfleet.results.verify import rule_in_words, verify_results
-from p2pfleet.results.writing import (
+from p2pfleet.jobs.results.reader import read_trust
+from p2pfleet.jobs.results.verify import rule_in_words, verify_results
+from p2pfleet.jobs.results.writer import (
     CERTIFICATES,
     FRAMES,
     HASHED,
@@ -28,7 +28,7 @@ from p2pfleet.results.writing import (
     SNAPSHOTS,
     SealedText,
 )
-from p2pfleet.runtime.private_jobs import JobLock
+from p2pfleet.runtime.crypto.private_jobs import JobLock
 from tests.spec.folders import (
     ALICE,
     BAD,

@@ -25,14 +25,6 @@ from p2pfleet.core.events import (
     RestoreFinished,
     Started,
 )
-from p2pfleet.core.machines.asking import Asking
-from p2pfleet.core.machines.consent import Consent
-from p2pfleet.core.machines.custody import Custody
-from p2pfleet.core.machines.frames import FrameLog
-from p2pfleet.core.machines.job import Job
-from p2pfleet.core.machines.node import Node
-from p2pfleet.core.machines.settlement import Settlement
-from p2pfleet.core.machines.shards import Shards
 from p2pfleet.core.model import puzzle
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.ids import (
@@ -65,6 +57,14 @@ from p2pfleet.core.rules import (
 from p2pfleet.core.rules.consent import judge_requirement, version_at_least
 from p2pfleet.core.rules.effort import part_of
 from p2pfleet.core.rules.evidence import fault
+from p2pfleet.core.state.job.anti_entropy import Asking
+from p2pfleet.core.state.job.frames import FrameLog
+from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.job.shards import Shards
+from p2pfleet.core.state.node.consent import Consent
+from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.state.replication.custody import Custody
+from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.blobs import BlobMessage, BulkMessage
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import (
@@ -97,9 +97,9 @@ from p2pfleet.core.wire.verified import (
     VerifiedRequirement,
     VerifiedSnapshot,
 )
-from p2pfleet.runtime.reception import announcement_validator
-from p2pfleet.runtime.signing import Signer, open_bytes, open_sealed
-from p2pfleet.runtime.workshop import checked_table
+from p2pfleet.runtime.crypto.signing import Signer, open_bytes, open_sealed
+from p2pfleet.runtime.executor.executor import checked_table
+from p2pfleet.runtime.inbound import announcement_validator
 
 VECTORS = Path(__file__).parents[2] / "protocol" / "vectors"
 NOW = Millis(1000)

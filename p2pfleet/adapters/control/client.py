@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from p2pfleet.adapters.control.place import MAX_LINE_BYTES, SOCKET_NAME, socket_path
+from p2pfleet.adapters.control.socket_path import MAX_LINE_BYTES, SOCKET_NAME, socket_path
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 
 

@@ -11,7 +11,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.postponing import postponed
+from p2pfleet.adapters.network.lazy_imports import postponed
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.ports import (
     AddressBook,
@@ -98,7 +98,7 @@ def open_network(
     # libp2p's automatic certificates, which nothing here uses, want two HTTP clients: a quarter of
     # the time that a node takes to start, and 11 MB.
     with postponed("httpx", "requests"):
-        from p2pfleet.adapters.network.life import open_host
+        from p2pfleet.adapters.network.lifecycle import open_host
 
     return open_host(
         config,

@@ -25,9 +25,9 @@ from libp2p.pubsub.validators import signature_validator
 from libp2p.tools.anyio_service import background_trio_service
 
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.containment import contain_tasks, describe, refused
+from p2pfleet.adapters.network.fault_isolation import contain_tasks, describe, refused
 from p2pfleet.adapters.network.guard.limits import TokenBucket
-from p2pfleet.adapters.network.guard.places import Budget, Places
+from p2pfleet.adapters.network.guard.rate_limits import Budget, Places
 from p2pfleet.adapters.network.guard.scoring import Score, parameters
 from p2pfleet.adapters.network.identity import peer_of
 from p2pfleet.core.errors import Accept, Forged, Ignore, Reject, Verdict

@@ -25,36 +25,32 @@ from p2pfleet.adapters.network.addresses import (
     parse_listen,
     usable,
 )
-from p2pfleet.adapters.network.bulk.carriers import Blobs
+from p2pfleet.adapters.network.bulk.transports import Blobs
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.containment import (
+from p2pfleet.adapters.network.discovery.address_filter import Telling
+from p2pfleet.adapters.network.discovery.connection_manager import Attending
+from p2pfleet.adapters.network.discovery.dht import Rendezvous
+from p2pfleet.adapters.network.discovery.dialer import Dialler
+from p2pfleet.adapters.network.discovery.mdns import Lan
+from p2pfleet.adapters.network.discovery.peerstore import Acquaintances
+from p2pfleet.adapters.network.fault_isolation import (
     StreamGuard,
     Tasks,
     contain_tasks,
     describe,
     shielded,
 )
-from p2pfleet.adapters.network.discovery.acquaintances import Acquaintances
-from p2pfleet.adapters.network.discovery.attending import Attending
-from p2pfleet.adapters.network.discovery.dht import Rendezvous
-from p2pfleet.adapters.network.discovery.lan import Lan
-from p2pfleet.adapters.network.discovery.peers import Dialler
-from p2pfleet.adapters.network.discovery.telling import Telling
 from p2pfleet.adapters.network.gossip import Announcements
 from p2pfleet.adapters.network.guard.admission import Admission
 from p2pfleet.adapters.network.guard.bans import Bans
-from p2pfleet.adapters.network.guard.holding import Holding
-from p2pfleet.adapters.network.guard.members import Door
-from p2pfleet.adapters.network.guard.places import Budget, Places
+from p2pfleet.adapters.network.guard.connection_gater import Door
+from p2pfleet.adapters.network.guard.memory_budget import Holding
+from p2pfleet.adapters.network.guard.rate_limits import Budget, Places
 from p2pfleet.adapters.network.identity import library_id, peer_of
-from p2pfleet.adapters.network.library_host import (
-    library_host,
-    limit_answers,
-    notice_connections,
-)
+from p2pfleet.adapters.network.libp2p_host import library_host, limit_answers, notice_connections
 from p2pfleet.adapters.network.nat.circuit import remote_endpoint
-from p2pfleet.adapters.network.nat.parts import Nat
-from p2pfleet.adapters.network.nat.whereabouts import local_host, own_interfaces, watch_addresses
+from p2pfleet.adapters.network.nat.interfaces import local_host, own_interfaces, watch_addresses
+from p2pfleet.adapters.network.nat.traversal import Nat
 from p2pfleet.adapters.network.own_machines import OwnMachines
 from p2pfleet.adapters.network.sessions import Session, Sessions
 from p2pfleet.core.effects import Want

@@ -34,10 +34,10 @@ from libp2p.stream_muxer.exceptions import (
 from libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID
 
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.containment import describe, refused, shielded
-from p2pfleet.adapters.network.guard.holding import Holding
-from p2pfleet.adapters.network.guard.places import Budget
-from p2pfleet.adapters.network.sealed import Sealed
+from p2pfleet.adapters.network.fault_isolation import describe, refused, shielded
+from p2pfleet.adapters.network.guard.memory_budget import Holding
+from p2pfleet.adapters.network.guard.rate_limits import Budget
+from p2pfleet.adapters.network.noise_io import Sealed
 
 logger = logging.getLogger(__name__)
 

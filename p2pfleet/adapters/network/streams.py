@@ -13,8 +13,8 @@ from typing import Any
 import trio
 from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicator
 
-from p2pfleet.adapters.network.containment import reset_quietly
-from p2pfleet.adapters.network.guard.places import Purse
+from p2pfleet.adapters.network.fault_isolation import reset_quietly
+from p2pfleet.adapters.network.guard.rate_limits import Purse
 
 logger = logging.getLogger(__name__)
 

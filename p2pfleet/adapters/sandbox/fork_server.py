@@ -22,8 +22,8 @@ from p2pfleet.adapters.sandbox.arena import memory_file
 from p2pfleet.adapters.sandbox.inside import boot
 from p2pfleet.adapters.sandbox.inside.terms import Terms
 from p2pfleet.adapters.sandbox.interpreter import ENVIRONMENT, library_folders
-from p2pfleet.adapters.sandbox.patience import answers, lacked_processor_s
 from p2pfleet.adapters.sandbox.probe import Findings
+from p2pfleet.adapters.sandbox.starvation_timeout import answers, lacked_processor_s
 
 logger = logging.getLogger(__name__)
 

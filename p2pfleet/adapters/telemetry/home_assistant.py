@@ -16,15 +16,15 @@ import trio
 from msgspec import Meta
 
 from p2pfleet.adapters.telemetry import payloads
-from p2pfleet.adapters.telemetry.backing_off import BackOff
+from p2pfleet.adapters.telemetry.backoff import BackOff
 from p2pfleet.adapters.telemetry.broker import FilePath, Short
+from p2pfleet.adapters.telemetry.conversions import conversion
 from p2pfleet.adapters.telemetry.departures import moment_ms
-from p2pfleet.adapters.telemetry.measures import conversion
+from p2pfleet.adapters.telemetry.http_client import NoAnswer, NotThere, Url, ask, check_url, client
 from p2pfleet.adapters.telemetry.mqtt import Words
 from p2pfleet.adapters.telemetry.payloads import Field
 from p2pfleet.adapters.telemetry.secret_files import Secret, read_secret
 from p2pfleet.adapters.telemetry.topics import check_no_place
-from p2pfleet.adapters.telemetry.web_answers import NoAnswer, NotThere, Url, ask, check_url, client
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.ports import Listener, SourceState
 

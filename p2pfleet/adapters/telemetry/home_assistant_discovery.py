@@ -17,7 +17,7 @@ from typing import Literal, NoReturn
 import msgspec
 import trio
 
-from p2pfleet.adapters.telemetry.backing_off import BackOff
+from p2pfleet.adapters.telemetry.backoff import BackOff
 from p2pfleet.adapters.telemetry.broker import Broker, BrokerLink, Ended, Handler, Message, Short
 from p2pfleet.adapters.telemetry.topics import check_topic
 from p2pfleet.ports import SourceState

@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 from typing import Literal
 
-from p2pfleet.adapters.telemetry.small_files import inside, text
+from p2pfleet.adapters.telemetry.sysfs import inside, text
 
 Network = Literal["wifi", "cable", "mobile", "unknown"]
 

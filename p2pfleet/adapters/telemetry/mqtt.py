@@ -17,10 +17,10 @@ import trio
 from msgspec import Meta
 
 from p2pfleet.adapters.telemetry import payloads
-from p2pfleet.adapters.telemetry.backing_off import BackOff
+from p2pfleet.adapters.telemetry.backoff import BackOff
 from p2pfleet.adapters.telemetry.broker import Broker, BrokerLink, Ended, Handler, Short
+from p2pfleet.adapters.telemetry.conversions import conversion
 from p2pfleet.adapters.telemetry.departures import departure
-from p2pfleet.adapters.telemetry.measures import conversion
 from p2pfleet.adapters.telemetry.payloads import Field
 from p2pfleet.adapters.telemetry.profiles import (
     Beat,

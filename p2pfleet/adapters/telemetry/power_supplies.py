@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfleet.adapters.telemetry.small_files import inside, text, whole
+from p2pfleet.adapters.telemetry.sysfs import inside, text, whole
 
 _MAINS = frozenset({"Mains", "USB", "USB_C", "USB_PD", "USB_DCP", "USB_CDP", "Wireless"})
 

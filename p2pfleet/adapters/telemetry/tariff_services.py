@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from p2pfleet.adapters.telemetry.departures import moment_ms
-from p2pfleet.adapters.telemetry.stretches import merged
-from p2pfleet.adapters.telemetry.web_answers import NoAnswer, ask
+from p2pfleet.adapters.telemetry.http_client import NoAnswer, ask
+from p2pfleet.adapters.telemetry.intervals import merged
 from p2pfleet.core.model.energy import Stretch, Tariff
 
 if TYPE_CHECKING:

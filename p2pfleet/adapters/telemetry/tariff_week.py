@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 from msgspec import Meta
 
-from p2pfleet.adapters.telemetry.stretches import merged
+from p2pfleet.adapters.telemetry.intervals import merged
 from p2pfleet.core.model.energy import DAY_MINUTES, EVERY_DAY, Stretch, Tariff
 
 DAYS_AHEAD = 8

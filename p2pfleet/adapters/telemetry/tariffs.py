@@ -17,11 +17,11 @@ import trio
 from msgspec import Meta
 
 from p2pfleet.adapters.telemetry import tariff_services
-from p2pfleet.adapters.telemetry.backing_off import BackOff
+from p2pfleet.adapters.telemetry.backoff import BackOff
 from p2pfleet.adapters.telemetry.broker import FilePath, Short
+from p2pfleet.adapters.telemetry.http_client import NoAnswer, Url, check_url, client
 from p2pfleet.adapters.telemetry.secret_files import read_secret
 from p2pfleet.adapters.telemetry.tariff_week import WeekHours, week_tariff, zone_of
-from p2pfleet.adapters.telemetry.web_answers import NoAnswer, Url, check_url, client
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.energy import Tariff
 from p2pfleet.ports import Listener, SourceState

@@ -13,10 +13,10 @@ from itertools import islice
 import msgspec
 
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.job import Job
 from p2pfleet.core.model.ids import FrameHash, JobId, PeerId
 from p2pfleet.core.rules import sortition
 from p2pfleet.core.rules.commitment import commitment, seed_hash
+from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedRecord
 from p2pfleet.sim.adversaries.behaviour import Behaviour

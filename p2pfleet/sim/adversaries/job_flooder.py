@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from p2pfleet.core.machines.book import JOBS_MAX
 from p2pfleet.core.model.ids import cid_of
 from p2pfleet.core.model.job import Exact, FixedQuorum, Limits
+from p2pfleet.core.state.node.job_registry import JOBS_MAX
 from p2pfleet.core.wire.messages import Deliver, Manifest
 from p2pfleet.sim.adversaries.behaviour import Behaviour
 from p2pfleet.sim.compute import NETWORK

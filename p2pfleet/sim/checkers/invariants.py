@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.machines.job import Job
-from p2pfleet.core.machines.node import Node
-from p2pfleet.core.machines.publisher import FETCHES_MAX
-from p2pfleet.core.machines.settlement import DECIDED
-from p2pfleet.core.machines.units import Unit
 from p2pfleet.core.rules.shards import SERVED_MAX
+from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.state.publisher.publisher import FETCHES_MAX
+from p2pfleet.core.state.voting.settlement import DECIDED
+from p2pfleet.core.state.voting.units import Unit
 from p2pfleet.sim.checkers.checker import Checker
 
 if TYPE_CHECKING:

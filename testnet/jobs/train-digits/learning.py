@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfleet import Adam
-from p2pfleet.publishing.own_model import OwnModel
+from p2pfleet.jobs.submit.local_model import OwnModel
 
 Array = NDArray[Any]
 Arrays = dict[str, Array]

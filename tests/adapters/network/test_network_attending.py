@@ -14,7 +14,7 @@ import trio.testing
 from libp2p.kad_dht.peer_routing import PeerRouting
 from network_harness import QUICK, meet, node, trio_test, until
 
-from p2pfleet.adapters.network.discovery.attending import Attending
+from p2pfleet.adapters.network.discovery.connection_manager import Attending
 from p2pfleet.core.effects import Want
 from p2pfleet.core.model.ids import PeerId
 

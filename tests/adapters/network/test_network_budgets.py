@@ -25,11 +25,11 @@ from network_harness import (
     until,
 )
 
-from p2pfleet.adapters.network.bulk.answers import BlobAnswers
-from p2pfleet.adapters.network.bulk.arriving import Arriving
+from p2pfleet.adapters.network.bulk.incoming import Arriving
+from p2pfleet.adapters.network.bulk.responder import BlobAnswers
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.guard.holding import Holding
-from p2pfleet.adapters.network.guard.places import PEERS_A_PLACE, Budget, Places
+from p2pfleet.adapters.network.guard.memory_budget import Holding
+from p2pfleet.adapters.network.guard.rate_limits import PEERS_A_PLACE, Budget, Places
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.muxer import bounded_yamux
 from p2pfleet.adapters.network.streams import frame, read_messages

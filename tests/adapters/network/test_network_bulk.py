@@ -26,11 +26,11 @@ from network_harness import (
     until,
 )
 
-from p2pfleet.adapters.network.bulk.answers import encoded
 from p2pfleet.adapters.network.bulk.certificate import (
     OwnCertificate,
     dialling_context,
 )
+from p2pfleet.adapters.network.bulk.responder import encoded
 from p2pfleet.adapters.network.bulk.tickets import OPENING_BYTES, opening
 from p2pfleet.core.model.ids import Cid, NetworkId, PeerId, cid_of
 from p2pfleet.core.wire.blobs import BlobHeader, BlobRequest, NoTicket, Ticket, TicketRequest

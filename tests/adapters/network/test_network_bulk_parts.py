@@ -15,13 +15,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from network_harness import NETWORK, identity
 
-from p2pfleet.adapters.network.bulk.answers import encoded
 from p2pfleet.adapters.network.bulk.certificate import (
     OwnCertificate,
     bound_peer,
     check,
     dialling_context,
 )
+from p2pfleet.adapters.network.bulk.responder import encoded
 from p2pfleet.adapters.network.bulk.tickets import Tickets, opening
 from p2pfleet.adapters.network.bulk.tls_socket import TlsSocket
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong

@@ -14,7 +14,7 @@ from nacl.secret import SecretBox
 from nacl.signing import SigningKey
 from network_harness import Book, meet, next_of, node, part, seed_of, trio_test, until
 
-from p2pfleet.adapters.network.guard.members import NO_MEMBER, WRONG_KEY, NotAMember
+from p2pfleet.adapters.network.guard.connection_gater import NO_MEMBER, WRONG_KEY, NotAMember
 from p2pfleet.adapters.network.guard.swarm_key import (
     GREETING,
     ProtectedConnection,

@@ -15,7 +15,7 @@ from libp2p.utils.varint import encode_uvarint
 from multiaddr import Multiaddr
 from network_harness import meet, node, seed_of, trio_test, until
 
-from p2pfleet.adapters.network.discovery.keeping import (
+from p2pfleet.adapters.network.discovery.record_store import (
     MAX_KEYS,
     MAX_KEYS_OF_ONE,
     MAX_PROVIDERS,

@@ -16,8 +16,8 @@ from libp2p.stream_muxer.exceptions import MuxedStreamClosed, MuxedStreamEOF, Mu
 from libp2p.stream_muxer.yamux.yamux import Yamux
 
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.guard.holding import Holding
-from p2pfleet.adapters.network.guard.places import Budget, Places
+from p2pfleet.adapters.network.guard.memory_budget import Holding
+from p2pfleet.adapters.network.guard.rate_limits import Budget, Places
 from p2pfleet.adapters.network.muxer import FIRST_WINDOW_BYTES, bounded_yamux
 
 CONFIG = NetworkConfig()

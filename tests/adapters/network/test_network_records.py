@@ -18,8 +18,8 @@ from p2pfleet.core.rules.jobs_record import jobs_key
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import JobsRecord, OwnJob
 from p2pfleet.runtime.clock import SystemClock
-from p2pfleet.runtime.jobs_records import JobsRecords
-from p2pfleet.runtime.signing import Signer
+from p2pfleet.runtime.crypto.jobs_records import JobsRecords
+from p2pfleet.runtime.crypto.signing import Signer
 
 NETWORK = NetworkId(bytes(32))
 PAULA, MALLORY = Signer(b"p" * 32), Signer(b"m" * 32)

@@ -19,8 +19,8 @@ from libp2p.peer.peerstore import create_signed_peer_record
 from multiaddr import Multiaddr
 from network_harness import QUICK, Book, node, seed_of, trio_test
 
-from p2pfleet.adapters.network.discovery import acquaintances, keeping
-from p2pfleet.adapters.network.discovery.acquaintances import Acquaintances, read_record
+from p2pfleet.adapters.network.discovery import peerstore, record_store
+from p2pfleet.adapters.network.discovery.peerstore import Acquaintances, read_record
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.core.model.ids import PeerId, peer_text
 
@@ -97,10 +97,10 @@ async def test_ten_thousand_fake_records_leave_little_behind_and_the_networks_ow
         print(f"{RECORDS} fake records: {grown / 2**20:.1f} MiB more")
         assert grown < BOUND_BYTES
         store, peers = table.provider_store.providers, one._host.get_peerstore()
-        assert 0 < sum(map(len, store.values())) <= keeping.MAX_RECORDS
-        assert len(store) <= keeping.MAX_KEYS
-        assert len(peers.peer_data_map) <= acquaintances.MAX_PEERS
-        assert len(peers.peer_record_map) <= acquaintances.MAX_RECORDS
+        assert 0 < sum(map(len, store.values())) <= record_store.MAX_RECORDS
+        assert len(store) <= record_store.MAX_KEYS
+        assert len(peers.peer_data_map) <= peerstore.MAX_PEERS
+        assert len(peers.peer_record_map) <= peerstore.MAX_RECORDS
         assert [one.peer_id for one in table.provider_store.get_providers(own)] == [friend]
         # The library would have thrown out the one without addresses: this node's own key.
         assert peers.privkey(one._host.get_id()) is not None
@@ -134,22 +134,22 @@ def test_of_one_peer_few_addresses_and_protocols_are_kept() -> None:
     luck = random.Random(1)
     addresses = [_address(luck) for _ in range(50)]
     store.add_addrs(identity, [*addresses, Multiaddr("/ip4/1.2.3.4/udp/5")], 60)
-    assert store.addrs(identity) == addresses[-acquaintances.MAX_ADDRESSES :]
+    assert store.addrs(identity) == addresses[-peerstore.MAX_ADDRESSES :]
     store.set_protocols(identity, [f"/p/{number}" for number in range(1000)] + ["x" * 10_000])
-    assert len(store.get_protocols(identity)) == acquaintances.MAX_PROTOCOLS
+    assert len(store.get_protocols(identity)) == peerstore.MAX_PROTOCOLS
     store.add_protocols(identity, ["/more"])
-    assert len(store.get_protocols(identity)) == acquaintances.MAX_PROTOCOLS
+    assert len(store.get_protocols(identity)) == peerstore.MAX_PROTOCOLS
 
 
 def test_who_is_connected_is_not_forgotten_for_strangers() -> None:
     store = Acquaintances()
     friend = library_id(PeerId(seed_of(1)))
     store.keep = lambda identity: identity == friend
-    for number in range(acquaintances.MAX_PEERS + 50):
+    for number in range(peerstore.MAX_PEERS + 50):
         store.add_addrs(library_id(PeerId(seed_of(number))), [_address(random.Random(number))], 60)
     assert store.has_peer(friend)
     assert not store.has_peer(library_id(PeerId(seed_of(2))))
-    assert len(store.peer_data_map) == acquaintances.MAX_PEERS
+    assert len(store.peer_data_map) == peerstore.MAX_PEERS
 
 
 @trio_test(60)

@@ -10,7 +10,7 @@ import trio
 import trio.testing
 from network_harness import trio_test
 
-from p2pfleet.adapters.network.containment import Tasks, contain_tasks
+from p2pfleet.adapters.network.fault_isolation import Tasks, contain_tasks
 
 
 async def fails_when_it_is_cancelled(error: type[Exception]) -> None:

@@ -13,8 +13,8 @@ from libp2p.peer.envelope import consume_envelope
 from multiaddr import Multiaddr
 from network_harness import QUICK, Book, meet, node, seed_of, trio_test
 
-from p2pfleet.adapters.network.discovery.acquaintances import Acquaintances
-from p2pfleet.adapters.network.discovery.telling import Telling, at_home
+from p2pfleet.adapters.network.discovery.address_filter import Telling, at_home
+from p2pfleet.adapters.network.discovery.peerstore import Acquaintances
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.nat.circuit import IDENTIFY, read_message
 from p2pfleet.adapters.network.streams import open_stream

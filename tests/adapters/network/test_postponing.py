@@ -7,11 +7,11 @@ import sys
 
 SCRIPT = """
 import sys
-from p2pfleet.adapters.network.postponing import postponed
+from p2pfleet.adapters.network.lazy_imports import postponed
 with postponed("httpx", "requests", "colorsys"):
     import colorsys
     assert colorsys.ONE_THIRD
-    from p2pfleet.adapters.network.life import open_host
+    from p2pfleet.adapters.network.lifecycle import open_host
     from libp2p.security.tls.autotls import acme
 assert colorsys.rgb_to_hsv
 assert "rich" not in sys.modules

@@ -17,7 +17,7 @@ from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.adapters.sandbox.inside.admission import admit
 from p2pfleet.adapters.sandbox.inside.admission.onnx_graph import Reader
 from p2pfleet.adapters.sandbox.inside.admission.protobuf import Wire
-from p2pfleet.adapters.sandbox.inside.shape_guess import guess_of
+from p2pfleet.adapters.sandbox.inside.shapes.guess import guess_of
 from p2pfleet.adapters.sandbox.inside.work import MAX_WORK, count, counted_graph
 from p2pfleet.adapters.sandbox.unconfined import open_unconfined
 from p2pfleet.core.model.job import Limits

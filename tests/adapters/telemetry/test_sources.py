@@ -11,10 +11,10 @@ from typing import Any
 import msgspec
 import pytest
 
+from p2pfleet.adapters.telemetry.conversions import conversion, dimension
 from p2pfleet.adapters.telemetry.home_assistant import HomeAssistantSource
 from p2pfleet.adapters.telemetry.home_assistant_discovery import Discovery
 from p2pfleet.adapters.telemetry.machine import MachineSource
-from p2pfleet.adapters.telemetry.measures import conversion, dimension
 from p2pfleet.adapters.telemetry.mqtt import MqttSource
 from p2pfleet.adapters.telemetry.tariffs import (
     EvccTariffSource,

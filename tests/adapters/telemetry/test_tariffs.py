@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfleet.adapters.telemetry import tariffs
-from p2pfleet.adapters.telemetry.stretches import merged
+from p2pfleet.adapters.telemetry.intervals import merged
 from p2pfleet.adapters.telemetry.tariff_week import WeekHours, week_tariff, zone_of
 from p2pfleet.adapters.telemetry.tariffs import TariffSource, TariffTelemetry
 from p2pfleet.core.model.energy import Stretch, Tariff

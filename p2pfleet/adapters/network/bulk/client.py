@@ -17,10 +17,10 @@ from weakref import WeakValueDictionary
 import trio
 
 from p2pfleet.adapters.network.addresses import usable
-from p2pfleet.adapters.network.bulk.answers import MAX_HEADER_BYTES, encoded
 from p2pfleet.adapters.network.bulk.certificate import check, dialling_context
 from p2pfleet.adapters.network.bulk.control import BulkControl
-from p2pfleet.adapters.network.bulk.over_streams import Carrier, checked_header
+from p2pfleet.adapters.network.bulk.responder import MAX_HEADER_BYTES, encoded
+from p2pfleet.adapters.network.bulk.stream_transport import Carrier, checked_header
 from p2pfleet.adapters.network.bulk.tickets import opening
 from p2pfleet.adapters.network.bulk.tls_socket import (
     SLOWEST_BYTES_PER_S,
@@ -29,10 +29,10 @@ from p2pfleet.adapters.network.bulk.tls_socket import (
     TlsSocket,
 )
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.containment import describe
+from p2pfleet.adapters.network.fault_isolation import describe
 from p2pfleet.adapters.network.guard.limits import MAX_TRACKED_PEERS, is_loopback
 from p2pfleet.adapters.network.identity import library_id
-from p2pfleet.adapters.network.nat.whereabouts import on_own_lan, own_interfaces
+from p2pfleet.adapters.network.nat.interfaces import on_own_lan, own_interfaces
 from p2pfleet.adapters.network.streams import StreamFailed
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import NetworkId, PeerId, short_peer

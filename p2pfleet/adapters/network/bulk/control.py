@@ -11,11 +11,11 @@ from typing import Any
 
 import trio
 
-from p2pfleet.adapters.network.bulk.answers import BlobAnswers, encoded
-from p2pfleet.adapters.network.bulk.over_streams import Report, answer_on
+from p2pfleet.adapters.network.bulk.responder import BlobAnswers, encoded
+from p2pfleet.adapters.network.bulk.stream_transport import Report, answer_on
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.containment import reset_quietly
-from p2pfleet.adapters.network.guard.places import Budget, Places
+from p2pfleet.adapters.network.fault_isolation import reset_quietly
+from p2pfleet.adapters.network.guard.rate_limits import Budget, Places
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.streams import (
     StreamFailed,

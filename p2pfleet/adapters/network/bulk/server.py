@@ -18,13 +18,13 @@ from itertools import compress
 
 import trio
 
-from p2pfleet.adapters.network.bulk.answers import MAX_REQUEST_BYTES, BlobAnswers, Place, encoded
 from p2pfleet.adapters.network.bulk.certificate import OwnCertificate
-from p2pfleet.adapters.network.bulk.over_streams import Report
+from p2pfleet.adapters.network.bulk.responder import MAX_REQUEST_BYTES, BlobAnswers, Place, encoded
+from p2pfleet.adapters.network.bulk.stream_transport import Report
 from p2pfleet.adapters.network.bulk.tickets import OPENING_BYTES, Tickets
 from p2pfleet.adapters.network.bulk.tls_socket import SLOWEST_BYTES_PER_S, SLOWEST_S, TlsSocket
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.containment import describe, refused
+from p2pfleet.adapters.network.fault_isolation import describe, refused
 from p2pfleet.adapters.network.guard.limits import address_group, is_loopback
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong

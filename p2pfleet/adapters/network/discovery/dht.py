@@ -28,14 +28,14 @@ from libp2p.tools.anyio_service import background_trio_service
 
 from p2pfleet.adapters.network.addresses import usable
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.containment import contain_tasks, describe, refused
-from p2pfleet.adapters.network.discovery.acquaintances import read_record
-from p2pfleet.adapters.network.discovery.keeping import (
+from p2pfleet.adapters.network.discovery.peerstore import read_record
+from p2pfleet.adapters.network.discovery.record_store import (
     MAX_ADDRESSES,
     MAX_PROVIDERS,
     Providers,
     Values,
 )
+from p2pfleet.adapters.network.fault_isolation import contain_tasks, describe, refused
 from p2pfleet.adapters.network.guard.limits import Buckets
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.core.errors import Malformed, Reject, Verdict

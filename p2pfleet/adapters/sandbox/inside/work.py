@@ -40,10 +40,10 @@ from .admission.onnx_graph import (
 from .admission.protobuf import BadMessage, Buffer, Wire
 from .admission.refusal import Refusal
 from .model import Fault
-from .shape_call import Call
-from .shape_guess import NOTHING, SCALAR, Guess, guess_of
-from .shape_rules import outputs_of
-from .work_operations import operations
+from .shapes.call import Call
+from .shapes.guess import NOTHING, SCALAR, Guess, guess_of
+from .shapes.operation_counts import operations
+from .shapes.rules import outputs_of
 
 MAX_WORK = 2**53 - 1
 

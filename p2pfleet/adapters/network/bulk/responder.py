@@ -1,0 +1,227 @@
+"""What this node says to requests for blobs, whichever way they come."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+import secrets
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import compress
+from pathlib import Path
+
+import trio
+
+from p2pfleet.adapters.network.bulk.incoming import Arriving
+from p2pfleet.adapters.network.bulk.super_seeding import Rations
+from p2pfleet.adapters.network.config import NetworkConfig
+from p2pfleet.adapters.network.fault_isolation import describe
+from p2pfleet.adapters.network.guard.rate_limits import PEERS_A_PLACE, Budget, Places
+from p2pfleet.adapters.network.identity import library_id
+from p2pfleet.core.errors import Malformed
+from p2pfleet.core.model.ids import Cid, NetworkId, PeerId, cid_from_sha256
+from p2pfleet.core.wire import codec
+from p2pfleet.core.wire.blobs import BlobRange, BlobRequest, Pieces, PiecesRequest, RangesRequest
+from p2pfleet.core.wire.names import PIECE_BYTES, RANGES_BYTES
+from p2pfleet.ports import BlobGate, BlobReader
+
+logger = logging.getLogger(__name__)
+
+MAX_REQUEST_BYTES = 256
+MAX_RANGES_REQUEST_BYTES = 16 * 1024
+MAX_RANGES_BYTES = RANGES_BYTES + 1024
+MAX_HEADER_BYTES = 64
+_REQUESTS_PER_S = 500.0
+_BUSY_MS = 500
+_NEWS_S = 2.0
+_MORE_NEWS_S = 0.05
+
+Place = tuple[int, int]
+"""A descriptor, and the position in it where a range begins."""
+
+
+class BlobAnswers:
+    """Looks up what peers ask for, as far as they may have it, and in turn.
+
+    A blob that ``may_fetch`` denies to a peer is not here for that peer. ``given_bytes`` counts
+    what peers were given, or began to be given.
+    """
+
+    def __init__(
+        self,
+        config: NetworkConfig,
+        network: NetworkId,
+        blobs: BlobReader,
+        may_fetch: BlobGate,
+        arriving: Arriving,
+        places: Places,
+    ) -> None:
+        self._config = config
+        self._network = network
+        self._blobs = blobs
+        self._may_fetch = may_fetch
+        self._arriving = arriving
+        self._places = places
+        self._rations = Rations()
+        self.given_bytes = 0
+        self._nowhere = secrets.token_bytes(32)
+        self._slots = trio.CapacityLimiter(config.serves)
+        self._turns: dict[PeerId | str, trio.CapacityLimiter] = {}
+        self._requests = Budget(places, _REQUESTS_PER_S, _REQUESTS_PER_S * 2)
+
+    async def pace(self, peer: PeerId, requests: int = 1) -> None:
+        """Wait as long as ``peer`` has to, that asks a lot."""
+        await trio.sleep(self._requests[library_id(peer).to_bytes()].owe(requests))
+
+    @asynccontextmanager
+    async def turn(self, peer: PeerId) -> AsyncIterator[None]:
+        """Hold one of the slots for transfers; so many at once, and fewer for each peer and for
+        each address: a few that read slowly do not keep everybody else waiting."""
+        most = self._config.serves_per_peer
+        place = self._places.of(library_id(peer).to_bytes())
+        async with AsyncExitStack() as stack:
+            await stack.enter_async_context(self._share(peer, most))
+            if place is not None:
+                shared = min(most * round(PEERS_A_PLACE), -(-self._config.serves // 2))
+                await stack.enter_async_context(self._share(place, shared))
+            await stack.enter_async_context(self._slots)
+            yield
+
+    @asynccontextmanager
+    async def _share(self, who: PeerId | str, most: int) -> AsyncIterator[None]:
+        turn = self._turns.setdefault(who, trio.CapacityLimiter(most))
+        try:
+            async with turn:
+                yield
+        finally:
+            if turn.borrowed_tokens == 0 and turn.statistics().tasks_waiting == 0:
+                self._turns.pop(who, None)
+
+    def _wanted(self, peer: PeerId | None, cid: Cid) -> Cid:
+        """What to look up for ``peer``: ``cid``, or a name that nothing has.
+
+        A blob that is denied is looked for like one that is not here, in the same places, so that
+        the time which the answer takes tells nothing either.
+        """
+        if peer is not None and self._may_fetch(peer, cid):
+            return cid
+        return cid_from_sha256(hashlib.sha256(self._nowhere + cid).digest())
+
+    @asynccontextmanager
+    async def opened(
+        self, peer: PeerId, requests: Sequence[BlobRequest]
+    ) -> AsyncIterator[list[Place | None]]:
+        """Where each range can be read while the block runs; ``None`` if not by ``peer``.
+
+        All are opened at once: else who reads the first one slowly could get an output that was
+        made meanwhile, and that nobody had a reason to deny when it was asked for.
+        """
+        wanted = [
+            (each, self._wanted(peer if each.network == self._network else None, each.cid))
+            for each in requests
+        ]
+        places: list[Place | None] = []
+
+        def open_all() -> None:
+            for request, cid in wanted:
+                places.append(self._open(request, cid))
+
+        try:
+            await trio.to_thread.run_sync(open_all)
+            self.given_bytes += sum(each.length for each in compress(requests, places))
+            yield places
+        finally:
+            for descriptor, _ in filter(None, places):
+                os.close(descriptor)
+
+    def _open(self, request: BlobRequest, cid: Cid) -> Place | None:
+        found = self._blobs.locate(cid)
+        if found is None:
+            return self._arriving.open(cid, request.offset, request.length)
+        path, offset, length = found
+        if request.offset + request.length > length:
+            return None
+        descriptor = _open(path)
+        return None if descriptor is None else (descriptor, offset + request.offset)
+
+    async def small(self, peer: PeerId, request: RangesRequest) -> tuple[bytes, ...]:
+        """The bytes of each of several small ranges; none for what is not here for ``peer``."""
+        here = peer if request.network == self._network else None
+        wanted = [self._wanted(here, each.cid) for each in request.ranges]
+        found = await trio.to_thread.run_sync(self._read, request.ranges, wanted)
+        self.given_bytes += sum(map(len, found))
+        return found
+
+    def _read(self, ranges: Sequence[BlobRange], wanted: Sequence[Cid]) -> tuple[bytes, ...]:
+        spans = [(cid, each.offset, each.length) for each, cid in zip(ranges, wanted, strict=True)]
+        return tuple(data or b"" for data in self._blobs.ranges(spans, RANGES_BYTES))
+
+    async def pieces(self, peer: PeerId, request: PiecesRequest) -> Pieces:
+        """Which pieces are here, and which ``peer`` should take; waits a while for news of a blob
+        that is arriving and has nothing for it yet. Raises :class:`Malformed`."""
+        count = -(-request.length // PIECE_BYTES)
+        if len(request.held) > -(-count // 8):
+            raise Malformed("a map of more pieces than there are")
+        answer = await self._pieces(peer, request, count)
+        if answer.held and not answer.take and not answer.wait_ms:
+            await self._arriving.wait(request.cid, _NEWS_S)
+            await trio.sleep(_MORE_NEWS_S)  # else a fast line costs a question for every piece
+            answer = await self._pieces(peer, request, count)
+        return answer
+
+    async def _pieces(self, peer: PeerId, request: PiecesRequest, count: int) -> Pieces:
+        cid = self._wanted(peer, request.cid)
+        if request.network != self._network:
+            cid = self._wanted(None, cid)
+        found = await trio.to_thread.run_sync(self._blobs.locate, cid)
+        arriving = self._arriving.held(cid, request.offset, request.length)
+        complete = found is not None and request.offset + request.length <= found[2]
+        if not complete and arriving is None:
+            return Pieces(complete=False, held=b"", take=(), wait_ms=0)
+        held = bytearray(b"\1" * count) if complete or arriving is None else arriving
+        take: tuple[int, ...] = ()
+        if self._slots.available_tokens:
+            take, wait_ms = self._rations.grant(
+                (cid, request.offset, request.length),
+                peer,
+                held,
+                unpacked(request.held, count),
+                request.most,
+                request.waited_ms,
+            )
+        else:
+            wait_ms = _BUSY_MS
+        shown = b"" if complete else packed(held)
+        return Pieces(complete=complete, held=shown, take=take, wait_ms=wait_ms)
+
+
+def packed(flags: bytearray) -> bytes:
+    """A map of pieces from one byte each; never empty."""
+    bits = bytearray(max(1, -(-len(flags) // 8)))
+    for piece, flag in enumerate(flags):
+        if flag:
+            bits[piece // 8] |= 1 << piece % 8
+    return bytes(bits)
+
+
+def unpacked(bits: bytes, count: int) -> bytearray:
+    """One byte each from a map of pieces; what the map says of others is left out."""
+    flags = bytearray(count)
+    for piece in range(min(count, 8 * len(bits))):
+        flags[piece] = bits[piece // 8] >> piece % 8 & 1
+    return flags
+
+
+def encoded(message: object) -> bytes:
+    """A message with its length in front."""
+    data = codec.encode(message)
+    return len(data).to_bytes(4, "big") + data
+
+
+def _open(path: Path) -> int | None:
+    try:
+        return os.open(path, os.O_RDONLY | getattr(os, "O_CLOEXEC", 0))
+    except OSError as error:
+        logger.warning("a blob cannot be read: %s", describe(error))
+        return None

@@ -1,0 +1,121 @@
+"""The library's host, made so that it decides nothing about connections by itself."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from libp2p import new_host
+from libp2p.abc import INotifee
+from libp2p.crypto.x25519 import create_new_key_pair as create_new_exchange_pair
+from libp2p.network.config import ConnectionConfig, RetryConfig
+from libp2p.security.noise.transport import PROTOCOL_ID as NOISE
+
+from p2pfleet.adapters.network import muxer
+from p2pfleet.adapters.network.config import NetworkConfig
+from p2pfleet.adapters.network.discovery.peerstore import Acquaintances
+from p2pfleet.adapters.network.fast_streams import make_quick
+from p2pfleet.adapters.network.fault_isolation import TimedHandler
+from p2pfleet.adapters.network.guard.admission import MAX_CONNECTIONS_PER_PEER, connect_quickly
+from p2pfleet.adapters.network.guard.connection_gater import Door
+from p2pfleet.adapters.network.guard.rate_limits import Places
+
+_TIMED = {
+    "/ipfs/id/1.0.0": 15.0,
+    "/ipfs/id/push/1.0.0": 15.0,
+    "/ipfs/kad/1.0.0": 60.0,
+    "/ipfs/ping/1.0.0": 600.0,
+}
+"""What the library answers by itself, and for how many seconds a stream at most."""
+
+
+def library_host(
+    config: NetworkConfig,
+    pair: Any,
+    listen: list[Any],
+    door: Door,
+    yamux: Any,
+    acquaintances: Acquaintances,
+) -> Any:
+    """A host with the identity of ``pair``, over Noise and ``yamux`` only, that dials once, keeps
+    every connection, and lets ``door`` judge those who come."""
+    limit = (config.max_peers + config.visitors) * MAX_CONNECTIONS_PER_PEER + 8
+    host = new_host(
+        key_pair=pair,
+        listen_addrs=listen,
+        sec_opt={NOISE: door.noise(pair, create_new_exchange_pair().private_key)},
+        muxer_opt={muxer.PROTOCOL: yamux},
+        peerstore_opt=acquaintances,
+        connection_config=ConnectionConfig(
+            max_connections=limit,
+            min_connections=0,
+            low_watermark=0,
+            high_watermark=limit,
+            max_connections_per_peer=MAX_CONNECTIONS_PER_PEER + 1,
+            inbound_upgrade_timeout=config.handshake_s,
+            outbound_upgrade_timeout=config.dial_s,
+            inbound_stream_protocol_negotiation_timeout=config.negotiate_s,
+            outbound_stream_protocol_negotiation_timeout=config.negotiate_s,
+        ),
+        # What strangers claim to see us as is not worth more than their other claims.
+        disable_identify_address_discovery=True,
+    )
+    swarm: Any = host.get_network()
+    acquaintances.keep = lambda identity: identity in swarm.connections
+    muxer.use_own_muxer(swarm)
+    make_quick(host)
+    swarm.retry_config = RetryConfig(max_retries=0)
+    connect_quickly(swarm, config.connect_s, door)
+    # Its resource manager counts what ends abnormally for ever; admission and the stream guard
+    # bound the same things.
+    swarm.set_resource_manager(None)
+    swarm.auto_connector.maybe_connect = _nothing
+    swarm.auto_connector.run_background_task = _nothing
+    return host
+
+
+def limit_answers(host: Any, places: Places) -> None:
+    """Bound what peers can have the library's own handlers do."""
+    for protocol, seconds in _TIMED.items():
+        handler = host.multiselect.handlers[protocol]
+        host.set_stream_handler(protocol, TimedHandler(protocol, handler, seconds, places))
+
+
+def notice_connections(
+    swarm: Any, opened: Callable[[Any], None], closed: Callable[[Any], None]
+) -> None:
+    """Have ``opened`` and ``closed`` told of every connection."""
+    swarm.register_notifee(_Notices(opened))
+    # The library's notice comes a tenth of a second late, perhaps after the next connection.
+    remove = swarm.remove_conn
+
+    def removed(conn: Any) -> None:
+        remove(conn)
+        swarm._round_robin_index.pop(conn.muxed_conn.peer_id, None)  # kept for every key ever met
+        closed(conn)
+
+    swarm.remove_conn = removed
+
+
+class _Notices(INotifee):  # type: ignore[misc]
+    """Passes the swarm's notices of new connections on."""
+
+    def __init__(self, opened: Callable[[Any], None]) -> None:
+        self._opened = opened
+
+    async def connected(self, network: Any, conn: Any) -> None:
+        self._opened(conn)
+
+    async def disconnected(self, network: Any, conn: Any) -> None: ...
+
+    async def opened_stream(self, network: Any, stream: Any) -> None: ...
+
+    async def closed_stream(self, network: Any, stream: Any) -> None: ...
+
+    async def listen(self, network: Any, multiaddr: Any) -> None: ...
+
+    async def listen_close(self, network: Any, multiaddr: Any) -> None: ...
+
+
+async def _nothing(*_: Any) -> None:
+    """Instead of a decision of the library."""

@@ -1,0 +1,1 @@
+"""Shape inference and operation counts for ONNX operators."""

@@ -1,0 +1,21 @@
+"""What the energy policy has to remember over a restart, in a small file beside the store.
+
+Whoever deletes it lifts the last order (a pause may be one), and today's energy is counted anew.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from p2pfleet.adapters.store.json_file import KeptFile
+from p2pfleet.core.model.energy import Kept
+
+STEWARD_FILE = "energy.json"
+
+
+class StewardFile(KeptFile[Kept]):
+    """The port :class:`p2pfleet.ports.StewardBook`."""
+
+    def __init__(self, folder: Path) -> None:
+        advice = "Remove it: a pause that you ordered ends then, nothing else is lost."
+        super().__init__(folder / STEWARD_FILE, Kept(), advice)

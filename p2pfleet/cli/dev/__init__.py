@@ -1,0 +1,1 @@
+"""Commands for developers: ``demo``, ``testnet`` and ``sim``."""

@@ -1,0 +1,138 @@
+"""The machine below the node: clock, disk, memory, file descriptors, meter."""
+
+from __future__ import annotations
+
+import ctypes
+import resource
+import shutil
+from pathlib import Path
+
+from p2pfleet.cli.doctor.finding import Finding, Patient
+from p2pfleet.config.node_file import DISK_MB
+from p2pfleet.core.model.metering import Method
+
+MIB = 2**20
+LEAST_FREE_MB = 200
+FEW_DESCRIPTORS, TOO_FEW_DESCRIPTORS = 1024, 256
+_TIME_ERROR = 5  # linux/timex.h
+_SET_CLOCK = "Run: timedatectl set-ntp true   (or install chrony)."
+
+
+def clock(patient: Patient) -> Finding:
+    """By what its peers say; without any, whether the system sets the clock by itself."""
+    told = {} if patient.status is None else patient.status.get("clock", {})
+    if told.get("warning"):
+        fault, _, advice = str(told["warning"]).partition(": ")
+        return Finding("clock", "problem", fault, f"{advice[:1].upper()}{advice[1:]}.")
+    if told.get("ahead_ms") is not None:
+        return Finding("clock", "ok", "it agrees with those of the node's peers")
+    synchronised = _synchronised()
+    if synchronised is None:
+        return Finding("clock", "unknown", "this system does not say whether it is set")
+    if synchronised:
+        return Finding("clock", "ok", "the system keeps it right")
+    return Finding(
+        "clock", "warning",
+        "the system does not set it; two minutes wrong, and others ignore this node", _SET_CLOCK,
+    )  # fmt: skip
+
+
+def _synchronised() -> bool | None:
+    """What the kernel was told by whoever sets its clock; it asks for no privilege."""
+    adjtimex = getattr(ctypes.CDLL(None), "adjtimex", None)
+    if adjtimex is None:
+        return None
+    state = adjtimex(ctypes.create_string_buffer(512))  # of zeros: changes nothing
+    return None if state < 0 else state != _TIME_ERROR
+
+
+def disk(patient: Patient) -> Finding:
+    """Whether what the owner grants is there."""
+    config, status = patient.config, patient.status
+    granted_mb = DISK_MB if config is None else config.disk_mb
+    used_mb = 0.0 if status is None else status["limits"].get("disk_used_mb", 0.0)
+    there = next(one for one in (patient.folder, *patient.folder.parents) if one.exists())
+    free_mb = shutil.disk_usage(there).free // MIB
+    seen = f"{free_mb} MiB free where {there} is; the node may use {granted_mb} MiB"
+    seen += f" and uses {used_mb:g}" if status is not None else ""
+    if free_mb < LEAST_FREE_MB:
+        return Finding(
+            "disk", "problem", seen,
+            f"Free {LEAST_FREE_MB} MiB there at least, or choose another --data-dir.",
+        )  # fmt: skip
+    if free_mb < granted_mb - used_mb:
+        return Finding(
+            "disk", "warning", seen,
+            f"Free some, or lower disk_mb in node.toml to {max(64, int(free_mb + used_mb) // 2)}.",
+        )  # fmt: skip
+    return Finding("disk", "ok", seen)
+
+
+def memory(patient: Patient) -> Finding:
+    """Whether as many units as the owner grants fit in at a time."""
+    import psutil
+
+    total_mb = psutil.virtual_memory().total // MIB
+    config = patient.config
+    slots, unit_mb = (1, 2048) if config is None else (config.slots, config.memory_mb)
+    seen = f"{total_mb} MiB; a unit may use {unit_mb} MiB, {slots} at a time"
+    if slots * unit_mb <= total_mb * 0.9:
+        return Finding("memory", "ok", seen)
+    return Finding(
+        "memory", "warning", seen,
+        f"Lower memory_mb in node.toml to {max(64, int(total_mb * 0.8) // slots)}, or slots.",
+    )  # fmt: skip
+
+
+def descriptors(patient: Patient) -> Finding:
+    """How many files and connections the node may hold open."""
+    status = patient.status
+    most = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    seen = ""
+    if status is not None:
+        most = _limit_of(status["pid"], most)
+        seen = f"; the node holds {status.get('open_files', 'some')}"
+    if most == resource.RLIM_INFINITY:
+        return Finding("open files", "ok", "as many as it wants")
+    seen = f"{most} at a time{seen}"
+    if most >= FEW_DESCRIPTORS:
+        return Finding("open files", "ok", seen)
+    return Finding(
+        "open files", "warning" if most >= TOO_FEW_DESCRIPTORS else "problem", seen,
+        f"Run 'ulimit -n {FEW_DESCRIPTORS}' before p2pfleet, or set LimitNOFILE={FEW_DESCRIPTORS} "
+        "in its service.",
+    )  # fmt: skip
+
+
+def _limit_of(process: int, otherwise: int) -> int:
+    """The limit of a process that runs already; a new one may have another."""
+    try:
+        lines = Path(f"/proc/{process}/limits").read_text("ascii").splitlines()
+        text = next(line for line in lines if line.startswith("Max open files")).split()[3]
+        return resource.RLIM_INFINITY if text == "unlimited" else int(text)
+    except (OSError, ValueError, StopIteration, IndexError):
+        return otherwise
+
+
+def meter(patient: Patient) -> Finding:
+    """By what the energy of units is known: the running node's method, else what there would be."""
+    from p2pfleet.energy.usage import METHODS
+
+    told: Method | None = None if patient.status is None else patient.status.get("meter")
+    method, config = told or _method_here(), patient.config
+    if method != "calibrated":
+        return Finding("meter", "ok", METHODS[method])
+    if config is not None and None not in (config.meter.idle_w, config.meter.full_w):
+        return Finding("meter", "ok", "none; energy is reckoned with the watts in node.toml")
+    return Finding(
+        "meter", "warning", "none that this user can read: energy is a rough guess",
+        "Set idle_w and full_w under [meter] in node.toml (nodes/energy.md).",
+    )  # fmt: skip
+
+
+def _method_here() -> Method:
+    from p2pfleet.adapters.meter import open_meter
+
+    meter = open_meter()
+    meter.take(must=True)
+    return meter.state.method

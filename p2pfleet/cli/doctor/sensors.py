@@ -1,0 +1,69 @@
+"""What the energy policy is told by: the sources, and how old is what it needs of them."""
+
+from __future__ import annotations
+
+from p2pfleet.cli.doctor.finding import Finding, Patient
+from p2pfleet.cli.output import duration
+from p2pfleet.core.rules.energy.missing_sensors import lacking
+
+JUST_S = 20.0
+
+
+def sensors(patient: Patient) -> list[Finding]:
+    """One finding for the configuration, and one for each source and preference with trouble."""
+    from p2pfleet.node.telemetry_setup import source_name, unheard
+
+    config = patient.config
+    if config is None:
+        return [Finding("sensors", "unknown", "nothing is configured yet")]
+    lacks = [
+        Finding("sensors", "problem" if patient.volunteers else "warning", *_parted(sentence))
+        for sentence in unheard(config)
+    ]
+    if lacks:
+        return lacks
+    names = ", ".join(map(source_name, config.sources)) or "this machine's own"
+    found = _silent(patient)
+    return found or [Finding("sensors", "ok", f"{names}; {_ages(patient)}")]
+
+
+def _parted(sentence: str) -> tuple[str, str]:
+    seen, _, advice = sentence.partition(". ") if ". " in sentence else (sentence, "", "")
+    return seen, advice
+
+
+def _silent(patient: Patient) -> list[Finding]:
+    """What of the running node's sources is in trouble, and what was said too long ago."""
+    config, status = patient.config, patient.status
+    if status is None or config is None:
+        return []
+    if status.get("uptime_s", JUST_S) < JUST_S:
+        return [Finding("sensors", "unknown", "the node has just started")]
+    found = []
+    heard: dict[str, float] = status.get("heard_s", {})
+    for preference, names in lacking(config.energy):
+        ages = [heard[name] for name in names if name in heard]
+        if ages and min(ages) <= config.energy.stale_after_s:
+            continue
+        what = f"was last told {duration(min(ages))} ago" if ages else "was never told"
+        seen = f"{' or '.join(names)} {what}; the node pauses without it"
+        advice = f"See whether its source runs, or set energy.{preference} = false in node.toml."
+        found.append(Finding("sensors", "warning", seen, advice))
+    # A source may lack what nobody asked for.
+    return found + [
+        Finding("sensors", "warning", f"{source['name']}: {source['trouble']}", source["advice"])
+        for source in status.get("energy", {}).get("sources", ())
+        if source["trouble"] and (found or not source["connected"])
+    ]
+
+
+def _ages(patient: Patient) -> str:
+    """How old what the policy needs is."""
+    assert patient.config is not None
+    needed = sorted({name for _, names in lacking(patient.config.energy) for name in names})
+    if not needed:
+        return "no preference needs any"
+    if patient.status is None:
+        return f"needed are {', '.join(needed)}; a running node knows how old they are"
+    heard: dict[str, float] = patient.status.get("heard_s", {})
+    return ", ".join(f"{name} {duration(heard[name])} ago" for name in needed if name in heard)

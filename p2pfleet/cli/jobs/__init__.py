@@ -1,0 +1,1 @@
+"""Commands that submit jobs and inspect their results."""

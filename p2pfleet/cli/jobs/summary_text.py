@@ -1,0 +1,75 @@
+"""Who computed a job, where answers differed and how it went on, as lines for a terminal."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from p2pfleet.cli.output import table
+from p2pfleet.jobs.report.markup import moment, span
+
+SHOWN = 20
+
+
+def account_lines(account: Mapping[str, Any], units: int) -> list[str]:
+    """Format the result of ``account_at`` for a job of ``units`` units."""
+    return [
+        *_course_lines(account["course"]),
+        *_replica_lines(account, units),
+        *_share_lines(account),
+        *_dispute_lines(account),
+    ]
+
+
+def _course_lines(course: Mapping[str, Any]) -> list[str]:
+    published_ms = course["published_ms"]
+    lines = [f"{'published':<14}{moment(published_ms)}"]
+    for name, key in (
+        ("first answer", "first_certified_ms"), ("last unit", "last_over_ms"),
+        ("closed", "closed_ms"),
+    ):  # fmt: skip
+        if course[key] is not None:
+            lines.append(f"{name:<14}{span((course[key] - published_ms) / 1000)} later")
+    return lines
+
+
+def _replica_lines(account: Mapping[str, Any], units: int) -> list[str]:
+    counted = ", ".join(
+        f"{count} for {number} unit{'s' if number != 1 else ''}"
+        for count, number in account["replicas"].items()
+    )
+    executions = account["course"]["executions"]
+    lines = [f"{'answers':<14}{counted}"] if counted else []
+    if executions:
+        lines.append(f"{'executions':<14}{executions}, {executions / units:.3g} a unit")
+    return lines
+
+
+def _share_lines(account: Mapping[str, Any]) -> list[str]:
+    executed = account["executed"]
+    votes = {share["peer"]: (share["votes"], share["against"]) for share in account["shares"]}
+    peers = [*votes, *(peer for peer in executed if peer not in votes)]
+    if not peers:
+        return []
+    rows = [(peer, executed.get(peer, 0), *votes.get(peer, (0, 0))) for peer in peers]
+    more = [f"and {len(rows) - SHOWN} more (--json has all)"] if len(rows) > SHOWN else []
+    headings = ("computed by", "units", "votes", "contradicted")
+    return ["", *table(headings, rows[:SHOWN]), *more, ""]
+
+
+def _dispute_lines(account: Mapping[str, Any]) -> list[str]:
+    lines = []
+    for dispute in account["disputes"][:SHOWN]:
+        against = dispute["against"]
+        decided = (
+            "the publisher ran it and decided"
+            if dispute["by_word"]
+            else f"{dispute['votes']} agreed on the one that is {dispute['state']}"
+        )
+        lines.append(
+            f"unit {dispute['unit']}: {dispute['answers']} different answers; {decided}; "
+            f"otherwise voted {', '.join(peer[-8:] for peer in against)}"
+        )
+    if account["disputed"] > len(lines):
+        lines.append(f"and {account['disputed'] - len(lines)} more units with different answers")
+    return lines

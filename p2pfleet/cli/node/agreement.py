@@ -1,0 +1,266 @@
+"""``agreement``: what volunteering means for this machine, and whether somebody agreed to it.
+
+Nobody's machine runs strangers' work because a program was started: a person is told in plain words
+first, and says yes. The answer is kept in the data folder with the number of the text.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+import textwrap
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+import click
+import msgspec
+
+from p2pfleet.cli.node.control import client_of
+from p2pfleet.cli.options import common, located
+from p2pfleet.cli.output import Output, exit_codes
+from p2pfleet.config.node_file import NodeConfig, load_config
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.rules.metering import cpu_w
+from p2pfleet.node.data_dir import Place, folder_option
+
+if TYPE_CHECKING:
+    from p2pfleet.adapters.store import KeptFile
+
+VERSION: Final = 1
+"""Raised when the text changes in substance: then everybody is asked again."""
+AGREEMENT_FILE: Final = "agreement.json"
+IP_NOTE: Final = "Other peers see this machine's IP address."
+
+
+class Agreement(msgspec.Struct, frozen=True):
+    """``version`` of the text that somebody answered (0: nobody did), and what was said, how, and
+    when (wall clock). ``told``: whoever publishes here knows that others see the address."""
+
+    version: int = 0
+    agreed: bool = False
+    by: Literal["", "terminal", "--agree", "node.toml"] = ""
+    at_ms: int = 0
+    told: bool = False
+
+
+def agreement_text(config: NodeConfig) -> list[str]:
+    """What somebody agrees to, with the figures of this machine."""
+    folder, where = shlex.quote(str(config.data_dir)), folder_option(config.data_dir)
+    watts = cpu_w(config.meter, os.cpu_count() or 1) * config.slots
+    source = "by [meter] in node.toml" if config.meter.full_w else "a guess; [meter] knows better"
+    awake = f", and {config.meter.awake_w:g} W for a car that is awake" * bool(config.meter.awake_w)
+    daily = config.energy.daily_mb
+    traffic = f"at most {daily:g} MB a day" if daily else "as much as jobs need: no limit is set"
+    rows = {
+        "What runs": "Models (ONNX) of people whom you do not know, on their data. The kernel "
+        "locks them in: they see no file, no network and no other program. No lock is perfect.",
+        "Power": f"About {watts:.0f} W more while it computes ({source}){awake}: "
+        f"{(watts + config.meter.awake_w) * 24 / 1000:.2g} kWh in a whole day. node.toml says when "
+        "it may.",
+        "Disk": f"Up to {config.disk_mb} MiB in {folder}.",
+        "Network": f"Models, data and results, {traffic}.",
+        "Who sees it": "Other peers see this machine's IP address, and that it takes part. "
+        "'p2pfleet privacy' lists all that leaves this machine.",
+        "To pause": f"p2pfleet pause{where}",
+        "To choose": f"p2pfleet work{where}   says for whom it works, and on what",
+        "To end it": f"p2pfleet agreement withdraw{where}",
+        "To remove it": f"Remove the folder {folder}, then: pip uninstall p2pfleet",
+    }
+    name = config.network.parameters.name
+    lines = [f"This machine is about to volunteer on the network {name}.", ""]
+    for label, text in rows.items():
+        wrapped = textwrap.wrap(text, 84, break_long_words=False, break_on_hyphens=False)
+        lines += [f"{label if not row else '':<14}{part}" for row, part in enumerate(wrapped)]
+    return lines
+
+
+def may_start(config: NodeConfig) -> bool:
+    """Whether a start needs to ask nobody."""
+    if config.network.parameters.testnet or not config.slots:
+        return True
+    known = _file(config.data_dir).load()
+    if known.version == 0:
+        return config.agreed
+    return known.agreed and known.version == VERSION
+
+
+def settle_agreement(output: Output, config: NodeConfig, agree: bool) -> None:
+    """Return if this node may run strangers' work; where nobody has answered yet, ask.
+
+    ``agree`` is the option ``--agree``. Testnets are for trying things, and ask nothing; a node
+    that runs no units only tells of the address. Raises :class:`P2pfleetError` if nobody agreed.
+    """
+    if config.network.parameters.testnet:
+        return
+    if not config.slots:
+        tell_address(output, config)
+        return
+    file = _file(config.data_dir)
+    known = file.load()
+    if known.agreed and known.version == VERSION:
+        return
+    how: Literal["--agree", "node.toml"] = "--agree" if agree else "node.toml"
+    if known.version == 0 and (agree or config.agreed):
+        for line in agreement_text(config):
+            output.note(line)
+        _save(config.data_dir, Agreement(VERSION, True, how, _now_ms(), told=True))
+        output.note(f"agreed by {how}")
+        return
+    where = folder_option(config.data_dir)
+    if known.version == VERSION:
+        why = f"the agreement to volunteer was withdrawn on {_date(known.at_ms)}."
+        raise P2pfleetError(
+            why, f"To agree again: p2pfleet agreement accept{where}", ExitCode.USAGE
+        )
+    if known.version:
+        output.note("What you agreed to has changed. Please read it again.")
+    if not _asks(output):
+        raise P2pfleetError(
+            "nobody has agreed yet that this machine runs strangers' work.",
+            f"Read and answer it once: p2pfleet agreement accept{where}   Where there is no "
+            "terminal, the first start takes --agree, or 'agreed = true' in node.toml.",
+            ExitCode.USAGE,
+        )
+    if not ask(output, config):
+        raise P2pfleetError(
+            "you did not agree, so nothing was started.",
+            "A node that only publishes runs nothing for others: "
+            f"p2pfleet init --profile publisher{where}",
+        )
+
+
+def ask(output: Output, config: NodeConfig) -> bool:
+    """Show the text on the terminal, ask, and keep the answer if it is yes."""
+    for line in agreement_text(config):
+        output.note(line)
+    if not click.confirm("Do you agree?", default=False, err=True):
+        return False
+    _save(config.data_dir, Agreement(VERSION, True, "terminal", _now_ms(), told=True))
+    return True
+
+
+def offer_agreement(output: Output, folder: Path, agree: bool) -> None:
+    """The same for ``init``, which sets a folder up in any case: a no is an answer, and where
+    nobody can be asked, the first start asks."""
+    try:
+        settle_agreement(output, load_config(None, data_dir=folder), agree)
+    except P2pfleetError as error:
+        output.note(f"not yet ready to run: {error}")
+
+
+def tell_address(output: Output, config: NodeConfig) -> None:
+    """Tell whoever publishes from here, once, that others see the machine's address."""
+    known = _file(config.data_dir).load()
+    if not known.told and not config.network.parameters.testnet:
+        output.note(IP_NOTE)
+        _save(config.data_dir, msgspec.structs.replace(known, told=True))
+
+
+@click.group(invoke_without_command=True, epilog=exit_codes())
+@located
+@common
+@click.pass_context
+def agreement(context: click.Context, place: Place) -> None:
+    """Show what volunteering means for this machine, and whether somebody agreed to it."""
+    if context.invoked_subcommand is not None:
+        if place != Place(None, None):
+            raise click.UsageError("--data-dir and --network belong behind the last word.")
+        return
+    output: Output = context.obj
+    config = _config(place)
+    known = _file(config.data_dir).load()
+    output.result(_document(config, known), [*agreement_text(config), "", _state(known)])
+
+
+@agreement.command(epilog=exit_codes())
+@click.option("--yes", is_flag=True, help="Agree without being asked, as in a script.")
+@located
+@common
+@click.pass_obj
+def accept(output: Output, place: Place, yes: bool) -> None:
+    """Read what volunteering means, and agree to it."""
+    config = _config(place)
+    if yes:
+        _save(config.data_dir, Agreement(VERSION, True, "--agree", _now_ms(), told=True))
+    elif not _asks(output):
+        raise P2pfleetError(
+            "there is no terminal on which somebody could be asked.",
+            "Read it with 'p2pfleet agreement', then add --yes.",
+            ExitCode.USAGE,
+        )
+    elif not ask(output, config):
+        raise P2pfleetError("you did not agree; nothing has changed.")
+    known = _file(config.data_dir).load()
+    output.result(_document(config, known), [_state(known)])
+
+
+@agreement.command(epilog=exit_codes())
+@located
+@common
+@click.pass_obj
+def withdraw(output: Output, place: Place) -> None:
+    """Take the agreement back: a volunteer that runs stops now, and starts no more.
+
+    It gives its units back before it ends, so it costs no reputation. Files stay where they are.
+    """
+    folder = place.folder
+    _save(folder, Agreement(VERSION, False, "terminal", _now_ms(), told=True))
+    client = client_of(place)
+    stopped = client.alive() and client.call("status")["slots"] > 0
+    if stopped:
+        client.call("stop")
+    lines = ["withdrawn: no node of this folder runs strangers' work any more"]
+    if stopped:
+        lines.append("the node that ran here stops now")
+    output.result({"agreed": False, "stopped": stopped}, lines)
+
+
+def _config(place: Place) -> NodeConfig:
+    return load_config(None, data_dir=place.folder, network=place.network)
+
+
+def _file(folder: Path) -> KeptFile[Agreement]:
+    from p2pfleet.adapters.store import KeptFile
+
+    return KeptFile(folder / AGREEMENT_FILE, Agreement(), "Remove it: you are asked again then.")
+
+
+def _save(folder: Path, answer: Agreement) -> None:
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    _file(folder).save(answer)
+    owner = folder.stat()
+    if os.geteuid() == 0 and owner.st_uid != 0:
+        # With sudo, for a service that has an account of its own: it has to read the answer.
+        os.chown(folder / AGREEMENT_FILE, owner.st_uid, owner.st_gid)
+
+
+def _asks(output: Output) -> bool:
+    return not output.as_json and sys.stdin.isatty() and sys.stderr.isatty()
+
+
+def _document(config: NodeConfig, known: Agreement) -> dict[str, Any]:
+    return {
+        "agreed": known.agreed and known.version == VERSION,
+        "version": VERSION,
+        "answered": msgspec.to_builtins(known) if known.version else None,
+        "text": "\n".join(agreement_text(config)),
+    }
+
+
+def _state(known: Agreement) -> str:
+    if not known.version:
+        return "nobody has answered yet"
+    if not known.agreed:
+        return f"withdrawn on {_date(known.at_ms)}"
+    older = "" if known.version == VERSION else ", to an older text: you will be asked again"
+    return f"agreed on {_date(known.at_ms)}{older}"
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def _date(at_ms: int) -> str:
+    return time.strftime("%Y-%m-%d", time.localtime(at_ms / 1000))

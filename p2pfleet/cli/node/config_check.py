@@ -1,0 +1,94 @@
+"""``config check``: every mistake in a configuration, or what it comes to."""
+
+from __future__ import annotations
+
+import click
+import msgspec
+
+from p2pfleet.cli.options import common, located
+from p2pfleet.cli.output import Output, exit_codes
+from p2pfleet.config.energy import energy_document
+from p2pfleet.config.node_file import NodeConfig, load_config
+from p2pfleet.config.work import work_document
+from p2pfleet.core.model.ids import peer_text
+from p2pfleet.node.data_dir import Place, profile_file
+
+
+@click.group()
+def config() -> None:
+    """The configuration of a node."""
+
+
+@config.command(epilog=exit_codes())
+@click.option("--profile", metavar="FILE", help="Check this file instead of the folder's.")
+@located
+@common
+@click.pass_obj
+def check(output: Output, place: Place, profile: str | None) -> None:
+    """Check node.toml and network.toml; show what they come to, defaults included."""
+    file = profile_file(profile) if profile else None
+    from p2pfleet.node.telemetry_setup import read_sources, source_name, unheard
+
+    found = load_config(
+        file, data_dir=place.folder, network=place.network, read_sections=read_sources
+    )
+    warnings = unheard(found)
+    document = config_document(found)
+    document["sources"] = [source_name(source) for source in found.sources]
+    name = found.network.parameters.name
+    flat = {
+        **document,
+        "network": f"{name} ({found.network.id.hex()[:8]})",
+        "puzzle_bits": found.network.parameters.puzzle_bits,
+    }
+    for section in ("energy", "meter", "work"):
+        values = flat.pop(section)
+        assert isinstance(values, dict)
+        flat |= {f"{section}.{key}": value for key, value in values.items()}
+    output.result(
+        {"ok": True, "config": document, "warnings": warnings},
+        [
+            *(f"{key:<30}{_text(value)}" for key, value in flat.items()),
+            *(f"warning: {warning}" for warning in warnings),
+        ],
+    )
+
+
+def config_document(found: NodeConfig) -> dict[str, object]:
+    """A configuration as JSON has it."""
+    document: dict[str, object] = msgspec.structs.asdict(found)
+    document["data_dir"] = str(found.data_dir)
+    document["energy"] = energy_document(found.energy, found.departures)
+    del document["departures"], document["sources"]
+    document["meter"] = msgspec.structs.asdict(found.meter)
+    document["work"] = work_document(found.work)
+    document["trusted_publishers"] = tuple(map(peer_text, found.trusted_publishers))
+    from p2pfleet.runtime.crypto.membership import opened_pages
+
+    parameters, requirement = found.network.parameters, found.network.requirement
+    if requirement is not None:
+        from p2pfleet.runtime.crypto.requirements import opened_requirement
+
+        opened_requirement(found.network)  # an owner's word that is not his own is a mistake
+    opened_pages(found.network)
+    document["network"] = {
+        "name": parameters.name,
+        "testnet": parameters.testnet,
+        "id": found.network.id.hex(),
+        "owner": None if parameters.owner is None else peer_text(parameters.owner),
+        "puzzle_bits": parameters.puzzle_bits,
+        "votes_a_subnet": parameters.votes_a_subnet,
+        "closed": parameters.closed,
+        "onnxruntime_min": None if requirement is None else requirement.onnxruntime,
+    }
+    return document
+
+
+def _text(value: object) -> str:
+    if isinstance(value, tuple | list):
+        return ", ".join(map(_text, value)) or "none"
+    if isinstance(value, dict):
+        return " ".join(f"{key} {_text(each)}" for key, each in value.items())
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return str(value)

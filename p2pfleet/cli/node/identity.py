@@ -1,0 +1,278 @@
+"""``identity``: who this node is, and how it moves to another machine."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from p2pfleet.cli.options import common, located
+from p2pfleet.cli.output import Output, exit_codes
+from p2pfleet.config.network_file import NETWORK_FILE, load_network
+from p2pfleet.config.node_file import NODE_FILE
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.network import NetworkFile
+from p2pfleet.node.data_dir import Place, folder_option, join_network, remembered_network
+
+if TYPE_CHECKING:
+    from p2pfleet.adapters.store.identity_export import Export
+
+IDENTITY_FILE = "identity.key"
+LEAST_PASSPHRASE = 10
+ONE_PLACE = (
+    "One identity must not run in two places: two nodes that sign different answers under one name "
+    "are a proven fault, and cost it everything, everywhere."
+)
+LOST = (
+    "What others know of it (reputation, credit) stays with the old identity, and so do the jobs "
+    "that it published."
+)
+FILE = click.Path(path_type=Path, dir_okay=False)
+
+_passphrase_file = click.option(
+    "--passphrase-file", metavar="FILE",
+    help="Take the passphrase from the one line of FILE instead of asking for it.",
+)  # fmt: skip
+
+
+@click.group()
+def identity() -> None:
+    """The node's secret key: who it is on the network."""
+
+
+@identity.command(epilog=exit_codes(ExitCode.DAMAGED))
+@located
+@common
+@click.pass_obj
+def show(output: Output, place: Place) -> None:
+    """Show the peer id, and what belongs to it. Nothing of it is secret."""
+    from p2pfleet.adapters.store.identity import load_identity, peer_of
+
+    folder = place.folder
+    peer = peer_text(peer_of(load_identity(folder / IDENTITY_FILE)))
+    network = remembered_network(folder)
+    name = None if network is None else network.parameters.name
+    document = {
+        "peer": peer,
+        "file": str(folder / IDENTITY_FILE),
+        "network": None if network is None else {"name": name, "id": network.id.hex()},
+        "closed": network is not None and network.parameters.closed,
+        "puzzle_bits": 0 if network is None else network.parameters.puzzle_bits,
+    }
+    rows = {
+        "peer id": peer,
+        "file": document["file"],
+        "network": "none yet" if network is None else f"{name} ({network.id.hex()[:8]})",
+    }
+    output.result(document, [f"{key:<10}{value}" for key, value in rows.items()])
+
+
+@identity.command(epilog=exit_codes(ExitCode.DAMAGED))
+@click.argument("file", type=FILE)
+@click.option(
+    "--move", is_flag=True,
+    help="Take the key out of this data folder: no node starts there until it is imported back.",
+)  # fmt: skip
+@_passphrase_file
+@located
+@common
+@click.pass_obj
+def export(
+    output: Output, place: Place, file: Path, move: bool, passphrase_file: str | None
+) -> None:
+    """Write the identity to FILE, encrypted with a passphrase, for a backup or another machine.
+
+    The network file goes along, with the key of a closed network and the node's membership there.
+    Jobs, results and records of others stay.
+    """
+    from p2pfleet.adapters.store import lock_data_dir
+    from p2pfleet.adapters.store.identity import give_up_identity, load_identity, peer_of
+    from p2pfleet.adapters.store.identity_export import read_export, write_export
+
+    folder = place.folder
+    key = folder / IDENTITY_FILE
+    peer = peer_text(peer_of(load_identity(key)))
+    passphrase = _passphrase(passphrase_file, new=True)
+    if move:
+        with lock_data_dir(folder):  # not from under a running node
+            write_export(file, _gathered(folder), passphrase)
+            if peer_of(read_export(file, passphrase).seed) != peer_of(load_identity(key)):
+                raise P2pfleetError(f"{file} does not hold what was written.", "Try another disk.")
+            give_up_identity(key)
+        output.note(f"{folder} cannot run any more until the identity is imported back.")
+    else:
+        write_export(file, _gathered(folder), passphrase)
+        output.note(f"{ONE_PLACE} With --move this folder lets go of it.")
+    output.result(
+        {"peer": peer, "file": str(file.absolute()), "moved": move},
+        [
+            f"peer id   {peer}",
+            f"file      {file}",
+            f"there     p2pfleet identity import {shlex.quote(file.name)}",
+        ],
+    )
+
+
+def _gathered(folder: Path) -> Export:
+    from p2pfleet.adapters.store.identity import load_identity
+    from p2pfleet.adapters.store.identity_export import Export
+    from p2pfleet.adapters.store.machine_file import MACHINE_FILE
+    from p2pfleet.runtime.crypto.membership import ADMISSION_FILE
+
+    network, admission = folder / NETWORK_FILE, folder / ADMISSION_FILE
+    machines = folder / MACHINE_FILE
+    return Export(
+        seed=load_identity(folder / IDENTITY_FILE),
+        network=network.read_text("utf-8") if network.exists() else "",
+        admission=admission.read_bytes() if admission.exists() else b"",
+        exported_ms=time.time_ns() // 10**6,
+        machines=machines.read_bytes() if machines.exists() else b"",
+    )
+
+
+@identity.command("import", epilog=exit_codes(ExitCode.DAMAGED))
+@click.argument("file", type=FILE)
+@click.option(
+    "--replace", is_flag=True, help="Take the place of another identity; its files are set aside."
+)
+@_passphrase_file
+@located
+@common
+@click.pass_obj
+def import_(
+    output: Output, place: Place, file: Path, replace: bool, passphrase_file: str | None
+) -> None:
+    """Make this machine's node the one whose identity is in FILE.
+
+    Without --data-dir it becomes the default folder's, or that of its network.
+    """
+    from p2pfleet.adapters.store import lock_data_dir
+    from p2pfleet.adapters.store.identity import peer_of, put_identity
+    from p2pfleet.adapters.store.identity_export import read_export
+    from p2pfleet.adapters.store.machine_file import MACHINE_FILE
+    from p2pfleet.runtime.crypto.membership import ADMISSION_FILE
+
+    found = read_export(file, _passphrase(passphrase_file, new=False))
+    if found.exported_ms > time.time_ns() // 10**6:
+        raise P2pfleetError(
+            "this machine's clock is behind that of the one which exported the identity.",
+            "Set it first (timedatectl set-ntp true): what the node signs now has to be newer.",
+        )
+    peer = peer_of(found.seed)
+    with _network_of(found, place) as (network, folder):
+        _check_network(folder, network, peer)
+        with lock_data_dir(folder):
+            aside = _make_way(folder, peer_text(peer), replace)
+            put_identity(folder / IDENTITY_FILE, found.seed)
+            if network is not None:
+                join_network(folder, network)
+            _put(folder / ADMISSION_FILE, found.admission)
+            _put(folder / MACHINE_FILE, found.machines)
+    if aside is not None:
+        output.note(f"The identity of before, and its jobs, are in {aside}. {LOST}")
+    output.note(ONE_PLACE)
+    where = folder_option(folder)
+    go_on = f"p2pfleet {'run' if (folder / NODE_FILE).exists() else 'init'}{where}"
+    output.result(
+        {
+            "peer": peer_text(peer),
+            "data_dir": str(folder),
+            "replaced": None if aside is None else str(aside),
+            "next": go_on,
+        },
+        [f"peer id   {peer_text(peer)}", f"folder    {folder}", f"next      {go_on}"],
+    )
+
+
+@contextmanager
+def _network_of(found: Export, place: Place) -> Iterator[tuple[NetworkFile | None, Path]]:
+    """The network that came along, and the folder that is meant."""
+    if not found.network:
+        yield None, place.folder
+        return
+    with TemporaryDirectory(prefix="p2pfleet-") as made:  # 0700: a closed network's key is in it
+        file = Path(made, NETWORK_FILE)
+        file.touch(0o600)
+        file.write_text(found.network, "utf-8")
+        yield load_network(file), Place(place.data_dir, file).folder
+
+
+def _check_network(folder: Path, network: NetworkFile | None, peer: Any) -> None:
+    """Refuse before anything is touched."""
+    from p2pfleet.core.model.puzzle import fits
+
+    known = remembered_network(folder)
+    if known is None:
+        return
+    if (network is not None and known.id != network.id) or not fits(known.terms, peer):
+        raise P2pfleetError(
+            f"{folder} belongs to the network {known.parameters.name!r}, for which this identity "
+            "was not made.",
+            "Choose another --data-dir.",
+            ExitCode.USAGE,
+        )
+
+
+def _make_way(folder: Path, peer: str, replace: bool) -> Path | None:
+    """Set another identity aside, with what only it can use; where to, if there was one."""
+    from p2pfleet.adapters.store.identity import Moved, load_identity, peer_of
+    from p2pfleet.jobs.submit.submitter import SUBMITTED
+    from p2pfleet.runtime.crypto.membership import ADMISSION_FILE
+
+    key = folder / IDENTITY_FILE
+    if not key.exists():
+        return None
+    try:
+        before = peer_text(peer_of(load_identity(key)))
+    except Moved as moved:
+        before = moved.peer
+    if before == peer:
+        return None
+    if not replace:
+        raise P2pfleetError(
+            f"{folder} has another identity already, {before}. {LOST}",
+            "Choose another --data-dir for the imported one, or give --replace to set that aside.",
+            ExitCode.USAGE,
+        )
+    aside = folder / f"identity-{before[-8:]}-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}"
+    aside.mkdir(mode=0o700)
+    store = "node.sqlite", "node.sqlite-wal", "node.sqlite-shm", "packs"
+    # The key goes last: interrupted before, the folder still belongs to it.
+    for name in (*store, ADMISSION_FILE, SUBMITTED, IDENTITY_FILE):
+        if (folder / name).exists():
+            (folder / name).rename(aside / name)
+    return aside
+
+
+def _put(file: Path, content: bytes) -> None:
+    from p2pfleet.adapters.store.durable_file import replace_file
+
+    if content:
+        replace_file(file, content)
+
+
+def _passphrase(file: str | None, *, new: bool) -> str:
+    if file is not None:
+        from p2pfleet.adapters.telemetry.secret_files import read_secret
+
+        found = read_secret(file, "the passphrase")
+        if found.warning:
+            raise P2pfleetError(found.warning, found.advice, ExitCode.USAGE)
+        text = found.value
+    else:
+        text = click.prompt("Passphrase", hide_input=True, confirmation_prompt=new, err=True)
+    if new and len(text) < LEAST_PASSPHRASE:
+        raise P2pfleetError(
+            f"the passphrase has less than {LEAST_PASSPHRASE} characters.",
+            "Take a longer one, such as five words: whoever gets the file can try as often as they "
+            "like.",
+            ExitCode.USAGE,
+        )
+    return text

@@ -1,0 +1,157 @@
+"""``machines``: all machines of one owner, in one table."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import click
+
+from p2pfleet.cli.node.control import client_of
+from p2pfleet.cli.options import common, located
+from p2pfleet.cli.output import Output, duration, exit_codes, table
+from p2pfleet.core.errors import ExitCode
+from p2pfleet.node.data_dir import Place
+
+JOULES_A_KWH = 3_600_000
+_CODES = exit_codes(ExitCode.DAMAGED)
+
+
+class Listing(click.Group):
+    """A group that lists when it is told nothing else."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Put ``list`` in front of mere options."""
+        if not args or (args[0].startswith("-") and args[0] not in ("-h", "--help")):
+            args = ["list", *args]
+        return super().parse_args(ctx, args)
+
+
+@click.group(cls=Listing)
+def machines() -> None:
+    """Your machines, shown together: each tells the others how it does, and nobody else.
+
+    Without a command it is 'list'.
+    """
+
+
+@machines.command("list", epilog=_CODES)
+@located
+@common
+@click.pass_obj
+def list_(output: Output, place: Place) -> None:
+    """Show this machine and the others that you added, and when each was seen last.
+
+    Where no node runs here, it is what they said last.
+    """
+    client = client_of(place)
+    if client.alive():
+        found: list[dict[str, Any]] = client.call("machines")
+    else:
+        from p2pfleet.adapters.store import MachineFile
+        from p2pfleet.node.own_machines import machine_view
+
+        found = [machine_view(one, "unasked") for one in MachineFile(place.folder).load()]
+        output.note("No node runs here: nobody was asked.")
+    totals = _totals(found)
+    output.result({"machines": found, "totals": totals}, _lines(found, totals))
+
+
+@machines.command(epilog=_CODES)
+@click.argument("name")
+@click.argument("peer")
+@located
+@common
+@click.pass_obj
+def add(output: Output, place: Place, name: str, peer: str) -> None:
+    """Call the machine with the peer id PEER ('p2pfleet identity show' there) NAME here.
+
+    It may ask this one from now on. To be told by it, add this machine there as well.
+    """
+    client = client_of(place)
+    if client.alive():
+        me = client.call("machine_add", name=name, peer=peer)["me"]
+    else:
+        me = _changed(place, name, peer)
+    output.note(f"On {name}, if it is not done yet:  p2pfleet machines add NAME {me}")
+    output.result({"added": name, "peer": peer, "me": me}, [f"{name} is one of your machines"])
+
+
+@machines.command(epilog=_CODES)
+@click.argument("name")
+@located
+@common
+@click.pass_obj
+def remove(output: Output, place: Place, name: str) -> None:
+    """Let NAME hear nothing from this machine any more."""
+    client = client_of(place)
+    if client.alive():
+        client.call("machine_remove", name=name)
+    else:
+        _changed(place, name, None)
+    output.result({"removed": name}, [f"{name} hears nothing from this machine any more"])
+
+
+def _changed(place: Place, name: str, peer: str | None) -> str:
+    """The same without a running node; returns this machine's peer id."""
+    from p2pfleet.adapters.store import MachineFile, lock_data_dir, peer_of
+    from p2pfleet.adapters.store.identity import load_identity
+    from p2pfleet.core.model.ids import peer_text
+    from p2pfleet.node.own_machines import with_machine, without_machine
+
+    me = peer_of(load_identity(place.folder / "identity.key"))
+    with lock_data_dir(place.folder) as folder:
+        book = MachineFile(folder)
+        known = book.load()
+        changed = (
+            without_machine(known, name) if peer is None else with_machine(known, name, peer, me)
+        )
+        book.save(changed)
+    return peer_text(me)
+
+
+def _totals(found: list[dict[str, Any]]) -> dict[str, Any]:
+    reports = [one["report"] for one in found if one["report"] is not None]
+    return {
+        "machines": len(found),
+        "computing": sum(
+            one["state"] == "here" and one["report"]["action"] != "pause" for one in found
+        ),
+        **{key: sum(one[key] for one in reports) for key in ("units", "credit", "energy_j")},
+    }
+
+
+def _lines(found: list[dict[str, Any]], totals: dict[str, Any]) -> list[str]:
+    rows = [(one["name"], *_figures(one["report"]), _seen(one), _state(one)) for one in found]
+    kwh = f"{totals['energy_j'] / JOULES_A_KWH:.2f}"
+    rows.append(("all", totals["units"], totals["credit"], kwh, "", "", ""))
+    headings = ("machine", "units", "credit", "kWh", "version", "seen", "state")
+    lines = table(headings, rows)
+    if len(found) == 1:
+        lines += ["", "Add your others: p2pfleet machines add NAME PEER"]
+    return lines
+
+
+def _figures(report: dict[str, Any] | None) -> tuple[object, ...]:
+    if report is None:
+        return ("",) * 4
+    kwh = f"{report['energy_j'] / JOULES_A_KWH:.2f}"
+    return report["units"], report["credit"], kwh, report["software"].removeprefix("p2pfleet/")
+
+
+def _state(one: dict[str, Any]) -> str:
+    if one["state"] == "silent":
+        return "it does not know this machine: run 'p2pfleet machines add' there"
+    if one["report"] is None:
+        return "never met yet"
+    report = one["report"]
+    said = str(report["sentence"] or "computing")
+    return said if one["state"] == "here" else f"away; last: {said}"
+
+
+def _seen(one: dict[str, Any]) -> str:
+    if one["state"] == "here":
+        return "now"
+    if one["seen_ms"] is None:
+        return "never"
+    return f"{duration(time.time() - one['seen_ms'] / 1000)} ago"

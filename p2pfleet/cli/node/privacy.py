@@ -1,0 +1,131 @@
+"""``privacy``: what leaves this machine, to whom, why, and how to switch it off."""
+
+from __future__ import annotations
+
+import shutil
+import textwrap
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import click
+
+from p2pfleet.cli.node.control import client_of
+from p2pfleet.cli.options import common, located
+from p2pfleet.cli.output import Output, exit_codes
+from p2pfleet.config.node_file import NODE_FILE, load_config
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.wire.disclosures import AUDIENCES, DISCLOSURES, NEVER, Disclosure
+from p2pfleet.node.data_dir import Place
+
+_WIDTH = 100
+
+
+@click.command(epilog=exit_codes(ExitCode.DAMAGED))
+@click.option("--publisher", is_flag=True, help="Show what publishing a job tells instead.")
+@located
+@common
+@click.pass_obj
+def privacy(output: Output, place: Place, publisher: bool) -> None:
+    """Show what leaves this machine, to whom, why, and how to switch it off.
+
+    With the values that the node tells now, if it runs.
+    """
+    values = _values(place)
+    entries = [one for one in DISCLOSURES if one.publishing is publisher]
+    services = [] if publisher else _services(place)
+    document = {
+        "running": bool(values),
+        "tells": [
+            {
+                "key": one.key,
+                "to": one.to,
+                "audience": AUDIENCES[one.to],
+                "what": one.what,
+                "value": values.get(one.key),
+                "why": one.why,
+                "off": one.off,
+            }
+            for one in entries
+        ],
+        "services": services,
+        "never": list(NEVER),
+    }
+    output.result(document, _lines(entries, values, services))
+
+
+def _values(place: Place) -> dict[str, Any]:
+    """What a running node tells now, by entry; nothing if none runs."""
+    try:
+        status: dict[str, Any] = client_of(place).call("status")
+    except P2pfleetError as error:
+        if error.code != ExitCode.NO_NODE:
+            raise
+        return {}
+    sandbox = status["sandbox"]
+    return {
+        "peer-id": status["peer"],
+        "addresses": status["told"],
+        "software": f"p2pfleet {status['version']}",
+        "offer": [*status["roles"], f"units at once: {status['slots']}"],
+        "machine": [
+            f"grade {sandbox['grade']}",
+            f"onnxruntime {sandbox['onnxruntime']}",
+            f"numeric class {sandbox['numeric_class'][:8] or 'unknown'}",
+        ],
+        "network": status["network"]["name"],
+    }
+
+
+def _services(place: Place) -> list[dict[str, str]]:
+    """Whom the node asks or tells something because its owner configured it."""
+    if not (place.folder / NODE_FILE).exists():
+        return []
+    from p2pfleet.node.telemetry_setup import read_sources, service_of
+
+    config = load_config(
+        None, data_dir=place.folder, network=place.network, read_sections=read_sources
+    )
+    found = [service_of(source) for source in config.sources]
+    return [{"to": one[0], "what": one[1]} for one in found if one is not None]
+
+
+def _lines(
+    entries: Iterable[Disclosure], values: Mapping[str, Any], services: list[dict[str, str]]
+) -> list[str]:
+    lines: list[str] = []
+    told = list(entries)
+    for audience, name in AUDIENCES.items():
+        here = [one for one in told if one.to == audience]
+        if here:
+            lines += [f"To {name}:", ""]
+        for one in here:
+            lines += _wrapped("  - ", one.what)
+            value = values.get(one.key)
+            if value:
+                text = ", ".join(value) if isinstance(value, list) else str(value)
+                lines += _wrapped("    now:  ", text)
+            lines += [*_wrapped("    why:  ", one.why), *_wrapped("    off:  ", one.off), ""]
+    if services:
+        lines += ["To services that you configured (off: remove them from node.toml):", ""]
+        for service in services:
+            lines += _wrapped("  - ", f"{service['to']}: {service['what']}")
+        lines.append("")
+    lines.append(
+        "What never leaves this machine, but to services and machines of your own that you named:"
+    )
+    lines.append("")
+    for what in NEVER:
+        lines += _wrapped("  - ", what)
+    return lines
+
+
+def _wrapped(head: str, text: str) -> list[str]:
+    width = min(_WIDTH, shutil.get_terminal_size().columns)
+    return textwrap.wrap(
+        text,
+        max(width, 40),
+        initial_indent=head,
+        subsequent_indent=" " * len(head),
+        break_long_words=False,
+        break_on_hyphens=False,
+    )

@@ -1,0 +1,1 @@
+"""State of the energy policy and of energy metering."""

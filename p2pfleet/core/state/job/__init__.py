@@ -1,0 +1,1 @@
+"""Per-job state that publishers and volunteers share."""

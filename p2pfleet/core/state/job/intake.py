@@ -1,0 +1,414 @@
+"""What the entries of a frame do to the units of a job: claims, commitments, reveals, failures.
+
+An answer has no effect unless its author claimed the unit (``grants``); one that arrives before its
+claim is parked. Whoever has the same frames has the same votes, in whatever order they came.
+"""
+
+from __future__ import annotations
+
+from operator import attrgetter
+
+from p2pfleet.core.model.ids import FrameHash, Millis, PeerId
+from p2pfleet.core.rules import certificate as rule
+from p2pfleet.core.rules.admission import named_units
+from p2pfleet.core.state.voting import budget, decision
+from p2pfleet.core.state.voting.grants import Grants
+from p2pfleet.core.state.voting.settlement import (
+    Corner,
+    Counts,
+    Fault,
+    Heard,
+    Known,
+    Outcome,
+    Parked,
+    Settlement,
+)
+from p2pfleet.core.state.voting.units import (
+    ATTEMPT_MAX,
+    ATTEMPTS_A_PEER,
+    Committed,
+    Endorsement,
+    Place,
+    Vote,
+)
+from p2pfleet.core.wire.messages import (
+    Audit,
+    Claim,
+    Commit,
+    Endorse,
+    Failure,
+    Release,
+    Reveal,
+    VoteRef,
+)
+from p2pfleet.core.wire.verified import VerifiedFrame
+
+PENDING_A_PEER = 256
+_ATTEMPT = attrgetter("attempt")
+_AT_ONCE = Millis(0)
+
+
+def apply(
+    settlement: Settlement,
+    frame: VerifiedFrame,
+    now: Millis,
+    counts: Counts,
+    decide: bool = True,
+    corner: Corner | None = None,
+    own: bool = False,
+    past: bool = False,
+) -> Outcome:
+    """Take a frame's entries in; a claim runs from ``now``, its first sight.
+
+    Claims in a frame that a later one of its author overtook do not run at all. Without
+    ``decide`` (while frames are restored) nothing follows yet. ``corner`` says whether too many
+    of a unit's other claimants are of one subnet; what it refuses is ignored. ``own`` are
+    frames of this node; those that it had lost and that others gave back are ``past``.
+    """
+    outcome = Outcome()
+    author = frame.author
+    shard = frame.frame.shard
+    place = Place(frame.frame.incarnation, frame.frame.sequence, shard)
+    last = settlement.latest.get((author, shard))
+    overtaken = last is not None and (place.incarnation, place.sequence) < (
+        last.incarnation,
+        last.sequence,
+    )
+    if not overtaken:
+        settlement.latest[author, shard] = place
+    changed: dict[int, bool] = {}
+    settlement.heard[frame.hash] = Heard(author, place)
+    grants = settlement.grants.get(author) or settlement.grants.setdefault(author, Grants())
+    sharded = settlement.manifest.shards > 1
+    # A volunteer sees only the commitments of its own shards, which give too low a limit.
+    limited = not own and (settlement.judge or not sharded)
+    grants.hear(frame.frame.entries, not overtaken, limited)
+    if overtaken or sharded:
+        grants.widen()
+    votes = len(settlement.answered.get(author, ()))
+    if author in settlement.parked:
+        _unpark(settlement, author, outcome, now, changed, corner)
+    for index, entry in enumerate(frame.frame.entries):
+        # Not by patterns, see rules.admission.
+        if type(entry) is Claim:
+            if not overtaken and not past:  # else its release may have been here already
+                _claimed(settlement, author, entry.units, now, corner)
+        elif type(entry) is Commit:
+            if own:
+                _heard_first(settlement, author, place, entry)
+            known = settlement.commits[frame.hash, index] = Known(author, place, entry)
+            if not _committed(settlement, known, frame.hash, index, now, changed, corner, own):
+                _park(settlement, author, frame.hash, index, Parked(place, entry))
+            if author in settlement.pending:
+                waiting = settlement.pending[author].pop((frame.hash, index), None)
+                if waiting is not None:
+                    _revealed(settlement, author, *waiting, outcome, now, changed)
+        elif type(entry) is Reveal:
+            _revealed(settlement, author, place, frame.hash, index, entry, outcome, now, changed)
+        elif type(entry) is Release:
+            for number in entry.units:
+                settlement.leases.abandon(author, number, now)
+        elif type(entry) is Endorse:
+            ref = VoteRef(frame.hash, index)
+            _endorsed(settlement, author, place, ref, entry, outcome, changed)
+        elif type(entry) is Failure:
+            if not _failed(settlement, author, entry, now, changed, own):
+                _park(settlement, author, frame.hash, index, Parked(place, entry))
+        elif type(entry) is Audit:
+            unit = settlement.unit(entry.unit)
+            if unit.audit is None:
+                unit.audit = (entry.digest, VoteRef(frame.hash, index))
+                changed[entry.unit] = True
+    if author in settlement.pending:
+        _no_commitment(settlement, frame.hash, author, outcome)
+    if len(settlement.answered.get(author, ())) > votes and counts(author):
+        settlement.active_at = now
+    for number, voted in changed.items():
+        if decide and voted:
+            decision.decide(settlement, number, now, counts, outcome)
+        else:
+            settlement.touched[number] = settlement.stirred[number] = True
+    return outcome
+
+
+def _granted(settlement: Settlement, author: PeerId, number: int, own: bool) -> bool:
+    """Whether the author may answer a unit: it claimed it, or has answered it before."""
+    if settlement.grants[author].take(number) or own:
+        return True
+    unit = settlement.units.get(number)
+    if unit is not None and (author in unit.commits or author in unit.failures):
+        return True
+    if settlement.judge:  # nodes of wire 1.0 count the answer, and must be asked for another
+        unit = settlement.unit(number)
+        unit.unclaimed = True
+        if unit.state == "open":
+            settlement.begun[number] = True
+    return False
+
+
+def _park(
+    settlement: Settlement, author: PeerId, frame: FrameHash, index: int, parked: Parked
+) -> None:
+    waiting = settlement.parked.setdefault(author, {})
+    if len(waiting) < PENDING_A_PEER:
+        waiting[frame, index] = parked
+
+
+def _unpark(
+    settlement: Settlement,
+    author: PeerId,
+    outcome: Outcome,
+    now: Millis,
+    changed: dict[int, bool],
+    corner: Corner | None,
+) -> None:
+    """Take in the author's parked entries whose claims have arrived."""
+    waiting, grants = settlement.parked[author], settlement.grants[author]
+    for key, parked in list(waiting.items()):
+        entry = parked.entry
+        if not any(map(grants.holds, named_units(entry))):
+            continue
+        if isinstance(entry, Failure):
+            whole = _failed(settlement, author, entry, now, changed, own=False)
+        else:
+            known = settlement.commits[key]
+            whole = _committed(settlement, known, *key, now, changed, corner, own=False)
+            if parked.reveal is not None:
+                _revealed(settlement, author, *parked.reveal, outcome, now, changed)
+        if whole:
+            del waiting[key]
+    if not waiting:
+        del settlement.parked[author]
+
+
+def _full(settlement: Settlement, number: int, author: PeerId, now: Millis, corner: Corner) -> bool:
+    """Whether the unit has as many answers from the author's subnet as may count."""
+    unit = settlement.units.get(number)
+    others = {
+        *settlement.leases.claimants(number, now),
+        *(unit.commits if unit is not None else ()),
+    }
+    return author not in others and corner(author, sorted(others))
+
+
+def _claimed(
+    settlement: Settlement,
+    author: PeerId,
+    units: tuple[int, ...],
+    now: Millis,
+    corner: Corner | None,
+) -> None:
+    early = now < settlement.everybody_at
+    allowed = []
+    for number in units:
+        unit = settlement.units.get(number)
+        if unit is not None and (author in unit.commits or author in unit.failures or unit.final):
+            continue
+        if early and settlement.eligible_at(number, author, now) > now:
+            continue
+        if corner is None or not _full(settlement, number, author, now, corner):
+            allowed.append(number)
+    for number in settlement.leases.claim(author, allowed, now, settlement.in_debt(author, now)):
+        settlement.begun[number] = settlement.stirred[number] = True
+
+
+def _committed(
+    settlement: Settlement,
+    known: Known,
+    frame: FrameHash,
+    index: int,
+    now: Millis,
+    changed: dict[int, bool],
+    corner: Corner | None,
+    own: bool,
+) -> bool:
+    """Take in the commitments that have a claim; return whether all of them do."""
+    author, grants = known.author, settlement.grants[known.author]
+    # Only a claimed unit raises the allowance, not a further commitment to the same one.
+    numbers = [item.unit for item in known.entry.items if own or grants.holds(item.unit)]
+    grants.committed += len(numbers)
+    budget.executed(settlement, author, *numbers)
+    settlement.leases.committed(author, numbers, now)
+    early, debt_at = now < settlement.everybody_at, Millis(now + settlement.debt_ms)
+    owed = settlement.owed.setdefault(author, {})
+    whole = True
+    for position, item in enumerate(known.entry.items):
+        number = item.unit
+        if not _granted(settlement, author, number, own):
+            whole = False
+            continue
+        unit = settlement.unit(number)
+        failed = unit.failures.pop(author, None) is not None
+        if corner is not None and _full(settlement, number, author, now, corner):
+            continue
+        mine = unit.commits.get(author)
+        # A second commitment in one attempt is nobody's fault (a crash may do that), and the
+        # first one stays.
+        if mine and (len(mine) >= ATTEMPTS_A_PEER or item.attempt in map(_ATTEMPT, mine)):
+            continue
+        counts_from = _AT_ONCE
+        if early and (at := settlement.eligible_at(number, author, now)) > now:
+            counts_from = at
+        made = Committed(item.attempt, frame, index, position, item.commitment, now, counts_from)
+        unit.commits[author] = tuple(sorted((*mine, made), key=_ATTEMPT)) if mine else (made,)
+        owed[number, item.attempt] = debt_at
+        unit.revealing(author)
+        if failed or number not in changed:
+            changed[number] = failed  # a commitment alone decides nothing
+        if unit.state in ("open", "contested"):
+            settlement.begun[number] = True
+    return whole
+
+
+def _heard_first(settlement: Settlement, author: PeerId, place: Place, entry: Commit) -> None:
+    """Of this node's own commitments in one attempt the others count the one that they heard
+    first: the earlier one, also if this node had lost it and has made another since."""
+    for item in entry.items:
+        unit = settlement.unit(item.unit)
+        mine = unit.commits.get(author, ())
+        for other in [each for each in mine if each.attempt == item.attempt]:
+            later = settlement.commits[other.frame, other.index].place
+            if (later.incarnation, later.sequence) <= (place.incarnation, place.sequence):
+                continue
+            unit.commits[author] = tuple(each for each in mine if each is not other)
+            settlement.owed.get(author, {}).pop((item.unit, item.attempt), None)
+            vote = unit.vote(author, item.attempt)
+            if vote is not None and vote.commit == other.frame:
+                settlement.votes -= 1
+                unit.votes[author] = tuple(each for each in unit.votes[author] if each is not vote)
+                if not unit.votes[author]:
+                    del unit.votes[author]
+                    del settlement.answered[author][item.unit]
+            unit.revealing(author)
+
+
+def _revealed(
+    settlement: Settlement,
+    author: PeerId,
+    place: Place,
+    frame: FrameHash,
+    index: int,
+    entry: Reveal,
+    outcome: Outcome,
+    now: Millis,
+    changed: dict[int, bool],
+) -> None:
+    known = settlement.commits.get((entry.commit, entry.index))
+    if known is None:
+        named = settlement.heard.get(entry.commit)
+        if named is not None:  # what it names there is no commitment
+            if named.author == author:
+                outcome.faults.append(Fault(author, named.place))
+            return
+        waiting = settlement.pending.setdefault(author, {})
+        if len(waiting) < PENDING_A_PEER:
+            waiting.setdefault((entry.commit, entry.index), (place, frame, index, entry))
+        return
+    if known.author != author:
+        return
+    if rule.matches(known.entry, entry):
+        outcome.faults.append(Fault(author, known.place))
+        return
+    parked = settlement.parked.get(author, {}).get((entry.commit, entry.index))
+    if parked is not None and parked.reveal is None:
+        parked.reveal = (place, frame, index, entry)
+    for number, item in enumerate(entry.items):
+        unit = settlement.units.get(item.unit)
+        if unit is None or author not in unit.commits:
+            continue
+        changed[item.unit] = True
+        committed: Committed | None = None
+        for each in unit.commits.get(author, ()):
+            if each.attempt == item.attempt:
+                committed = each
+                break
+        mine = unit.votes.get(author)
+        earlier = unit.vote(author, item.attempt) if mine else None
+        if earlier is not None:
+            same_life = earlier.place.incarnation == place.incarnation
+            if earlier.digest != item.digest and same_life:
+                outcome.faults.append(Fault(author, earlier.place))
+            continue
+        if committed is None:
+            continue
+        if committed.frame != entry.commit or committed.index != entry.index:
+            continue  # only the first one of an attempt counts
+        vote = Vote(
+            item.attempt,
+            item.digest,
+            item.length,
+            VoteRef(frame, index, number),
+            entry.commit,
+            entry.seen,
+            entry.seed,
+            committed.commitment,
+            committed.counts_from,
+            place,
+        )
+        unit.votes[author] = tuple(sorted((*mine, vote), key=_ATTEMPT)) if mine else (vote,)
+        settlement.owed[author].pop((item.unit, item.attempt), None)
+        # Only what counts as a vote ends an attempt: else one peer alone could use all of them.
+        if item.attempt not in unit.revealed:
+            unit.revealed += (item.attempt,)
+        while unit.attempt in unit.revealed and unit.attempt < ATTEMPT_MAX:
+            unit.attempt += 1
+        settlement.answered.setdefault(author, {})[item.unit] = True
+        unit.revealing(author)
+        unit.failures.pop(author, None)
+        unit.latest_vote = now
+        settlement.votes += 1
+
+
+def _no_commitment(
+    settlement: Settlement, frame: FrameHash, author: PeerId, outcome: Outcome
+) -> None:
+    """A frame is here: what its author still reveals of it is no commitment."""
+    waiting = settlement.pending[author]
+    for key in [key for key in waiting if key[0] == frame]:
+        outcome.faults.append(Fault(author, waiting.pop(key)[0]))
+    if not waiting:
+        del settlement.pending[author]
+
+
+def _endorsed(
+    settlement: Settlement,
+    author: PeerId,
+    place: Place,
+    ref: VoteRef,
+    entry: Endorse,
+    outcome: Outcome,
+    changed: dict[int, bool],
+) -> None:
+    unit = settlement.unit(entry.unit)
+    mine = unit.endorsed.setdefault(author, [])
+    earlier = next((each for each in mine if each.attempt == entry.attempt), None)
+    if earlier is not None:
+        same_life = earlier.place.incarnation == place.incarnation
+        if earlier.digest != entry.digest and same_life:
+            outcome.faults.append(Fault(author, earlier.place))
+    elif len(mine) < ATTEMPTS_A_PEER:
+        mine.append(Endorsement(entry.attempt, entry.digest, entry.own, ref, place))
+        mine.sort(key=lambda each: each.attempt)
+        changed[entry.unit] = True
+
+
+def _failed(
+    settlement: Settlement,
+    author: PeerId,
+    entry: Failure,
+    now: Millis,
+    changed: dict[int, bool],
+    own: bool,
+) -> bool:
+    """Take in a failure report; return whether it has a claim."""
+    if not _granted(settlement, author, entry.unit, own):
+        return False
+    unit = settlement.unit(entry.unit)
+    budget.executed(settlement, author, entry.unit)
+    settlement.leases.release(author, entry.unit)
+    fresh = author not in unit.commits and author not in unit.failures
+    if fresh and settlement.eligible_at(entry.unit, author, now) <= now:
+        unit.failures[author] = entry.reason
+        settlement.failed_by.setdefault(author, {})[entry.unit] = True
+        changed[entry.unit] = True
+    return True

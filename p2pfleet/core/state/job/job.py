@@ -1,0 +1,499 @@
+"""One job at one node: what publisher and volunteers have in common.
+
+Frames in and out, and who else takes part. The publisher's and the volunteer's own concerns, and
+the repair of what was lost, are machines of their own, held here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from p2pfleet.core.effects import Effect, Send, ShutJob, Sign, UnitRow, Want
+from p2pfleet.core.model.audit import AuditTally
+from p2pfleet.core.model.ids import Digest, JobId, Millis, PeerId
+from p2pfleet.core.rules.admission import named_units
+from p2pfleet.core.rules.shards import size_of
+from p2pfleet.core.state.job.anti_entropy import Asking
+from p2pfleet.core.state.job.frames import FrameLog
+from p2pfleet.core.state.job.private import Private
+from p2pfleet.core.state.job.shards import ANSWER_MS, UNIT_MS, Around, Shards
+from p2pfleet.core.state.peers.publisher_liveness import Sighting
+from p2pfleet.core.state.publisher.publisher import Publisher
+from p2pfleet.core.state.replication.custody import Custody
+from p2pfleet.core.state.volunteer.volunteer import Volunteer
+from p2pfleet.core.state.voting.settlement import Settlement
+from p2pfleet.core.wire.codec import decode, encode
+from p2pfleet.core.wire.messages import (
+    EXCLUDED_MAX,
+    Certificate,
+    Claim,
+    Entry,
+    Excluded,
+    Frame,
+    FramesSummary,
+    Manifest,
+    OpenRingers,
+    Release,
+    Sealed,
+    Wanted,
+)
+from p2pfleet.core.wire.names import MAX_FRAME_BYTES
+from p2pfleet.core.wire.verified import (
+    VerifiedFrame,
+    VerifiedManifest,
+    VerifiedRecord,
+    VerifiedSnapshot,
+)
+
+FLUSH_MS = 50
+FAILURES_KEPT = 20
+REMOVED = "removed"
+BEHIND_MS = 30_000
+FRAME_ENTRIES_MAX = 512
+PARTICIPANTS_MAX = 256
+SNAPSHOT_BYTES_MAX = 4 * 2**20
+"""What all trust snapshots of a job that is not this node's own may take; they are all kept."""
+
+
+class Ended(msgspec.Struct, frozen=True):
+    """What a node remembers of a job that needs no more work.
+
+    ``state``: completed, cancelled, expired, refused (by this node), or removed (one of its own, of
+    which nothing else is kept). ``closure`` is the
+    publisher's word, to be handed on to those who do not know it yet. ``counts`` are units by
+    state, ``failures`` the first failed units with their reasons. ``audits`` is what its
+    publisher executed itself, if that is this node.
+    """
+
+    id: JobId
+    manifest: Manifest
+    own: bool
+    state: str
+    reason: str
+    closure: Sealed | None
+    counts: dict[str, int]
+    votes: int
+    volunteers: int
+    lasted_ms: int
+    failures: tuple[tuple[int, str], ...]
+    audits: AuditTally = AuditTally()
+
+
+class Job(msgspec.Struct):
+    """An open job, its frames and its units.
+
+    ``logs``, ``outbox`` and ``sequences`` are by shard. ``retired`` is what the node did as a
+    volunteer, while it has left the job; ``private`` is there once it is known that the job is so;
+    ``shared`` the answer of :meth:`sharing` for ``shared_with``.
+    """
+
+    id: JobId
+    sealed: VerifiedManifest
+    own: bool
+    settlement: Settlement
+    shards: Shards
+    custody: Custody
+    asking: Asking
+    sighting: Sighting = msgspec.field(default_factory=Sighting)
+    logs: dict[int, FrameLog] = {}
+    snapshot: VerifiedSnapshot | None = None
+    snapshot_bytes: int = 0
+    reason: str = ""
+    participants: dict[PeerId, bool] = {}
+    outbox: dict[int, list[Entry]] = {}
+    flush_at: Millis | None = None
+    sequences: dict[int, int] = {}
+    first_seen: Millis = Millis(0)
+    volunteer: Volunteer | None = None
+    retired: Volunteer | None = None
+    publisher: Publisher | None = None
+    private: Private | None = None
+    shared_with: tuple[PeerId, ...] | None = None
+    shared: int = 0
+
+    @property
+    def manifest(self) -> Manifest:
+        return self.sealed.manifest
+
+    @property
+    def joined(self) -> bool:
+        """Whether this node takes part: publishes it, or has the model and runs units of it."""
+        return self.publisher is not None or (self.volunteer is not None and self.volunteer.open)
+
+    def admit(
+        self, frame: VerifiedFrame, wall_ms: int, bounded: bool, connected: bool = False
+    ) -> str | None:
+        """Why a frame is not taken, or ``None``: then it is counted as here."""
+        terms, shard = self.sealed.manifest, frame.frame.shard
+        leases = max(0, wall_ms - terms.issued_ms) // terms.lease_ms
+        units, publisher = size_of(terms.units, terms.shards, shard), terms.publisher
+        return self.log(shard).admit(
+            frame, units, leases, bounded, connected, frame.author == publisher
+        )
+
+    def log(self, shard: int) -> FrameLog:
+        """Which frames of a shard are here."""
+        found = self.logs.get(shard)
+        if found is None:
+            found = self.logs[shard] = FrameLog(self.id, shard)
+            self.shards.known[shard] = True
+        return found
+
+    def takes(self, shard: int) -> bool:
+        """Whether frames of a shard are taken in here: the publisher takes all."""
+        return self.publisher is not None or shard in self.shards.served
+
+    def restore(self, units: tuple[UnitRow, ...], snapshots: tuple[VerifiedSnapshot, ...]) -> None:
+        """Take the ledger up again as the store has it."""
+        for row in units:
+            certificate = None
+            reason = ""
+            if row.state == "failed":
+                reason = row.detail.decode(errors="replace")
+            elif row.detail:
+                certificate = decode(row.detail, Certificate, MAX_FRAME_BYTES)
+            self.settlement.restore(row.unit, row.state, certificate, reason)
+        for snapshot in sorted(snapshots, key=lambda each: each.snapshot.number):
+            self.weigh(snapshot)
+
+    def weigh(self, snapshot: VerifiedSnapshot) -> bool:
+        """Let a trust snapshot weigh votes from now on, if it is newer; whether it does."""
+        body = snapshot.snapshot
+        if (
+            body.publisher != self.manifest.publisher
+            or body.model_class != self.manifest.trust.model_class
+            or body.number <= self.settlement.snapshot_number
+        ):
+            return False
+        size = len(snapshot.sealed.body)
+        if not self.own and self.snapshot_bytes + size > SNAPSHOT_BYTES_MAX:
+            return False
+        self.snapshot_bytes += size
+        self.snapshot = snapshot
+        self.settlement.weigh(snapshot)
+        return True
+
+    def ended(self, state: str, closure: Sealed | None, now: Millis) -> Ended:
+        """What to remember of it."""
+        failed = []
+        if self.settlement.count("failed"):  # there may be very many others
+            units = self.settlement.units.items()
+            failed = sorted(number for number, unit in units if unit.state == "failed")
+        return Ended(
+            id=self.id,
+            manifest=self.manifest,
+            own=self.own,
+            state=state,
+            reason=self.reason,
+            closure=closure,
+            counts={name: count for name, count in sorted(self.settlement.tally.items()) if count},
+            votes=self.settlement.votes,
+            volunteers=self.volunteers(),
+            lasted_ms=now - self.first_seen,
+            failures=tuple(
+                (number, self.settlement.units[number].reason) for number in failed[:FAILURES_KEPT]
+            ),
+            audits=AuditTally() if self.publisher is None else self.publisher.judge.tally,
+        )
+
+    def publisher_is_there(self, present: Callable[[PeerId], bool], now: Millis) -> bool:
+        """Whether the publisher can be counted on: it is connected, or was heard of lately."""
+        return present(self.sealed.manifest.publisher) or self.sighting.fresh(now)
+
+    def hear_of(self, record: VerifiedRecord, source: PeerId, now: Millis, wall_ms: int) -> None:
+        """``source`` hands on what a peer says of itself: of interest if that is the publisher."""
+        terms = self.sealed.manifest
+        if terms.shards > 1 and not self.own and record.record.peer == terms.publisher:
+            self.sighting.take(record, source, now, wall_ms)
+
+    def holds_back(self, peer: PeerId, digest: Digest) -> bool:
+        """Whether an output of this job must not be given to ``peer`` yet.
+
+        To have committed is not enough: who commits to anything at all would get the bytes to
+        commit to in the next attempt. Who has revealed an answer has no second one.
+        """
+        if self.publisher is not None:
+            return digest in self.publisher.judge.here or digest in self.publisher.wanted
+        volunteer = self.volunteer or self.retired
+        numbers = None if volunteer is None else volunteer.answers.outputs.get(digest)
+        if numbers is None and self.custody.withholds(self.manifest, digest):
+            numbers = self.custody.outputs.get(digest, [])
+        if numbers is None or peer == self.manifest.publisher:
+            return False
+        units = [self.settlement.unit(number) for number in numbers]
+        if any(unit.final or peer in unit.votes for unit in units):
+            return False
+        return not self.custody.may_have(self.settlement, peer, digest)
+
+    def has_of(self, peer: PeerId) -> Callable[[Digest, Sequence[int]], bool]:
+        """Tells whether ``peer`` should have an output of some units, by its votes or its word."""
+        answered, kept = self.settlement.answered.get(peer, {}), self.custody.claimed
+
+        def has(digest: Digest, numbers: Sequence[int]) -> bool:
+            return peer in kept.get(digest, ()) or any(number in answered for number in numbers)
+
+        return has
+
+    def volunteers(self) -> int:
+        """How many others take part, the publisher not counted."""
+        return sum(peer != self.manifest.publisher for peer in self.participants)
+
+    def deserted(self) -> bool:
+        """Whether volunteers take part and all of them are excluded."""
+        return (
+            bool(self.participants) and self.participants.keys() <= self.settlement.excluded.keys()
+        )
+
+    def join(self, peer: PeerId, shard: int | None = None) -> bool:
+        """``peer`` takes part in this job, and serves a shard; whether that is news."""
+        if peer not in self.participants:
+            if len(self.participants) >= PARTICIPANTS_MAX:
+                return False
+            self.participants[peer] = True
+            self.shared_with = None
+        if shard is None or self.sealed.manifest.shards == 1 or peer == self.manifest.publisher:
+            return False
+        return self.shards.joined(peer, shard)
+
+    def kept_by(self, peer: PeerId, shard: int) -> bool:
+        """``peer`` keeps the frames of a shard without serving it; whether that is news."""
+        self.join(peer)
+        return self.manifest.shards > 1 and self.shards.left(peer, shard)
+
+    def left(self, peer: PeerId) -> None:
+        """``peer`` is not here any more."""
+        self.participants.pop(peer, None)
+        self.shared_with = None
+        if peer in self.shards.holds and peer not in self.shards.serves:
+            self.custody.part(peer, self.settlement)
+        self.shards.gone(peer)
+        self.sighting.left(peer)
+        if self.private is not None:
+            self.private.delegation.left(peer)
+        self.asking.left(peer)
+
+    def sharing(self, volunteers: tuple[PeerId, ...], me: PeerId) -> int:
+        """How many share the work that this node does, ``me`` among them: ``volunteers`` and
+        participants, or of several shards those who serve the same.
+
+        The answer holds until either changes; an unchanged tuple of volunteers is the same object.
+        """
+        if self.sealed.manifest.shards > 1:
+            groups = (self.shards.members.get(shard, {}) for shard in self.shards.served)
+            return 1 + len({peer for group in groups for peer in group})
+        if self.shared_with is not volunteers:
+            others = {*volunteers, *self.participants}
+            self.shared = len(others - {me, self.manifest.publisher}) + 1
+            self.shared_with = volunteers
+        return self.shared
+
+    def others(self, here: Sequence[PeerId]) -> tuple[PeerId, ...]:
+        """Those who are here and take part, sorted like ``here``."""
+        participants, publisher = self.participants, self.sealed.manifest.publisher
+        return tuple([peer for peer in here if peer in participants or peer == publisher])
+
+    def mates(self, shard: int, here: Sequence[PeerId]) -> tuple[PeerId, ...]:
+        """Those who are here and want the frames of a shard: who serves it, and the publisher."""
+        if self.manifest.shards == 1:
+            return self.others(here)
+        group, publisher = self.shards.members.get(shard, {}), self.manifest.publisher
+        return tuple(peer for peer in here if peer in group or peer == publisher)
+
+    def write(self, entries: list[Entry], now: Millis) -> None:
+        """Put entries into the next frame of their shard, which leaves after FLUSH_MS, or when the
+        node's :class:`~p2pfleet.core.state.node.send_pacing.Pace` allows."""
+        if not entries:
+            return
+        if self.manifest.shards == 1:
+            self.outbox.setdefault(0, []).extend(entries)
+        else:
+            for entry in entries:
+                for shard, part in self._by_shard(entry):
+                    self.outbox.setdefault(shard, []).append(part)
+        if self.flush_at is None:
+            self.flush_at = Millis(now + FLUSH_MS)
+
+    def _by_shard(self, entry: Entry) -> list[tuple[int, Entry]]:
+        """An entry, in parts of one shard each; what is about blobs goes to the home shard."""
+        if isinstance(entry, OpenRingers):
+            return [(0, entry)]
+        units = named_units(entry)
+        if not units:
+            home = self.shards.home
+            return [(min(self.logs, default=0) if home is None else home, entry)]
+        if not isinstance(entry, Claim | Release):
+            return [(self.settlement.shard(units[0]), entry)]
+        parts: dict[int, list[int]] = {}
+        for number in units:
+            parts.setdefault(self.settlement.shard(number), []).append(number)
+        kind = type(entry)
+        return [(shard, kind(tuple(numbers))) for shard, numbers in sorted(parts.items())]
+
+    def flush(self, me: PeerId, incarnation: int) -> list[Effect]:
+        """Sign what has been written, in frames within their bounds."""
+        effects: list[Effect] = []
+        self.flush_at = None
+        waiting, self.outbox = self.outbox, {}
+        for shard in sorted(waiting):
+            left = waiting[shard]
+            while left:
+                size = 256
+                count = 0
+                for entry in left[:FRAME_ENTRIES_MAX]:
+                    size += len(encode(entry))
+                    if size > MAX_FRAME_BYTES:
+                        break
+                    count += 1
+                entries, left = left[:count], left[count:]
+                number = self.sequences.get(shard, 0)
+                self.sequences[shard] = number + 1
+                place = (me, incarnation, number)
+                terms = self.manifest
+                effects.append(Sign(Frame(terms.network, self.id, *place, tuple(entries), shard)))
+        return effects
+
+    def release(self, me: PeerId, incarnation: int, now: Millis) -> list[Effect]:
+        """Give every claim back, at once."""
+        if self.volunteer is not None:
+            self.write(self.volunteer.release_all(), now)
+        return self.flush(me, incarnation)
+
+    def leave(self, me: PeerId, incarnation: int, now: Millis) -> list[Effect]:
+        """Stop volunteering for this job, but keep for its publisher what was voted for.
+
+        What was committed to is revealed; what was only run waits until the node comes back to it.
+        """
+        if self.volunteer is None:
+            return []
+        self.write(self.volunteer.leave(self.settlement), now)
+        effects = self.release(me, incarnation, now)
+        self.custody.left()
+        self.retired, self.volunteer = self.volunteer, None
+        return [*effects, ShutJob(self.id, keep=True)]
+
+    def summary(
+        self, shard: int, whole: bool = True, direct: tuple[PeerId, ...] = ()
+    ) -> FramesSummary:
+        """What is here of a shard, for others."""
+        positions = self.logs[shard].positions() if shard in self.logs else ()
+        number = self.settlement.snapshot_number
+        return FramesSummary(self.id, positions, number, shard, self.takes(shard), whole, direct)
+
+    def _knows(self, shard: int, now: Millis) -> bool:
+        """Whether this node knows of a shard that it serves what others do there."""
+        if not self.shards.settled_in(shard, now):
+            return False
+        return not self.asking.behind(shard) or now - self.shards.since.get(shard, now) >= BEHIND_MS
+
+    def want(self, numbers: tuple[int, ...], here: Sequence[PeerId]) -> list[Effect]:
+        """As the publisher, say which units want one more replica, to those who can see to it."""
+        effects = self.tell_excluded(self.others(here)) if numbers else []
+        if self.manifest.shards == 1:
+            others = self.others(here)
+            return [*effects, Send(others, Wanted(self.id, numbers))] if numbers and others else []
+        parts: dict[int, list[int]] = {}
+        for number in numbers:
+            parts.setdefault(self.settlement.shard(number), []).append(number)
+        for shard, units in sorted(parts.items()):
+            group = self.shards.having(shard)
+            others = tuple(peer for peer in here if peer in group)
+            if others:
+                effects.append(Send(others, Wanted(self.id, tuple(units))))
+        return effects
+
+    def tell_excluded(self, peers: Sequence[PeerId]) -> list[Effect]:
+        """As the publisher, say whose answers count for nothing in this job: the latest of them."""
+        excluded = tuple(sorted(list(self.settlement.excluded)[-EXCLUDED_MAX:]))
+        return [Send(tuple(peers), Excluded(self.id, excluded))] if peers and excluded else []
+
+    def recalled(self, numbers: tuple[int, ...], now: Millis) -> list[int]:
+        """The publisher wants more of these units: those of shards that are known here."""
+        if self.manifest.shards == 1:
+            return list(numbers)
+        mine = []
+        for number in numbers:
+            shard = self.settlement.shard(number) if number < self.manifest.units else -1
+            if shard in self.shards.known:
+                if shard not in self.shards.served or not self.settlement.undecided(shard):
+                    self.shards.recall(shard, now)
+                mine.append(number)
+        return mine
+
+    def look(self, now: Millis) -> tuple[list[int], list[int]]:
+        """See which shards to serve now: those that are new, and those that are left."""
+        volunteer, settlement = self.volunteer, self.settlement
+        assert volunteer is not None
+        owing = volunteer.owing(settlement)
+        near = Around(
+            need=settlement.at_first,
+            undecided=settlement.undecided,
+            free=lambda shard: shard not in owing,
+            idle=volunteer.rescan_at is not None,
+            unit_ms=UNIT_MS if volunteer.mean_ms is None else round(volunteer.mean_ms),
+        )
+        joined, left = self.shards.look(near, now)
+        wanted = [
+            shard
+            for shard in self.shards.served
+            if shard != self.shards.leaving and self._knows(shard, now)
+        ]
+        if list(volunteer.served) != wanted:
+            volunteer.serve(settlement, tuple(wanted))
+        return joined, left
+
+    def attend(self, present: Callable[[PeerId], bool], now: Millis) -> list[Want]:
+        """With whom to be connected for this job's sake, if it has several shards."""
+        if self.manifest.shards == 1 or not self.joined:
+            return []
+        if self.publisher is not None:
+            lacking = self.publisher.lacking(self.settlement, present)
+            return self.shards.visit(self.id, self.settlement.all_final, now, lacking)
+        return self.shards.wants(self.id, self.settlement.undecided, self.manifest.publisher)
+
+    def tell_shards(self, peer: PeerId, now: Millis) -> list[Effect]:
+        """Tell a peer of the shards of this job, if it has several and this node takes part, and
+        did not do so a moment ago; and that the publisher is there."""
+        if self.manifest.shards == 1 or not self.joined:
+            return []
+        if now - self.shards.told_at.get(peer, -ANSWER_MS) < ANSWER_MS:
+            return []
+        settlement, told_of = self.settlement, self.sighting.tell(peer, now)
+        told = self.shards.tell(self.id, settlement.undecided, settlement.at_first, now)
+        if told is None:
+            return [*told_of]
+        self.shards.told_at[peer] = now
+        return [*told_of, Send((peer,), told)]
+
+    @property
+    def waits_to_open(self) -> bool:
+        """Whether this node would take part now, but neither has nor fetches model and table."""
+        volunteer = self.volunteer
+        if volunteer is None or volunteer.open or volunteer.opening:
+            return False
+        return volunteer.open_at is None  # else it failed, and its own turn has not come
+
+    def deadlines(self, paused: bool) -> list[Millis | None]:
+        """When this job wants to be ticked, but for frames: the first of these, ``None`` being
+        never."""
+        times: list[Millis | None] = []
+        joined = False
+        if self.volunteer is not None:
+            times.extend(self.volunteer.deadlines(paused))
+            joined = self.volunteer.open
+            if self.private is not None and joined and not paused:
+                times.append(self.private.deadline())
+        if self.publisher is not None:
+            times.append(self.publisher.deadline())
+            times.append(self.publisher.ending.deadline())
+            if self.private is not None:
+                times.append(self.private.delegation.deadline())
+            joined = True
+        if joined:
+            times.append(self.asking.due_at)
+            if self.publisher is None and self.sealed.manifest.shards > 1:
+                times.append(self.shards.look_at)
+            times.append(self.custody.deadline())
+            times.append(self.settlement.later_at)
+        return times

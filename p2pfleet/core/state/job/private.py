@@ -1,0 +1,206 @@
+"""What a private job needs besides: keys, which its publisher gives to who runs a unit.
+
+A volunteer asks for the keys of the units that it has claimed, and runs none without. The publisher
+gives them only to those whose claims it counts now, and remembers to whom; while it is away, its
+delegate does the same, if it has one. Keys themselves never come here: the runtime makes and opens
+the boxes in which they travel.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Sequence
+
+import msgspec
+
+from p2pfleet.core.effects import (
+    AskKeys,
+    Effect,
+    Execute,
+    GiveKeys,
+    KeyGiven,
+    SaveKeysGiven,
+    Unlock,
+)
+from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.rules.sortition import allowance
+from p2pfleet.core.state.job.delegation import Delegation
+from p2pfleet.core.state.voting.settlement import DECIDED, Settlement
+from p2pfleet.core.wire.messages import KEYS_MAX, Claim, Entry, Reader
+
+ASK_AGAIN_MS = 1_000
+PATIENCE_MS = 10_000
+READERS_A_REPLICA = 2
+UNANSWERED_SPARE = 12
+
+Counts = Callable[[PeerId], bool]
+
+NO_READERS = "as many peers as may read it have its key, and too few of them gave an answer"
+
+
+class Private(msgspec.Struct):
+    """``chosen``: who gets keys at all (empty: anybody; ``None``: that is not known yet).
+
+    ``asked`` are a volunteer's claimed units without a key: when to ask again, and since when it
+    waits; ``unlocked`` those with one. ``keeper`` is who can be asked: the publisher, else its
+    delegate, else nobody. ``given`` says by unit who was given its key; ``unanswered`` by
+    peer the units whose keys it has without having answered, ``answered`` how many it did answer.
+    """
+
+    chosen: dict[PeerId, bool] | None = None
+    asked: dict[int, tuple[Millis, Millis]] = {}
+    unlocked: dict[int, bool] = {}
+    keeper: PeerId | None = None
+    given: dict[int, dict[PeerId, bool]] = {}
+    unanswered: dict[PeerId, dict[int, bool]] = {}
+    answered: dict[PeerId, int] = {}
+    delegation: Delegation = msgspec.field(default_factory=Delegation)
+
+    def opened(self, chosen: tuple[PeerId, ...], delegate: PeerId | None, own: bool) -> None:
+        """The job's table is here. Where it is opened anew, all keys that were here are gone."""
+        self.chosen = dict.fromkeys(chosen, True)
+        self.delegation.peer = delegate
+        if not own:
+            self.asked, self.unlocked = {}, {}
+
+    def who_has_keys(self, publisher: PeerId, present: Callable[[PeerId], bool]) -> PeerId | None:
+        """Whom to ask for keys now, if anybody: who has the secret itself asks itself."""
+        delegate = self.delegation.peer
+        if present(publisher):
+            return publisher
+        if delegate is not None and (self.delegation.box or present(delegate)):
+            return delegate
+        return None
+
+    # ---- a volunteer's side ------------------------------------------------------------------
+
+    def claimed(
+        self, settlement: Settlement, entries: Sequence[Entry], held: Iterable[int], now: Millis
+    ) -> list[Effect]:
+        """Claims of our own have just been sent: ask for the keys, right behind them."""
+        claimed = {unit for entry in entries if type(entry) is Claim for unit in entry.units}
+        fresh = [unit for unit in held if unit in claimed and unit not in self.unlocked]
+        return self._ask(settlement, sorted(fresh), now)
+
+    def begun(self, effects: Iterable[Effect]) -> None:
+        """Whatever is executed from now on needs its key once more: the last one is forgotten."""
+        for effect in effects:
+            if isinstance(effect, Execute):
+                self.unlocked.pop(effect.unit, None)
+
+    def ask(self, settlement: Settlement, held: Iterable[int], now: Millis) -> list[Effect]:
+        """Ask again where no answer came: the request may have been lost, or have come too soon."""
+        mine = dict.fromkeys(held, True)
+        self.unlocked = {unit: True for unit in self.unlocked if unit in mine}
+        later = (Millis(now + ASK_AGAIN_MS), now)
+        self.asked = {
+            unit: self.asked.get(unit, later) for unit in mine if unit not in self.unlocked
+        }
+        due = sorted(unit for unit, (at, _) in self.asked.items() if at <= now)
+        return self._ask(settlement, due, now)
+
+    def _ask(self, settlement: Settlement, units: list[int], now: Millis) -> list[Effect]:
+        for unit in units:
+            since = self.asked[unit][1] if unit in self.asked else now
+            self.asked[unit] = (Millis(now + ASK_AGAIN_MS), since)
+        keeper = self.keeper or settlement.manifest.publisher
+        return [
+            AskKeys(settlement.job, keeper, tuple(units[start : start + KEYS_MAX]))
+            for start in range(0, len(units), KEYS_MAX)
+        ]
+
+    def in_vain(self, held: Container[int], now: Millis) -> list[int]:
+        """Claimed units that others may have: no key is going to come for them soon."""
+        return [
+            unit
+            for unit, (_, since) in self.asked.items()
+            if unit in held and (self.keeper is None or now - since >= PATIENCE_MS)
+        ]
+
+    def received(self, settlement: Settlement, units: tuple[int, ...], box: bytes) -> list[Effect]:
+        """Keys have come: units that wait for one can go on."""
+        waiting = [unit for unit in units if self.asked.pop(unit, None) is not None]
+        self.unlocked.update((unit, True) for unit in waiting)
+        return [Unlock(settlement.job, units, box)] if waiting else []
+
+    def deadline(self) -> Millis | None:
+        """When to ask again."""
+        return min((at for at, _ in self.asked.values()), default=None)
+
+    # ---- the publisher's side, and its delegate's --------------------------------------------
+
+    def restore(self, rows: tuple[KeyGiven, ...]) -> None:
+        """Who was given keys before a restart."""
+        for row in rows:
+            self.given.setdefault(row.unit, {})[row.peer] = True
+            self.unanswered.setdefault(row.peer, {})[row.unit] = True
+
+    def give(
+        self,
+        settlement: Settlement,
+        peer: PeerId,
+        recipient: bytes,
+        units: tuple[int, ...],
+        now: Millis,
+        counts: Counts,
+    ) -> list[Effect]:
+        """Give ``peer`` the keys of those of ``units`` that it is to run now, if it ``counts``.
+
+        Each unit's key goes to a bounded number of peers; a unit that this leaves without readers
+        the publisher runs itself. Each peer gets a bounded number of keys ahead of its answers, so
+        that it cannot use up the readers of every unit by claiming and releasing.
+        """
+        secret = self.delegation.box
+        most = READERS_A_REPLICA * settlement.manifest.stop.replicas_max
+        may: list[int] = []
+        fresh: list[KeyGiven] = []
+        room = self._room(settlement, peer, most, now)
+        for unit in sorted(set(units)):
+            if not self._runs(settlement, peer, unit, now, counts):
+                continue
+            readers = self.given.setdefault(unit, {})
+            if peer not in readers:
+                if len(fresh) >= room:
+                    continue
+                if len(readers) >= most:
+                    if not secret:
+                        settlement.unit(unit)
+                        settlement.stuck[unit] = NO_READERS
+                        settlement.touched[unit] = True
+                    continue
+                readers[peer] = True
+                self.unanswered.setdefault(peer, {})[unit] = True
+                if secret:
+                    self.delegation.readers.append(Reader(unit, peer))
+                fresh.append(KeyGiven(unit, peer))
+            may.append(unit)
+        if not may:
+            return []
+        job, salt = settlement.job, settlement.manifest.salt
+        saved: list[Effect] = [SaveKeysGiven(job, tuple(fresh))] if fresh else []
+        return [*saved, GiveKeys(job, peer, recipient, tuple(may), salt, secret)]
+
+    def _room(self, settlement: Settlement, peer: PeerId, most: int, now: Millis) -> int:
+        """Return how many more keys a peer may get. A unit that others decided no longer counts
+        against it, unless all ``most`` readers of that unit were used up."""
+        theirs = self.unanswered.get(peer, {})
+        for number in list(theirs):
+            unit = settlement.units.get(number)
+            if unit is None:
+                continue
+            if peer in unit.commits or peer in unit.failures:
+                self.answered[peer] = self.answered.get(peer, 0) + 1
+                del theirs[number]
+            elif unit.state in DECIDED and len(self.given[number]) < most:
+                del theirs[number]
+        answered = 0 if settlement.in_debt(peer, now) else self.answered.get(peer, 0)
+        return allowance(answered, 0) + UNANSWERED_SPARE - len(theirs)
+
+    def _runs(
+        self, settlement: Settlement, peer: PeerId, unit: int, now: Millis, counts: Counts
+    ) -> bool:
+        """Whether this node counts a claim of the peer on the unit, and wants its answer."""
+        if unit >= settlement.manifest.units or not counts(peer):
+            return False
+        if peer not in settlement.leases.claimants(unit, now):
+            return False
+        return not settlement.crowded_out(unit, peer, now, counts)

@@ -1,0 +1,1 @@
+"""Node-wide state, and the dispatch of events to handlers."""

@@ -1,0 +1,93 @@
+"""How much of this node each job can count on, so that it claims no more than it will get done.
+
+A claim keeps a unit from others. Whoever publishes a hundred jobs would otherwise have a hundred
+times as many units claimed here as its share of the cores gets done.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from p2pfleet.core.model.ids import JobId, Millis, PeerId
+from p2pfleet.core.rules.effort import outranked
+from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.volunteer.volunteer import Volunteer
+
+LOOK_MS = 500
+
+
+class Portions(msgspec.Struct):
+    """Looked at twice a second at most: it only sizes claims, the cores are shared exactly.
+
+    Jobs in ``waiting`` claim nothing, as their publisher wants another one done first.
+    """
+
+    by_job: dict[JobId, float] = {}
+    waiting: dict[JobId, bool] = {}
+    look_at: Millis = Millis(0)
+
+    def of(
+        self,
+        job: JobId,
+        jobs: Mapping[JobId, Job],
+        weights: Mapping[PeerId, int],
+        now: Millis,
+        wall_ms: int,
+    ) -> float:
+        """The part of the cores that a job gets while all others that have work want theirs: at
+        most 1; 0 only while another one of its publisher goes first. ``wall_ms`` is ``now`` by the
+        wall clock."""
+        if len(jobs) == 1:
+            return 1.0
+        if now >= self.look_at:
+            self.look_at = Millis(now + LOOK_MS)
+            self._look(jobs, weights, wall_ms)
+        if job in self.waiting:
+            return 0.0
+        return self.by_job.get(job, 1.0 / (1 + len(self.by_job)))
+
+    def _look(self, jobs: Mapping[JobId, Job], weights: Mapping[PeerId, int], wall_ms: int) -> None:
+        working = {job.id: True for job in jobs.values() if _works(job, wall_ms)}
+        ranks = {
+            job.id: (job.manifest.publisher, job.manifest.effort.priority) for job in jobs.values()
+        }
+        waiting = outranked(ranks, {job: True for job in working if _wants_cores(jobs[job])})
+        self.waiting = {job: True for job in jobs if job in waiting}
+        by_publisher: dict[PeerId, list[JobId]] = {}
+        for job in working:
+            if job not in waiting:
+                by_publisher.setdefault(ranks[job][0], []).append(job)
+        total = sum(weights.get(publisher, 1) for publisher in by_publisher)
+        self.by_job = {
+            job: weights.get(publisher, 1) / total / len(theirs)
+            for publisher, theirs in by_publisher.items()
+            for job in theirs
+        }
+
+
+def _works(job: Job, wall_ms: int) -> bool:
+    """Whether there is something to do for a job here."""
+    volunteer, private = job.volunteer, job.private
+    if volunteer is None or not volunteer.open:
+        return False
+    if private is not None and private.keeper is None:  # nobody gives out its keys
+        return False
+    deadline_ms = job.manifest.effort.deadline_ms
+    if deadline_ms is not None and deadline_ms <= wall_ms:
+        return False  # it only waits for its publisher to end it
+    return bool(volunteer.held) or _may_claim(volunteer)
+
+
+def _wants_cores(job: Job) -> bool:
+    """Whether a job that works takes all cores: while its last units run, others may begin."""
+    volunteer = job.volunteer
+    assert volunteer is not None
+    return _may_claim(volunteer) or len(volunteer.held) >= volunteer.slots
+
+
+def _may_claim(volunteer: Volunteer) -> bool:
+    """Whether there may be something to claim: not if there was nothing a moment ago. While it is
+    being looked for, which is when this is asked, no rescan lies ahead."""
+    return not volunteer.idle and volunteer.rescan_at is None

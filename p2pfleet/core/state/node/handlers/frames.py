@@ -1,0 +1,189 @@
+"""Frames: taken in, handed on, and what follows from those of this node's own."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from p2pfleet.core import events as ev
+from p2pfleet.core.effects import Effect, Prove, Report, SaveFrame, Send
+from p2pfleet.core.errors import Accept
+from p2pfleet.core.model.ids import JobId, Millis, PeerId, sha256
+from p2pfleet.core.rules.admission import judge_frame, weight
+from p2pfleet.core.state.job import intake
+from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.node.handlers import Table
+from p2pfleet.core.state.node.handlers.jobs import end
+from p2pfleet.core.state.node.rounds import counts, rows
+from p2pfleet.core.state.voting.settlement import Corner
+from p2pfleet.core.wire.messages import Deliver, Endorse, Reveal
+from p2pfleet.core.wire.verified import VerifiedFrame
+
+if TYPE_CHECKING:
+    from p2pfleet.core.state.node.node import Node
+
+RETELL_ONE_IN = 4
+UNIT_BYTES = 1_500
+ENTRY_BYTES = 400
+ROOM_BYTES = 2**30
+STEP_BYTES = 2**24
+RATION_ENTRIES = 1_024
+RATION_TIMES_OWN = 4
+_VOTES = (Reveal, Endorse)
+
+
+def _frame(node: Node, event: ev.FrameReceived, now: Millis) -> list[Effect]:
+    source, frame = event.source, event.frame
+    job = node.book.open.get(frame.frame.job)
+    told = source != node.me
+    if job is None or (told and not job.joined):
+        return []
+    verdict = judge_frame(frame.frame, job.sealed.manifest, node.membership.terms)
+    if not isinstance(verdict, Accept):
+        return [Report(source, verdict)]
+    body = frame.frame
+    author, shard = body.author, body.shard
+    own = author == node.me
+    if not own and not job.takes(shard):  # it was served a moment ago, or somebody is mistaken
+        return (
+            [] if shard not in job.logs else job.asking.tell(job, source, shard, now, whole=False)
+        )
+    before = 0 if job.own else room_taken(job)  # only the jobs of others are left for it
+    connected = node.membership.here(author)
+    if job.id in node.rationed and not own and not _within_ration(node, job, frame, connected):
+        return []
+    taken = job.admit(frame, node.wall_ms(now), not own, connected) is None
+    if told:
+        job.asking.heard(taken)
+    if not taken:
+        if own or not job.log(shard).differs(frame):
+            return []
+        place = (frame.frame.incarnation, frame.frame.sequence)
+        return [Prove(job.id, frame.author, *place, frame.sealed, shard)]
+    effects: list[Effect] = [SaveFrame(job.id, frame.sealed)]
+    if not told:
+        node.openings.active_at[job.id] = now
+        others = job.mates(shard, node.membership.present())
+        if others:
+            effects.append(Send(others, Deliver(frame.sealed)))
+            node.pace.left(len(others), now)
+    else:
+        if connected:
+            job.join(author, shard if source == author else None)
+        job.settlement.leases.heard_of(author, now)
+        if job.logs[shard].ahead:
+            effects.extend(job.asking.ask_back(job, source, frame, now))
+        effects.extend(_retell(node, job, frame))
+        if source != author:
+            job.asking.passed_on(source, shard, now)
+    past = own and told
+    if past:
+        outlive(node, frame)
+    counting = counts(job, node.standing)
+    outcome = intake.apply(
+        job.settlement, frame, now, counting, corner=_corner(node), own=own, past=past
+    )
+    job.custody.applied(frame.frame)
+    if job.own:
+        node.ledger.seen(source, job.settlement, body, now)
+    volunteer = (job.volunteer or job.retired) if own else None
+    if volunteer is not None:
+        volunteer.written(job.settlement, frame.hash, body.entries, now)
+    if past and volunteer is not None:
+        entries, more = volunteer.taken_back(job.settlement, frame.frame.entries)
+        job.write(entries, now)
+        effects.extend(more)
+    if not told and job.private is not None and job.volunteer is not None:
+        held = job.volunteer.held
+        effects.extend(job.private.claimed(job.settlement, body.entries, held, now))
+    if outcome.rows:
+        effects.extend(rows(job, outcome))
+    for one in () if own else outcome.faults:
+        place = (one.place.incarnation, one.place.sequence)
+        effects.append(Prove(job.id, one.author, *place, frame.sealed, one.place.shard))
+    effects.extend(node.advance(job, now))
+    if not job.own:
+        node.frames_grown += room_taken(job) - before
+        if node.frames_grown >= STEP_BYTES:
+            effects.extend(make_room(node, now))
+    return effects
+
+
+def _within_ration(node: Node, job: Job, frame: VerifiedFrame, connected: bool) -> bool:
+    """Return whether to take a frame while memory is short: only from the publisher, and from
+    connected authors that have not written far more than this node has."""
+    if frame.author == job.manifest.publisher:
+        return True
+    entries = job.log(frame.frame.shard).entries
+    count = entries.get(frame.author, 0) + sum(map(weight, frame.frame.entries))
+    return connected and count <= RATION_ENTRIES + RATION_TIMES_OWN * entries.get(node.me, 0)
+
+
+def room_taken(job: Job) -> int:
+    """What the frames of a job take of this machine's memory, roughly, in bytes."""
+    written = sum([log.written for log in job.logs.values()])
+    return UNIT_BYTES * len(job.settlement.units) + ENTRY_BYTES * written
+
+
+def make_room(node: Node, now: Millis) -> list[Effect]:
+    """Bound the memory for frames of others' jobs: a few megabytes of frames about a million units
+    are a gigabyte here, whoever wrote them.
+
+    From three quarters of the limit on, jobs of at least average size are rationed. Beyond the
+    limit the node leaves the largest job of the publisher whose jobs take the most.
+    """
+    node.frames_grown = 0
+    sizes = {job.id: room_taken(job) for job in node.jobs.values() if not job.own and job.logs}
+    total = sum(sizes.values())
+    short = 4 * total > 3 * ROOM_BYTES
+    node.rationed = {job: True for job in sizes if short and sizes[job] * len(sizes) >= total}
+    if total <= ROOM_BYTES:
+        return []
+    by_publisher: dict[PeerId, list[JobId]] = {}
+    for job in sizes:
+        by_publisher.setdefault(node.jobs[job].manifest.publisher, []).append(job)
+    theirs = max(by_publisher.values(), key=lambda jobs: sum(sizes[job] for job in jobs))
+    largest = node.jobs[max(theirs, key=sizes.__getitem__)]
+    largest.reason = "what its volunteers write takes too much of this machine's memory"
+    return [*end(node, largest, "refused", None, now), *make_room(node, now)]
+
+
+def outlive(node: Node, frame: VerifiedFrame) -> None:
+    """An own frame that was lost here: whatever is written from now on is of a later life.
+
+    Else, where a clock was put back as well, two frames of one life could contradict each
+    other.
+    """
+    if frame.frame.incarnation >= node.incarnation:
+        node.incarnation = frame.frame.incarnation + 1
+        for job in node.jobs.values():
+            job.sequences.clear()
+
+
+def _corner(node: Node) -> Corner | None:
+    return node.membership.corner if node.membership.terms.votes_a_subnet else None
+
+
+def _retell(node: Node, job: Job, frame: VerifiedFrame) -> list[Effect]:
+    """Hand votes on to the next peer in a ring, now and then, by a private coin.
+
+    Else an author that tells some peers one thing and others another is found out by nobody:
+    each has a frame of that number and asks for no more.
+    """
+    for entry in frame.frame.entries:
+        if type(entry) in _VOTES:
+            break
+    else:
+        return []
+    if sha256(node.coin + frame.hash)[0] % RETELL_ONE_IN:
+        return []
+    mates = job.mates(frame.frame.shard, node.membership.present())
+    others = [peer for peer in mates if peer != frame.author]
+    if not others:
+        return []
+    following = next((peer for peer in others if peer > node.me), others[0])
+    return [Send((following,), Deliver(frame.sealed))]
+
+
+HANDLERS: Table = {
+    ev.FrameReceived: _frame,
+}

@@ -1,0 +1,274 @@
+"""Jobs from their manifest to their end: taken in, recalled, wanted again, closed."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from p2pfleet.core import events as ev
+from p2pfleet.core.effects import (
+    CloseJob,
+    Effect,
+    ForgetJob,
+    Gossip,
+    Report,
+    SaveJob,
+    SaveRecords,
+    Send,
+    ShutJob,
+    Sign,
+)
+from p2pfleet.core.errors import Accept, Ignore, Reject
+from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.rules import claims, custody, sortition
+from p2pfleet.core.rules.admission import judge_closure, judge_manifest
+from p2pfleet.core.state.job.anti_entropy import Asking
+from p2pfleet.core.state.job.job import REMOVED, Job
+from p2pfleet.core.state.job.shards import Shards
+from p2pfleet.core.state.node.handlers import Table
+from p2pfleet.core.state.node.handlers.consent import consents
+from p2pfleet.core.state.node.handlers.trust import sign_snapshot, weigh
+from p2pfleet.core.state.node.job_registry import worked_for
+from p2pfleet.core.state.node.rounds import counts, rows
+from p2pfleet.core.state.publisher.judge import Judge
+from p2pfleet.core.state.publisher.publisher import REACH_MS, Publisher
+from p2pfleet.core.state.replication.custody import Custody
+from p2pfleet.core.state.voting import decision
+from p2pfleet.core.state.voting.settlement import Settlement
+from p2pfleet.core.wire.messages import Closure, Deliver, Sealed
+from p2pfleet.core.wire.verified import VerifiedManifest
+
+if TYPE_CHECKING:
+    from p2pfleet.core.state.node.node import Node
+
+REFUSED_MAX = 1_024
+EXCLUDED_KEPT = 4_096
+# What is worked out once for each unit, blob and peer of a job.
+_WORKED_OUT = (sortition.eligible_after_ms, claims.rank, custody.rank)
+
+
+def new_job(node: Node, sealed: VerifiedManifest, own: bool, now: Millis) -> Job:
+    """Begin to take part in a job, as its publisher or as one of its volunteers."""
+    job = Job(
+        id=sealed.job,
+        sealed=sealed,
+        own=own,
+        settlement=Settlement.create(sealed.job, sealed.manifest, now, judge=own),
+        shards=Shards.create(node.me, sealed.manifest, now),
+        custody=Custody.create(node.me, node.coin, own and sealed.manifest.shards > 1),
+        asking=Asking(due_at=now, turn=node.turn),  # not all nodes ask the same one
+        first_seen=now,
+    )
+    if own:
+        many = sealed.manifest.shards > 1  # not everybody will be connected with this node
+        judge = Judge.create(node.me, node.coin, sealed.manifest)
+        job.publisher = Publisher(judge, REACH_MS if many else 0)
+        node.record_at = now if many else node.record_at
+        node.standing.open(job.id, sealed.manifest.trust.model_class)
+        node.ledger.begin(job.id, sealed.manifest)
+    else:
+        consents(node, job)
+    node.jobs[sealed.job] = job
+    return job
+
+
+def _manifest(node: Node, event: ev.ManifestReceived, now: Millis) -> list[Effect]:
+    source, sealed = event.source, event.manifest
+    own = source == node.me
+    recalled = sealed.manifest.publisher == node.me and not own
+    if recalled and not node.directory.wants(sealed.job):
+        # Its store has every job of its own; what others bring would be taken for a stranger's.
+        return [Report(source, Ignore("a job of this node's own"))]
+    if node.book.knows(sealed.job):
+        return []
+    verdict = judge_manifest(sealed.manifest, node.membership.terms, node.wall_ms(now))
+    if not isinstance(verdict, Accept):
+        return [] if own else [Report(source, verdict)]
+    if not own and node.refused.get(sealed.manifest.publisher, 0) > now:
+        return [Report(source, Ignore("its publisher is refused here"))]
+    room: list[Effect] = []
+    if not own and node.book.crowded(sealed.manifest.publisher):
+        other = node.book.gives_way(sealed.manifest.publisher, node.prefers)
+        if other is None:
+            return [Report(source, Ignore("too many jobs are known already"))]
+        room = end(node, other, "refused", None, now)
+        # A job that starts again would reuse frame numbers and answer its units a second time in
+        # one incarnation, so a job that this node wrote frames of keeps its tombstone.
+        if not worked_for(other):
+            node.book.forget(other.id)
+            node.ledger.forget((other.id,))
+    if node.book.lost_worked:  # this may be such a job: continue in a new incarnation
+        node.book.lost_worked = False
+        node.incarnation += 1
+        for known in node.jobs.values():
+            known.sequences.clear()
+    if recalled:
+        return [*room, *_recall(node, source, sealed, now)]
+    job = new_job(node, sealed, own, now)
+    if own:
+        node.directory.changed(now)
+    effects: list[Effect] = [*room, SaveJob(job.id, sealed.sealed, own)]
+    if own:
+        effects.append(Gossip(sealed.sealed))
+        snapshot = node.snapshots.get(sealed.manifest.trust.model_class)
+        if snapshot is not None and snapshot.hash == sealed.manifest.trust.snapshot:
+            effects.extend(weigh(node, job, snapshot, now))
+        node.announce_later(now)
+        here = node.membership.present()
+        if here:
+            effects.append(Send(tuple(here), Deliver(sealed.sealed)))
+            effects.extend(job.asking.introduce(job, here, now))
+    else:
+        effects.append(Report(source, Accept()))
+        if node.membership.here(source):
+            job.join(source)
+    return effects + node.advance(job, now)
+
+
+def _recall(node: Node, source: PeerId, sealed: VerifiedManifest, now: Millis) -> list[Effect]:
+    """Take a job of this node's own up again that only others remember."""
+    job = new_job(node, sealed, own=True, now=now)
+    job.settlement.since = Millis(now - max(0, node.wall_ms(now) - sealed.manifest.issued_ms))
+    node.directory.changed(now)
+    if node.membership.here(source):
+        job.join(source)
+    effects: list[Effect] = [SaveJob(job.id, sealed.sealed, True), Report(source, Accept())]
+    effects.extend(job.asking.introduce(job, node.membership.present(), now))
+    return effects + node.advance(job, now)
+
+
+def _refused(node: Node, event: ev.PeerRefused, now: Millis) -> list[Effect]:
+    """Whom this node refuses it does nothing for: jobs of such a publisher end here."""
+    peer, for_ms = event.peer, event.for_ms
+    node.refused = {one: until for one, until in node.refused.items() if until > now}
+    if for_ms <= 0 or peer == node.me:
+        node.refused.pop(peer, None)
+        return []
+    while len(node.refused) >= REFUSED_MAX:
+        del node.refused[next(iter(node.refused))]
+    node.refused[peer] = Millis(now + for_ms)
+    theirs = [job for job in node.jobs.values() if job.manifest.publisher == peer]
+    effects: list[Effect] = []
+    for job in theirs:
+        effects.extend(end(node, job, "refused", None, now))
+    return effects
+
+
+def _wanted(node: Node, event: ev.WantedReceived, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is None or job.volunteer is None:
+        return []
+    if event.peer != job.manifest.publisher:
+        return [Report(event.peer, Reject("only its publisher says what a job wants"))]
+    wanted = job.recalled(event.units, now)
+    reopened = rows(job, job.settlement.ask(wanted))
+    if job.settlement.excluded:  # their votes may be all that certifies a unit here
+        reopened += rows(
+            job, decision.again(job.settlement, wanted, now, counts(job, node.standing))
+        )
+    job.volunteer.wanted(job.settlement, wanted)
+    return [*reopened, *node.advance(job, now)]
+
+
+def _excluded(node: Node, event: ev.ExcludedReceived, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is None:
+        return []
+    if event.peer != job.manifest.publisher:
+        return [Report(event.peer, Reject("only its publisher excludes peers from a job"))]
+    if job.volunteer is None or len(job.settlement.excluded) >= EXCLUDED_KEPT:
+        return []
+    outcome = decision.exclude(job.settlement, event.peers, now, counts(job, node.standing))
+    job.volunteer.rescan_at = None
+    if node.me in event.peers:
+        job.reason = "its publisher excluded this node: its answers differed from the publisher's"
+    return [*rows(job, outcome), *node.advance(job, now)]
+
+
+def _cancel(node: Node, event: ev.CancelRequested, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is None or job.publisher is None:
+        return []
+    return close(node, job, completed=False, now=now)
+
+
+def _remove(node: Node, event: ev.RemovalRequested, now: Millis) -> list[Effect]:
+    """Its end is remembered: others may not have heard of it yet."""
+    ended = node.ended.get(event.job)
+    if event.job in node.jobs or (ended is not None and not ended.own):
+        return []
+    if ended is not None:
+        node.ended[event.job] = msgspec.structs.replace(ended, state=REMOVED)
+    return [ForgetJob(event.job)]
+
+
+def close(node: Node, job: Job, completed: bool, now: Millis) -> list[Effect]:
+    """Sign the closure of an own job, once."""
+    assert job.publisher is not None
+    if job.publisher.closing:
+        return []
+    job.publisher.closing = True
+    return [Sign(Closure(node.network, job.id, node.me, completed, node.wall_ms(now)))]
+
+
+def _closure(node: Node, event: ev.ClosureReceived, now: Millis) -> list[Effect]:
+    closure = event.closure.closure
+    own = event.source == node.me
+    job = node.jobs.get(closure.job)
+    if job is None:
+        return []
+    verdict = judge_closure(closure, job.manifest)
+    if not isinstance(verdict, Accept):
+        return [Report(event.source, verdict)]
+    state = "completed" if closure.completed else "cancelled"
+    effects = end(node, job, state, event.closure.sealed, now)
+    if not job.own:
+        effects.extend(node.ledger.spent(job.id, job.manifest))
+    if own:
+        effects.append(Gossip(event.closure.sealed))
+        here = node.membership.present()
+        if here:
+            effects.append(Send(tuple(here), Deliver(event.closure.sealed)))
+    else:
+        effects.append(Report(event.source, Accept()))
+    return effects
+
+
+def end(node: Node, job: Job, state: str, closure: Sealed | None, now: Millis) -> list[Effect]:
+    """Stop work on a job; a stranger's is forgotten but for a tombstone."""
+    effects = node.settle_last_lot(job, now)
+    node.ledger.forget(node.book.end(job.ended(state, closure, now)))
+    node.repair.forget_job(job.id)
+    node.openings.end(job.manifest.publisher, job.id)
+    for known in _WORKED_OUT:  # else it stays until thousands of others have taken its place
+        known.cache_clear()
+    if job.publisher is not None:
+        judge, kinds = job.publisher.judge, node.standing.moves.get(job.id, {})
+        wall_ms = node.wall_ms(now)
+        effects.extend(node.ledger.end(job.settlement, judge, kinds, now, wall_ms))
+    effects.append(CloseJob(job.id, state, closure))
+    if job.own:
+        if job.private is not None:
+            effects.extend(job.private.delegation.over(job.id))
+        node.directory.changed(now)
+        totals = node.standing.end(job.id)
+        # No job of the class may be left whose round would see to it.
+        node.snapshot_at.pop(job.manifest.trust.model_class, None)
+        if totals:
+            effects.append(SaveRecords(tuple(totals)))
+            effects.extend(sign_snapshot(node, job.manifest.trust.model_class, now))
+    else:
+        effects.append(ForgetJob(job.id))
+    return [*effects, ShutJob(job.id, keep=job.own)]
+
+
+HANDLERS: Table = {
+    ev.CancelRequested: _cancel,
+    ev.ClosureReceived: _closure,
+    ev.ExcludedReceived: _excluded,
+    ev.ManifestReceived: _manifest,
+    ev.PeerRefused: _refused,
+    ev.RemovalRequested: _remove,
+    ev.WantedReceived: _wanted,
+}

@@ -1,0 +1,116 @@
+"""Keys of private jobs: asked for by who runs a unit, given by the publisher or its delegate.
+
+A request is answered at once or not at all; who is refused asks again while it has a claim.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Literal
+
+from p2pfleet.core import events as ev
+from p2pfleet.core.effects import Effect, Report, SaveDelegation, Send
+from p2pfleet.core.errors import Reject
+from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.state.job.delegation import DELEGATED_MAX
+from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.job.private import READERS_A_REPLICA
+from p2pfleet.core.state.node.handlers import Table
+from p2pfleet.core.state.node.rounds import counts
+from p2pfleet.core.wire.messages import Entrusted
+
+if TYPE_CHECKING:
+    from p2pfleet.core.state.node.node import Node
+
+
+def _requested(node: Node, event: ev.KeysRequested, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is None or not (event.peer == node.me or node.membership.here(event.peer)):
+        return []
+    if job.publisher is None:
+        return _delegated(node, job, event, now)
+    if job.private is None and job.custody.known:
+        return []  # it is not private
+    if job.private is None or job.private.chosen is None:
+        # Only others remembered the job, and its table is not here yet: it says who may have keys.
+        return job.publisher.judge.open_job(job.settlement, node.sources(job))
+    counting = counts(job, node.standing)
+    effects = job.private.give(
+        job.settlement, event.peer, event.recipient, event.units, now, counting
+    )
+    return effects + node.advance(job, now)
+
+
+def _delegated(node: Node, job: Job, event: ev.KeysRequested, now: Millis) -> list[Effect]:
+    """The same at the publisher's delegate, while the publisher is away."""
+    private = job.private
+    if private is None or private.chosen is None or not private.delegation.box:
+        return []
+    publisher = job.manifest.publisher
+    if not node.consent.names(publisher):
+        return []  # its owner has changed his mind
+    if node.membership.here(publisher):
+        return []  # it asks for the list of readers, which must not grow meanwhile
+    counting = counts(job, node.standing)
+    return private.give(job.settlement, event.peer, event.recipient, event.units, now, counting)
+
+
+def _received(node: Node, event: ev.KeysReceived, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is None or job.private is None or job.volunteer is None:
+        return []
+    if event.peer not in (job.manifest.publisher, job.private.delegation.peer):
+        return [Report(event.peer, Reject("only publisher and delegate have the keys of a job"))]
+    return job.private.received(job.settlement, event.units, event.box)
+
+
+def _entrusted(node: Node, event: ev.SecretReceived, now: Millis) -> list[Effect]:
+    """A publisher wants this node to give out the keys of its job while it is away."""
+    job = node.jobs.get(event.job)
+    if job is None or job.own or not node.membership.here(event.peer):
+        return []
+    if event.peer != job.manifest.publisher:
+        return [Report(event.peer, Reject("only its publisher can entrust the keys of a job"))]
+    private, effects = job.private, list[Effect]()
+    if private is None or not private.delegation.box:
+        answer = _unwilling(node, job)
+        if answer is not None:
+            return [Send((event.peer,), Entrusted(job.id, answer, 0, 0, ()))]
+        if private is None or private.chosen is None:
+            return []  # the table, which names the delegate, is not here yet: it will ask again
+        if private.delegation.peer != node.me:
+            return [Report(event.peer, Reject("the job's table names another delegate"))]
+        private.delegation.box = event.box
+        effects.append(SaveDelegation(job.id, event.box, listed=False))
+    return [*effects, Send((event.peer,), private.delegation.told(job.id, event.rows))]
+
+
+def _unwilling(node: Node, job: Job) -> Literal["stranger", "full", "unable"] | None:
+    """Why this node gives out no keys of a job, if it does not."""
+    if not node.consent.names(job.manifest.publisher):
+        return "stranger"
+    if job.volunteer is None:
+        return "unable"
+    served = [each for each in node.jobs.values() if each.private and each.private.delegation.box]
+    return "full" if len(served) >= DELEGATED_MAX else None
+
+
+def _answered(node: Node, event: ev.DelegateAnswered, now: Millis) -> list[Effect]:
+    told = event.answer
+    job = node.jobs.get(told.job)
+    if job is None or job.publisher is None or job.private is None:
+        return []
+    if event.peer != job.private.delegation.peer:
+        return [Report(event.peer, Reject("it is not the delegate of the job"))]
+    terms = job.manifest
+    if told.total > terms.units * READERS_A_REPLICA * terms.stop.replicas_max:
+        return [Report(event.peer, Reject("it gave more keys than it may"))]
+    effects = job.private.delegation.answered(told, job.private.given, terms, now)
+    return effects + node.advance(job, now)
+
+
+HANDLERS: Table = {
+    ev.DelegateAnswered: _answered,
+    ev.KeysReceived: _received,
+    ev.KeysRequested: _requested,
+    ev.SecretReceived: _entrusted,
+}

@@ -1,0 +1,128 @@
+"""What the runtime found out about units: executed, committed to, fetched, checked, compared."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from p2pfleet.core import events as ev
+from p2pfleet.core.effects import Effect
+from p2pfleet.core.model.ids import Digest, Millis
+from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.node.handlers import Table
+from p2pfleet.core.state.node.rounds import counts, rows
+from p2pfleet.core.state.voting import decision
+
+if TYPE_CHECKING:
+    from p2pfleet.core.state.node.node import Node
+
+
+def _several(node: Node, event: ev.Several | ev.UnitNews, now: Millis) -> list[Effect]:
+    news = event.events if isinstance(event, ev.Several) else (event,)
+    job = node.jobs.get(event.job)
+    if job is None or job.publisher is None:
+        node.executed += sum([type(each) is ev.UnitExecuted for each in news])
+    if job is None:
+        return []
+    effects: list[Effect] = []
+    for each in news:
+        if isinstance(each, ev.CommitmentsChecked):
+            effects += _checked(node, job, each, now)
+        elif isinstance(each, ev.UnitExecuted):
+            _executed(job, each)
+        else:
+            _arrived(job, each)
+    return effects + node.advance(job, now)
+
+
+def _executed(job: Job, event: ev.UnitExecuted) -> None:
+    if job.publisher is not None:
+        job.publisher.judge.executed(event.unit, event.digest)
+    elif job.volunteer is not None:
+        job.volunteer.executed_unit(
+            job.settlement, event.unit, event.digest, event.length, event.wall_ms
+        )
+
+
+def _arrived(job: Job, event: ev.BlobArrived) -> None:
+    job.custody.fetched(Digest(event.ref.sha256))
+    for number in () if job.publisher is None else job.publisher.arrived(event.ref):
+        job.settlement.touched[number] = True
+
+
+def _not_executed(
+    node: Node, event: ev.UnitFaulted | ev.UnitUnavailable, now: Millis
+) -> list[Effect]:
+    """A unit failed in the sandbox, or did not get there."""
+    job, unit = node.jobs.get(event.job), event.unit
+    if job is not None and job.publisher is not None:
+        kind = event.kind if isinstance(event, ev.UnitFaulted) else "unavailable"
+        effects = job.publisher.judge.faulted(job.settlement, unit, kind, event.reason)
+        return effects + node.advance(job, now)
+    if job is None or job.volunteer is None:
+        return []
+    if isinstance(event, ev.UnitFaulted):
+        entries = job.volunteer.faulted_unit(job.settlement, unit, event.kind, event.reason, now)
+    else:
+        entries = job.volunteer.unavailable_unit(unit, now)
+    job.write(entries, now)
+    return node.advance(job, now)
+
+
+def _commitments_made(node: Node, event: ev.CommitmentsMade, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is None or job.volunteer is None:
+        return []
+    entries, effects = job.volunteer.answers.committed(
+        job.settlement, event.seed, event.items, event.commitments
+    )
+    job.write(entries, now)
+    return effects + node.advance(job, now)
+
+
+def _checked(node: Node, job: Job, event: ev.CommitmentsChecked, now: Millis) -> list[Effect]:
+    """Somebody's commitments were held against bytes that are here."""
+    if job.publisher is not None:
+        job.publisher.judge.commitments_checked(job.settlement, event.good, event.bad)
+        if event.lost:
+            job.publisher.judge.commitments_lost(event.digest, event.lost)
+            units = sorted({number for number, _, _ in event.lost})
+            job.publisher.lost(event.digest, units, now)
+    else:
+        for number, attempt, peer in event.bad:
+            job.settlement.unit(number).opened[peer, attempt] = False
+    for key in event.good + event.bad:
+        job.settlement.touched[key[0]] = True
+        if job.volunteer is not None:
+            job.volunteer.answers.opened[key] = True
+    if not event.bad:
+        return []
+    bad = sorted({number for number, _, _ in event.bad})
+    return rows(job, decision.again(job.settlement, bad, now, counts(job, node.standing)))
+
+
+def _compared(node: Node, event: ev.Compared, now: Millis) -> list[Effect]:
+    """Another's output was compared with one that is here."""
+    job = node.jobs.get(event.job)
+    if job is None:
+        return []
+    if job.publisher is not None:
+        job.publisher.judge.compared(event.unit, event.candidate, event.verdict)
+    elif job.volunteer is not None:
+        entries = job.volunteer.answers.compared_with(
+            job.settlement, event.unit, event.candidate, event.verdict, now
+        )
+        job.write(entries, now)
+    job.settlement.touched[event.unit] = True
+    return node.advance(job, now)
+
+
+HANDLERS: Table = {
+    ev.BlobArrived: _several,
+    ev.CommitmentsChecked: _several,
+    ev.CommitmentsMade: _commitments_made,
+    ev.Compared: _compared,
+    ev.Several: _several,
+    ev.UnitExecuted: _several,
+    ev.UnitFaulted: _not_executed,
+    ev.UnitUnavailable: _not_executed,
+}

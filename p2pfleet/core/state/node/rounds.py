@@ -1,0 +1,248 @@
+"""One round of a job at one node: what has changed is looked at until nothing follows any more.
+
+The publisher's round judges, the volunteer's commits and reveals. Both write entries into the job's
+next frame and return what is to be done.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from p2pfleet.core.effects import Effect, SaveMoves, SaveUnits
+from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.model.permission import FREE, Permission
+from p2pfleet.core.rules.effort import until
+from p2pfleet.core.rules.reputation import PROVED
+from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.job.private import PATIENCE_MS
+from p2pfleet.core.state.peers.reputation import Standing
+from p2pfleet.core.state.publisher.judge import Context
+from p2pfleet.core.state.replication.custody import Neighbours
+from p2pfleet.core.state.voting import decision
+from p2pfleet.core.state.voting.settlement import Counts, Outcome
+
+ROUNDS_MAX = 64
+LAST_WORD_MS = 2_000
+
+
+class Around(msgspec.Struct):
+    """What a round needs to know of the rest of the node."""
+
+    standing: Standing
+    present: Callable[[PeerId], bool]
+    numeric_class: Callable[[PeerId], bytes]
+    sources: Callable[[], tuple[PeerId, ...]]
+    volunteers: Callable[[], int]
+    paused: bool
+    permission: Permission = FREE
+    willing: tuple[PeerId, ...] = ()
+    room: Callable[[int], bool] = lambda length: True
+    portion: Callable[[Millis], float] = lambda now: 1.0
+    deadline_at: Millis | None = None
+
+
+def counts(job: Job, standing: Standing) -> Callable[[PeerId], bool]:
+    """Whose votes and claims this node counts in a job."""
+    private, model_class = job.private, job.manifest.trust.model_class
+    excluded, proved = job.settlement.excluded, standing.proved
+
+    def counting(peer: PeerId) -> bool:
+        if peer in excluded or peer in proved:
+            return False
+        if private is not None and private.chosen and peer not in private.chosen:
+            return False
+        return job.publisher is None or standing.served(peer, model_class)
+
+    return counting
+
+
+def rows(job: Job, outcome: Outcome) -> list[Effect]:
+    """The ledger rows of an outcome, to be written down."""
+    return [SaveUnits(job.id, tuple(outcome.rows))] if outcome.rows else []
+
+
+def publisher_round(job: Job, around: Around, now: Millis) -> list[Effect]:
+    """Fetch what is certified, judge it, settle it."""
+    publisher, settlement = job.publisher, job.settlement
+    assert publisher is not None
+    judge, context = publisher.judge, _context(job, around, now)
+    counting = context.counts
+    effects = rows(job, decision.due(settlement, now, counting))
+    judge.stalls.look(settlement, now, counting, publisher.lost_units, job.deserted)
+    effects.extend(rows(job, _ended_early(job, around, now, counting)))
+    for _ in range(ROUNDS_MAX):
+        touched = sorted(settlement.touched)
+        settlement.touched.clear()
+        publisher.certified(settlement, touched)
+        job.custody.certified(settlement, touched)
+        for number in touched:
+            effects.extend(judge.review(settlement, number, context))
+        effects.extend(judge.compare_answers(settlement, context))
+        for number in judge.ripe():
+            job.write(judge.conclude(settlement, number, context), now)
+            settlement.touched[number] = True
+        effects.extend(_move(job, around, now))
+        if not settlement.touched:
+            effects.extend(judge.advance(settlement, context))
+            effects.extend(_move(job, around, now))
+        if not settlement.touched:
+            break
+    effects.extend(judge.save(settlement))
+    settlement.stirred.clear()  # a volunteer's concern
+    if publisher.complete(settlement):
+        job.write(judge.open_ringers(), now)
+    if job.private is not None:
+        salt, delegation = job.manifest.salt, job.private.delegation
+        effects.extend(delegation.hand_over(job.id, salt, around.present, now))
+    if not job.custody.idle(now):
+        effects.extend(keep_round(job, around, now))
+    return effects + publisher.advance(settlement, now, around.present, job.custody.sources)
+
+
+def last_lot(job: Job, around: Around, now: Millis) -> list[Effect]:
+    """Settle the blocks that have passed their audit, because the job ends before its time."""
+    assert job.publisher is not None
+    judge = job.publisher.judge
+    effects = judge.settle_lot(job.settlement, _context(job, around, now), last=True)
+    return [*effects, *_move(job, around, now), *judge.save(job.settlement)]
+
+
+def _context(job: Job, around: Around, now: Millis) -> Context:
+    counting = counts(job, around.standing)
+    return Context(now, counting, around.present, around.numeric_class, around.sources)
+
+
+def _ended_early(job: Job, around: Around, now: Millis, counting: Counts) -> Outcome:
+    """Units that get no answer any more, since the deadline has passed or the budget is used up."""
+    publisher = job.publisher
+    assert publisher is not None
+    deadline_at = around.deadline_at
+    if deadline_at is not None:  # it takes a while to hear the last answers, and from all shards
+        deadline_at = Millis(deadline_at + max(LAST_WORD_MS, publisher.reach_ms))
+    outcome = publisher.ending.advance(
+        job.settlement,
+        now,
+        counting,
+        deadline_at=deadline_at,
+        company=job.volunteers() > 0,
+        busy=publisher.judge.tries,
+        lost=publisher.lost_units,
+        auditing=publisher.judge.busy,
+    )
+    if outcome.rows:
+        job.reason = outcome.rows[0].detail.decode()
+    return outcome
+
+
+def neighbours(job: Job, around: Around, now: Millis) -> Neighbours:
+    """The others, as the custody of a job sees them."""
+    volunteer = job.volunteer
+    return Neighbours(
+        volunteers=tuple(
+            peer
+            for peer in around.willing
+            if peer in job.participants and peer != job.manifest.publisher
+        ),
+        present=around.present,
+        counts=counts(job, around.standing),
+        room=around.room,
+        willing=volunteer is not None and volunteer.open and not around.paused,
+        busy=lambda number: volunteer is not None and number in volunteer.held,
+        shards=job.shards.served,
+        away=not job.publisher_is_there(around.present, now),
+    )
+
+
+def keep_round(job: Job, around: Around, now: Millis) -> list[Effect]:
+    """See to it that the job's blobs have their copies."""
+    entries, effects = job.custody.advance(job.settlement, neighbours(job, around, now), now)
+    job.write(entries, now)
+    return effects
+
+
+def _move(job: Job, around: Around, now: Millis) -> list[Effect]:
+    """Move records, and exclude from the job whoever the moves expose."""
+    assert job.publisher is not None
+    judge, standing = job.publisher.judge, around.standing
+    if not judge.moves:
+        return []
+    earlier = standing.moves[job.id]
+    moves = [m for m in judge.moves if earlier.get(m.peer, {}).get(m.unit) not in PROVED]
+    judge.moves = []
+    standing.move(job.id, moves)
+    exposed = [move.peer for move in moves if judge.conduct.note(move.peer, move.kind)]
+    effects: list[Effect] = [SaveMoves(job.id, tuple(moves))] if moves else []
+    excluded = job.settlement.excluded
+    if any(peer not in excluded for peer in exposed):
+        told = sorted(p for p in job.participants if around.present(p) and p not in excluded)
+        effects += rows(job, decision.exclude(job.settlement, exposed, now, counts(job, standing)))
+        effects += job.tell_excluded(told)
+    return effects
+
+
+def volunteer_round(job: Job, around: Around, now: Millis) -> list[Effect]:
+    """Commit, reveal, compare; give up what is not needed and take on what is."""
+    volunteer, settlement = job.volunteer, job.settlement
+    assert volunteer is not None
+    counting = counts(job, around.standing)
+    effects: list[Effect] = []
+    if settlement.later:
+        effects.extend(rows(job, decision.due(settlement, now, counting)))
+    if settlement.touched:
+        job.custody.certified(settlement, settlement.touched)
+    answers = volunteer.answers
+    if settlement.touched or answers.compare_at:
+        numbers = sorted({*settlement.touched, *answers.due(now)})
+        settlement.touched.clear()
+        if numbers:
+            effects.extend(answers.examine(settlement, numbers, now, counting, around.present))
+            volunteer.classes.observe(settlement, answers, numbers, counting, around.numeric_class)
+    permission = around.permission
+    if volunteer.me in settlement.excluded:  # its answers would count for nothing
+        permission = msgspec.structs.replace(permission, takes_units=False)
+    if around.deadline_at is not None:
+        if volunteer.mean_ms is not None:  # else nobody would begin a job that ends soon
+            permission = until(permission, around.deadline_at)
+        if now >= around.deadline_at:
+            permission = msgspec.structs.replace(permission, takes_units=False)
+            given, withdrawn = volunteer.give_back(settlement, volunteer.held)
+            job.write(given, now)
+            effects.extend(withdrawn)
+    if job.private is not None:
+        job.private.keeper = job.private.who_has_keys(job.manifest.publisher, around.present)
+        here = job.private.keeper is not None
+        if not here:  # nobody else has the keys
+            permission = msgspec.structs.replace(permission, takes_units=False)
+        in_vain = job.private.in_vain(volunteer.held, now)
+        if in_vain:
+            volunteer.rescan_at = Millis(now + PATIENCE_MS) if here else None
+        given, withdrawn = volunteer.give_back(settlement, in_vain)
+        job.write(given, now)
+        effects.extend(withdrawn)
+    entries, more = volunteer.advance(
+        settlement,
+        now,
+        counting,
+        around.sources,
+        volunteers=around.volunteers,
+        paused=around.paused,
+        permission=permission,
+        portion=around.portion,
+        alone=not job.publisher_is_there(around.present, now),
+        barred=lambda number: job.custody.barred(number, settlement),
+        other_class=volunteer.classes.reserved(
+            settlement, volunteer.me, now, counting, around.numeric_class, around.willing
+        ),
+    )
+    if entries:
+        job.write(entries, now)
+    if more:
+        effects.extend(more)
+    if job.private is not None and not around.paused:
+        job.private.begun(more)
+        effects.extend(job.private.ask(settlement, volunteer.held, now))
+    if not job.custody.idle(now):
+        effects.extend(keep_round(job, around, now))
+    return effects

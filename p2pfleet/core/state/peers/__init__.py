@@ -1,0 +1,1 @@
+"""State about other peers: membership, reputation and liveness."""

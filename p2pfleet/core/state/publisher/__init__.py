@@ -1,0 +1,1 @@
+"""The publisher's state in a job: audits, settlement and credit."""

@@ -1,0 +1,1 @@
+"""Replication of a job's blobs (custody), and storage challenges."""

@@ -1,0 +1,1 @@
+"""The volunteer's state in a job: claims and answers."""

@@ -1,0 +1,121 @@
+"""The accounts by which publishers take turns on this node's cores; the rule is ``rules/turns``.
+
+A unit is charged when it begins, with what units of its publisher took lately, since nobody knows
+how long it will take; what it really used is put right when it ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Final
+
+import msgspec
+
+from p2pfleet.core.model.choice import PUBLISHERS_MAX
+from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.rules import fair_share as rules
+
+FIRST_MS: Final = 1_000.0
+
+
+class Account(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """``ahead_ms`` is by how much core time (for a weight of 1) a publisher is ahead of whoever is
+    served next, or behind; ``used_ms`` what its units have used in all."""
+
+    ahead_ms: float
+    used_ms: float
+
+
+class Run(msgspec.Struct, frozen=True):
+    """A unit that has a slot: whose it is, and what was charged for it beforehand."""
+
+    publisher: PeerId
+    charged_ms: float
+
+
+class Turns:
+    """``weights`` are the owner's; who is not named has 1. Times are milliseconds of one core.
+
+    A publisher *has work* from :meth:`enter` until as many :meth:`leave`.
+    """
+
+    def __init__(self, weights: Mapping[PeerId, int] | None = None) -> None:
+        self.weights = dict(weights or {})
+        self._tags: dict[PeerId, float] = {}
+        self._floor = 0.0
+        self._here: dict[PeerId, int] = {}
+        self._unit_ms: dict[PeerId, float] = {}
+        self._load_ms: dict[PeerId, float] = {}
+        self._used_ms: dict[PeerId, float] = {}
+
+    # ---- who has work ------------------------------------------------------------------------
+
+    def enter(self, publisher: PeerId) -> None:
+        """One more unit of its could run now."""
+        if publisher not in self._here:
+            self._tags[publisher] = rules.entering(self._tags.pop(publisher, None), self._lowest())
+            self._here[publisher] = 0
+            self._forget()
+        self._here[publisher] += 1
+
+    def leave(self, publisher: PeerId) -> None:
+        """One unit less."""
+        self._lowest()
+        self._here[publisher] -= 1
+        if not self._here[publisher]:
+            del self._here[publisher]
+
+    def _lowest(self) -> float:
+        """The lowest tag of those who have work; it never falls."""
+        tags = [self._tags[peer] for peer in self._here]
+        self._floor = max(self._floor, min(tags, default=self._floor))
+        return self._floor
+
+    def _forget(self) -> None:
+        gone = [peer for peer in self._tags if peer not in self._here]
+        for peer in gone[: max(0, len(self._tags) - PUBLISHERS_MAX)]:  # the longest away first
+            for table in (self._tags, self._unit_ms, self._load_ms, self._used_ms):
+                table.pop(peer, None)
+
+    # ---- slots -------------------------------------------------------------------------------
+
+    def next(self, waiting: Collection[PeerId], warm: Collection[PeerId] = ()) -> PeerId:
+        """Whose unit gets the slot that is free; all of them have work."""
+        return rules.next_publisher(self._tags, waiting, warm, self._load_ms)
+
+    def begin(self, publisher: PeerId) -> Run:
+        """A unit of its gets a slot."""
+        expected = self._unit_ms.get(publisher, FIRST_MS)
+        self._charge(publisher, expected)
+        return Run(publisher, expected)
+
+    def loaded(self, publisher: PeerId, load_ms: float) -> None:
+        """So much of a run went into starting a child and loading the model."""
+        self._load_ms[publisher] = load_ms
+
+    def end(self, run: Run, used_ms: float) -> None:
+        """It had the slot for so long."""
+        publisher = run.publisher
+        self._charge(publisher, used_ms - run.charged_ms)
+        self._used_ms[publisher] = self._used_ms.get(publisher, 0.0) + used_ms
+        self._unit_ms[publisher] = 0.8 * self._unit_ms.get(publisher, used_ms) + 0.2 * used_ms
+
+    def _charge(self, publisher: PeerId, ms: float) -> None:
+        weight = self.weights.get(publisher, 1)
+        self._tags[publisher] = rules.charged(self._tags[publisher], ms, weight)
+
+    # ---- over a restart ----------------------------------------------------------------------
+
+    @property
+    def accounts(self) -> dict[PeerId, Account]:
+        """How each publisher stands."""
+        lowest = self._lowest()
+        return {
+            peer: Account(tag - lowest, self._used_ms.get(peer, 0.0))
+            for peer, tag in self._tags.items()
+        }
+
+    def restore(self, accounts: Mapping[PeerId, Account]) -> None:
+        """Go on from there; only before the first unit."""
+        self._tags = {peer: account.ahead_ms for peer, account in accounts.items()}
+        self._used_ms = {peer: account.used_ms for peer, account in accounts.items()}

@@ -1,0 +1,1 @@
+"""Claims, votes and the decision on each unit."""

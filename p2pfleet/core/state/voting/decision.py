@@ -1,0 +1,242 @@
+"""What the votes on a unit amount to: certified, contested, failed, or open yet.
+
+The rule itself is ``rules/certificate``; here it is applied to the votes that count by now.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.model.job import FixedQuorum
+from p2pfleet.core.rules import certificate as rule
+from p2pfleet.core.state.voting import ballots, budget
+from p2pfleet.core.state.voting.ballots import ENDORSED_BY_MS
+from p2pfleet.core.state.voting.settlement import Counts, Outcome, Settlement
+from p2pfleet.core.state.voting.units import Unit
+from p2pfleet.core.wire.messages import Certificate, VoteRef
+
+
+def decide(
+    settlement: Settlement,
+    number: int,
+    now: Millis,
+    counts: Counts,
+    outcome: Outcome,
+    keep: bool = False,
+) -> None:
+    """Apply the stop rule to the votes that count now; ``keep`` what is certified by it."""
+    unit = settlement.unit(number)
+    outcome.touched.append(number)
+    settlement.touched[number] = settlement.stirred[number] = True
+    if unit.final:
+        return
+    unit.used = len(_answering(unit, now, counts))
+    if unit.failures:
+        unit.used += sum(peer not in unit.votes and counts(peer) for peer in unit.failures)
+    if unit.state == "open" and not (unit.votes or unit.failures or unit.audit):
+        return
+    ranking = rule.ranking(
+        ballots.counted(settlement, number, now, counts),
+        settlement.manifest.stop,
+        settlement.manifest.salt,
+        number,
+    )
+    stop, trusting = settlement.manifest.stop, settlement.trusting
+    first = ranking[0] if ranking else None
+    unit.leading = None if first is None else first.digest
+    unit.voters_for = () if first is None else tuple([b.peer for b in first.votes])
+    unit.votes_for = () if first is None else first.checks
+    unit.votes_against = tuple(map(tuple, first.others)) if first and first.against else ()
+    settlement.stuck.pop(number, None)
+    if unit.audit is not None:
+        _audited(settlement, number, now, counts, outcome)
+        return
+    if keep and unit.state == "certified" and settlement.excluded.keys().isdisjoint(unit.votes):
+        return
+    winner = None
+    if first is not None and rule.holds(stop, unit.votes_for, unit.votes_against, trusting):
+        winner = first
+    elif len(ranking) > 1:
+        winner = next((each for each in ranking[1:] if each.holds(stop, trusting)), None)
+    if winner is None and settlement.excluded and not (settlement.judge or unit.asked):
+        winner = _winner_before_exclusions(settlement, number, now, counts)
+    if winner is not None:
+        if (
+            unit.state == "certified"
+            and unit.certificate is not None
+            and (unit.certificate.digest == winner.digest)
+            and set(unit.certificate.votes) <= {ballot.ref for ballot in winner.votes}
+            and set(unit.certificate.against) == {ballot.ref for ballot in winner.against}
+        ):
+            return  # more votes for the same answer say nothing new
+        settlement.enter(number, "certified", _certificate(settlement, number, winner), "", outcome)
+        return
+    reason = _hopeless(settlement, unit, ranking, now, counts)
+    until = Millis(unit.latest_vote + ENDORSED_BY_MS)
+    if reason and unit.votes and settlement.soft and now < until:
+        settlement.look_again(number, until)  # endorsements come after the votes
+        reason = ""
+    if reason and not settlement.judge:
+        settlement.enter(number, "failed", None, reason, outcome)
+        return
+    if reason:
+        settlement.stuck[number] = reason  # the publisher executes it itself
+    split = len(ranking) > 1 and (
+        unit.certificate is not None
+        or (isinstance(stop, FixedQuorum) and len(ranking[1].votes) >= stop.quorum)
+    )
+    settlement.enter(number, "contested" if split else "open", None, "", outcome)
+
+
+def _winner_before_exclusions(
+    settlement: Settlement, number: int, now: Millis, counts: Counts
+) -> rule.Candidate | None:
+    """Return the result that is certified if the votes of excluded peers count as well.
+
+    A volunteer cannot tell whether the publisher settled that result before it excluded them. It
+    leaves the unit alone until the publisher asks for it, or it would redo all their past work.
+    """
+    if settlement.excluded.keys().isdisjoint(settlement.units[number].votes):
+        return None
+    terms = settlement.manifest
+    votes = ballots.counted(
+        settlement, number, now, lambda p: p in settlement.excluded or counts(p)
+    )
+    ranking = rule.ranking(votes, terms.stop, terms.salt, number)
+    return next((each for each in ranking if each.holds(terms.stop, settlement.trusting)), None)
+
+
+def _hopeless(
+    settlement: Settlement, unit: Unit, ranking: list[rule.Candidate], now: Millis, counts: Counts
+) -> str:
+    """Why the unit cannot be certified any more; empty if it still may."""
+    stop = settlement.manifest.stop
+    if not unit.failures and len(unit.votes) < stop.replicas_max:
+        return ""
+    failures = {peer: why for peer, why in unit.failures.items() if counts(peer)}
+    answered = _answering(unit, now, counts)
+    voters = sorted(peer for peer in answered if unit.counting(peer))
+    checks = [settlement.checks(peer) for peer in sorted(failures)]
+    if failures and not voters and rule.holds(stop, checks, (), settlement.trusting):
+        return _commonest(failures)
+    peers = {*answered, *failures}  # what counts no more was a replica all the same
+    newcomers = sum(not settlement.checks(peer) for peer in peers)
+    known = len(peers) - newcomers
+    replicas = known + (min(newcomers, max(1, known)) if settlement.trusting else newcomers)
+    if replicas < stop.replicas_max:
+        return ""
+    for each in ranking:
+        # Votes that do not count together yet are committed to again in the next attempt.
+        left = {ballot.peer for ballot in each.against}
+        agreeing = [settlement.checks(peer) for peer in voters if peer not in left]
+        if rule.holds(stop, agreeing, each.others, settlement.trusting):
+            return ""
+    best = max((len(each.votes) for each in ranking), default=0)
+    if failures and len(failures) >= best:
+        return _commonest(failures)
+    return f"{replicas} replicas gave {len(ranking)} different answers"
+
+
+def _certificate(
+    settlement: Settlement, number: int, winner: rule.Candidate, audit: VoteRef | None = None
+) -> Certificate:
+    return Certificate(
+        job=settlement.job,
+        unit=number,
+        digest=winner.digest,
+        snapshot=settlement.snapshot,
+        votes=tuple([ballot.ref for ballot in winner.votes]),
+        against=tuple([ballot.ref for ballot in winner.against]),
+        audit=audit,
+    )
+
+
+def _audited(
+    settlement: Settlement, number: int, now: Millis, counts: Counts, outcome: Outcome
+) -> None:
+    unit = settlement.units[number]
+    assert unit.audit is not None
+    digest, ref = unit.audit
+    # The certificate also lists the wrong answers of those whom this execution has excluded.
+    listed = [
+        ballot
+        for ballot in ballots.counted(settlement, number, now, lambda peer: True)
+        if counts(ballot.peer) or (ballot.peer in settlement.excluded and ballot.digest != digest)
+    ]
+    mine = rule.candidate(digest, listed)
+    settlement.enter(number, "certified", _certificate(settlement, number, mine, ref), "", outcome)
+    if not settlement.judge:
+        outcome.rows.append(settlement.settle(number))
+
+
+def again(settlement: Settlement, numbers: Sequence[int], now: Millis, counts: Counts) -> Outcome:
+    """Decide these units again: a vote was discounted, opened, or has become due."""
+    outcome = Outcome()
+    for number in numbers:
+        if number in settlement.units:
+            decide(settlement, number, now, counts, outcome)
+    return outcome
+
+
+def due(settlement: Settlement, now: Millis, counts: Counts) -> Outcome:
+    """Decide again where a vote counts by now that came too early."""
+    if settlement.later_at is None or now < settlement.later_at:
+        return Outcome()
+    ready = sorted(number for number, at in settlement.later.items() if at <= now)
+    for number in ready:
+        del settlement.later[number]
+    settlement.later_at = min(settlement.later.values(), default=None)
+    return again(settlement, ready, now, counts)
+
+
+def exclude(
+    settlement: Settlement, peers: Sequence[PeerId], now: Millis, counts: Counts
+) -> Outcome:
+    """Count nothing of these peers in this job any more, and decide their units again."""
+    outcome = Outcome()
+    fresh = {peer for peer in peers if peer not in settlement.excluded}
+    if not fresh:
+        return outcome
+    numbers: set[int] = set()
+    for peer in sorted(fresh):
+        settlement.excluded[peer] = True
+        budget.refund(settlement, peer)
+        numbers.update(settlement.answered.get(peer, ()), settlement.failed_by.get(peer, ()))
+    settlement.stirred_all, settlement.active_at = True, now
+    for number in sorted(numbers):
+        if settlement.units[number].state == "failed" and not settlement.judge:
+            settlement.enter(number, "open", None, "", outcome)
+        decide(settlement, number, now, counts, outcome)
+    return outcome
+
+
+def restored(settlement: Settlement, now: Millis, counts: Counts) -> Outcome:
+    """Every frame that was stored is here again: see what they amount to.
+
+    What is certified was decided with all that was known, maybe under an earlier snapshot.
+    """
+    outcome = Outcome()
+    for number in sorted(settlement.touched):
+        decide(settlement, number, now, counts, outcome, keep=True)
+    return outcome
+
+
+def weighed(settlement: Settlement, now: Millis, counts: Counts) -> Outcome:
+    """Decide again what was not certified under the trust snapshot before."""
+    units = settlement.units
+    voted = sorted(number for number in settlement.begun if number in units and units[number].votes)
+    return again(settlement, voted, now, counts)
+
+
+def _answering(unit: Unit, now: Millis, counts: Counts) -> list[PeerId]:
+    """Whose votes use a replica up: neither of those who count for nothing nor of those who were
+    not eligible yet. Else both could keep others out."""
+    return [
+        peer for peer, votes in unit.votes.items() if votes[-1].counts_from <= now and counts(peer)
+    ]
+
+
+def _commonest(failures: dict[PeerId, str]) -> str:
+    reasons = [failures[peer] for peer in sorted(failures)]
+    return max(sorted(set(reasons)), key=reasons.count)

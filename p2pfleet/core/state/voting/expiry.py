@@ -1,0 +1,119 @@
+"""The end of a job before every unit has an answer: its deadline passed, or its budget is used up.
+
+Only the publisher ends a job so. Units without an answer fail with the reason; what is certified
+is settled as ever, and then the job is over. A publisher that was away, or whose machine slept,
+first hears what others know.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import msgspec
+
+from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.rules import effort as rule
+from p2pfleet.core.rules.shards import units_of
+from p2pfleet.core.state.voting import ballots, budget
+from p2pfleet.core.state.voting.settlement import Counts, Outcome, Settlement
+
+LOOK_MS = 1_000
+ASLEEP_MS = 60_000
+LOST_MS = 3_600_000
+UNITS_A_LOOK = 4_096
+TOO_LATE = "the job's deadline passed"
+LOST = "it was answered, but nobody had the output within an hour of the job's deadline"
+
+
+class Ending(msgspec.Struct):
+    """``over`` says by shard why it ends; ``left`` are units of such shards that are still to be
+    looked at, a bounded number at a time. ``votes`` had come at ``quiet_since``, and none since.
+    The publisher is here ``since`` then; it looks every few seconds, last ``seen_at`` then.
+    """
+
+    over: dict[int, str] = {}
+    left: list[int] = []
+    look_at: Millis = Millis(0)
+    votes: int = 0
+    quiet_since: Millis = Millis(0)
+    since: Millis | None = None
+    seen_at: Millis = Millis(0)
+
+    def advance(
+        self,
+        settlement: Settlement,
+        now: Millis,
+        counts: Counts,
+        *,
+        deadline_at: Millis | None,
+        company: bool,
+        busy: Callable[[int], bool],
+        lost: Callable[[], list[int]],
+        auditing: bool = False,
+    ) -> Outcome:
+        """Let units fail for which the time or the budget is over.
+
+        ``deadline_at`` is the deadline by the monotonic clock; ``company`` tells whether volunteers
+        are here. ``busy`` units are being tried by the publisher itself, and are waited for; so are
+        answers that are on their way. What is certified and whose output is ``lost`` fails later:
+        nobody executes it any more, but who has it may come back. A spent budget ends nothing
+        while the publisher is ``auditing``: it may expose those who spent it.
+        """
+        outcome = Outcome()
+        effort = settlement.manifest.effort
+        if (effort.budget is None and deadline_at is None) or now < self.look_at:
+            return outcome
+        self.look_at = Millis(now + LOOK_MS)
+        if self.since is None or now - self.seen_at > ASLEEP_MS:
+            self.since = now
+        self.seen_at = now
+        if settlement.votes != self.votes:
+            self.votes, self.quiet_since = settlement.votes, now
+        passed = partial(
+            rule.passed, now=now, since=self.since, quiet_since=self.quiet_since, company=company
+        )
+        late = deadline_at is not None and passed(deadline_at)
+        heard = passed(settlement.since) and not auditing  # all that was executed meanwhile
+        for shard in range(settlement.manifest.shards):
+            if shard in self.over or not (late or (heard and budget.spent_up(settlement, shard))):
+                continue
+            used_up = f"the job's budget of {effort.budget} executions is used up"
+            self.over[shard] = TOO_LATE if late else used_up
+            terms = settlement.manifest
+            self.left.extend(units_of(terms.salt, terms.units, terms.shards, shard))
+        if not self.over:
+            return outcome
+        looked, self.left = self.left[:UNITS_A_LOOK], self.left[UNITS_A_LOOK:]
+        if self.left:
+            self.look_at = Millis(now + 1)
+        for number in sorted({*looked, *settlement.begun}):
+            reason = self.over.get(settlement.shard(number))
+            if reason is None or busy(number):
+                continue
+            if not self._coming(settlement, number, now, counts, late):
+                settlement.fail(number, reason, outcome)
+        if late and deadline_at is not None and now - max(deadline_at, self.since) >= LOST_MS:
+            for number in sorted(lost()):
+                if not busy(number):
+                    settlement.fail(number, LOST, outcome)
+        return outcome
+
+    @staticmethod
+    def _coming(
+        settlement: Settlement, number: int, now: Millis, counts: Counts, late: bool
+    ) -> bool:
+        """Whether an answer is on its way; after the deadline only one that is there already."""
+        unit = settlement.units.get(number)
+        if unit is not None and unit.state == "certified":
+            return True
+        if ballots.may_agree(settlement, number, now, counts):
+            return True
+        if late:
+            owed = () if unit is None else unit.unrevealed.values()
+            return any(each.seen > now - settlement.debt_ms for each in owed)
+        return bool(settlement.flying(number, now, counts))
+
+    def deadline(self) -> Millis | None:
+        """When there is more to look at."""
+        return self.look_at if self.left else None

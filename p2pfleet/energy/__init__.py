@@ -1,0 +1,1 @@
+"""Energy usage reports and the policy preview."""

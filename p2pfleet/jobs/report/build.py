@@ -1,0 +1,147 @@
+"""Makes a page of a results folder, and checks one: its evidence, and its text against that."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import re
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from p2pfleet import __version__
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.wire.verified import VerifiedSnapshot
+from p2pfleet.jobs.report import evidence
+from p2pfleet.jobs.report.facts import facts_of
+from p2pfleet.jobs.report.page import FIRST_FORMAT, FORMAT, FORMAT_TAG, GENERATOR, page
+from p2pfleet.jobs.results.reader import newer_format
+from p2pfleet.jobs.results.verify import Examined, Verification, examine
+from p2pfleet.jobs.results.writer import REPORT
+
+PAGE_MAX: Final = 64 * 2**20
+_VERSION: Final = re.compile(re.escape(GENERATOR) + r'([0-9A-Za-z.+-]{1,40})">')
+_FORMAT: Final = re.compile(re.escape(FORMAT_TAG) + r'([1-9][0-9]{0,8})">')
+
+
+def make_page(folder: Path, outputs: bool) -> str:
+    """The page of a results folder. Not ``outputs``: the folder is without them, and will be gone.
+
+    Raises :class:`P2pfleetError` if something in the folder does not hold, or if the page cannot
+    carry the evidence of a folder that will be gone.
+    """
+    examined = examine(folder, folder if outputs else None)
+    problems = examined.verification.problems
+    if problems:
+        raise P2pfleetError(
+            f"The results do not hold, so there is nothing to report: {problems[0]}.",
+            "Get them again with 'p2pfleet job results', or see all with 'p2pfleet verify'.",
+        )
+    with evidence.without_keys(folder) as bare:
+        archive = evidence.packed(bare)
+        if archive is not None:
+            return _written(bare, examined, evidence.carrying(archive))
+    if outputs:
+        return _written(folder, examined, evidence.naming(_sha256(folder / REPORT)))
+    raise P2pfleetError(
+        "The evidence for this job is too large for a page.",
+        "Write it to a folder ('p2pfleet job results ID --output DIR'), then make a page that "
+        "names that folder: p2pfleet job report --results DIR --html FILE",
+    )
+
+
+class CheckedPage(msgspec.Struct, frozen=True):
+    """A page that was verified. ``text``: whether it says what its evidence gives; ``None`` if that
+    could not be told, because p2pfleet ``version`` made it. ``outputs``: whether they were at
+    hand. ``format`` is the page's format version."""
+
+    verification: Verification
+    text: bool | None
+    version: str
+    outputs: bool
+    format: int = FIRST_FORMAT
+
+
+def check_page(
+    file: Path, results: Path | None = None, trust: VerifiedSnapshot | None = None
+) -> CheckedPage:
+    """Verify the evidence that the page ``file`` carries or names, and its text.
+
+    ``results`` is a results folder: the outputs in it are checked as well. Raises
+    :class:`P2pfleetError` if the file is no page of a job's report, or has a newer format.
+    """
+    try:
+        text = _read(file)
+        made_by, named = _VERSION.search(text), _FORMAT.search(text)
+        version = made_by[1] if made_by else "another program"
+        form = int(named[1]) if named else FIRST_FORMAT
+        if form > FORMAT:
+            raise newer_format(file, form, FORMAT)
+        element, found = evidence.find(text)
+        if isinstance(found, str):
+            folder = _named(file, found, results)
+            examined = examine(folder, folder, trust)
+            written = _written(folder, examined, element, version, form)
+        else:
+            with evidence.unpacked(found) as folder:
+                examined = examine(folder, results, trust)
+                written = _written(folder, examined, element, version, form)
+    except Malformed as error:
+        raise P2pfleetError(
+            f"{file} is no report that can be verified: {error}.",
+            "Name a page that 'p2pfleet job report' wrote, as it was written, or a results folder.",
+            ExitCode.USAGE,
+        ) from error
+    # Another version may word the same facts differently, so a difference proves no forgery.
+    same = text == written if text == written or version == __version__ else None
+    return CheckedPage(examined.verification, same, version, results is not None, form)
+
+
+def _written(
+    folder: Path, examined: Examined, element: str, version: str = __version__, form: int = FORMAT
+) -> str:
+    if examined.verification.problems:
+        return ""  # what does not hold has no page
+    if examined.verification.signed:
+        form = FORMAT  # the first format would leave out the signed basis
+    return page(facts_of(folder, examined), element, version, form)
+
+
+def _named(file: Path, report_sha256: str, results: Path | None) -> Path:
+    if results is None:
+        raise P2pfleetError(
+            f"{file} does not carry its evidence, which is too large for a page.",
+            "Name the results folder that belongs to it with --results DIR.",
+            ExitCode.USAGE,
+        )
+    if not (results / REPORT).is_file() or _sha256(results / REPORT) != report_sha256:
+        raise P2pfleetError(
+            f"{results} is not the results folder that {file} was made of.",
+            f"Its {REPORT} has the SHA-256 {report_sha256}.",
+            ExitCode.USAGE,
+        )
+    return results
+
+
+def _read(file: Path) -> str:
+    try:
+        with file.open("rb") as opened:
+            data = opened.read(PAGE_MAX + 1)
+        if len(data) > PAGE_MAX:
+            raise OSError(errno.EFBIG, "it is too large")
+    except OSError as error:
+        raise P2pfleetError(
+            f"{file} cannot be read: {error.strerror or error}.",
+            "Name a results folder, or a page that 'p2pfleet job report' wrote.",
+            ExitCode.USAGE,
+        ) from error
+    try:
+        return data.decode()
+    except UnicodeDecodeError as error:
+        raise Malformed("it is no text") from error
+
+
+def _sha256(file: Path) -> str:
+    with file.open("rb") as opened:
+        return hashlib.file_digest(opened, "sha256").hexdigest()

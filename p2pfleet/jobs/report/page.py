@@ -1,0 +1,426 @@
+"""The page: a pure function of the facts, so that whoever verifies it can write it again.
+
+No script, no request to anywhere. Names come from strangers and pass :func:`markup.shown`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from p2pfleet import __version__
+from p2pfleet.core.model.ids import cid_sha256, parse_peer, peer_text
+from p2pfleet.core.model.job import Confidence
+from p2pfleet.core.rules.certificate import passed
+from p2pfleet.core.rules.credibility import credibility
+from p2pfleet.jobs.report.charts import bars, progress
+from p2pfleet.jobs.report.facts import Facts
+from p2pfleet.jobs.report.markup import count, moment, shown, size, span
+from p2pfleet.jobs.report.style import STYLE
+from p2pfleet.jobs.results.writer import REPORT, UnitLine
+
+GENERATOR: Final = '<meta name="generator" content="p2pfleet '
+FORMAT_TAG: Final = '<meta name="p2pfleet-format" content="'
+FIRST_FORMAT: Final = 1
+"""Pages without a format tag. Their text must stay as it is, or they no longer verify."""
+FORMAT: Final = 2
+OPEN_ROWS: Final = 300
+ROWS_MAX: Final = 10_000
+PEERS_MAX: Final = 200
+BARS_MAX: Final = 12
+STATES: Final = {
+    "active": "still going on", "completed": "completed", "cancelled": "cancelled by its publisher",
+    "expired": "expired", "": "",
+}  # fmt: skip
+
+
+def page(facts: Facts, evidence: str, version: str = __version__, form: int = FORMAT) -> str:
+    """The HTML document. ``evidence`` is the element that carries the evidence, or tells where it
+    is (see ``evidence.py``); it stands there as it is. A verifier passes the p2pfleet ``version``
+    and the format version ``form`` that an existing page names."""
+    manifest = facts.examined.manifest.manifest
+    first = form == FIRST_FORMAT
+    body = [
+        *_head(facts, first),
+        *_charts(facts),
+        *_terms(facts),
+        *_rests_on(facts),
+        *_nodes(facts),
+        *_disputes(facts),
+        *_failures(facts),
+        *_units(facts),
+        *_verify(facts, evidence, first),
+    ]
+    return "\n".join(
+        [
+            "<!DOCTYPE html>",
+            '<html lang="en">',
+            "<head>",
+            '<meta charset="utf-8">',
+            '<meta name="viewport" content="width=device-width, initial-scale=1">',
+            f'{GENERATOR}{version}">',
+            *([] if first else [f'{FORMAT_TAG}{form}">']),
+            '<meta http-equiv="Content-Security-Policy" '
+            "content=\"default-src 'none'; style-src 'unsafe-inline'\">",
+            f"<title>{shown(manifest.name)}: report of a job</title>",
+            f"<style>\n{STYLE}\n</style>",
+            "</head>",
+            "<body>",
+            *body,
+            "</body>",
+            "</html>",
+            "",
+        ]
+    )
+
+
+# ---- at a glance ---------------------------------------------------------------------------------
+
+
+def _head(facts: Facts, first: bool) -> Iterator[str]:
+    manifest, found = facts.examined.manifest.manifest, facts.examined.verification
+    state = STATES[facts.noted.state]
+    yield f"<h1><bdi>{shown(manifest.name)}</bdi></h1>"
+    if manifest.labels.purpose:
+        yield f"<p><bdi>{shown(manifest.labels.purpose)}</bdi></p>"
+    told = f"{found.certified:,} of {count(found.units, 'unit')} certified"
+    if first:
+        told += ": enough of them gave the same answer, independently of each other"
+    yield (
+        f'<p class="soft">Report of a job that volunteers computed with p2pfleet'
+        f"{f', {state}' if state else ''}. {told}.</p>"
+    )
+    if not first:
+        yield from _basis(facts)
+    yield '<dl class="facts">'
+    for name, value in _glance(facts):
+        yield f"<div><dt>{shown(name)}</dt><dd>{shown(value)}</dd></div>"
+    yield "</dl>"
+
+
+def _basis(facts: Facts) -> Iterator[str]:
+    found = facts.examined.verification
+    assert found.basis is not None, "only results that hold have a page"
+    source = "Basis, as signed by the publisher" if found.signed else "Basis"
+    yield f"<p><strong>{source}:</strong> {shown(found.basis['sentence'])}.</p>"
+    if not found.signed:
+        yield (
+            "<p><strong>Not signed by the publisher.</strong> Anybody who knows the job could "
+            "have made these results with fresh keys.</p>"
+        )
+
+
+def _glance(facts: Facts) -> Iterator[tuple[str, str]]:
+    found, course = facts.examined.verification, facts.noted.course
+    yield "units settled", f"{found.settled:,} of {found.units:,}"
+    if found.failed:
+        yield "units failed", f"{found.failed:,}"
+    yield "nodes that voted", f"{len(facts.account.shares):,}"
+    if course is not None:
+        if course.executions:
+            yield "executions", f"{course.executions:,}"
+        if course.last_over_ms is not None and not found.open:
+            yield "time", span((course.last_over_ms - course.published_ms) / 1000)
+    energy = facts.noted.energy
+    if energy is not None and energy.volunteers:
+        yield "energy, about", joules(energy.joules)
+
+
+def joules(amount: float) -> str:
+    """An energy for people."""
+    return f"{amount:.3g} J" if amount < 10_000 else f"{amount / 3.6e6:.3g} kWh"
+
+
+def _charts(facts: Facts) -> Iterator[str]:
+    course, account = facts.noted.course, facts.account
+    yield '<div class="charts">'
+    if course is not None and course.progress:
+        start = course.published_ms
+        points = [(at - start, certified, over) for at, certified, over in course.progress]
+        end_ms = max(points[-1][0], 1)
+        drawn = progress(points, end_ms, facts.examined.verification.units)
+        yield _figure("Progress since it was published", drawn)
+    yield "<div>"
+    if account.replicas:
+        rows = [
+            (count(replicas, "answer"), units, count(units, "unit"))
+            for replicas, units in account.replicas.items()
+        ]
+        drawn = bars(_merged(rows, "unit"), "Answers a certified unit has")
+        yield _figure("Answers that a certified unit has", drawn)
+    if account.shares:
+        votes = sum(share.votes for share in account.shares) or 1
+        rows = [
+            (f"\N{HORIZONTAL ELLIPSIS}{share.peer[-8:]}", share.votes, _part(share.votes, votes))
+            for share in account.shares
+        ]
+        if len(rows) > BARS_MAX:
+            rest = sum(value for _, value, _ in rows[BARS_MAX - 1 :])
+            name = f"{len(rows) - BARS_MAX + 1:,} others"
+            rows = [*rows[: BARS_MAX - 1], (name, rest, _part(rest, votes))]
+        yield _figure("Share of the votes, by node", bars(rows, "Share of the votes, by node"))
+    yield "</div></div>"
+
+
+def _merged(rows: list[tuple[str, int, str]], noun: str) -> list[tuple[str, int, str]]:
+    if len(rows) <= BARS_MAX:
+        return rows
+    rest = sum(value for _, value, _ in rows[BARS_MAX - 1 :])
+    return [*rows[: BARS_MAX - 1], ("more", rest, count(rest, noun))]
+
+
+def _part(value: int, whole: int) -> str:
+    return f"{value:,} ({100 * value / whole:.3g} %)"
+
+
+def _figure(title: str, drawn: str) -> str:
+    return f"<figure><h3>{shown(title)}</h3>\n{drawn}\n</figure>"
+
+
+# ---- what was asked, and what it rests on --------------------------------------------------------
+
+
+def _terms(facts: Facts) -> Iterator[str]:
+    sealed = facts.examined.manifest
+    manifest, limits = sealed.manifest, sealed.manifest.limits
+    course, energy = facts.noted.course, facts.noted.energy
+    model = f"SHA-256 <code>{cid_sha256(manifest.model).hex()}</code>"
+    rows = [
+        ("a unit is certified by", shown(facts.examined.verification.rule)),
+        ("published", shown(moment(manifest.issued_ms))),
+        ("by", f"<code>{shown(peer_text(manifest.publisher))}</code>"),
+        ("job", f"<code>{sealed.job.hex()}</code>"),
+        ("model", f"{size(manifest.model_bytes)}, {model}"),
+        ("inputs", f"{count(manifest.units, 'unit')}, {size(manifest.total_bytes)}"),
+        (
+            "a unit may take",
+            f"{size(limits.memory_bytes)} of memory, {span(limits.cpu_ms / 1000)} of processor "
+            f"time, {size(limits.output_bytes)} of outputs",
+        ),
+    ]
+    again = facts.noted.retry_of
+    if again is not None:
+        told = f"{count(len(again.units), 'unit')} that it left without an answer"
+        rows.insert(4, ("retry of", f"<code>{again.job}</code>: {told}"))
+    labels = manifest.labels
+    if labels.licence:
+        rows.append(("licence", shown(labels.licence)))
+    if labels.known_subject != "other":
+        rows.append(("subject", shown(labels.known_subject)))
+    if course is not None and course.first_certified_ms is not None:
+        after = span((course.first_certified_ms - course.published_ms) / 1000)
+        rows.append(("first certificate", f"{after} after it was published"))
+    if course is not None and course.closed_ms is not None:
+        rows.append(("closed", shown(moment(course.closed_ms))))
+    if energy is not None and energy.volunteers:
+        rows.append(
+            (
+                "energy",
+                f"about {joules(energy.joules)}, as {energy.volunteers:,} of "
+                f"{count(energy.earned, 'volunteer')} say; {energy.measured:,} of them measured it",
+            )
+        )
+    yield "<h2>What was asked for</h2>"
+    yield '<table class="terms"><tbody>'
+    yield from (f'<tr><th scope="row">{name}</th><td>{value}</td></tr>' for name, value in rows)
+    yield "</tbody></table>"
+
+
+def _rests_on(facts: Facts) -> Iterator[str]:
+    found = facts.examined.verification
+    facts_told = [
+        (found.audited, "the publisher's own word: it ran them itself"),
+        (found.single, "the vote of one node"),
+        (
+            found.newcomers if found.weighs else 0,
+            "votes of newcomers alone, of whom the publisher had no record",
+        ),
+        (found.endorsed, "answers that differ in the last digits and were compared"),
+    ]
+    told = [f"<li>{count(units, 'unit')}: {why}</li>" for units, why in facts_told if units]
+    if not found.certified:
+        return
+    yield "<h2>What the results rest on</h2>"
+    yield (
+        "<p>A node first commits to its answer, sealed, and opens it when enough others have "
+        "committed as well: nobody can copy. A certificate is the set of these signed votes.</p>"
+    )
+    if told:
+        yield "<p>Of the certified units rest on</p><ul>"
+        yield from told
+        yield "</ul>"
+    if found.ringers:
+        yield (
+            f"<p>The publisher knew {count(found.ringers, 'answer')} beforehand, hidden among the "
+            "others; every certified one of them is right.</p>"
+        )
+
+
+# ---- who, and where they differed ----------------------------------------------------------------
+
+
+def _nodes(facts: Facts) -> Iterator[str]:
+    shares = facts.account.shares
+    if not shares:
+        return
+    stop = facts.examined.manifest.manifest.stop
+    headings = ["node", "votes that count", "other answers"]
+    if isinstance(stop, Confidence):
+        headings += ["checks passed before", "taken to be right in"]
+        weighed = (
+            "The more hidden checks a node had passed before by the publisher's record, the more "
+            "its vote weighs"
+        )
+        if facts.newest is not None:
+            weighed += f" (trust snapshot {facts.newest.number:,})"
+    else:
+        weighed = "In this job every node's vote weighs the same"
+    rows = []
+    for share in shares[:PEERS_MAX]:
+        row = [
+            f'<code class="peer">{shown(share.peer)}</code>',
+            f"{share.votes:,}",
+            f"{share.against:,}",
+        ]
+        if isinstance(stop, Confidence):
+            checks = passed(facts.newest, parse_peer(share.peer))
+            right = 100 * float(credibility(checks, stop.faulty_ppm))
+            row += [f"{checks:,}" if checks else "newcomer", f"{right:.6g} %"]
+        rows.append(row)
+    yield "<h2>Nodes</h2>"
+    yield f"<p>{weighed}. A node is a key: several may have one owner.</p>"
+    yield from _table(headings, rows, numbers=range(1, len(headings)))
+    if len(shares) > PEERS_MAX:
+        yield f'<p class="soft">and {len(shares) - PEERS_MAX:,} more.</p>'
+
+
+def _disputes(facts: Facts) -> Iterator[str]:
+    account = facts.account
+    yield "<h2>Disagreements</h2>"
+    if not account.disputed:
+        yield "<p>None that a certificate tells of: each certified unit has one answer.</p>"
+        return
+    yield (
+        f"<p>To {count(account.disputed, 'certified unit')} somebody gave another answer. What "
+        "decided, and who was overruled:</p>"
+    )
+    rows = [
+        [
+            f"{dispute.unit:,}",
+            f"{dispute.answers:,}",
+            "the publisher, which ran the unit itself"
+            if dispute.by_word
+            else f"{count(dispute.votes, 'vote')} against {len(dispute.against):,}",
+            " ".join(
+                f"<code>\N{HORIZONTAL ELLIPSIS}{shown(peer[-8:])}</code>"
+                for peer in dispute.against
+            ),
+        ]
+        for dispute in account.disputes
+    ]
+    yield from _table(["unit", "answers", "decided by", "overruled"], rows, numbers=(0, 1))
+    if account.disputed > len(rows):
+        yield f'<p class="soft">and {account.disputed - len(rows):,} more.</p>'
+
+
+def _failures(facts: Facts) -> Iterator[str]:
+    failed = [line for line in facts.examined.lines if line.state == "failed"]
+    if not failed:
+        return
+    rows = [
+        [f"{line.unit:,}", _name(facts, line.unit), f"<bdi>{shown(line.reason or '')}</bdi>"]
+        for line in failed[:PEERS_MAX]
+    ]
+    yield "<h2>Failed units</h2>"
+    yield "<p>These have no answer. The reasons are the publisher's word.</p>"
+    yield from _table(["unit", "input", "reason"], rows, numbers=(0,))
+    if len(failed) > len(rows):
+        yield f'<p class="soft">and {len(failed) - len(rows):,} more.</p>'
+
+
+# ---- every unit ----------------------------------------------------------------------------------
+
+
+def _units(facts: Facts) -> Iterator[str]:
+    lines = sorted(facts.examined.lines, key=lambda line: line.unit)
+    if not lines:
+        return
+    yield "<h2>Certificates</h2>"
+    yield f"<details{' open' if len(lines) <= OPEN_ROWS else ''}>"
+    yield f"<summary>{count(len(lines), 'unit')}</summary>"
+    rows = (_unit_row(facts, line) for line in lines[:ROWS_MAX])
+    headings = ["unit", "input", "state", "answer (digest)", "for", "against"]
+    yield from _table(headings, rows, numbers=(0, 4, 5))
+    if len(lines) > ROWS_MAX:
+        yield (
+            f'<p class="soft">and {len(lines) - ROWS_MAX:,} more, which stand in the evidence: '
+            "<code>certificates.jsonl</code>.</p>"
+        )
+    yield "</details>"
+
+
+def _unit_row(facts: Facts, line: UnitLine) -> list[str]:
+    answer = f"<code>{line.digest[:16]}</code>" if line.digest else ""
+    return [
+        f"{line.unit:,}",
+        _name(facts, line.unit),
+        shown(line.state),
+        answer,
+        "publisher" if line.audit is not None else f"{len(line.votes or ()):,}",
+        f"{len(line.against):,}",
+    ]
+
+
+def _name(facts: Facts, unit: int) -> str:
+    names = facts.noted.names
+    return f"<bdi>{shown(names[unit][:200])}</bdi>" if unit < len(names) else ""
+
+
+def _table(
+    headings: Sequence[str], rows: Iterable[Sequence[str]], numbers: Iterable[int]
+) -> Iterator[str]:
+    """A table of cells that are HTML already; columns in ``numbers`` stand to the right."""
+    right = frozenset(numbers)
+    marks = [' class="number"' if place in right else "" for place in range(len(headings))]
+    yield '<div class="wide"><table><thead><tr>'
+    yield "".join(f"<th{mark}>{name}</th>" for mark, name in zip(marks, headings, strict=True))
+    yield "</tr></thead><tbody>"
+    for row in rows:
+        cells = (f"<td{mark}>{cell}</td>" for mark, cell in zip(marks, row, strict=True))
+        yield f"<tr>{''.join(cells)}</tr>"
+    yield "</tbody></table></div>"
+
+
+# ---- how to check it -----------------------------------------------------------------------------
+
+
+def _verify(facts: Facts, evidence: str, first: bool) -> Iterator[str]:
+    publisher = peer_text(facts.examined.manifest.manifest.publisher)
+    yield "<h2>Verify it yourself</h2>"
+    yield (
+        "<p>Nobody has to believe this page. It carries its evidence: the signed job, the trust "
+        "snapshots, and every signed vote. With p2pfleet installed, and without any network,</p>"
+    )
+    yield f"<pre><code>p2pfleet verify PAGE.html --publisher {shown(publisher)}</code></pre>"
+    yield (
+        "<p>recomputes every certificate from it, and holds the text of this page against the "
+        "result. The outputs are not in here; whoever has the results folder adds "
+        "<code>--results DIR</code>, and each output is held against its certificate as well.</p>"
+    )
+    yield f"<p>{evidence}</p>"
+    if facts.examined.verification.signed:
+        yield (
+            "<p>The publisher signed the state and digest of every unit, the input names, the "
+            "audit counts, the times and the energy. The signature does not show who owns the "
+            "key: get the publisher's peer id from a source that you trust, since anybody can "
+            "make a whole page with fresh keys.</p>"
+        )
+        return
+    if not first:
+        yield "<p>These results are unsigned, so that command exits with code 3 at best.</p>"
+    yield (
+        "<p>That shows that these keys signed these answers for this publisher. It does not show "
+        "who they are: ask the publisher for its peer id in another way, since anybody can make a "
+        "whole page with fresh keys. Times, energy, the names of inputs and the reasons of "
+        f"failures are the publisher's notes (<code>{REPORT}</code>).</p>"
+    )

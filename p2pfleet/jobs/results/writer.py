@@ -1,0 +1,412 @@
+"""The results folder: what a job gave, and what proves it (``protocol/results.md``).
+
+manifest.json        the signed manifest
+snapshots.jsonl      the signed trust snapshots that certificates name, each once
+frames.jsonl         the signed frames that certificates rest on, each once
+certificates.jsonl   one line a decided unit
+outputs/000042.npz   the output of unit 42
+report.json          for people and scripts; written last, with the hashes of the files above
+signature.json       the publisher's signature of report.json
+retry/               the same of the job that retried what this one left without an answer
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from p2pfleet.adapters.inputs import write_outputs
+from p2pfleet.adapters.store.durable_file import replace_file
+from p2pfleet.core.errors import Malformed, P2pfleetError
+from p2pfleet.core.model.ids import (
+    Digest,
+    FrameHash,
+    JobId,
+    PeerId,
+    cid_from_sha256,
+    parse_peer,
+    peer_text,
+    sha256,
+)
+from p2pfleet.core.model.network import NetworkParameters
+from p2pfleet.core.wire.codec import decode, encode
+from p2pfleet.core.wire.messages import (
+    Certificate,
+    Endorse,
+    Entry,
+    Frame,
+    Manifest,
+    OpenRingers,
+    Reveal,
+    Sealed,
+    VoteRef,
+    frame_hash,
+)
+from p2pfleet.core.wire.names import MAX_FRAME_BYTES
+from p2pfleet.jobs.results.basis import tally_of
+from p2pfleet.jobs.results.summary import course_at, opened
+from p2pfleet.ports import Packs, Store, StoredJob
+from p2pfleet.runtime.basis import basis_view
+from p2pfleet.runtime.crypto.private_jobs import KEY_BYTES, JobLock
+from p2pfleet.runtime.crypto.signing import Signer
+
+MANIFEST = "manifest.json"
+SNAPSHOTS = "snapshots.jsonl"
+FRAMES = "frames.jsonl"
+CERTIFICATES = "certificates.jsonl"
+REPORT = "report.json"
+SIGNATURE = "signature.json"
+RETRY = "retry"
+HASHED = (MANIFEST, SNAPSHOTS, FRAMES, CERTIFICATES)
+"""The files whose hashes stand in the report."""
+UNSIGNED_FORMAT = 1
+"""The version of a folder without a signature, and of one whose report names no version."""
+FORMAT = 2
+
+Progress = Callable[[int, int], None]
+
+
+class SealedText(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A sealed body in JSON: base64 of body and signature, the signer's peer id."""
+
+    body: str
+    signer: str
+    signature: str
+
+    @classmethod
+    def of(cls, sealed: Sealed) -> SealedText:
+        return cls(
+            base64.b64encode(sealed.body).decode(),
+            peer_text(sealed.signer),
+            base64.b64encode(sealed.signature).decode(),
+        )
+
+    def sealed(self) -> Sealed:
+        """Back again. Raises :class:`Malformed`."""
+        try:
+            body = base64.b64decode(self.body, validate=True)
+            signature = base64.b64decode(self.signature, validate=True)
+        except ValueError as error:
+            raise Malformed("not base64") from error
+        sealed = Sealed(body, parse_peer(self.signer), signature)
+        if SealedText.of(sealed) != self:
+            raise Malformed("not the one way to write it")
+        return sealed
+
+
+class SignatureText(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The content of signature.json; msgspec writes the bytes as base64."""
+
+    signature: bytes
+
+
+class FrameLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One line of frames.jsonl: a sealed frame and its hash (hexadecimal)."""
+
+    hash: str
+    frame: SealedText
+
+    @classmethod
+    def of(cls, sealed: Sealed) -> FrameLine:
+        return cls(sealed.hash.hex(), SealedText.of(sealed))
+
+
+class SnapshotLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One line of snapshots.jsonl: a sealed trust snapshot and its hash (hexadecimal)."""
+
+    hash: str
+    snapshot: SealedText
+
+    @classmethod
+    def of(cls, sealed: Sealed) -> SnapshotLine:
+        return cls(sealed.hash.hex(), SealedText.of(sealed))
+
+
+class Pointer(NamedTuple):
+    """A :class:`VoteRef` in JSON: ``[frame hash (hexadecimal), index, item]``."""
+
+    frame: str
+    entry: int
+    item: int
+
+    @classmethod
+    def of(cls, ref: VoteRef) -> Pointer:
+        return cls(ref.frame.hex(), ref.index, ref.item)
+
+    def ref(self) -> VoteRef:
+        """Back again, bounds not checked yet. Raises :class:`Malformed`."""
+        return VoteRef(FrameHash(_from_hex(self.frame)), self.entry, self.item)
+
+
+class UnitLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """One line of certificates.jsonl. ``state``: certified, settled, contested or failed.
+
+    A certificate stands in ``digest`` (hexadecimal), ``snapshot`` (likewise, where there is one),
+    ``votes``, ``against`` and ``audit``; a failed unit has a ``reason``. Of a private job's settled
+    unit, ``key`` (likewise) encrypts the output to the bytes that were voted for.
+    """
+
+    unit: int
+    state: str
+    digest: str | None = None
+    snapshot: str | None = None
+    votes: tuple[Pointer, ...] | None = None
+    against: tuple[Pointer, ...] = ()
+    audit: Pointer | None = None
+    reason: str | None = None
+    key: str | None = None
+
+    @classmethod
+    def of(cls, state: str, certificate: Certificate, key: str | None = None) -> UnitLine:
+        return cls(
+            unit=certificate.unit,
+            state=state,
+            digest=certificate.digest.hex(),
+            snapshot=None if certificate.snapshot is None else certificate.snapshot.hex(),
+            votes=tuple(map(Pointer.of, certificate.votes)),
+            against=tuple(map(Pointer.of, certificate.against)),
+            audit=None if certificate.audit is None else Pointer.of(certificate.audit),
+            key=key,
+        )
+
+    def output_key(self) -> bytes:
+        """What ``key``, which is there, stands for. Raises :class:`Malformed`."""
+        key = _from_hex(self.key or "")
+        if len(key) != KEY_BYTES:
+            raise Malformed("not 32 bytes long")
+        return key
+
+    def certificate(self, job: JobId) -> Certificate | None:
+        """The certificate that this line carries, if any. Raises :class:`Malformed`."""
+        if self.digest is None or self.votes is None:
+            return None
+        made = Certificate(
+            job,
+            self.unit,
+            Digest(_from_hex(self.digest)),
+            None if self.snapshot is None else Digest(_from_hex(self.snapshot)),
+            tuple(vote.ref() for vote in self.votes),
+            tuple(vote.ref() for vote in self.against),
+            None if self.audit is None else self.audit.ref(),
+        )
+        # From a file as from the network: every bound is checked again.
+        try:
+            raw = encode(made)
+        except OverflowError as error:
+            raise Malformed("a number in it is too large") from error
+        found: Certificate = decode(raw, Certificate, MAX_FRAME_BYTES)
+        return found
+
+
+class NetworkText(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The normative parameters of a network in ``report.json``; the owner as a peer id."""
+
+    name: str
+    testnet: bool
+    owner: str | None
+    puzzle_bits: int
+    votes_a_subnet: int
+
+    @classmethod
+    def of(cls, network: NetworkParameters) -> NetworkText:
+        owner = None if network.owner is None else peer_text(network.owner)
+        return cls(
+            network.name, network.testnet, owner, network.puzzle_bits, network.votes_a_subnet
+        )
+
+    def parameters(self) -> NetworkParameters:
+        """Back again. Raises :class:`Malformed`."""
+        owner = None if self.owner is None else parse_peer(self.owner)
+        made = NetworkParameters(
+            self.name, self.testnet, owner, self.puzzle_bits, self.votes_a_subnet
+        )
+        try:
+            raw = encode(made)
+        except OverflowError as error:
+            raise Malformed("a number in it is too large") from error
+        found: NetworkParameters = decode(raw, NetworkParameters, MAX_FRAME_BYTES)
+        return found
+
+
+def _from_hex(text: str) -> bytes:
+    """What lower-case hexadecimal digits stand for. Raises :class:`Malformed`."""
+    try:
+        value = bytes.fromhex(text)
+    except ValueError as error:
+        raise Malformed("not hexadecimal") from error
+    if value.hex() != text:
+        raise Malformed("not the one way to write it")
+    return value
+
+
+# ---- writing ---------------------------------------------------------------------------------
+
+
+def write_results(
+    folder: Path,
+    *,
+    stored: StoredJob,
+    names: tuple[str, ...],
+    view: Mapping[str, Any],
+    network: NetworkParameters,
+    store: Store,
+    packs: Packs,
+    lock: JobLock | None = None,
+    delegate: PeerId | None = None,
+    progress: Progress | None = None,
+    outputs: bool = True,
+    retry_of: Mapping[str, Any] | None = None,
+    signer: Signer | None = None,
+    retry_report: str | None = None,
+) -> dict[str, Any]:
+    """Write everything that is decided so far into ``folder``; returns the report.
+
+    ``lock`` is that of a private job: outputs are written as they were before they were encrypted;
+    ``delegate`` is who gave out its keys besides.
+    ``network`` are the parameters of the job's network, which a verifier needs for the puzzle. Not
+    ``outputs``: only what proves them, for a page that reports the job. ``retry_of`` tells which
+    ``units`` of which ``job`` these are. ``signer`` is the publisher's key; without it the folder
+    is unsigned. ``retry_report`` is the SHA-256 of the report in ``retry/``, which the signature
+    then covers. May be called again later: files are replaced one by one, each atomically. Raises
+    :class:`P2pfleetError` when the folder cannot be written or an output is damaged.
+    """
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise P2pfleetError(
+            f"The folder {folder} cannot be made: {error.strerror or error}.",
+            "Choose another --output.",
+        ) from error
+    # Frames after the ledger: a certificate is never saved before the frames that it rests on.
+    rows = store.units(stored.job)
+    frames = {frame_hash(sealed): sealed for sealed in store.job_frames(stored.job)}
+    lines: list[UnitLine] = []
+    certificates: list[Certificate] = []
+    for number, (unit, state, detail) in enumerate(rows):
+        if state == "failed":
+            lines.append(UnitLine(unit, state, reason=detail.decode(errors="replace")))
+        elif detail:
+            certificate: Certificate = decode(detail, Certificate, MAX_FRAME_BYTES)
+            key = None
+            if state == "settled" and outputs:
+                data = _output(packs, unit, certificate.digest)
+                if lock is not None:
+                    opener = lock.unit(unit)
+                    data, key = opener.open("output", data), opener.output_key.hex()
+                write_outputs(folder, unit, data)
+            certificates.append(certificate)
+            lines.append(UnitLine.of(state, certificate, key))
+        if progress is not None:
+            progress(number + 1, len(rows))
+    wanted = _frames_behind(certificates, frames)
+    wanted.update(_opened_ringers(frames, stored.manifest))
+    named = {certificate.snapshot for certificate in certificates}
+    snapshots = {one.hash: one for one in store.snapshots(stored.job) if one.hash in named}
+    texts = {
+        MANIFEST: msgspec.json.encode(SealedText.of(stored.manifest)) + b"\n",
+        SNAPSHOTS: _json_lines(map(SnapshotLine.of, snapshots.values())),
+        FRAMES: _json_lines(FrameLine.of(frames[name]) for name in frames if name in wanted),
+        CERTIFICATES: _json_lines(lines),
+    }
+    # A running job may have settled more units since ``view`` was taken.
+    settled = sum(line.state == "settled" for line in lines)
+    manifest: Manifest = decode(stored.manifest.body, Manifest, MAX_FRAME_BYTES)
+    report = {
+        "format": UNSIGNED_FORMAT if signer is None else FORMAT,
+        "job": dict(view),
+        "basis": basis_view(manifest, tally_of(view.get("basis")), settled),
+        "network": msgspec.to_builtins(NetworkText.of(network)),
+        "course": course_at(store, stored, map(opened, frames.values())),
+        "retry_of": retry_of,
+        "retry_report": retry_report,
+        "unit_names": list(names),
+        "files": {name: sha256(text).hex() for name, text in texts.items()},
+        "certificates_without_keys": None if lock is None else sha256(keyless(lines)).hex(),
+        "keys_given": None if lock is None else _readers(store, stored.job),
+        "key_delegate": None if delegate is None else _delegated(store, stored.job, delegate),
+    }
+    data = json.dumps(report, indent=1).encode() + b"\n"
+    if signer is not None:
+        texts[SIGNATURE] = _json_lines([SignatureText(signer.sign_results(stored.job, data))])
+    for name, text in texts.items():
+        replace_file(folder / name, text)
+    replace_file(folder / REPORT, data)
+    return report
+
+
+def keyless(lines: Iterable[UnitLine]) -> bytes:
+    """Return certificates.jsonl without a private job's output keys, as an HTML report has it."""
+    return _json_lines(msgspec.structs.replace(line, key=None) for line in lines)
+
+
+def _output(packs: Packs, unit: int, digest: Digest) -> bytes:
+    try:
+        return packs.read(cid_from_sha256(digest))
+    except KeyError as error:
+        raise P2pfleetError(
+            f"The output of unit {unit} is not kept here any more: the job's results were fetched "
+            "before, and have made room for other jobs since.",
+            "They lie where they were written then, and 'p2pfleet job report' still proves them.",
+        ) from error
+
+
+def _readers(store: Store, job: JobId) -> dict[str, list[int]]:
+    """By peer, the units of a private job whose keys it was given."""
+    readers: dict[str, list[int]] = {}
+    for row in store.keys_given(job):
+        readers.setdefault(peer_text(row.peer), []).append(row.unit)
+    return readers
+
+
+def _delegated(store: Store, job: JobId, delegate: PeerId) -> dict[str, str]:
+    """Whether ``keys_given`` has all to whom the delegate gave keys."""
+    saved = store.delegation(job)
+    complete = saved is not None and saved.listed
+    return {"peer": peer_text(delegate), "keys_given": "complete" if complete else "missing"}
+
+
+def _json_lines(values: Iterable[msgspec.Struct]) -> bytes:
+    return b"".join(msgspec.json.encode(value) + b"\n" for value in values)
+
+
+def _frames_behind(
+    certificates: Iterable[Certificate], frames: Mapping[FrameHash, Sealed]
+) -> set[FrameHash]:
+    """The frames that a verifier of these certificates needs: those with votes, endorsements and
+    the publisher's words, and through them those with reveals and commitments."""
+    bodies: dict[FrameHash, Frame] = {}
+    wanted: set[FrameHash] = set()
+
+    def at(ref: VoteRef) -> Entry | None:
+        wanted.add(ref.frame)
+        if ref.frame not in frames:
+            return None
+        body = bodies.get(ref.frame)
+        if body is None:
+            body = bodies[ref.frame] = decode(frames[ref.frame].body, Frame, MAX_FRAME_BYTES)
+        return body.entries[ref.index] if ref.index < len(body.entries) else None
+
+    for certificate in certificates:
+        for ref in (*certificate.votes, *certificate.against):
+            entry = at(ref)
+            if isinstance(entry, Endorse):
+                entry = at(entry.own)
+            if isinstance(entry, Reveal):
+                wanted.add(entry.commit)
+        if certificate.audit is not None:
+            wanted.add(certificate.audit.frame)
+    return wanted
+
+
+def _opened_ringers(frames: Mapping[FrameHash, Sealed], manifest: Sealed) -> Iterator[FrameHash]:
+    """The publisher's frames that open the job's ringers."""
+    for name, sealed in frames.items():
+        if sealed.signer == manifest.signer:
+            body: Frame = decode(sealed.body, Frame, MAX_FRAME_BYTES)
+            if any(isinstance(entry, OpenRingers) for entry in body.entries):
+                yield name

@@ -1,0 +1,136 @@
+"""What a job would take, before it is published: estimates, each with what it rests on.
+
+The first unit has run here. That all units are like it, that volunteers are as fast as this machine
+and that those who are connected now stay: these are guesses, and are called so.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from p2pfleet.core.model.job import FixedQuorum
+from p2pfleet.core.model.metering import MeterConfig
+from p2pfleet.core.rules import certificate
+from p2pfleet.core.rules.custody import COPIES
+from p2pfleet.core.rules.metering import cpu_w
+from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.jobs.submit.sizing import COST_MS
+from p2pfleet.ports import Execution
+
+J_A_KWH = 3_600_000
+SETTLED_A_SECOND = 30
+"""So many units a second one publisher settles at most, roughly (``protocol/shards.md``)."""
+
+
+class Network(msgspec.Struct, frozen=True):
+    """What a publisher sees of the network now.
+
+    ``slots`` are how many units each volunteer runs at once, ``publishers`` how many others have
+    open jobs. ``checks`` are those of a middling peer in the publisher's trust snapshot, ``None``
+    without one. ``cpu_w`` is what a busy thread takes, ``told`` whether this machine's owner said
+    so.
+    """
+
+    slots: tuple[int, ...]
+    publishers: int
+    checks: int | None
+    cpu_w: float
+    told: bool
+
+    @classmethod
+    def of(cls, node: Node, model_class: str, meter: MeterConfig) -> Network:
+        """As the running ``node`` sees it."""
+        records = node.membership.records
+        others = {job.manifest.publisher for job in node.jobs.values() if not job.own}
+        snapshot = node.snapshot_for(model_class)
+        checks = [] if snapshot is None else [one.checks for one in snapshot.snapshot.records]
+        return cls(
+            tuple(max(1, records[peer].slots) for peer in node.membership.volunteers()),
+            len(others),
+            _middle(checks) if snapshot is not None else None,
+            cpu_w(meter, os.cpu_count() or 1),
+            meter.full_w is not None,
+        )
+
+
+def estimate(manifest: Manifest, first: Execution, network: Network) -> dict[str, Any]:
+    """What the job would take, if every unit is like the ``first``, which has run here.
+
+    ``executions`` by volunteers, ``replicas`` of them a unit, with ``cpu_hours`` in all;
+    ``transfer_bytes`` over the network; ``energy_kwh``; ``seconds`` until it is over, ``None`` if
+    no volunteer is here. ``rests_on`` says of each what it rests on.
+    """
+    stop, checks = manifest.stop, network.checks
+    trusting = checks is not None and not isinstance(stop, FixedQuorum)
+    replicas = certificate.missing(stop, (), (), checks or 0, trusting)
+    replicas = min(replicas, stop.replicas_max)
+    wanted = manifest.units * replicas
+    budget = manifest.effort.budget
+    executions = wanted if budget is None else min(budget, wanted)
+    # A model runs on one thread, so its processor time is what a unit takes on an idle machine.
+    unit_s = max(1, first.cpu_ms) / 1000
+    volunteers, slots = len(network.slots), sum(network.slots)
+    moved = _moved(manifest, len(first.outputs), executions, volunteers)
+    seconds = None
+    if slots:
+        turns = -(-executions // slots)
+        seconds = turns * (unit_s + COST_MS / 1000) * (1 + network.publishers)
+        seconds = max(seconds, manifest.units / SETTLED_A_SECOND)
+    return {
+        "units": manifest.units,
+        "unit_seconds": unit_s,
+        "replicas": replicas,
+        "executions": executions,
+        "cpu_hours": _digits(executions * unit_s / 3600),
+        "transfer_bytes": round(_digits(moved)),
+        "energy_kwh": _digits(executions * unit_s * network.cpu_w / J_A_KWH),
+        "seconds": None if seconds is None else _digits(seconds),
+        "volunteers": volunteers,
+        "rests_on": _reasons(manifest, network, wanted > executions),
+    }
+
+
+def _moved(manifest: Manifest, output: int, executions: int, volunteers: int) -> float:
+    """Bytes: inputs to whoever runs a unit, the model to every volunteer, outputs to the publisher;
+    and the copies of all that volunteers keep for it."""
+    share = executions / manifest.units
+    outputs = manifest.units * output
+    kept = min(COPIES, volunteers) * (manifest.total_bytes + outputs)
+    return share * manifest.total_bytes + max(1, volunteers) * manifest.model_bytes + outputs + kept
+
+
+def _reasons(manifest: Manifest, network: Network, short: bool) -> dict[str, str]:
+    volunteers, slots = len(network.slots), sum(network.slots)
+    who = "as the owner of this machine says" if network.told else "a guess"
+    known = ""
+    if network.checks is not None and not isinstance(manifest.stop, FixedQuorum):
+        known = ", as well known as those of your earlier jobs"
+    busy = f", shared with {network.publishers} other publishers" if network.publishers else ""
+    here = (
+        f"{volunteers} volunteers that are connected now, {slots} units at once{busy}; with what "
+        "it costs to hand units out and to settle them"
+    )
+    return {
+        "unit_seconds": "processor time of the first unit, which ran here; others may take longer",
+        "replicas": f"as many as decide a unit if all agree{known}; more where answers differ",
+        "cpu_hours": "the budget, which is less than all units take"
+        if short
+        else "every unit like the first, every volunteer as fast as this machine",
+        "transfer_bytes": "inputs, model, outputs like the first unit's, and copies that are kept",
+        "energy_kwh": f"{network.cpu_w:g} W for a busy thread, {who}",
+        "seconds": here if slots else "no volunteer is connected now",
+    }
+
+
+def _digits(value: float) -> float:
+    """Two of them: more would say what nobody knows."""
+    return float(f"{value:.2g}")
+
+
+def _middle(checks: Sequence[int]) -> int:
+    return sorted(checks)[len(checks) // 2] if checks else 0

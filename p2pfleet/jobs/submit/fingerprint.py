@@ -1,0 +1,56 @@
+"""Whether a job is asked for that is under way already: equal model, inputs and terms."""
+
+from __future__ import annotations
+
+import hashlib
+
+import msgspec
+
+from p2pfleet.core.model.ids import Cid, JobId, sha256
+from p2pfleet.jobs.submit.submission import SubmitRequest
+
+_NO_TERMS = ("model", "inputs", "resume")
+
+
+class SameJob(Exception):
+    """``job`` is what was asked for, and not finished."""
+
+    def __init__(self, job: JobId) -> None:
+        super().__init__(job.hex())
+        self.job = job
+
+
+class Fingerprint:
+    """What makes two requests the same: every input's name and tensors in their order, the model's
+    bytes, and each of the terms. Where the files lie does not matter, nor how they are written."""
+
+    def __init__(self) -> None:
+        self._inputs = hashlib.sha256()
+
+    def add(self, name: str, bundle: bytes) -> None:
+        """The next input."""
+        self._inputs.update(sha256(name.encode(errors="surrogatepass")) + sha256(bundle))
+
+    @property
+    def inputs(self) -> str:
+        """What stands for all inputs, in hexadecimal."""
+        return self._inputs.hexdigest()
+
+    def of(self, request: SubmitRequest, model: Cid) -> str:
+        """The fingerprint, in hexadecimal."""
+        return self._hashed(request, model, "exact" if request.exact else "tolerance")
+
+    def legacy(self, request: SubmitRequest, model: Cid) -> str:
+        """The fingerprint that the same command had while exact comparison was the default.
+
+        Jobs stored with it are still resumed. No new job has it, so a new ``--exact`` job is not
+        taken for one with the default terms.
+        """
+        return self._hashed(request, model, bool(request.tolerance))
+
+    def _hashed(self, request: SubmitRequest, model: Cid, tolerance: str | bool) -> str:
+        terms = {**msgspec.to_builtins(request), "tolerance": tolerance}
+        for name in _NO_TERMS:
+            del terms[name]
+        told = msgspec.json.encode(terms, order="sorted")
+        return sha256(sha256(told) + model + self._inputs.digest()).hex()

@@ -1,0 +1,294 @@
+"""From the options of ``submit`` to the fields of a request, checked before anything starts."""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+from collections.abc import Sequence
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.comparison import (
+    ABSOLUTE_UNIT,
+    MAX_ABSOLUTE,
+    MAX_RELATIVE,
+    RELATIVE_UNIT,
+)
+from p2pfleet.core.model.job import NORMAL, PRIORITIES
+from p2pfleet.core.model.labels import OTHER, PURPOSE_MAX, Labels
+from p2pfleet.jobs.submit.effort import deadline_at
+from p2pfleet.jobs.submit.input_files import check_file, input_files
+
+MAX_MODEL_BYTES = 2 * 2**30
+MAX_NAME_CHARS = 64
+INPUTS_NAMED = 10_000
+MAX_OUTPUT_CHARS = 256
+HEADROOM = 2
+"""Other machines may be so many times slower than this one before a unit meets its time limit."""
+_NUMBER = r"([0-9]{1,20}(?:\.[0-9]{0,20})?(?:[eE][+-]?[0-9]{1,3})?)"
+_TOLERANCE_TEXT = re.compile(rf"(.+)={_NUMBER},{_NUMBER}", re.ASCII)
+_PEER_TEXT = re.compile(r"12D3Koo[1-9A-HJ-NP-Za-km-z]{45}")
+_SPLIT_TEXT = re.compile(r"[0-9]{1,2}(:[1-9][0-9]{0,11})?", re.ASCII)
+
+
+def make_request(
+    model: Path,
+    inputs: Sequence[Path],
+    *,
+    name: str | None = None,
+    split: str | None = None,
+    quorum: int | None = None,
+    confidence: float | None = None,
+    assume_faulty: float | None = None,
+    replicas_max: int | None = None,
+    exact: bool = False,
+    tolerances: Sequence[str] = (),
+    model_class: str = "any",
+    purpose: str = "",
+    licence: str = "",
+    subject: str = OTHER,
+    private: bool = False,
+    volunteers: str | None = None,
+    key_delegate: str | None = None,
+    priority: str = PRIORITIES[NORMAL],
+    deadline: str | None = None,
+    unit_seconds: float | None = None,
+    **limits: Any,
+) -> dict[str, Any]:
+    """The fields of a SubmitRequest, as far as they can be checked before anything is started.
+
+    Raises :class:`P2pfleetError` for a file that is missing, empty, too large or no file, and for
+    terms that cannot be met.
+    """
+    check_file(model, "the model")
+    if model.stat().st_size > MAX_MODEL_BYTES:
+        raise P2pfleetError(
+            f"the model {model} has more than 2 GiB, where a single ONNX file ends.",
+            "Publish a smaller model.",
+            ExitCode.USAGE,
+        )
+    if split is not None and not _SPLIT_TEXT.fullmatch(split):
+        raise P2pfleetError(
+            f"{split[:80]!r} is no split.",
+            "Write AXIS or AXIS:SIZE, as in --split 0:50 for units of 50 rows.",
+            ExitCode.USAGE,
+        )
+    if unit_seconds is not None and ":" in (split or ""):
+        raise P2pfleetError(
+            f"--split {split} says how large a unit is, and --unit-seconds how long it takes.",
+            "Leave one of them out, or give --split the axis alone.",
+            ExitCode.USAGE,
+        )
+    if "cpu_s" in limits:  # else it is checked with the default, before anything is run
+        check_seconds(unit_seconds, limits["cpu_s"])
+    if deadline is not None:
+        deadline_at(deadline, round(time.time() * 1000))
+    _check_stop(quorum, confidence, assume_faulty, replicas_max)
+    if exact and tolerances:
+        raise P2pfleetError(
+            "--exact and --tolerance are two ways to compare outputs.",
+            "Give one of them.",
+            ExitCode.USAGE,
+        )
+    if not 1 <= len(model_class) <= MAX_NAME_CHARS or not model_class.isprintable():
+        raise P2pfleetError(
+            f"{model_class[:80]!r} is no name for a class of models.",
+            f"Give 1 to {MAX_NAME_CHARS} printable characters.",
+            ExitCode.USAGE,
+        )
+    _check_labels(purpose, licence)
+    for key, value in (
+        *limits.items(),
+        ("confidence", confidence),
+        ("assume-faulty", assume_faulty),
+        ("unit-seconds", unit_seconds),
+    ):
+        if value is not None and not math.isfinite(value):
+            option = "window" if key == "window_s" else key.replace("_", "-")
+            raise P2pfleetError(
+                f"--{option} {value} is no number to reckon with.",
+                "See 'p2pfleet submit --help'.",
+                ExitCode.USAGE,
+            )
+    files = input_files(inputs)
+    return {
+        "model": str(model.absolute()),
+        # The names of very many would not fit through a node's control socket: it looks itself.
+        "inputs": [
+            str(one.absolute()) for one in (files if len(files) <= INPUTS_NAMED else inputs)
+        ],
+        "name": _job_name(name, model),
+        "quorum": quorum,
+        "confidence": confidence,
+        "assume_faulty": assume_faulty,
+        "replicas_max": replicas_max,
+        # Omitted by default: a node of an earlier release accepts only true or false.
+        **({"tolerance": not exact} if exact or tolerances else {}),
+        "tolerances": [parse_tolerance(text) for text in tolerances if text],
+        "model_class": model_class,
+        "purpose": purpose,
+        "subject": subject,
+        "licence": licence,
+        "split": split,
+        "private": private,
+        "volunteers": [] if volunteers is None else parse_volunteers(volunteers),
+        "key_delegate": key_delegate,
+        "priority": priority,
+        "deadline": deadline,
+        "unit_seconds": unit_seconds,
+        **limits,
+    }
+
+
+def check_seconds(unit_seconds: float | None, cpu_s: float) -> None:
+    """Raise :class:`P2pfleetError` if units of that length would meet their time limit."""
+    if unit_seconds is None:
+        return
+    if not 0.01 <= unit_seconds <= cpu_s / HEADROOM:
+        raise P2pfleetError(
+            f"Units of {unit_seconds:g} s do not go with a limit of {cpu_s:g} s: another machine "
+            f"may be {HEADROOM} times slower.",
+            f"Give --unit-seconds a number from 0.01 to {cpu_s / HEADROOM:g}, or raise --cpu-s.",
+            ExitCode.USAGE,
+        )
+
+
+def alone_tolerances(arguments: Sequence[str]) -> list[str]:
+    """The command line with a value, if an empty one, for every ``--tolerance`` that stands alone.
+
+    What follows one is its value only if it looks like NAME=ABS,REL: else it is a model or an
+    input.
+    """
+    found: list[str] = []
+    for index, argument in enumerate(arguments):
+        if argument == "--":
+            return [*found, *arguments[index:]]
+        found.append(argument)
+        following = arguments[index + 1] if index + 1 < len(arguments) else ""
+        if argument == "--tolerance" and not _TOLERANCE_TEXT.fullmatch(following):
+            found[-1] = "--tolerance="
+    return found
+
+
+def parse_tolerance(text: str) -> list[Any]:
+    """NAME=ABS,REL as [name, absolute in 1e-12, relative in 1e-9].
+
+    Raises :class:`P2pfleetError` if it is none, too fine to be told, or too wide to mean anything.
+    """
+    match = _TOLERANCE_TEXT.fullmatch(text)
+    if match is None or not 1 <= len(match[1]) <= MAX_OUTPUT_CHARS:
+        raise P2pfleetError(
+            f"{text[:80]!r} is no tolerance.",
+            "Write NAME=ABS,REL as in --tolerance y=1e-6,1e-4, or --tolerance alone.",
+            ExitCode.USAGE,
+        )
+    parts = []
+    for number, unit, most in (
+        (match[2], ABSOLUTE_UNIT, MAX_ABSOLUTE),
+        (match[3], RELATIVE_UNIT, MAX_RELATIVE),
+    ):
+        value = Decimal(number) * unit
+        if value > most or value != value.to_integral_value():
+            raise P2pfleetError(
+                f"{number} cannot be the tolerance of {match[1]!r}.",
+                "ABS is at most 1e-3, in steps of 1e-12; REL at most 1e-2, in steps of 1e-9.",
+                ExitCode.USAGE,
+            )
+        parts.append(int(value))
+    return [match[1], *parts]
+
+
+def parse_volunteers(text: str) -> list[str]:
+    """Peer ids, separated by commas, or one a line of a file (what follows a # is for people).
+
+    Raises :class:`P2pfleetError` if it is neither.
+    """
+    named = [part.strip() for part in text.split(",")]
+    if not all(map(_PEER_TEXT.fullmatch, named)):
+        path = Path(text)
+        check_file(path, "the list of volunteers")
+        try:
+            lines = path.read_text("utf-8").splitlines()
+        except (OSError, UnicodeDecodeError) as error:
+            raise P2pfleetError(
+                f"the list of volunteers {path} cannot be read: {error}.",
+                "Write one peer id a line.",
+                ExitCode.USAGE,
+            ) from error
+        named = [part for line in lines if (part := line.partition("#")[0].strip())]
+    for part in named:
+        if not _PEER_TEXT.fullmatch(part):
+            raise P2pfleetError(
+                f"--volunteers names {part[:80]!r}, which is no peer id.",
+                "Write them as `p2pfleet peers` shows them.",
+                ExitCode.USAGE,
+            )
+    if not named:
+        raise P2pfleetError(
+            "--volunteers names nobody.",
+            "Name at least as many as have to agree on a unit.",
+            ExitCode.USAGE,
+        )
+    return named
+
+
+def _check_stop(
+    quorum: int | None,
+    confidence: float | None,
+    assume_faulty: float | None,
+    replicas_max: int | None,
+) -> None:
+    if quorum is not None and confidence is not None:
+        raise P2pfleetError(
+            "--confidence and --quorum are two ways to decide a unit.",
+            "Give one of them.",
+            ExitCode.USAGE,
+        )
+    if assume_faulty is not None and confidence is None:
+        raise P2pfleetError(
+            "--assume-faulty says nothing without --confidence.", "Give both.", ExitCode.USAGE
+        )
+    needed = 1 if confidence is not None else 2 if quorum is None else quorum
+    if replicas_max is not None and replicas_max < needed:
+        raise P2pfleetError(
+            f"{replicas_max} replicas at most cannot give a quorum of {needed}.",
+            "Raise --replicas-max or lower --quorum.",
+            ExitCode.USAGE,
+        )
+
+
+def _check_labels(purpose: str, licence: str) -> None:
+    try:
+        msgspec.convert((purpose, OTHER, ""), Labels)
+    except msgspec.ValidationError as error:
+        raise P2pfleetError(
+            f"{purpose[:80]!a} cannot be what a job is for.",
+            f"Say it in one line of {PURPOSE_MAX} characters at most.",
+            ExitCode.USAGE,
+        ) from error
+    try:
+        msgspec.convert(("", OTHER, licence), Labels)
+    except msgspec.ValidationError as error:
+        raise P2pfleetError(
+            f"{licence[:80]!a} is no SPDX licence expression.",
+            "Write one as in --licence CC-BY-4.0 or --licence 'MIT OR Apache-2.0'.",
+            ExitCode.USAGE,
+        ) from error
+
+
+def _job_name(name: str | None, model: Path) -> str:
+    if name is None:
+        kept = "".join(char if char.isprintable() else "_" for char in model.stem)
+        return kept[:MAX_NAME_CHARS] or "job"
+    if not 1 <= len(name) <= MAX_NAME_CHARS or not name.isprintable():
+        raise P2pfleetError(
+            f"{name[:80]!r} is no name for a job.",
+            f"Give 1 to {MAX_NAME_CHARS} printable characters.",
+            ExitCode.USAGE,
+        )
+    return name

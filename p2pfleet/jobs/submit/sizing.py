@@ -1,0 +1,130 @@
+"""Units of a wanted length: how many rows of an input one takes, found by running some.
+
+The largest file is cut into ever larger first units, each of which runs in the publisher's own
+sandbox, until one takes about as long as is wanted, the file ends, or a limit of the job is met. So
+whatever is chosen has run here once, with its memory and its output. What counts is processor time:
+a model runs on one thread, and other programs may keep it waiting.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import trio
+
+from p2pfleet.adapters.inputs import Split, parse_split, units_from_files
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.wire.tensors import decode_bundle
+from p2pfleet.jobs.submit.input_files import input_files
+from p2pfleet.jobs.submit.ringers import Bench
+from p2pfleet.jobs.submit.submission import SubmitRequest
+from p2pfleet.jobs.submit.trial import cannot_run
+from p2pfleet.ports import ExecutionFault, ModelSignature
+
+GROWTH = 8
+NEAR_ENOUGH, NEAR_REFUSED = 0.75, 1.5
+COST_MS, MANY = 30, 1_000
+"""What a unit costs each volunteer beside being run (``protocol/shards.md``), and from how many
+units on that is worth a word."""
+
+
+class Sized(msgspec.Struct, frozen=True):
+    """The ``split`` that was chosen, and a ``note`` on it for the publisher."""
+
+    split: str
+    note: str
+
+
+def measures(request: SubmitRequest) -> bool:
+    """Whether the size of units is to be found out: a size that is given, or was found before,
+    stays."""
+    return request.unit_seconds is not None and ":" not in (request.split or "")
+
+
+def small_units(request: SubmitRequest, units: int, cpu_ms: int) -> tuple[str, ...]:
+    """A note for whoever cuts inputs into many units that take next to no time."""
+    if request.split is None or request.unit_seconds is not None:
+        return ()
+    if units < MANY or cpu_ms >= COST_MS:
+        return ()
+    return (
+        f"a unit takes {max(1, cpu_ms)} ms here, less than it costs volunteers to claim and to "
+        "answer: --unit-seconds 5 makes fewer, larger ones",
+    )
+
+
+async def sized(request: SubmitRequest, bench: Bench, signature: ModelSignature) -> Sized:
+    """How to split the inputs of a request that names the seconds a unit should take.
+
+    ``bench`` has a child that runs the model; afterwards it has a new one. Raises
+    :class:`P2pfleetError` if the inputs cannot be split there, or not even the smallest unit runs.
+    """
+    assert request.unit_seconds is not None
+    axis = 0 if request.split is None else parse_split(request.split).axis
+    free = [spec for spec in signature.inputs if axis < len(spec.shape)]
+    lengths = {spec.shape[axis] for spec in free}
+    if len(lengths) == 1 and None not in lengths:
+        (length,) = lengths
+        return Sized(f"{axis}:{length}", f"units of {length} along axis {axis}: the model takes "
+                     "no other number")  # fmt: skip
+    names = frozenset(spec.name for spec in free if spec.shape[axis] is None)
+    if not names:
+        raise P2pfleetError(
+            f"The model leaves axis {axis} of no input free, so units have the size that it has.",
+            "Leave --unit-seconds out, or name another axis with --split.",
+            ExitCode.USAGE,
+        )
+    files = await trio.to_thread.run_sync(input_files, map(Path, request.inputs))
+    largest = max(files, key=lambda path: path.stat().st_size)
+
+    def first_unit(size: int) -> tuple[bytes, int]:
+        """The first unit of the largest file, and how many rows it has."""
+        _, bundle = next(iter(units_from_files([largest], signature, Split(axis, size))))
+        tensors = decode_bundle(bundle, len(bundle))
+        return bundle, next(one.shape[axis] for one in tensors if one.name in names)
+
+    wanted_ms = request.unit_seconds * 1000
+    size, took_ms, refused, why = 0, 0, None, ""
+    following = 1
+    while following > size:
+        bundle, rows = await trio.to_thread.run_sync(first_unit, following)
+        if rows <= size:
+            why = "no input has more"
+            break
+        try:
+            took_ms = (await bench.run(bundle)).cpu_ms
+            size = rows
+        except ExecutionFault as fault:
+            if fault.kind == "killed" or not size:
+                raise cannot_run(largest.stem, fault) from fault
+            refused, why = rows, f"more meets a limit of the job ({fault.kind})"
+        following = next_size(size, took_ms, wanted_ms, refused)
+    await bench.renew()
+    if took_ms * NEAR_ENOUGH > wanted_ms:
+        smaller = _rounded(size * wanted_ms / took_ms)
+        took_ms, size = round(took_ms * smaller / size), smaller
+    note = f"units of {size} along axis {axis}: one takes about {max(1, took_ms) / 1000:.2g} s here"
+    return Sized(f"{axis}:{size}", f"{note}, and {why}" if why else note)
+
+
+def next_size(size: int, took_ms: int, wanted_ms: float, refused: int | None = None) -> int:
+    """How many rows to try after ``size``, which took so long; the same: it is good enough.
+
+    So many were ``refused`` before.
+    """
+    if took_ms >= NEAR_ENOUGH * wanted_ms:
+        return size
+    following = min(size * GROWTH, _rounded(size * wanted_ms / max(1, took_ms)))
+    if refused is not None:
+        following = min(following, (size + refused) // 2)
+        if refused <= NEAR_REFUSED * size:
+            return size
+    return max(size, following)
+
+
+def _rounded(size: float) -> int:
+    """Two digits of it, rounded down; at least 1."""
+    whole = max(1, int(size))
+    unit: int = 10 ** max(0, len(str(whole)) - 2)
+    return whole // unit * unit

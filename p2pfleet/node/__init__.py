@@ -1,0 +1,1 @@
+"""A running node: assembly, RPC methods and the data folder."""

@@ -1,0 +1,111 @@
+"""Own jobs that are over, as they lie in the data folder, and how they go from there.
+
+First the store says that a job is removed, in one transaction; then its notes go, then its blobs.
+Whatever a crash leaves of that is done at the next start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from p2pfleet.adapters.store import FilePacks
+from p2pfleet.adapters.store.durable_file import os_errors_explained
+from p2pfleet.core.effects import ForgetJob
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.ids import JobId
+from p2pfleet.core.state.job.job import REMOVED
+from p2pfleet.core.wire.verified import VerifiedManifest
+from p2pfleet.ports import Store, StoredJob
+from p2pfleet.runtime.crypto.signing import open_sealed
+
+JOB_BYTES: Final = 32
+
+
+class Shelf:
+    """``notes`` is the folder of what only the publisher knows of its jobs. Every method blocks."""
+
+    def __init__(self, store: Store, packs: FilePacks, notes: Path) -> None:
+        self._store = store
+        self._packs = packs
+        self._notes = notes
+
+    def fetched(self, job: JobId) -> None:
+        """Whoever published ``job`` has its results: from now on it makes room for others, should
+        the quota be used up. Nothing happens while it goes on."""
+        stored = self._store.job(job)
+        if stored is None or not _is_over(stored):
+            return
+        opened = open_sealed(stored.manifest)
+        assert isinstance(opened, VerifiedManifest)
+        # Without its table nobody could tell that a job is private, and open what is still there.
+        self._packs.spare(bytes(job), [opened.manifest.table])
+
+    def unfetched(self, jobs: Sequence[JobId]) -> list[JobId]:
+        """Those of ``jobs`` that have results which nobody has fetched. Raises
+        :class:`P2pfleetError` if one goes on, or was not published here."""
+        found = []
+        for job in jobs:
+            stored = self._store.job(job)
+            if stored is None or not stored.own:
+                raise P2pfleetError(
+                    f"The job {job.hex()[:12]} was not published by this node, which keeps nothing "
+                    "of it once it is over.",
+                    "'p2pfleet job list --own' shows those that can be removed.",
+                    ExitCode.USAGE,
+                )
+            if not _is_over(stored):
+                raise P2pfleetError(
+                    f"The job {job.hex()[:12]} is not over.",
+                    f"Cancel it first: p2pfleet job cancel {job.hex()[:12]}",
+                )
+            answered = any(
+                state in ("certified", "settled") for _, state, _ in self._store.units(job)
+            )
+            if answered and not self._packs.has_spare(bytes(job)):
+                found.append(job)
+        return found
+
+    def remove(self, jobs: Sequence[JobId], *, unfetched: bool) -> dict[str, Any]:
+        """What a node does in ``RunningNode.remove``, while none runs."""
+        lost = self.unfetched(jobs)
+        if lost and not unfetched:
+            return removal((), lost, 0)
+        self._store.apply([ForgetJob(job) for job in jobs])
+        return removal(jobs, (), sum(map(self.clear, jobs)))
+
+    def clear(self, job: JobId) -> int:
+        """Delete what is left of a job that the store has as removed: how many bytes of blobs."""
+        note = self._notes / f"{job.hex()}.json"
+        with os_errors_explained(note):
+            note.unlink(missing_ok=True)
+        return self._packs.remove(bytes(job))
+
+    def tidy(self) -> None:
+        """Do what an earlier process could not finish; before the node runs."""
+        for owner in self._packs.owners():
+            if len(owner) != JOB_BYTES:  # somebody was about to publish, or tried a unit
+                self._packs.unpin(owner)
+                continue
+            stored = self._store.job(JobId(owner))
+            if stored is None:
+                continue  # the store may have been lost: then others still know the job
+            if stored.state == REMOVED:
+                self.clear(stored.job)
+            elif not stored.own and _is_over(stored):
+                self._packs.unpin(owner)
+
+
+def removal(removed: Sequence[JobId], unfetched: Sequence[JobId], freed: int) -> dict[str, Any]:
+    """What whoever asked for a removal hears: the ids, and the bytes that are free again. As long
+    as there are ``unfetched`` ones nothing was removed."""
+    return {
+        "removed": [job.hex() for job in removed],
+        "unfetched": [job.hex() for job in unfetched],
+        "freed_bytes": freed,
+    }
+
+
+def _is_over(stored: StoredJob) -> bool:
+    return stored.state != "active"

@@ -1,0 +1,211 @@
+"""The machines of one owner, shown together: each tells the others how it does, and nobody else."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import msgspec
+import trio
+
+from p2pfleet import __version__
+from p2pfleet.adapters.network import OpenNetwork
+from p2pfleet.adapters.store.machine_file import MAX_MACHINES
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
+from p2pfleet.core.rules.metering import UJ_A_J
+from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.wire.codec import decode, encode
+from p2pfleet.core.wire.own_machines import MAX_REPORT_BYTES, MachineReport
+from p2pfleet.node.receipts import credit_view
+from p2pfleet.ports import Clock, EnergyLedger, MachineBook, OwnMachine, PeerGone, Store
+from p2pfleet.runtime.disk import DiskWatch
+from p2pfleet.runtime.power.controller import Steward
+from p2pfleet.runtime.views import idle_reason
+
+KEEPS_S: Final = 10.0
+NAME_CHARS: Final = 40
+_MOST = 2**53 - 1
+
+
+def with_machine(
+    known: Sequence[OwnMachine], name: str, peer: str, me: PeerId
+) -> tuple[OwnMachine, ...]:
+    """``known`` and one more. Raises :class:`P2pfleetError` for what cannot be added."""
+    try:
+        found = PeerId(parse_peer(peer))
+    except Malformed as error:
+        raise P2pfleetError(
+            f"{peer[:80]!r} is no peer id: {error}.",
+            "'p2pfleet identity show' prints it on that machine.",
+            ExitCode.USAGE,
+        ) from error
+    if not name.isprintable() or not 1 <= len(name.strip()) <= NAME_CHARS:
+        raise P2pfleetError(
+            f"{name[:80]!r} is no name for a machine.",
+            f"Take one of at most {NAME_CHARS} letters, like garage.",
+            ExitCode.USAGE,
+        )
+    if found == me:
+        raise P2pfleetError(
+            "that is this machine itself.", "It is shown without being added.", ExitCode.USAGE
+        )
+    same = next((one for one in known if name.strip() == one.name or found == one.peer), None)
+    if same is not None:
+        raise P2pfleetError(
+            f"{same.name} ({peer_text(same.peer)}) is one of your machines already.",
+            f"Remove it first: p2pfleet machines remove {same.name}",
+            ExitCode.USAGE,
+        )
+    if len(known) >= MAX_MACHINES:
+        raise P2pfleetError(
+            f"{MAX_MACHINES} other machines are the most that a node looks after.",
+            "Remove one that is gone: p2pfleet machines remove NAME",
+            ExitCode.USAGE,
+        )
+    return (*known, OwnMachine(name.strip(), found))
+
+
+def without_machine(known: Sequence[OwnMachine], name: str) -> tuple[OwnMachine, ...]:
+    """``known`` without the one of this name. Raises :class:`P2pfleetError` if there is none."""
+    left = tuple(one for one in known if one.name != name)
+    if len(left) == len(known):
+        names = ", ".join(one.name for one in known) or "none"
+        raise P2pfleetError(
+            f"there is no machine {name[:80]!r} here.", f"There are: {names}.", ExitCode.USAGE
+        )
+    return left
+
+
+def machine_view(machine: OwnMachine, state: str) -> dict[str, Any]:
+    """One machine for JSON. ``state``: ``here``; ``silent``: it tells this node nothing, as it does
+    not know it; ``away``; ``unasked``: no node runs here. What it reported may be from before."""
+    report = None if machine.report is None else msgspec.structs.asdict(machine.report)
+    return {
+        "name": machine.name,
+        "peer": peer_text(machine.peer),
+        "state": state,
+        "seen_ms": machine.seen_ms,
+        "report": report,
+    }
+
+
+class Reporter:
+    """Says how this machine does; what the disk has to be asked for is some seconds old."""
+
+    def __init__(
+        self,
+        node: Node,
+        steward: Steward,
+        disk: DiskWatch,
+        store: Store,
+        ledger: EnergyLedger,
+    ) -> None:
+        self._node, self._steward, self._disk = node, steward, disk
+        self._store, self._ledger = store, ledger
+        self._began = time.monotonic()
+        self._sums = (0, 0, 0)
+        self._summed = -KEEPS_S
+
+    async def report(self) -> MachineReport:
+        """How this machine does now."""
+        if time.monotonic() - self._summed >= KEEPS_S:
+            self._summed = time.monotonic()
+            self._sums = await trio.to_thread.run_sync(self._sum)
+        units, credit, energy_j = self._sums
+        node, decision = self._node, self._steward.decision
+        hindered = f"paused: {self._disk.reason}" if self._disk.reason else ""
+        throttled = decision.sentence if decision.reason.code != "free" else ""
+        return MachineReport(
+            software=f"p2pfleet/{__version__}",
+            action="pause" if node.still or hindered else decision.action,
+            sentence=(hindered or idle_reason(node) or throttled)[:200],
+            resumes_ms=decision.resume_ms,
+            peers=min(len(node.membership.present()), 65_535),
+            units=min(units, _MOST),
+            credit=min(credit, _MOST),
+            energy_j=min(energy_j, _MOST),
+            up_s=int(time.monotonic() - self._began),
+        )
+
+    def _sum(self) -> tuple[int, int, int]:
+        earned = credit_view(self._store, self._node.me)["publishers"]
+        others = [each for each in earned if not each["own"]]
+        taken_uj = sum(row.amount.energy_uj for row in self._ledger.days(0))
+        return (
+            sum(each["units"] for each in others),
+            sum(each["credit"] for each in others),
+            taken_uj // UJ_A_J,
+        )
+
+
+class OwnMachines:
+    """Keeps the list of the owner's other machines, and asks them."""
+
+    def __init__(
+        self, me: PeerId, book: MachineBook, network: OpenNetwork, reporter: Reporter, clock: Clock
+    ) -> None:
+        self._me, self._book, self._network = me, book, network
+        self._reporter, self._clock = reporter, clock
+        self._known: tuple[OwnMachine, ...] = ()
+        self._changing = trio.Lock()
+
+    async def load(self) -> None:
+        """Begin with those that were added before. Raises :class:`P2pfleetError`."""
+        self._known = await trio.to_thread.run_sync(self._book.load)
+        self._accompany()
+
+    async def add(self, name: str, peer: str) -> None:
+        """One more machine; it hears from this one from now on. Raises :class:`P2pfleetError`."""
+        await self._change(lambda known: with_machine(known, name, peer, self._me))
+
+    async def remove(self, name: str) -> None:
+        """It hears nothing from this one any more. Raises :class:`P2pfleetError`."""
+        await self._change(lambda known: without_machine(known, name))
+
+    async def look(self) -> list[dict[str, Any]]:
+        """This machine first, then the others, as each of them says now or said last."""
+        states: dict[PeerId, str] = {}
+        heard: dict[PeerId, OwnMachine] = {}
+
+        async def ask(machine: OwnMachine) -> None:
+            try:
+                data = await self._network.ask_machine(machine.peer)
+                if data is None:
+                    states[machine.peer] = "silent"
+                    return
+                report: MachineReport = decode(data, MachineReport, MAX_REPORT_BYTES)
+            except (PeerGone, Malformed):
+                return
+            states[machine.peer] = "here"
+            seen_ms = self._clock.wall_ms()
+            heard[machine.peer] = msgspec.structs.replace(machine, seen_ms=seen_ms, report=report)
+
+        async with trio.open_nursery() as nursery:
+            for machine in self._known:
+                nursery.start_soon(ask, machine)
+        if heard:
+            await self._change(lambda known: tuple(heard.get(one.peer, one) for one in known))
+        me = OwnMachine(
+            "this machine", self._me, self._clock.wall_ms(), await self._reporter.report()
+        )
+        return [
+            machine_view(me, "here"),
+            *(machine_view(one, states.get(one.peer, "away")) for one in self._known),
+        ]
+
+    async def _change(
+        self, change: Callable[[tuple[OwnMachine, ...]], tuple[OwnMachine, ...]]
+    ) -> None:
+        async with self._changing:
+            changed = change(self._known)
+            await trio.to_thread.run_sync(self._book.save, changed)
+            self._known = changed
+        self._accompany()
+
+    def _accompany(self) -> None:
+        self._network.accompany([one.peer for one in self._known], self._tell)
+
+    async def _tell(self) -> bytes:
+        return encode(await self._reporter.report())

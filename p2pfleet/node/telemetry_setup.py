@@ -1,0 +1,286 @@
+"""What a node hears of car, house and machine: sections of ``node.toml``, made into sources."""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from p2pfleet import __version__
+from p2pfleet.adapters.meter.cpu_time import own_cpu_s
+from p2pfleet.adapters.store.durable_file import os_errors_explained, replace_file
+from p2pfleet.adapters.telemetry.home_assistant import (
+    HomeAssistantSource,
+    HomeAssistantTelemetry,
+)
+from p2pfleet.adapters.telemetry.home_assistant_discovery import (
+    Discovery,
+    HomeAssistantDevice,
+    NodeFigures,
+    random_device_id,
+)
+from p2pfleet.adapters.telemetry.machine import MachineSource, MachineTelemetry
+from p2pfleet.adapters.telemetry.mqtt import MqttSource, MqttTelemetry, profile_of
+from p2pfleet.adapters.telemetry.replay import Replay, ReplaySource
+from p2pfleet.adapters.telemetry.tariffs import (
+    EvccTariffSource,
+    OctopusSource,
+    TariffSource,
+    TariffTelemetry,
+    TibberSource,
+    UkCarbonSource,
+)
+from p2pfleet.config.node_file import NodeConfig, Sections
+from p2pfleet.config.sections import read_section
+from p2pfleet.config.toml_file import Mistakes
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.energy import KINDS, Preferences
+from p2pfleet.core.rules.energy.missing_sensors import lacking
+from p2pfleet.ports import Clock, Listener, SourceState, Telemetry
+from p2pfleet.runtime.power.controller import Steward
+from p2pfleet.runtime.power.metering import Metering
+
+Source = MqttSource | HomeAssistantSource | MachineSource | ReplaySource | TariffSource
+
+log = logging.getLogger(__name__)
+
+OWN_TELLS = frozenset({"own_power_w", "own_energy_kwh", "own_traffic_mb"})
+BATTERY_TELLS = frozenset({"state_of_charge_pct", "battery_energy_kwh"})
+CAR_TELLS = frozenset(n for n, kind in KINDS.items() if kind.source == "car") - BATTERY_TELLS
+MACHINE_TELLS = frozenset(n for n, kind in KINDS.items() if kind.source == "machine") - OWN_TELLS
+OWN_S, OWN_MIN_S = 10.0, 0.05
+HOUSE_S = 10.0
+DEVICE_FILE = "home-assistant-device"
+
+
+def read_sources(sections: Sections, folder: Path, mistakes: Mistakes) -> tuple[Any, ...]:
+    """``[[telemetry]]`` and ``[home_assistant]`` as what they mean; what is wrong is a mistake.
+
+    Files are named relative to ``folder``, that of the configuration.
+    """
+    found: list[Any] = []
+    for number, section in enumerate(sections.telemetry, 1):
+        one = _read(section, Source, f"telemetry.{number}", folder, mistakes)
+        if one is not None:
+            found.append(one)
+    replays = [one for one in found if isinstance(one, ReplaySource)]
+    if replays and len(found) > 1:
+        mistakes.add("telemetry", "a replay brings its own clock, and stands alone")
+    if sections.home_assistant:
+        one = _read(sections.home_assistant, Discovery, "home_assistant", folder, mistakes)
+        found += [] if one is None else [one]
+    return tuple(found)
+
+
+def _read(
+    section: Mapping[str, Any], kind: Any, key: str, folder: Path, mistakes: Mistakes
+) -> Any | None:
+    placed = {
+        name: str(folder / value)
+        if name == "file" or (name.endswith("_file") and isinstance(value, str))
+        else value
+        for name, value in section.items()
+    }
+    return read_section(placed, kind, key, mistakes)
+
+
+class OpenSources:
+    """What was configured, ready to run: ``telemetry`` for the steward, by ``clock``, ``rate``
+    times as fast as real time."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        clock: Clock,
+        metering: Metering,
+        moved_bytes: Callable[[], int],
+    ) -> None:
+        self.clock, self.rate = clock, 1.0
+        self.telemetry: list[Telemetry] = []
+        self.discovery: Discovery | None = None
+        sources = list(config.sources)
+        replay = any(isinstance(source, ReplaySource) for source in sources)
+        machine = any(isinstance(source, MachineSource) for source in sources)
+        needed = {name for _, names in lacking(config.energy) for name in names}
+        if not replay and not machine and needed & MACHINE_TELLS:
+            sources.append(MachineSource(charge=not _has_car(config)))
+        for source in sources:
+            match source:
+                case Discovery():
+                    self.discovery = source
+                case ReplaySource():
+                    played = Replay(Path(source.file), source.rate)
+                    self.clock, self.rate = played.clock, source.rate
+                    self.telemetry.append(played)
+                case MqttSource():
+                    self.telemetry.append(MqttTelemetry(source))
+                case HomeAssistantSource():
+                    self.telemetry.append(HomeAssistantTelemetry(source))
+                case MachineSource():
+                    self.telemetry.append(MachineTelemetry(source, own_cpu_s))
+                case _:
+                    wanted = functools.partial(_wants_tariff, config.energy)
+                    self.telemetry.append(TariffTelemetry(source, wanted))
+        if needed & OWN_TELLS or config.energy.power_source in ("solar", "solar-or-cheap"):
+            self.telemetry.append(OwnUse(metering, moved_bytes, self.rate))
+
+
+class OwnUse:
+    """What this node draws, has used and has moved, as a source. ``moved_bytes`` are frames and
+    blobs, without what libp2p adds to them."""
+
+    def __init__(self, metering: Metering, moved_bytes: Callable[[], int], rate: float) -> None:
+        self._metering = metering
+        self._moved_bytes = moved_bytes
+        self._every_s = max(OWN_MIN_S, OWN_S / rate)
+        self.state = SourceState("this node", connected=True, sensors=tuple(sorted(OWN_TELLS)))
+
+    async def run(self, listener: Listener) -> None:
+        """Tell it every few seconds, until cancelled."""
+        while True:
+            listener.say("own_power_w", self._metering.own_power_w)
+            listener.say("own_energy_kwh", self._metering.own_energy_kwh)
+            listener.say("own_traffic_mb", self._moved_bytes() / 1e6)
+            await trio.sleep(self._every_s)
+
+
+# ---- what the house is told ----------------------------------------------------------------------
+
+
+async def tell_house(
+    discovery: Discovery,
+    folder: Path,
+    steward: Steward,
+    metering: Metering,
+    units: Callable[[], int],
+) -> None:
+    """Appear in Home Assistant, obey its switch, and tell it what the node does; until cancelled.
+
+    ``folder`` keeps the name under which the house knows this node. Raises P2pfleetError.
+    """
+    async with trio.open_nursery() as nursery:
+
+        async def obey(compute: bool) -> None:
+            try:
+                await steward.take_order("auto" if compute else "pause")
+            except P2pfleetError as error:
+                log.warning("the order of Home Assistant is not written down: %s", error)
+
+        def wanted(compute: bool) -> None:
+            nursery.start_soon(obey, compute)
+
+        name = discovery.device or await trio.to_thread.run_sync(_device_id, folder / DEVICE_FILE)
+        device = HomeAssistantDevice(discovery, name, __version__, wanted)
+        steward.house = device
+        nursery.start_soon(device.run)
+        while True:
+            decision = steward.decision
+            figures = NodeFigures(
+                allows_compute=steward.order.kind == "auto",
+                action=decision.action,
+                reason=decision.sentence,
+                power_w=round(metering.own_power_w, 1),
+                energy_kwh=metering.own_energy_kwh,
+                units=units(),
+            )
+            device.tell(figures)
+            with trio.move_on_after(HOUSE_S):
+                await steward.decided.wait()
+
+
+def _device_id(file: Path) -> str:
+    with os_errors_explained(file):
+        try:
+            return file.read_text("ascii").strip()[:64]
+        except (FileNotFoundError, UnicodeDecodeError):
+            name = random_device_id()
+            replace_file(file, name.encode())
+            return name
+
+
+# ---- what is missing -----------------------------------------------------------------------------
+
+
+def unheard(config: NodeConfig) -> list[str]:
+    """A sentence for each preference that keeps the node paused for ever, since none of the sources
+    tells of what it needs."""
+    if any(isinstance(source, ReplaySource) for source in config.sources):
+        return []
+    told = OWN_TELLS | MACHINE_TELLS
+    for source in config.sources:
+        told |= tells(source)
+    missing = lacking(config.energy, told)
+    if not told & CAR_TELLS and any(set(names) & CAR_TELLS for _, names in missing):
+        return [
+            "No [[telemetry]] tells of a car, and the preferences need one: the node stays paused."
+            " Add a section to node.toml; nodes/telemetry.md has one for each kind of source."
+        ]
+    return [
+        f"energy.{preference} needs {' or '.join(names)}, of which no [[telemetry]] tells: the node"
+        " stays paused. Add a source that does, or switch the preference off (= false)."
+        for preference, names in missing
+    ]
+
+
+def source_name(source: Any) -> str:
+    """What a source is, in a word or two."""
+    kind = source.__struct_config__.tag or "home-assistant device"
+    profile = getattr(source, "profile", "")
+    return f"{kind} {profile}".strip()
+
+
+def service_of(source: Any) -> tuple[str, str] | None:
+    """Where a source lies that is asked or told something over a network, and what that one learns
+    of this node; ``None`` for what stays within the machine."""
+    match source:
+        case Discovery():
+            figures = (
+                "whether this node computes, why not, its W and kWh, and how many units it did"
+            )
+            return source.where, f"{figures}; it is meant to tell your house"
+        case MqttSource():
+            return source.where, "that a client listens, and to which topics; nothing is published"
+        case HomeAssistantSource():
+            return source.url, "which entities are read, with your token"
+        case OctopusSource():
+            return source.url, "your tariff, which names your region"
+        case TibberSource():
+            return source.url, "your token, and so whose home it is"
+        case UkCarbonSource():
+            return source.url, "your region, if you set one"
+        case EvccTariffSource():
+            return source.url, "that somebody asks for prices"
+        case _:
+            return None
+
+
+def tells(source: Any) -> frozenset[str]:
+    """The sensors that a source may tell of."""
+    match source:
+        case MqttSource():
+            fields = profile_of(source).fields
+            return frozenset(field.sensor for field in fields if field.sensor in KINDS)
+        case HomeAssistantSource():
+            return frozenset(entity.sensor for entity in source.entities)
+        case MachineSource():
+            return MACHINE_TELLS | (BATTERY_TELLS if source.charge else frozenset())
+        case Discovery():
+            return frozenset()
+        case _:
+            return frozenset({"price_per_kwh", "carbon_g_per_kwh"})
+
+
+def _wants_tariff(preferences: Preferences) -> bool:
+    """Whether anything hangs on prices: else nobody is asked for them."""
+    limits = preferences.max_price_per_kwh, preferences.max_carbon_g_per_kwh
+    return any(limit is not None for limit in limits)
+
+
+def _has_car(config: NodeConfig) -> bool:
+    """Whether the battery that is meant is a car's, of which another source tells."""
+    names = frozenset[str]().union(*(tells(source) for source in config.sources))
+    return "state_of_charge_pct" in names or config.energy.only_parked

@@ -1,0 +1,195 @@
+"""For whom the running node works: its owner says it at any time, and it holds at once.
+
+What was said is kept in the data folder and goes before ``node.toml``, until it is taken back.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import trio
+
+from p2pfleet.adapters.store import KeptFile
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.events import ChoiceMade, Event
+from p2pfleet.core.model.choice import PUBLISHERS_MAX, Choice, Said, Weight
+from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
+from p2pfleet.core.model.labels import SUBJECTS
+from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.state.volunteer.fair_share import Account, Turns
+from p2pfleet.runtime.views import work_view
+
+log = logging.getLogger(__name__)
+
+WORK_FILE: Final = "work.json"
+TURNS_FILE: Final = "turns.json"
+SAVE_EVERY_S: Final = 60.0
+
+
+class Wish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What the owner says at once. ``peer`` is whom ``allowed`` and ``share`` are about; without
+    them, and without a peer for everybody and everything, ``reset`` takes back what was said."""
+
+    peer: str | None = None
+    allowed: bool | None = None
+    share: Weight | None = None
+    strangers: bool | None = None
+    subjects: tuple[str, ...] | None = None
+    not_subjects: tuple[str, ...] | None = None
+    reset: bool = False
+
+
+class Chooser:
+    """``configured`` is what ``node.toml`` says; ``turns`` get the owner's weights."""
+
+    def __init__(self, configured: Choice, folder: Path, turns: Turns) -> None:
+        self._configured = configured
+        self._turns = turns
+        self._said = Said()
+        self._said_file = KeptFile(
+            folder / WORK_FILE,
+            Said(),
+            "Remove it: for whom this node works is what node.toml says then.",
+        )
+        self._turns_file: KeptFile[dict[str, Account]] = KeptFile(
+            folder / TURNS_FILE,
+            {},
+            "Remove it: nobody is owed any time then, nothing else is lost.",
+            dict[str, Account],
+        )
+        self._saved: dict[str, Account] = {}
+        self._changing = trio.Lock()
+
+    async def load(self) -> Choice:
+        """What holds from the start. Raises :class:`P2pfleetError` if a file is damaged."""
+        self._said = await trio.to_thread.run_sync(self._said_file.load)
+        self._saved = await trio.to_thread.run_sync(self._turns_file.load)
+        try:
+            self._turns.restore({parse_peer(text): one for text, one in self._saved.items()})
+            choice = self._said.over(self._configured)
+        except Malformed as error:
+            raise P2pfleetError(
+                f"{WORK_FILE} or {TURNS_FILE} in the data folder is damaged: {error}.",
+                "Remove both: node.toml says then for whom this node works.",
+                ExitCode.DAMAGED,
+            ) from error
+        self._turns.weights = choice.weights
+        return choice
+
+    async def change(self, wish: Wish, tell: Callable[[Event], Awaitable[None]]) -> None:
+        """Keep what the owner says, then live by it: ``tell`` takes it to the core, which gives
+        claims back that are not wanted any more. Raises :class:`P2pfleetError` for nonsense."""
+        async with self._changing:
+            said = _with(self._said, _checked(wish))
+            choice = said.over(self._configured)
+            await trio.to_thread.run_sync(self._said_file.save, said)
+            self._said = said
+            self._turns.weights = choice.weights
+            await tell(ChoiceMade(choice))
+
+    async def run(self) -> None:
+        """Write down now and then how publishers stand, until cancelled; and once more then."""
+        try:
+            while True:
+                await trio.sleep(SAVE_EVERY_S)
+                await self._save()
+        finally:
+            with trio.CancelScope(shield=True):
+                await self._save()
+
+    async def _save(self) -> None:
+        accounts = {peer_text(peer): one for peer, one in self._turns.accounts.items()}
+        if accounts == self._saved:
+            return
+        try:
+            await trio.to_thread.run_sync(self._turns_file.save, accounts)
+            self._saved = accounts
+        except P2pfleetError as error:
+            log.warning("how publishers share this machine is not written down: %s", error)
+
+    # ---- what a person sees ------------------------------------------------------------------
+
+    def view(self, node: Node) -> dict[str, Any]:
+        """Publishers and jobs, with whether this node works for them, and why not."""
+        choice, accounts = node.consent.choice, self._turns.accounts
+        jobs = [job for job in node.jobs.values() if not job.own]
+        known = {*choice.allow, *choice.deny, *choice.weights, *accounts}
+        known |= {job.manifest.publisher for job in jobs}
+        return {
+            "strangers": choice.strangers,
+            "subjects": list(choice.subjects),
+            "not_subjects": list(choice.not_subjects),
+            "publishers": [
+                {
+                    "peer": peer_text(peer),
+                    "allowed": _allowed(choice, peer),
+                    "share": choice.weights.get(peer, 1),
+                    "jobs": sum(job.manifest.publisher == peer for job in jobs),
+                    "core_s": round(accounts[peer].used_ms / 1000, 1) if peer in accounts else 0.0,
+                }
+                for peer in sorted(known, key=peer_text)
+            ],
+            "jobs": [work_view(node, job) for job in jobs],
+        }
+
+
+def wish_of(params: Mapping[str, Any]) -> Wish:
+    """What came over the control socket."""
+    try:
+        return msgspec.convert(params, Wish)
+    except msgspec.ValidationError as error:
+        raise P2pfleetError(
+            f"That cannot be chosen: {error}.", "See p2pfleet work --help.", ExitCode.USAGE
+        ) from error
+
+
+def _allowed(choice: Choice, peer: PeerId) -> bool | None:
+    return False if peer in choice.deny else True if peer in choice.allow else None
+
+
+def _checked(wish: Wish) -> Wish:
+    advice = "See p2pfleet work --help."
+    if wish.peer is not None:
+        try:
+            parse_peer(wish.peer)
+        except Malformed as error:
+            raise P2pfleetError(f"{error}.", "See p2pfleet work.", ExitCode.USAGE) from error
+    elif wish.allowed is not None or wish.share is not None:
+        raise P2pfleetError("It is not said which publisher is meant.", advice, ExitCode.USAGE)
+    unknown = {*(wish.subjects or ()), *(wish.not_subjects or ())} - {*SUBJECTS}
+    if unknown:
+        raise P2pfleetError(
+            f"{min(unknown)[:40]!r} is no subject.", f"There are: {', '.join(SUBJECTS)}.",
+            ExitCode.USAGE,
+        )  # fmt: skip
+    return wish
+
+
+def _with(said: Said, wish: Wish) -> Said:
+    allowed, shares = dict(said.allowed), dict(said.shares)
+    if wish.reset and wish.peer is None:
+        return Said()
+    if wish.peer is not None:
+        if wish.reset:
+            allowed.pop(wish.peer, None)
+            shares.pop(wish.peer, None)
+        if wish.allowed is not None:
+            allowed[wish.peer] = wish.allowed
+        if wish.share is not None:
+            shares[wish.peer] = wish.share
+        if max(len(allowed), len(shares)) > PUBLISHERS_MAX:
+            raise P2pfleetError(
+                f"{PUBLISHERS_MAX} publishers have a word of their own already.",
+                "Take one back: p2pfleet work reset PEER.",
+                ExitCode.USAGE,
+            )
+    fresh = {
+        name: value
+        for name in ("strangers", "subjects", "not_subjects")
+        if (value := getattr(wish, name)) is not None
+    }
+    return msgspec.structs.replace(said, allowed=allowed, shares=shares, **fresh)

@@ -1,0 +1,1 @@
+"""Signing, verification and encryption on behalf of the core."""

@@ -1,0 +1,1 @@
+"""Unit execution: fetch inputs, run them in a sandbox and store the outputs."""

@@ -1,0 +1,522 @@
+"""Where the work is done: fetches blobs, feeds children, keeps outputs.
+
+Carries out the core's acts on jobs and answers with events. The units of each job go down a
+``lane``; outputs are durable before the core hears of them. A task that fails in an unforeseen way
+becomes the unit's (or job's) bad luck, never the node's end.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import trio
+
+from p2pfleet.core.effects import (
+    Challenge,
+    CheckCommitments,
+    Compare,
+    Execute,
+    Fetch,
+    MakeCommitments,
+    OpenJob,
+    SetPaused,
+    ShutJob,
+    Unlock,
+    Withdraw,
+)
+from p2pfleet.core.errors import DiskTrouble, Malformed, P2pfleetError
+from p2pfleet.core.events import (
+    BlobArrived,
+    BlobFailed,
+    ChallengeAnswered,
+    CommitmentsMade,
+    Compared,
+    Event,
+    JobOpened,
+    JobUnavailable,
+    UnitUnavailable,
+)
+from p2pfleet.core.model.ids import (
+    Cid,
+    Digest,
+    JobId,
+    NetworkId,
+    PeerId,
+    cid_from_sha256,
+    cid_sha256,
+)
+from p2pfleet.core.model.job import BlobRef, PrivateTable, UnitTable
+from p2pfleet.core.rules.admission import table_fault
+from p2pfleet.core.rules.commitment import SEED_BYTES
+from p2pfleet.core.state.volunteer.fair_share import Turns
+from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
+from p2pfleet.core.wire.tables import decode_table
+from p2pfleet.ports import (
+    BlobNotFound,
+    Bulk,
+    Packs,
+    Sandbox,
+)
+from p2pfleet.runtime.crypto.private_jobs import KeyBox
+from p2pfleet.runtime.disk import DiskWatch
+from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, Gatherer, fetch_together
+from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.inputs import Inputs, packs_known
+from p2pfleet.runtime.executor.output_writer import Keeper, Submit, keep_together
+from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs, unchecked
+from p2pfleet.runtime.executor.pipeline import GONE, Lane, Tools, Twist
+from p2pfleet.runtime.executor.storage_challenges import UNASKED, Samples
+from p2pfleet.runtime.executor.unit_keys import Locks, SecretOf, may_read, own_lock
+from p2pfleet.runtime.executor.worker_pool import Children
+from p2pfleet.runtime.power.metering import Metering
+
+log = logging.getLogger(__name__)
+
+FETCHES_AT_ONCE = 8
+NOT_CHOSEN = "the job is private, and its publisher chose other volunteers"
+MIDDLING_AT_ONCE = 16
+
+Order = (
+    OpenJob
+    | Execute
+    | Withdraw
+    | ShutJob
+    | SetPaused
+    | Fetch
+    | Challenge
+    | MakeCommitments
+    | CheckCommitments
+    | Compare
+    | Unlock
+)
+ManifestOf = Callable[[JobId], Manifest | None]
+
+
+class Workshop:
+    """Runs units of all jobs in at most ``slots`` children at once, and besides them, one at a time
+    and without a slot, units of jobs that ``me`` published.
+
+    ``sandbox`` is for strangers' models, ``own`` for those of this node's own jobs, of which
+    ``secret_of`` makes the secret from the manifest's salt, if they are private. ``carry_out``
+    is ``submit`` that waits until the core has taken the event in. ``manifest_of`` looks up a job
+    that may not be open here; it may block, and is called in threads. Strangers' units take
+    ``turns``. ``is_quantised`` is asked about the models of this node's own jobs only.
+    """
+
+    def __init__(
+        self,
+        *,
+        me: PeerId,
+        network: NetworkId,
+        packs: Packs,
+        bulk: Bulk,
+        sandbox: Sandbox,
+        own: Sandbox,
+        submit: Submit,
+        carry_out: Submit,
+        manifest_of: ManifestOf,
+        secret_of: SecretOf,
+        slots: int,
+        cpu_percent: int = 100,
+        twist: Twist | None = None,
+        slow_s: float = 0.0,
+        disk: DiskWatch | None = None,
+        metering: Metering | None = None,
+        turns: Turns | None = None,
+        is_quantised: Callable[[bytes], bool] | None = None,
+    ) -> None:
+        self._me = me
+        self._packs = packs
+        self._bulk = bulk
+        self._submit = submit
+        self._manifest_of = manifest_of
+        self._secret_of = secret_of
+        self.key_box = KeyBox()
+        self._governor = Governor(cpu_percent)
+        self._children = Children(sandbox, slots, self._governor, turns)
+        # The owner's limits are on work for others; an own job would never settle under a pause.
+        self._own_governor = Governor()
+        self._own_children = Children(own, 1, self._own_governor)
+        self._kept = Outputs(packs, bulk, me, network, is_quantised)
+        self._samples = Samples(packs, bulk)
+        self._fetches = trio.CapacityLimiter(FETCHES_AT_ONCE)
+        self._fetches_small = Gatherer(self._start, self._fetch_together, not_fetched)
+        self._fetches_middling = Gatherer(
+            self._start, self._fetch_together, not_fetched, MIDDLING_AT_ONCE
+        )
+        self._checks: Gatherer[CheckCommitments] = Gatherer(
+            self._start, self._check, lambda each, why: unchecked(each)
+        )
+        self._lanes: dict[JobId, Lane] = {}
+        self._scopes: dict[JobId, list[trio.CancelScope]] = {}
+        self._leaving: set[JobId] = set()
+        self.refused: dict[JobId, str] = {}
+        """Why a job's blobs cannot be kept here for now: the disk quota, above all."""
+        self._nursery: trio.Nursery | None = None
+        self._disk = disk or DiskWatch()
+        self._keeper = Keeper(packs, self._lanes.keys(), submit, carry_out, self._unpin, self._disk)
+        self._tools = Tools(
+            start=self._start,
+            submit=submit,
+            packs=packs,
+            children=self._children,
+            governor=self._governor,
+            keeper=self._keeper,
+            metering=metering,
+            twist=twist,
+            slow_s=slow_s,
+        )
+
+    async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
+        """Run until cancelled; ends every child."""
+        try:
+            async with trio.open_nursery() as nursery:
+                self._nursery = nursery
+                nursery.start_soon(self._keeper.run)
+                nursery.start_soon(self._governor.run)
+                task_status.started()
+                await trio.sleep_forever()
+        finally:
+            self._children.close()
+            self._own_children.close()
+
+    @property
+    def cpu_percent(self) -> int:
+        """The share of the time in which children compute now."""
+        return self._governor.percent
+
+    @property
+    def unwritten(self) -> int:
+        """Units that were run, whose outputs wait for others to be written with."""
+        return sum(lane.unwritten for lane in self._lanes.values())
+
+    def set_share(self, percent: int) -> None:
+        """Let children compute ``percent`` (1 to 100) of the time from now on."""
+        self._governor.set_share(percent)
+
+    def is_untold(self, cid: Cid) -> bool:
+        """Whether this is an output that is kept already, but of which the core has yet to hear.
+
+        Until then the core cannot say who may have it: nobody may.
+        """
+        return self._keeper.is_untold(cid)
+
+    def act(self, effect: Order) -> None:
+        """Begin one act; returns at once."""
+        assert self._nursery is not None
+        match effect:
+            case Execute():
+                if effect.job in self._lanes:
+                    self._lanes[effect.job].add(effect.unit, effect.sources)
+            case CheckCommitments():
+                self._checks.add(effect.job, effect)
+            case Fetch():
+                self._begin_fetch(effect)
+            case OpenJob(job=job):
+                self._start(
+                    job,
+                    partial(self._open, effect),
+                    lambda why: [JobUnavailable(job, why, final=True)],
+                )
+            case Withdraw(job=job):
+                if job in self._lanes:
+                    self._lanes[job].withdraw(effect.units, effect.kill)
+            case ShutJob(job=job, keep=keep):
+                self._shut(job, keep)
+                if keep and effect.unpin:
+                    self._nursery.start_soon(self._let_go, job, effect.unpin)
+            case SetPaused(paused=paused, kill=kill):
+                self._children.set_paused(paused)
+                if kill:
+                    self._children.close()
+            case Challenge(job=job):
+                ask = partial(self._samples.ask, effect)
+                lost = ChallengeAnswered(job, effect.digest, effect.peer, UNASKED)
+                self._start(job, partial(self._answer, ask), lambda why: [lost])
+            case MakeCommitments(job=job, items=items):
+                self._start(
+                    job,
+                    partial(self._answer, partial(self._kept.commit, effect)),
+                    lambda why: [
+                        CommitmentsMade(job, bytes(SEED_BYTES), (), ()),
+                        *(UnitUnavailable(job, item.unit, why) for item in items),
+                    ],
+                )
+            case Compare(job=job):
+                self._start(
+                    job,
+                    partial(self._compare, effect),
+                    lambda why: [compared(effect, UNAVAILABLE)],
+                )
+            case Unlock(job=job):
+                self._start(
+                    job,
+                    partial(self._unlock, effect),
+                    lambda why: [UnitUnavailable(job, unit, why) for unit in effect.units],
+                )
+
+    def _start(
+        self,
+        job: JobId,
+        work: Callable[[], Awaitable[None]],
+        failed: Callable[[str], Sequence[Event]],
+    ) -> None:
+        """Run ``work`` for a job, to be cancelled when the job is shut.
+
+        ``failed`` makes the events that tell the core of a failure that nobody foresaw.
+        """
+        assert self._nursery is not None
+        scope = trio.CancelScope()
+        scopes = self._scopes.setdefault(job, [])
+        scopes.append(scope)
+
+        async def run() -> None:
+            try:
+                with scope:
+                    await work()
+            except Exception as error:
+                log.exception("work on job %s failed in an unforeseen way", job.hex()[:8])
+                for event in failed(f"{type(error).__name__}: {error}"[:300]):
+                    await self._submit(event)
+            finally:
+                scopes.remove(scope)
+                if not scopes and self._scopes.get(job) is scopes:
+                    del self._scopes[job]
+                if not scopes and job in self._leaving:
+                    self._leaving.discard(job)
+                    self._unpin(job)
+
+        self._nursery.start_soon(run)
+
+    # ---- opening a job -----------------------------------------------------------------------
+
+    async def _open(self, effect: OpenJob) -> None:
+        manifest = effect.manifest
+        own = manifest.publisher == self._me
+        model = BlobRef(manifest.model, 0, manifest.model_bytes, cid_sha256(manifest.model))
+        table = BlobRef(manifest.table, 0, manifest.table_bytes, cid_sha256(manifest.table))
+        try:
+            await self.fetch(effect.job, table, effect.sources)
+            raw = await trio.to_thread.run_sync(self._packs.read, manifest.table)
+            units = await trio.to_thread.run_sync(checked_table, raw, manifest)
+            if not own and not may_read(units, self._me):
+                await self._submit(JobUnavailable(effect.job, NOT_CHOSEN, final=True))
+                return
+            await self.fetch(effect.job, model, effect.sources)
+            # A blob that was here already was not fetched by its length, which the core relies on.
+            for ref in (model, table):
+                place = await trio.to_thread.run_sync(self._packs.locate, ref.cid)
+                if place is not None and place[2] != ref.length:
+                    why = f"the manifest gives {ref.length} bytes for a blob of {place[2]} bytes"
+                    await self._submit(JobUnavailable(effect.job, why, final=True))
+                    return
+        except (BlobNotFound, P2pfleetError) as error:
+            await self._submit(JobUnavailable(effect.job, str(error)[:300], final=False))
+            return
+        except KeyError:
+            await self._submit(JobUnavailable(effect.job, GONE, final=False))
+            return
+        except Malformed as error:
+            why = f"the unit table is malformed: {error}"
+            await self._submit(JobUnavailable(effect.job, why, final=True))
+            return
+        inputs = Inputs(effect.job, units, self._packs, self.fetch, self._bulk)
+        tools = self._tools
+        if own:
+            tools = replace(
+                tools, children=self._own_children, governor=self._own_governor, twist=None
+            )
+        locks = None
+        if isinstance(units, PrivateTable):
+            locks = await self._locks(effect.job, manifest) if own else Locks(manifest, None)
+        self._lanes[effect.job] = Lane(effect.job, manifest, inputs, locks, tools)
+        packs = await trio.to_thread.run_sync(packs_known, effect.job, manifest, units)
+        await self._submit(packs)
+        await self._submit(JobOpened(effect.job))
+
+    async def fetch(self, job: JobId, ref: BlobRef, sources: Sequence[PeerId]) -> None:
+        """Have a range durably here, pinned for the job. Raises BlobNotFound, P2pfleetError."""
+        try:
+            await self._have(job, ref, sources)
+        except DiskTrouble as error:
+            self._disk.report(error)
+            raise
+
+    async def _have(self, job: JobId, ref: BlobRef, sources: Sequence[PeerId]) -> None:
+        own_cid = cid_from_sha256(ref.sha256)
+        # Pinned before it comes, so that it cannot be evicted between arriving and being used.
+        await trio.to_thread.run_sync(self._packs.pin, bytes(job), [own_cid])
+        if not await trio.to_thread.run_sync(self._packs.has, own_cid):
+            async with self._fetches:
+                blob = await trio.to_thread.run_sync(self._packs.partial, ref)
+                await self._bulk.fetch(blob, sources)
+
+    def _begin_fetch(self, effect: Fetch) -> None:
+        ref = effect.ref
+        whole = ref.cid == cid_from_sha256(ref.sha256)
+        if not (whole and effect.sources and ref.length <= IN_MEMORY_BYTES):
+            self._fetch_alone(effect)
+        elif ref.length <= SMALL_RANGE_BYTES:
+            self._fetches_small.add(effect.job, effect, effect.sources[0])
+        else:
+            self._fetches_middling.add(effect.job, effect, effect.sources[0])
+
+    def _fetch_alone(self, effect: Fetch) -> None:
+        fetch = partial(self._fetch, effect)
+        self._start(effect.job, fetch, lambda why: [not_fetched(effect, why)])
+
+    async def _fetch(self, effect: Fetch) -> None:
+        try:
+            await self.fetch(effect.job, effect.ref, effect.sources)
+        except (BlobNotFound, P2pfleetError) as error:
+            log.debug("blob %s: %s", effect.ref.sha256.hex()[:16], error)
+            if isinstance(error, P2pfleetError):
+                self.refused[effect.job] = str(error)
+            await self._submit(BlobFailed(effect.job, effect.ref, str(error)[:300]))
+        else:
+            self.refused.pop(effect.job, None)
+            await self._submit(BlobArrived(effect.job, effect.ref))
+
+    async def _fetch_together(self, job: JobId, effects: Sequence[Fetch]) -> None:
+        """Have several outputs durably here, from the one whom all of them name first; what it has
+        not is fetched one by one, from the others too."""
+        wanted = {effect.ref.cid: effect for effect in effects}
+        source = effects[0].sources[0]
+        try:
+            here = await trio.to_thread.run_sync(self._packs.pin_present, bytes(job), list(wanted))
+            lacking = [effect.ref for cid, effect in wanted.items() if cid not in here]
+            async with self._fetches:  # it is all in memory, from however many sources
+                found = await fetch_together(self._bulk, lacking, source)
+                if found:
+                    blobs = [data for _, data in found]
+                    await trio.to_thread.run_sync(keep_together, self._packs, job, blobs)
+            here.update([ref.cid for ref, _ in found])
+        except P2pfleetError as error:
+            if isinstance(error, DiskTrouble):
+                self._disk.report(error)
+            self.refused[job] = str(error)
+            for effect in effects:
+                await self._submit(BlobFailed(job, effect.ref, str(error)[:300]))
+            return
+        if here:
+            self.refused.pop(job, None)
+        for cid, effect in wanted.items():
+            if cid in here:
+                await self._submit(BlobArrived(job, effect.ref))
+            else:
+                self._fetch_alone(effect)
+
+    # ---- kept outputs ------------------------------------------------------------------------
+
+    async def _answer(self, ask: Callable[[], Awaitable[list[Event]]]) -> None:
+        for event in await ask():
+            await self._submit(event)
+
+    async def _check(self, job: JobId, effects: Sequence[CheckCommitments]) -> None:
+        for answer in await self._kept.check(effects):
+            await self._submit(answer)
+
+    async def _compare(self, effect: Compare) -> None:
+        verdict = UNAVAILABLE
+        manifest = await self._manifest(effect.job)
+        if manifest is not None and effect.candidate.length <= manifest.limits.output_bytes:
+            locks = await self._locks(effect.job, manifest)
+            lock = None if locks is None else locks.here(effect.unit)
+            if locks is None or lock is not None:
+                # A stranger's model is never parsed outside the sandbox.
+                model = manifest.model if manifest.publisher == self._me else None
+                verdict = await self._kept.compare(effect, manifest.comparison, lock, model)
+        await self._submit(compared(effect, verdict))
+
+    async def _locks(self, job: JobId, manifest: Manifest) -> Locks | None:
+        """The locks of a job, ``None`` if it is not private."""
+        lane = self._lanes.get(job)
+        if lane is not None:
+            return lane.locks
+        if manifest.publisher != self._me:
+            return None
+        own = await trio.to_thread.run_sync(own_lock, self._packs, manifest, self._secret_of)
+        return None if own is None else Locks(manifest, own)
+
+    async def _manifest(self, job: JobId) -> Manifest | None:
+        lane = self._lanes.get(job)
+        if lane is not None:
+            return lane.manifest
+        return await trio.to_thread.run_sync(self._manifest_of, job)
+
+    # ---- units -------------------------------------------------------------------------------
+
+    async def _unlock(self, effect: Unlock) -> None:
+        """Let units go on whose keys have come."""
+        lane = self._lanes.get(effect.job)
+        if lane is None or lane.locks is None:
+            return
+        try:
+            keys = self.key_box.keys(effect.box, len(effect.units))
+        except Malformed as error:
+            lane.withdraw(effect.units, kill=True)
+            for unit in effect.units:
+                await self._submit(UnitUnavailable(effect.job, unit, f"no key: {error}"))
+            return
+        for unit, key in zip(effect.units, keys, strict=True):
+            lane.unlock(unit, key)
+
+    def _shut(self, job: JobId, keep: bool) -> None:
+        scopes = self._scopes.pop(job, [])
+        for scope in scopes:
+            scope.cancel()
+        for gatherer in (self._fetches_small, self._fetches_middling, self._checks):
+            gatherer.forget(job)
+        if job in self._lanes:
+            self._lanes.pop(job).shut()
+        self.refused.pop(job, None)
+        for children in (self._children, self._own_children):
+            children.end(job)
+        if not keep:
+            self._keeper.leave(job)
+        if not keep and scopes:
+            self._leaving.add(job)  # a thread may be pinning something for it right now
+        elif not keep:
+            self._unpin(job)
+
+    def _unpin(self, job: JobId) -> None:
+        assert self._nursery is not None
+        self._nursery.start_soon(self._let_go, job)
+
+    async def _let_go(self, job: JobId, cids: Sequence[Cid] | None = None) -> None:
+        while True:
+            try:
+                await trio.to_thread.run_sync(self._packs.unpin, bytes(job), cids)
+            except DiskTrouble as error:
+                self._disk.report(error)
+                await self._disk.room()
+            except P2pfleetError as error:
+                log.warning("the blobs of job %s stay pinned: %s", job.hex()[:8], error)
+                return
+            else:
+                return
+
+
+def not_fetched(effect: Fetch, why: str) -> BlobFailed:
+    """The answer to an effect that failed."""
+    return BlobFailed(effect.job, effect.ref, why)
+
+
+def compared(effect: Compare, verdict: str) -> Compared:
+    """The answer to an effect."""
+    digest = Digest(effect.candidate.sha256)
+    return Compared(effect.job, effect.unit, digest, effect.own, verdict)
+
+
+def checked_table(raw: bytes, manifest: Manifest) -> UnitTable:
+    """The unit table, if it fits the manifest. Raises :class:`Malformed`."""
+    table = decode_table(raw)
+    fault = table_fault(table, manifest)
+    if fault is not None:
+        raise Malformed(fault)
+    return table

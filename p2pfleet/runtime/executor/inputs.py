@@ -1,0 +1,129 @@
+"""The inputs of one job's units, fetched when they are needed.
+
+A unit's input is a range of a pack with a hash of its own, so it can be fetched and checked alone.
+Where a pack is small, the whole of it is fetched once instead. Small inputs of a large one are
+fetched together; only what is too large to arrive in memory is kept.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+
+import trio
+
+from p2pfleet.core.errors import Malformed
+from p2pfleet.core.events import InputsKnown
+from p2pfleet.core.model.ids import Cid, Digest, JobId, PeerId, cid_from_sha256, cid_sha256, sha256
+from p2pfleet.core.model.job import BlobRef, PrivateTable, UnitTable
+from p2pfleet.core.rules.shards import shard_of
+from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
+from p2pfleet.ports import Bulk, Packs
+from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, fetch_into_memory, fetch_together
+
+WHOLE_PACK_BYTES = 2**20
+ARRIVING_AT_ONCE = 4
+
+Fetch = Callable[[JobId, BlobRef, Sequence[PeerId]], Awaitable[None]]
+
+
+def pack_sizes(table: UnitTable) -> dict[int, int]:
+    """How many bytes each pack of a table has, by its number: a pack is its members, one after the
+    other, so that its last unit ends it."""
+    sizes: dict[int, int] = {}
+    for unit in table.units:
+        sizes[unit.pack] = max(unit.offset + unit.length, sizes.get(unit.pack, 0))
+    return sizes
+
+
+def packs_known(job: JobId, manifest: Manifest, table: UnitTable) -> InputsKnown:
+    """What the core needs to know of a job's packs."""
+    terms = manifest.salt, manifest.units, manifest.shards
+    concerned: dict[int, set[int]] = {}
+    for number, unit in enumerate(table.units):  # there may be very many: not on the main thread
+        concerned.setdefault(unit.pack, set()).add(shard_of(*terms, number))
+    named = {
+        Digest(cid_sha256(table.packs[number])): (size, tuple(sorted(concerned[number])))
+        for number, size in pack_sizes(table).items()
+    }
+    packs = tuple((digest, *named[digest]) for digest in sorted(named))
+    if isinstance(table, PrivateTable):
+        return InputsKnown(job, packs, table.chosen, table.delegate)
+    return InputsKnown(job, packs)
+
+
+class Inputs:
+    """Looks inputs up locally, or has them fetched; ``fetch`` brings a blob to the disk, and
+    without ``bulk`` all come that way."""
+
+    def __init__(
+        self, job: JobId, table: UnitTable, packs: Packs, fetch: Fetch, bulk: Bulk | None = None
+    ) -> None:
+        self._job = job
+        self._table = table
+        self._packs = packs
+        self._fetch = fetch
+        self._bulk = bulk
+        self._locks: dict[Cid, trio.Lock] = {}
+        self._arriving = trio.CapacityLimiter(ARRIVING_AT_ONCE)
+        self._sizes = pack_sizes(table)
+
+    def length(self, number: int) -> int:
+        """Bytes of a unit's input."""
+        return self._table.units[number].length
+
+    async def at_hand(self, numbers: Sequence[int], sources: Sequence[PeerId]) -> dict[int, bytes]:
+        """The bundles of those units that can be had together, their hashes checked: what is here,
+        and small ones from the first source. Raises P2pfleetError."""
+        refs = {number: self._ref(number) for number in numbers}
+        found = await trio.to_thread.run_sync(self._here, refs)
+        lacking = {
+            number: ref
+            for number, ref in refs.items()
+            if number not in found and ref.length <= SMALL_RANGE_BYTES and not self._whole(number)
+        }
+        if lacking and sources and self._bulk is not None:
+            came = dict(await fetch_together(self._bulk, list(lacking.values()), sources[0]))
+            found.update({number: came[ref] for number, ref in lacking.items() if ref in came})
+        return found
+
+    async def fetch(self, number: int, sources: Sequence[PeerId]) -> bytes:
+        """The bundle of a unit that was not at hand, its hash checked.
+
+        Raises BlobNotFound, P2pfleetError, KeyError if it is gone again, and :class:`Malformed` if
+        table and pack disagree.
+        """
+        ref = kept = self._ref(number)
+        # Who has the pack does not ask others: they would be blamed for the table's mistake.
+        if self._whole(number) or await trio.to_thread.run_sync(self._packs.has, ref.cid):
+            size = self._sizes[self._table.units[number].pack]
+            kept = BlobRef(ref.cid, 0, size, cid_sha256(ref.cid))
+        elif ref.length <= IN_MEMORY_BYTES and self._bulk is not None:
+            async with self._arriving:  # else other fetches would queue behind a whole lease
+                return await fetch_into_memory(self._bulk, ref, sources)
+        cid = cid_from_sha256(kept.sha256)
+        async with self._locks.setdefault(cid, trio.Lock()):
+            await self._fetch(self._job, kept, sources)
+        self._locks.pop(cid, None)
+        there = BlobRef(cid, ref.offset - kept.offset, ref.length, ref.sha256)
+        found = await trio.to_thread.run_sync(self._here, {number: there})
+        if found:
+            return found[number]
+        if not await trio.to_thread.run_sync(self._packs.has, cid):
+            raise KeyError(cid)
+        raise Malformed(f"the input of unit {number} is not what the unit table promises")
+
+    def _ref(self, number: int) -> BlobRef:
+        unit = self._table.units[number]
+        return BlobRef(self._table.packs[unit.pack], unit.offset, unit.length, unit.sha256)
+
+    def _whole(self, number: int) -> bool:
+        return self._sizes[self._table.units[number].pack] <= WHOLE_PACK_BYTES
+
+    def _here(self, refs: dict[int, BlobRef]) -> dict[int, bytes]:
+        read = self._packs.ranges([(ref.cid, ref.offset, ref.length) for ref in refs.values()])
+        return {
+            number: data
+            for (number, ref), data in zip(refs.items(), read, strict=True)
+            if data is not None and sha256(data) == ref.sha256
+        }

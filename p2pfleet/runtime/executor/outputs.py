@@ -1,0 +1,187 @@
+"""The outputs that are kept here: committed to, held against commitments, and compared.
+
+All of it reads whole outputs and hashes or measures them, so it happens in threads, a few at a
+time whatever is asked for; one call is one thread's work, and ends between two outputs when the job
+it is for is shut.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import threading
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+import trio
+
+from p2pfleet.core.effects import CheckCommitments, Compare, MakeCommitments
+from p2pfleet.core.errors import Malformed, P2pfleetError
+from p2pfleet.core.events import CommitmentsChecked, CommitmentsMade, Event, UnitUnavailable
+from p2pfleet.core.model.comparison import Tolerance
+from p2pfleet.core.model.ids import Cid, Digest, NetworkId, PeerId, cid_from_sha256
+from p2pfleet.core.model.job import Exact
+from p2pfleet.core.rules.commitment import SEED_BYTES, commitment
+from p2pfleet.core.wire.messages import RevealItem
+from p2pfleet.ports import BlobNotFound, Bulk, Packs
+from p2pfleet.runtime.crypto.private_jobs import UnitLock
+from p2pfleet.runtime.executor.batcher import MemoryBlob
+from p2pfleet.runtime.executor.comparison import verdict
+
+log = logging.getLogger(__name__)
+
+READERS_AT_ONCE: Final = 2
+COMPARED_AT_ONCE: Final = 4
+PATIENCE_S: Final = 60.0
+SLOWEST_BYTES_PER_S: Final = 16 * 1024
+UNAVAILABLE: Final = "unavailable"
+LOST: Final = "the output was here and is gone; the unit has to be run again"
+
+
+def unchecked(effect: CheckCommitments) -> CommitmentsChecked:
+    """The answer of who cannot read the output."""
+    lost = tuple((item.unit, item.attempt, item.peer) for item in effect.items)
+    return CommitmentsChecked(effect.job, effect.digest, (), (), lost)
+
+
+class Outputs:
+    """What this node, ``me`` in ``network``, does with the outputs in ``packs``.
+
+    ``is_quantised`` tells from a model's bytes whether it gets the wider allowance for *near*.
+    """
+
+    def __init__(
+        self,
+        packs: Packs,
+        bulk: Bulk,
+        me: PeerId,
+        network: NetworkId,
+        is_quantised: Callable[[bytes], bool] | None = None,
+    ) -> None:
+        self._is_quantised = is_quantised
+        self._quantised: dict[Cid, bool] = {}
+        self._reading_model = threading.Lock()
+        self._packs = packs
+        self._bulk = bulk
+        self._me = me
+        self._network = network
+        self._readers = trio.CapacityLimiter(READERS_AT_ONCE)
+        self._comparing = trio.Semaphore(COMPARED_AT_ONCE)
+
+    # ---- commitments -------------------------------------------------------------------------
+
+    async def commit(self, effect: MakeCommitments) -> list[Event]:
+        """The answers to an effect: commitments to what could be read (however little that is), and
+        what could not."""
+        return await trio.to_thread.run_sync(self._commit, effect, limiter=self._readers)
+
+    def _commit(self, effect: MakeCommitments) -> list[Event]:
+        job, seed = effect.job, secrets.token_bytes(SEED_BYTES)
+        items: list[RevealItem] = []
+        made: list[bytes] = []
+        lost: list[Event] = []
+        outputs = self._packs.read_each([cid_from_sha256(item.digest) for item in effect.items])
+        for item, output in zip(effect.items, outputs, strict=True):
+            trio.from_thread.check_cancelled()
+            if isinstance(output, Exception):
+                why = LOST if isinstance(output, KeyError) else str(output)[:300]
+                lost.append(UnitUnavailable(job, item.unit, why))
+            else:
+                items.append(item)
+                made.append(
+                    commitment(self._network, job, item.unit, item.attempt, self._me, seed, output)
+                )
+        answer = CommitmentsMade(job, seed, tuple(items), tuple(made))
+        return [answer, *lost]
+
+    async def check(self, effects: Sequence[CheckCommitments]) -> list[CommitmentsChecked]:
+        """The answer to each effect, also if the output is not here (any more)."""
+        return await trio.to_thread.run_sync(self._check_all, effects, limiter=self._readers)
+
+    def _check_all(self, effects: Sequence[CheckCommitments]) -> list[CommitmentsChecked]:
+        outputs = self._packs.read_each([cid_from_sha256(effect.digest) for effect in effects])
+        return [self._check(*both) for both in zip(effects, outputs, strict=True)]
+
+    def _check(self, effect: CheckCommitments, output: bytes | Exception) -> CommitmentsChecked:
+        job, digest = effect.job, effect.digest
+        if isinstance(output, Exception):
+            log.info("commitments to %s are not checked: %s", digest.hex()[:16], output)
+            return unchecked(effect)
+        good: list[tuple[int, int, PeerId]] = []
+        bad: list[tuple[int, int, PeerId]] = []
+        for item in effect.items:
+            trio.from_thread.check_cancelled()
+            right = commitment(
+                self._network, job, item.unit, item.attempt, item.peer, item.seed, output
+            )
+            found = good if right == item.commitment else bad
+            found.append((item.unit, item.attempt, item.peer))
+        return CommitmentsChecked(job, digest, tuple(good), tuple(bad))
+
+    # ---- comparison --------------------------------------------------------------------------
+
+    async def compare(
+        self,
+        effect: Compare,
+        comparison: Exact | Tolerance,
+        lock: UnitLock | None = None,
+        model: Cid | None = None,
+    ) -> str:
+        """Fetch the candidate, and what ``verdict`` says of it; or that it could not be had.
+
+        ``lock`` opens the outputs of a private job's unit. ``model`` is given for an own job.
+        A source that only just does not stop sending is left in time, for nobody withdraws a
+        comparison.
+        """
+        ref = effect.candidate
+        async with self._comparing:
+            # Not among the blobs that this node serves: it is not ours to hand on.
+            candidate = MemoryBlob(ref)
+            try:
+                if not await trio.to_thread.run_sync(self._packs.has, cid_from_sha256(ref.sha256)):
+                    patience_s = PATIENCE_S + ref.length / SLOWEST_BYTES_PER_S
+                    with trio.move_on_after(patience_s) as patience:
+                        await self._bulk.fetch(candidate, effect.sources)
+                    if patience.cancelled_caught:
+                        return UNAVAILABLE
+                work = partial(self._compare, candidate, effect.own, comparison, lock, model)
+                return await trio.to_thread.run_sync(work, limiter=self._readers)
+            except (BlobNotFound, P2pfleetError, KeyError) as error:
+                log.info("output %s is not compared: %s", ref.sha256.hex()[:16], error)
+                return UNAVAILABLE
+
+    def _compare(
+        self,
+        candidate: MemoryBlob,
+        own: Digest,
+        comparison: Exact | Tolerance,
+        lock: UnitLock | None,
+        model: Cid | None,
+    ) -> str:
+        mine = self._packs.read(cid_from_sha256(own))
+        trio.from_thread.check_cancelled()
+        theirs = bytes(candidate.data)
+        candidate.restart()
+        if not theirs:  # it was here already
+            theirs = self._packs.read(cid_from_sha256(candidate.ref.sha256))
+        trio.from_thread.check_cancelled()
+        if lock is not None:
+            mine = lock.open("output", mine)
+            try:
+                theirs = lock.open("output", theirs)
+            except Malformed:
+                return "different"  # whoever has the key can write only what opens
+        found = verdict(theirs, mine, comparison)
+        if found == "different" and model is not None and self._model_is_quantised(model):
+            return verdict(theirs, mine, comparison, quantised=True)
+        return found
+
+    def _model_is_quantised(self, model: Cid) -> bool:
+        """Read each model once. Raises ``KeyError`` if it is not in the packs."""
+        if self._is_quantised is None:
+            return False
+        with self._reading_model:
+            if model not in self._quantised:
+                self._quantised[model] = self._is_quantised(self._packs.read(model))
+            return self._quantised[model]

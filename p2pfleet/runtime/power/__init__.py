@@ -1,0 +1,1 @@
+"""Enforcement of the energy policy, and energy metering."""

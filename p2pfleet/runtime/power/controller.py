@@ -1,0 +1,368 @@
+"""Asks the energy policy whenever something changes, and sees to it that the node obeys.
+
+Sources tell it what they hear; it keeps the last of each, and what people ordered. A decision takes
+a tenth of a millisecond, so one is made for every change, at most one a turn of the loop. That
+children stand still, or end, is brought about here and at once, before the core hears of it and
+gives claims back: whoever wants to drive off does not wait for a disk.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Protocol
+
+import msgspec
+import trio
+
+from p2pfleet.core.effects import SetPaused
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.events import Event, PermissionChanged
+from p2pfleet.core.model.energy import (
+    KINDS,
+    Action,
+    Code,
+    Decision,
+    Departure,
+    Kept,
+    Order,
+    Plan,
+    Preferences,
+    Reason,
+    Sensors,
+    Source,
+    Tariff,
+    hear,
+    recall,
+)
+from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.model.metering import Circumstances
+from p2pfleet.core.model.permission import FREE, Permission
+from p2pfleet.core.rules.energy.battery import PLAN_LAPSES_MS
+from p2pfleet.core.rules.energy.policy import open_until, permission
+from p2pfleet.core.rules.energy.readings import Readings
+from p2pfleet.core.rules.energy.week import first_trip, next_departure
+from p2pfleet.core.state.energy.metering import circumstances
+from p2pfleet.core.state.energy.policy import Energy
+from p2pfleet.ports import Clock, Listener, SourceState, StewardBook, Telemetry
+from p2pfleet.runtime.clock import local_clock
+
+log = logging.getLogger(__name__)
+
+FINISHING_S = 0.5
+SAVE_EVERY_MS = 60_000
+RECENT = 64
+RESTART_S = 60.0
+"""How long a source that failed in a way that nobody foresaw is left alone."""
+
+
+class Turn(msgspec.Struct, frozen=True):
+    """From ``utc_ms`` (by the policy's clock) on, this was decided."""
+
+    utc_ms: int
+    action: Action
+    share_pct: int
+    code: Code
+
+
+class Hands(Protocol):
+    """What the steward moves itself: the workshop."""
+
+    def act(self, effect: SetPaused) -> None:
+        """Freeze, thaw or end children, at once."""
+        ...
+
+    def set_share(self, percent: int) -> None:
+        """Let children compute so much of the time."""
+        ...
+
+
+class Recording(Listener, Protocol):
+    """Writes down what is heard."""
+
+    async def run(self) -> None:
+        """Until cancelled; what is left is written then."""
+        ...
+
+
+class Reporting(Protocol):
+    """Something outside that can be lost."""
+
+    @property
+    def state(self) -> SourceState:
+        """How it is doing now."""
+        ...
+
+
+class Steward:
+    """``tell`` takes a changed permission to the core; ``units`` counts what is under way.
+
+    ``clock`` is the policy's: ``rate`` times as fast as real time where a recorded day is replayed,
+    else the node's own. ``node_clock`` is that of the core. ``heard`` is told all that sources say.
+    """
+
+    def __init__(
+        self,
+        preferences: Preferences,
+        sources: Sequence[Telemetry],
+        clock: Clock,
+        *,
+        hands: Hands,
+        tell: Callable[[Event], Awaitable[None]],
+        units: Callable[[], int],
+        book: StewardBook,
+        departures: Sequence[Departure] = (),
+        rate: float = 1.0,
+        node_clock: Clock | None = None,
+        heard: Recording | None = None,
+    ) -> None:
+        self.preferences = preferences
+        self.sensors = Sensors()
+        self.decision = Decision("run", 100, Reason("free"), True)
+        self.order = Order()
+        self._sources = tuple(sources)
+        self._ears = [_Ear(self, heard) for _ in sources]
+        self._recording = heard
+        self._clock = clock
+        self._node_clock = node_clock or clock
+        self._rate = rate
+        self._hands = hands
+        self._tell = tell
+        self._units = units
+        self._book = book
+        self._departures = tuple(departures)
+        self._energy = Energy()
+        self._permission = FREE
+        self._share_pct = 100
+        self._saved = Kept()
+        self._saved_at: int | None = None
+        self.recent: deque[Turn] = deque(maxlen=RECENT)
+        self._stirred = trio.Event()
+        self.decided = trio.Event()
+        self.house: Reporting | None = None
+
+    @property
+    def sources(self) -> list[SourceState]:
+        """How each source is doing, and the one to whom the node itself is told."""
+        house = [] if self.house is None else [self.house.state]
+        return [*(source.state for source in self._sources), *house]
+
+    def heard_s(self) -> dict[str, float]:
+        """Each sensor that has said something, and how many seconds ago that was confirmed last."""
+        readings = Readings(self.sensors, 0, self.now())
+        silent = {name: readings.silent_ms((name,)) for name in KINDS}
+        return {name: each / 1000 for name, each in silent.items() if each is not None}
+
+    def circumstances(self) -> Circumstances:
+        """Where energy comes from now, as far as it is known."""
+        return circumstances(
+            self.sensors,
+            self._tariff(),
+            self.now(),
+            self._clock.wall_ms(),
+            stale_ms=round(self.preferences.stale_after_s * 1000),
+            keeps_awake=self.decision.action != "pause" and not self.preferences.never_wake_vehicle,
+        )
+
+    def _tariff(self) -> Tariff:
+        """Prices of the first source that tells any, and carbon of the first that tells that."""
+        tariffs = [ear.told for ear in self._ears]
+        price = next((tariff.price for tariff in tariffs if tariff.price), ())
+        carbon = next((tariff.carbon for tariff in tariffs if tariff.carbon), ())
+        return Tariff(price, carbon)
+
+    # ---- in ----------------------------------------------------------------------------------
+
+    def others_tell(self, ear: _Ear, source: Source) -> bool:
+        """Whether anybody but the source behind ``ear`` tells of the car, or of the house."""
+        return any(other.of(source) for other in self._ears if other is not ear)
+
+    def stir(self) -> None:
+        """Something has changed: decide anew, soon."""
+        self._stirred.set()
+
+    def now(self) -> Millis:
+        """By the policy's clock."""
+        return Millis(self._clock.monotonic_ms())
+
+    async def take_order(self, kind: str, for_ms: int | None = None) -> Decision:
+        """What a person says: ``auto``, ``pause`` or ``finish``, for so long or until further
+        notice. When this returns it is on disk and obeyed; returns what is decided now."""
+        until_ms = None if for_ms is None else self._clock.wall_ms() + for_ms
+        self.order = msgspec.convert({"kind": kind, "until_ms": until_ms}, Order)
+        await self._decide()
+        self.stir()  # the loop waits for a deadline that may be an earlier one now
+        await self._save()
+        return self.decision
+
+    # ---- the loop ----------------------------------------------------------------------------
+
+    async def load(self) -> None:
+        """Remember the order and the use of before. Raises :class:`P2pfleetError`."""
+        kept = await trio.to_thread.run_sync(self._book.load)
+        self.order, self._energy, self._saved = kept.order, Energy(used=kept.used), kept
+        self._saved_at = self.now()
+
+    async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
+        """Decide, and listen to all sources, until cancelled."""
+        await self._decide()
+        async with trio.open_nursery() as nursery:
+            for source, ear in zip(self._sources, self._ears, strict=True):
+                nursery.start_soon(_listen, source, ear)
+            if self._recording is not None:
+                nursery.start_soon(self._recording.run)
+            task_status.started()
+            while True:
+                await self._wait()
+                await self._decide()
+                if self._saved_at is None or self.now() - self._saved_at >= SAVE_EVERY_MS:
+                    try:
+                        await self._save()
+                    except P2pfleetError as error:
+                        log.warning("what was used today is not written down: %s", error)
+
+    async def _wait(self) -> None:
+        deadline = self._energy.deadline()
+        seconds = math.inf
+        if deadline is not None:
+            seconds = max(0, deadline - self.now()) / 1000 / self._rate
+        if self.decision.reason.code == "finishing":  # what runs ends without a word to us
+            seconds = min(seconds, FINISHING_S)
+        with trio.move_on_after(seconds):
+            await self._stirred.wait()
+        self._stirred = trio.Event()
+
+    async def _decide(self) -> None:
+        clock = local_clock(self._clock)
+        weekly = next_departure(self._departures, clock, PLAN_LAPSES_MS)
+        plan = first_trip(weekly, *(ear.plan_told for ear in self._ears))
+        self.decision = self._energy.decide(
+            self.sensors,
+            self.preferences,
+            clock,
+            plan=plan,
+            tariff=self._tariff(),
+            order=self.order,
+            units=self._units(),
+        )
+        self._note(clock.utc_ms)
+        ends_at: Millis | None = None
+        until_ms = open_until(self.preferences, clock, plan)
+        if until_ms is not None:
+            ahead_ms = (until_ms - clock.utc_ms) / self._rate
+            ends_at = Millis(self._node_clock.monotonic_ms() + round(ahead_ms))
+        self.decided.set()
+        self.decided = trio.Event()
+        await self._obey(permission(self.decision, ends_at), self.decision.share_pct)
+
+    def _note(self, utc_ms: int) -> None:
+        """Remember what was decided, if it is anything new."""
+        made = self.decision
+        new = made.action, made.share_pct, made.reason.code
+        last = self.recent[-1] if self.recent else None
+        if last is None or (last.action, last.share_pct, last.code) != new:
+            self.recent.append(Turn(utc_ms, *new))
+
+    async def _obey(self, allowed: Permission, share_pct: int) -> None:
+        before = self._permission
+        if _same(before, allowed) and share_pct == self._share_pct:
+            return
+        self._permission = allowed
+        if allowed.action not in ("run", before.action):
+            self._hands.act(SetPaused(True, kill=allowed.action == "leave"))
+        if share_pct and share_pct != self._share_pct:
+            self._share_pct = share_pct
+            self._hands.set_share(share_pct)
+        if not _same(before, allowed):
+            if before.action != allowed.action:
+                log.info("%s", allowed.reason or "computing: nothing speaks against it")
+            await self._tell(PermissionChanged(allowed))
+
+    async def _save(self) -> None:
+        self._saved_at = self.now()
+        kept = Kept(self.order, self._energy.used)
+        if kept != self._saved:
+            await trio.to_thread.run_sync(self._book.save, kept)
+            self._saved = kept
+
+
+class _Ear:
+    """What one source says goes through one of these. ``known`` is its last word on each sensor of
+    which it knows something."""
+
+    def __init__(self, steward: Steward, heard: Listener | None) -> None:
+        self._steward = steward
+        self._heard = heard
+        self.known: dict[str, float | bool] = {}
+        self.told = Tariff()
+        self.plan_told: Plan | None = None
+
+    def say(self, name: str, value: float | bool | None, *, fresh: bool = True) -> None:
+        """One sensor."""
+        if value is None:
+            self.known.pop(name, None)
+        else:
+            self.known[name] = value
+        steward = self._steward
+        before, now = steward.sensors, steward.now()
+        steward.sensors = (hear if fresh else recall)(before, name, value, now)
+        if steward.sensors is not before:
+            steward.stir()
+        if self._heard is not None:
+            self._heard.say(name, value, fresh=fresh)
+
+    def alive(self, source: Source) -> None:
+        """A sign of life. It holds for what this source said: where another one tells of the same
+        car or house, that one may be lost, and what it had said has to grow stale."""
+        if self._steward.others_tell(self, source):
+            for name, value in self.of(source).items():
+                self.say(name, value)
+            return
+        steward, now = self._steward, self._steward.now()
+        if source == "car":
+            steward.sensors = msgspec.structs.replace(steward.sensors, car_alive_at=now)
+        elif source == "house":
+            steward.sensors = msgspec.structs.replace(steward.sensors, house_alive_at=now)
+        steward.stir()
+        if self._heard is not None:
+            self._heard.alive(source)
+
+    def of(self, source: Source) -> dict[str, float | bool]:
+        """What it knows of the car, the house or the machine."""
+        return {name: said for name, said in self.known.items() if KINDS[name].source == source}
+
+    def tariff(self, tariff: Tariff) -> None:
+        """Prices to come."""
+        self.told = tariff
+        self._steward.stir()
+        if self._heard is not None:
+            self._heard.tariff(tariff)
+
+    def plan(self, plan: Plan | None) -> None:
+        """The next trip."""
+        self.plan_told = plan
+        self._steward.stir()
+        if self._heard is not None:
+            self._heard.plan(plan)
+
+
+async def _listen(source: Telemetry, ear: _Ear) -> None:
+    """A source that fails falls silent, and what it had said grows stale: the node pauses until the
+    source, begun anew, speaks again."""
+    while True:
+        try:
+            await source.run(ear)
+        except Exception:
+            log.exception("the source %s failed in an unforeseen way", source.state.name)
+        await trio.sleep(RESTART_S)
+
+
+def _same(one: Permission, other: Permission) -> bool:
+    """Whether nothing has changed that the core has to hear of: that time passes is not news."""
+    if (one.ends_at is None) != (other.ends_at is None):
+        return False
+    near = one.ends_at is None or other.ends_at is None or abs(one.ends_at - other.ends_at) < 1_000
+    kept = msgspec.structs.replace(other, ends_at=one.ends_at)
+    return near and one == kept

@@ -1,0 +1,274 @@
+"""Starts nodes of a local network out of a process that has loaded the program already.
+
+Loading libp2p and all the rest takes a processor one to two seconds and 60 MB for every node; a
+fork takes milliseconds, and what was loaded is shared. What runs is a process like any other, with
+a session, a log and a command line of its own.
+
+Run as a program (``python -m p2pfleet.testnet.fork_server DESCRIPTOR``) this module is that
+process; it ends when whoever started it does, and its nodes go on.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import importlib
+import os
+import runpy
+import select
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from typing import IO, Final
+
+import msgspec
+from setproctitle import getproctitle, setproctitle
+
+from p2pfleet.core.errors import P2pfleetError
+
+# -P: a numpy.py in the folder that we were called from is none of our business.
+PROGRAM: Final = (sys.executable, "-P", "-m", "p2pfleet.cli.main")
+# What `testnet node` and `run` need; the library loads most of itself only when it is used.
+MODULES: Final = (
+    "p2pfleet.node.app",
+    "p2pfleet.cli.node.run",
+    "p2pfleet.cli.dev.testnet",
+    "p2pfleet.adapters.network.host",
+    "libp2p",
+    "libp2p.kad_dht.kad_dht",
+    "libp2p.pubsub.gossipsub",
+    "libp2p.pubsub.pubsub",
+)
+MAX_REQUEST_BYTES: Final = 2**20
+_LOOK_EVERY_S = 0.05
+
+
+class _Order(msgspec.Struct, frozen=True):
+    """Run a command line of Python; its standard input and output come with it."""
+
+    command: tuple[str, ...]
+    folder: str
+    environment: dict[str, str]
+
+
+class _News(msgspec.Struct, frozen=True):
+    """A process has begun, or (with a ``code``) ended."""
+
+    pid: int
+    code: int | None = None
+
+
+class WarmProcess:
+    """One process that was started; of :class:`subprocess.Popen`, what is needed of a node's."""
+
+    def __init__(self, starter: WarmStarter, pid: int, stdin: IO[bytes] | None) -> None:
+        self._starter = starter
+        self.pid = pid
+        self.stdin = stdin
+        self.returncode: int | None = None
+
+    def poll(self) -> int | None:
+        """The exit code, or ``None`` while it runs."""
+        if self.returncode is None:
+            self.returncode = self._starter.code_of(self.pid)
+        return self.returncode
+
+    def wait(self, timeout: float | None = None) -> int:
+        """The exit code, once it has ended. Raises :class:`subprocess.TimeoutExpired`."""
+        deadline = None if timeout is None else time.monotonic() + timeout
+        while (code := self.poll()) is None:
+            if deadline is not None and time.monotonic() > deadline:
+                raise subprocess.TimeoutExpired("a node", timeout or 0.0)
+            time.sleep(_LOOK_EVERY_S)
+        return code
+
+    def send_signal(self, number: int) -> None:
+        """Signal it, unless it has ended."""
+        if self.poll() is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+
+class WarmStarter:
+    """The process that others are forked from; started with the first of them."""
+
+    def __init__(self) -> None:
+        self._channel: socket.socket | None = None
+        self._process: subprocess.Popen[bytes] | None = None
+        self._codes: dict[int, int] = {}
+        self._begun: list[int] = []
+        self._lock = threading.Lock()
+
+    def start(
+        self, command: Sequence[str], output: int, *, bound: bool = False
+    ) -> WarmProcess | subprocess.Popen[bytes]:
+        """Run ``command`` in a session of its own: on Linux by a fork, if it is the program's.
+
+        ``output`` is the descriptor for what it says. Its standard input is empty, or if ``bound``
+        open for as long as this process holds it. Raises :class:`P2pfleetError`.
+        """
+        if tuple(command[: len(PROGRAM)]) != PROGRAM or sys.platform != "linux":
+            return subprocess.Popen(
+                command,
+                stdin=subprocess.PIPE if bound else subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+        order = _Order(tuple(command), os.getcwd(), dict(os.environ))
+        stdin: IO[bytes] | None = None
+        if bound:
+            reads, writes = os.pipe()
+            stdin = os.fdopen(writes, "wb")
+        else:
+            reads = os.open(os.devnull, os.O_RDONLY)
+        try:
+            with self._lock:
+                channel = self._connected()
+                socket.send_fds(channel, [msgspec.json.encode(order)], [reads, output])
+                while not self._begun:
+                    self._hear(channel)
+                return WarmProcess(self, self._begun.pop(), stdin)
+        except OSError as error:
+            raise P2pfleetError(
+                f"No node can be started: {error.strerror or error}.",
+                "This machine may have no memory left, or too many processes.",
+            ) from error
+        finally:
+            os.close(reads)
+
+    def code_of(self, pid: int) -> int | None:
+        """The exit code of one that has ended; -SIGKILL if nobody is left who could tell."""
+        with self._lock:
+            if self._channel is None:
+                return -signal.SIGKILL
+            try:
+                while pid not in self._codes and select.select([self._channel], [], [], 0)[0]:
+                    self._hear(self._channel)
+            except OSError:
+                return -signal.SIGKILL
+            return self._codes.get(pid)
+
+    def close(self) -> None:
+        """End the process; what it has started goes on."""
+        with self._lock:
+            if self._channel is not None:
+                self._channel.close()
+                self._channel = None
+            if self._process is not None:
+                self._process.wait()
+                self._process = None
+
+    def _connected(self) -> socket.socket:
+        if self._channel is None:
+            ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            with theirs:
+                number = theirs.fileno()
+                self._process = subprocess.Popen(
+                    [sys.executable, "-P", "-m", __name__, str(number)],
+                    stdin=subprocess.DEVNULL,
+                    pass_fds=[number],
+                    env={**os.environ, "OPENBLAS_NUM_THREADS": "1"},  # a fork takes no threads
+                    start_new_session=True,
+                )
+            self._channel = ours
+        return self._channel
+
+    def _hear(self, channel: socket.socket) -> None:
+        data = channel.recv(256)
+        if not data:
+            raise OSError("the process that starts them has ended")
+        news = msgspec.json.decode(data, type=_News)
+        if news.code is None:
+            self._begun.append(news.pid)
+        else:
+            self._codes[news.pid] = news.code
+
+
+# ---- inside that process ---------------------------------------------------------------------
+
+
+def _serve(channel: socket.socket) -> _Order | None:
+    """Fork until the other side is gone; in a fork, return what it is to run."""
+    woken, wakes = os.pipe()
+    os.set_blocking(wakes, False)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    signal.set_wakeup_fd(wakes, warn_on_full_buffer=False)
+    while True:
+        ready, _, _ = select.select([channel.fileno(), woken], [], [])
+        if woken in ready:
+            os.read(woken, 4096)
+            _reap(channel)
+        if channel.fileno() not in ready:
+            continue
+        data, descriptors, _, _ = socket.recv_fds(channel, MAX_REQUEST_BYTES, 2)
+        if not data:
+            return None
+        pid = os.fork()
+        if pid == 0:
+            signal.set_wakeup_fd(-1)
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            for number in (woken, wakes, channel.detach()):
+                os.close(number)
+            stdin, output = descriptors
+            for number, place in ((stdin, 0), (output, 1), (output, 2)):
+                os.dup2(number, place)
+            for number in descriptors:
+                os.close(number)
+            return msgspec.json.decode(data, type=_Order)
+        for number in descriptors:
+            os.close(number)
+        channel.send(msgspec.json.encode(_News(pid)))
+
+
+def _reap(channel: socket.socket) -> None:
+    with contextlib.suppress(ChildProcessError):
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            news = _News(ended[0], os.waitstatus_to_exitcode(ended[1]))
+            with contextlib.suppress(OSError):  # nobody wants to know any more
+                channel.send(msgspec.json.encode(news))
+
+
+def _become(order: _Order) -> None:
+    """Be the process that was ordered, for all who look."""
+    setproctitle(" ".join(order.command))  # before the environment, whose place it takes
+    os.setsid()
+    os.chdir(order.folder)
+    _put(order.environment)
+    sys.argv = ["p2pfleet", *order.command[len(PROGRAM) :]]
+
+
+def _put(environment: Mapping[str, str]) -> None:
+    for name in os.environ.keys() - environment.keys():
+        del os.environ[name]
+    os.environ.update(environment)
+
+
+def main() -> None:
+    """Load everything, then fork."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    getproctitle()  # finds the place for titles while nothing has moved the environment
+    for name in MODULES:
+        importlib.import_module(name)
+    gc.collect()
+    gc.freeze()  # the collector would write into every page that is shared
+    order = _serve(socket.socket(fileno=int(sys.argv[1])))
+    if order is None:
+        return
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    _become(order)
+    runpy.run_module(PROGRAM[-1], run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    main()

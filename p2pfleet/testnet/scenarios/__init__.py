@@ -1,0 +1,1 @@
+"""Scenarios for real processes: parsing, fault injection and checks."""
