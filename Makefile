@@ -95,7 +95,7 @@ format: $(VENV)/.stamp
 # First what only computes, as many at a time as there are cores; then what starts processes, listens
 # and waits, two files at a time. tests/conftest.py puts the quick folders first. pytest exits with 5
 # when ARGS choose no test of a half.
-PURE := $(addprefix tests/,core properties spec conformance simulation)
+PURE := $(addprefix tests/,core properties spec conformance sim)
 test: lint
 	@$(BIN)/python -m pytest -n auto --dist worksteal $(PURE) $(ARGS) || [ $$? -eq 5 ]
 	$(BIN)/python -m pytest -n 2 --dist loadfile -m 'not long and not soak' \

@@ -25,12 +25,11 @@ import msgspec
 import psutil
 import trio
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "adapters" / "network"))
 sys.path.insert(0, str(Path(__file__).parent))
-from network_harness import QUICK, node, ref_of, until
 from rows import WALL_NOISE, Row, Series, Target, table
 
 from p2pfleet.adapters.store import FilePacks
+from tests.adapters.network.harness import QUICK, node, ref_of, until
 
 TARGETS = {"bulk channel": 300.0, "libp2p stream": 60.0}
 LIMIT = "raw TCP"

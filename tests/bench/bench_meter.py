@@ -26,14 +26,12 @@ from pathlib import Path
 
 import psutil
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "adapters" / "store"))
-from stored_values import JOB, save_job
-
 from p2pfleet.adapters.meter import open_meter
 from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.metering import UNKNOWN, Interval, MeterConfig
 from p2pfleet.core.state.energy.metering import Accounts
+from tests.adapters.store.stored_values import JOB, save_job
 
 TARGET_UNIT_US = 100.0
 CONFIG = MeterConfig()

@@ -22,9 +22,6 @@ from typing import Any
 
 import msgspec
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "core"))
-from core_energy import AT_HOME, MONDAY_MS, PARKED
-
 from p2pfleet.core.model.energy import (
     KINDS,
     VEHICLE,
@@ -41,6 +38,7 @@ from p2pfleet.core.model.energy import (
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.rules.energy.readings import Readings
 from p2pfleet.core.state.energy.policy import Energy
+from tests.core.energy_bench import AT_HOME, MONDAY_MS, PARKED
 
 TARGET_US = 100.0
 HALF_HOUR_MS = 1_800_000

@@ -15,19 +15,6 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
-from core_machine import Machine, Task, right_answer
-from core_samples import (
-    NETWORK,
-    OUTPUT_BYTES,
-    OWNER,
-    WALL_MS,
-    manifest,
-    output_of,
-    peer,
-    received,
-    seal,
-    unseal,
-)
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
@@ -39,6 +26,19 @@ from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.names import MAX_ANNOUNCEMENT_BYTES, MAX_MESSAGE_BYTES
+from tests.core.cluster_machine import Machine, Task, right_answer
+from tests.core.samples import (
+    NETWORK,
+    OUTPUT_BYTES,
+    OWNER,
+    WALL_MS,
+    manifest,
+    output_of,
+    peer,
+    received,
+    seal,
+    unseal,
+)
 
 
 class Killed(Exception):
@@ -117,7 +117,7 @@ class Cluster:
         delegate: PeerId | None = None,
         **changes: Any,
     ) -> JobId:
-        """A machine publishes a job, with the terms of ``core_samples.manifest``; a private one for
+        """A machine publishes a job, with the terms of ``samples.manifest``; a private one for
         those who are ``chosen``, or for all if that is nobody, perhaps with a ``delegate``."""
         body = manifest(publisher=peer(at), issued_ms=WALL_MS + self.now, **changes)
         verified = unseal(seal(body))

@@ -13,7 +13,6 @@ from random import Random
 from typing import Any
 
 import msgspec
-from core_samples import NETWORK, PAULA, WALL_MS, manifest, peer, seal
 from hypothesis import strategies as st
 
 from p2pfleet.core.model.comparison import Tolerance
@@ -23,6 +22,7 @@ from p2pfleet.core.rules.certificate import Ballot
 from p2pfleet.core.rules.commitment import commitment, seed_hash
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedSnapshot
+from tests.core.samples import NETWORK, PAULA, WALL_MS, manifest, peer, seal
 from tests.votes import Booth
 
 PEERS = [peer(f"peer {number}") for number in range(6)]

@@ -6,10 +6,18 @@ from collections.abc import Iterable
 from random import Random
 from typing import Any
 
-from core_samples import PAULA
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
-from naive_certificate import (
+
+from p2pfleet.core.model.ids import FrameHash, sha256
+from p2pfleet.core.model.job import FixedQuorum, StopRule
+from p2pfleet.core.rules import certificate as rule
+from p2pfleet.core.rules.certificate import Ballot, check_certificate
+from p2pfleet.core.rules.evidence import fault
+from p2pfleet.core.wire import messages as ms
+from p2pfleet.core.wire.verified import VerifiedFrame
+from tests.core.samples import PAULA
+from tests.properties.naive_certificate import (
     CHANCE,
     CHECKS,
     DIGESTS,
@@ -26,14 +34,6 @@ from naive_certificate import (
     naive_holds,
     vote_of,
 )
-
-from p2pfleet.core.model.ids import FrameHash, sha256
-from p2pfleet.core.model.job import FixedQuorum, StopRule
-from p2pfleet.core.rules import certificate as rule
-from p2pfleet.core.rules.certificate import Ballot, check_certificate
-from p2pfleet.core.rules.evidence import fault
-from p2pfleet.core.wire import messages as ms
-from p2pfleet.core.wire.verified import VerifiedFrame
 
 
 @settings(max_examples=1_000)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from core_samples import CAPABILITY, NETWORK, OWNER, requirement
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from p2pfleet.core.rules.consent import version_at_least
 from p2pfleet.core.state.node.consent import Consent
+from tests.core.samples import CAPABILITY, NETWORK, OWNER, requirement
 
 VERSIONS = st.from_regex(r"^[0-9]{1,6}(\.[0-9]{1,6}){0,3}\Z")
 

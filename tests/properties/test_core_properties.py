@@ -9,7 +9,6 @@ from typing import Any
 import msgpack
 import msgspec
 import pytest
-from core_samples import NETWORK, SAMPLE, digest, frame, peer, vote
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -32,6 +31,7 @@ from p2pfleet.core.wire import blobs
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.tensors import ITEM_BYTES, Tensor, decode_bundle, encode_bundle
+from tests.core.samples import NETWORK, SAMPLE, digest, frame, peer, vote
 
 PEERS = [peer(f"peer {number}") for number in range(12)]
 DIGESTS = [digest(f"answer {number}") for number in range(3)]

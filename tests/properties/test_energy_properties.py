@@ -8,7 +8,6 @@ from itertools import pairwise
 from typing import Any, get_args
 
 import msgspec
-from core_energy import MONDAY_MS
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
@@ -35,6 +34,7 @@ from p2pfleet.core.model.energy import (
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.rules.energy.policy import SOFT, TIMED, open_until
 from p2pfleet.core.state.energy.policy import Energy
+from tests.core.energy_bench import MONDAY_MS
 
 START_MS = 10_000_000
 HOUR_MS = 3_600_000

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from core_bench import Bench, only
-from core_samples import ALICE, BOB, CAROL, GOOD, MALLORY, PAULA, Poll
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -23,6 +21,8 @@ from p2pfleet.runtime.crypto.private_jobs import (
     sealed_length,
     sealed_output,
 )
+from tests.core.bench import Bench, only
+from tests.core.samples import ALICE, BOB, CAROL, GOOD, MALLORY, PAULA, Poll
 
 SALT = b"0123456789abcdef"
 SECRETS = st.binary(min_size=32, max_size=32)

@@ -5,8 +5,20 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
-from core_bench import Bench, execute, only, publishing, working
-from core_samples import (
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from p2pfleet.core import effects as ef
+from p2pfleet.core import events as ev
+from p2pfleet.core.model.comparison import Tolerance
+from p2pfleet.core.model.ids import Digest, JobId
+from p2pfleet.core.model.job import Confidence, Trust
+from p2pfleet.core.model.permission import FREE, PAUSED
+from p2pfleet.core.rules.admission import ringers_hash
+from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.wire import messages as ms
+from tests.core.bench import Bench, execute, only, publishing, working
+from tests.core.samples import (
     ALICE,
     BAD,
     BOB,
@@ -20,18 +32,6 @@ from core_samples import (
     received,
     snapshot,
 )
-from hypothesis import given, settings
-from hypothesis import strategies as st
-
-from p2pfleet.core import effects as ef
-from p2pfleet.core import events as ev
-from p2pfleet.core.model.comparison import Tolerance
-from p2pfleet.core.model.ids import Digest, JobId
-from p2pfleet.core.model.job import Confidence, Trust
-from p2pfleet.core.model.permission import FREE, PAUSED
-from p2pfleet.core.rules.admission import ringers_hash
-from p2pfleet.core.state.node.node import Node
-from p2pfleet.core.wire import messages as ms
 
 UNITS = 6
 STOP = Confidence(error_ppb=100_000_000, faulty_ppm=100_000, replicas_max=4)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
-from core_samples import PAULA, SAMPLE, Poll, digest, manifest, peer, snapshot
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -23,6 +22,7 @@ from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.verified import VerifiedFrame
+from tests.core.samples import PAULA, SAMPLE, Poll, digest, manifest, peer, snapshot
 
 NOW = Millis(1_000)
 PEERS = [peer(f"peer {number}") for number in range(6)]

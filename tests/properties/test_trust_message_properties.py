@@ -8,7 +8,6 @@ import msgpack
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from naive_certificate import STOPS
 
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
@@ -16,6 +15,7 @@ from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.job import StopRule, Trust
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode, encode
+from tests.properties.naive_certificate import STOPS
 
 HASH = st.binary(min_size=32, max_size=32)
 U32 = st.integers(0, 2**32)

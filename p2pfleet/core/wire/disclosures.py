@@ -435,4 +435,4 @@ NEVER = (
     "addresses of your home's own network (but to your LAN), and hardware addresses",
     "passwords and tokens",
 )
-"""What never leaves; ``tests/e2e/test_privacy.py`` looks for it in all that real nodes send."""
+"""Data that is never sent. A test searches the traffic of real nodes for it."""

@@ -1,7 +1,7 @@
 """A week of many cars at once, in steps of 15 minutes by local time, under the owners' policy.
 
 The rules are those of ``core.rules.energy`` as far as they can bind here, as arrays; what differs
-is said in ``testnet/fleet.md`` and measured by ``tests/simulation/test_fleet_policy.py``. In each
+is said in ``testnet/fleet.md`` and measured by ``tests/sim/test_fleet_policy.py``. In each
 step: who leaves, who arrives and plugs in, what the policy says, then the energy of the step.
 """
 

@@ -89,7 +89,6 @@ def _refuse(condition: list[Instruction], number: int) -> None:
 async def _outcome(sandbox: SandboxPool) -> str:
     # Not earlier: their threads would keep this process from entering a user namespace.
     import numpy as np
-
     from sandbox import models
 
     try:

@@ -10,11 +10,10 @@ import itertools
 import sys
 from pathlib import Path
 
-from stored_values import JOB, content, own_seed, save_frame, save_job, wanted
-
 from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.core.effects import Move, SaveMoves, SaveSeed, SaveUnits, UnitRow
 from p2pfleet.core.model.ids import PeerId, cid_of, sha256
+from tests.adapters.store.stored_values import JOB, content, own_seed, save_frame, save_job, wanted
 
 
 def acknowledge(number: int) -> None:

@@ -14,11 +14,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from stored_values import content, wanted
-
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.adapters.store.pack_index import PackIndex
 from p2pfleet.core.model.ids import cid_of
+from tests.adapters.store.stored_values import content, wanted
 
 QUOTA_BYTES = 10_000
 LOOSE, PINNED, LAST = content(1, 3000), content(2, 2000), content(3, 4000)

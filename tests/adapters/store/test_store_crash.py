@@ -10,14 +10,14 @@ import sys
 import time
 from pathlib import Path
 
-import crash_points
 import pytest
-from crash_child import blob, pack
-from stored_values import JOB, frame, own_seed, save_frame, wanted
 
 from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.core.effects import Move
 from p2pfleet.core.model.ids import PeerId, cid_of, parse_cid, sha256
+from tests.adapters.store import crash_points
+from tests.adapters.store.crash_child import blob, pack
+from tests.adapters.store.stored_values import JOB, frame, own_seed, save_frame, wanted
 
 CHILD = Path(__file__).with_name("crash_child.py")
 CRASH_POINTS = Path(crash_points.__file__)

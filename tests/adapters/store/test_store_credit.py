@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from stored_values import ALICE, BOB, CAROL, JOB, NETWORK, closure, save_job, sealed
 
 from p2pfleet.adapters.store import SqliteStore, schema
 from p2pfleet.adapters.store.database import DatabaseKind
@@ -21,6 +20,16 @@ from p2pfleet.core.effects import (
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.wire.messages import WORK_MAX, Receipt
+from tests.adapters.store.stored_values import (
+    ALICE,
+    BOB,
+    CAROL,
+    JOB,
+    NETWORK,
+    closure,
+    save_job,
+    sealed,
+)
 
 OTHER, THIRD = save_job(1).job, save_job(2).job
 

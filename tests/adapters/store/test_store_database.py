@@ -10,17 +10,6 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from stored_values import (
-    BOB,
-    CAROL,
-    JOB,
-    content,
-    frame,
-    reveals,
-    save_frame,
-    save_job,
-    save_requirement,
-)
 
 from p2pfleet.adapters.store import SqliteStore, schema, sqlite_store
 from p2pfleet.adapters.store.database import Database, DatabaseKind
@@ -36,6 +25,17 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.wire.codec import encode
+from tests.adapters.store.stored_values import (
+    BOB,
+    CAROL,
+    JOB,
+    content,
+    frame,
+    reveals,
+    save_frame,
+    save_job,
+    save_requirement,
+)
 
 
 @pytest.fixture

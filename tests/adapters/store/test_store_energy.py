@@ -8,13 +8,13 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from stored_values import JOB, save_job
 
 from p2pfleet.adapters.store import SqliteStore, energy_ledger
 from p2pfleet.adapters.store.energy_ledger import JOB_DAYS, UNIT_DAYS
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.metering import Amount, Entry, Kind, Method
 from p2pfleet.ports import EnergyRow
+from tests.adapters.store.stored_values import JOB, save_job
 
 OTHER = save_job(1).job
 DAY = 20_000

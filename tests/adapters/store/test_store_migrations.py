@@ -14,20 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from stored_values import (
-    ALICE,
-    BOB,
-    CAROL,
-    JOB,
-    NETWORK,
-    closure,
-    frame,
-    manifest,
-    own_seed,
-    save_job,
-    save_requirement,
-    sealed,
-)  # fmt: skip
 
 from p2pfleet.adapters.store import SqliteStore, schema, store_writes
 from p2pfleet.adapters.store.database import Database
@@ -56,6 +42,20 @@ from p2pfleet.core.wire.messages import (
     Receipt,
     Sealed,
     Snapshot,
+)
+from tests.adapters.store.stored_values import (  # fmt: skip
+    ALICE,
+    BOB,
+    CAROL,
+    JOB,
+    NETWORK,
+    closure,
+    frame,
+    manifest,
+    own_seed,
+    save_job,
+    save_requirement,
+    sealed,
 )
 
 VERSIONS = range(1, len(schema.MIGRATIONS) + 1)

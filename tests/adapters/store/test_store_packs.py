@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from stored_values import content, wanted
 
 from p2pfleet.adapters.store import FilePacks, pack_index
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import cid_of, cid_text
 from p2pfleet.ports import Packs
+from tests.adapters.store.stored_values import content, wanted
 
 MEGABYTE = 10**6
 

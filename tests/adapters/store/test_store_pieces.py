@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from stored_values import content, wanted
 
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import cid_of
 from p2pfleet.core.wire.names import PIECE_BYTES
+from tests.adapters.store.stored_values import content, wanted
 
 DATA = content(7, 3 * PIECE_BYTES + 5)
 PIECES = [DATA[at : at + PIECE_BYTES] for at in range(0, len(DATA), PIECE_BYTES)]
@@ -107,9 +107,8 @@ def test_a_piece_without_its_mark_is_not_here(packs: FilePacks, tmp_path: Path) 
 def test_a_process_that_is_killed_leaves_the_pieces_that_it_had_written(tmp_path: Path) -> None:
     program = f"""
 import os, signal, sys
-sys.path.insert(0, {str(Path(__file__).parent)!r})
 from pathlib import Path
-from stored_values import content, wanted
+from tests.adapters.store.stored_values import content, wanted
 from p2pfleet.adapters.store import FilePacks
 data = content(7, {len(DATA)})
 pieces = FilePacks(Path({str(tmp_path)!r}), 10**8, 0).partial(wanted(data)).pieces()

@@ -6,18 +6,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from stored_values import (
-    ALICE,
-    BOB,
-    CAROL,
-    JOB,
-    closure,
-    frame,
-    own_seed,
-    save_frame,
-    save_job,
-    snapshot,
-)
 
 from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.core.effects import (
@@ -39,6 +27,18 @@ from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.record import Record
 from p2pfleet.ports import Store
+from tests.adapters.store.stored_values import (
+    ALICE,
+    BOB,
+    CAROL,
+    JOB,
+    closure,
+    frame,
+    own_seed,
+    save_frame,
+    save_job,
+    snapshot,
+)
 
 OTHER = save_job(1).job
 

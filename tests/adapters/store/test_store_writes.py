@@ -9,22 +9,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from stored_values import (
-    ALICE,
-    BOB,
-    CAROL,
-    JOB,
-    closure,
-    frame,
-    manifest,
-    own_seed,
-    reveals,
-    save_frame,
-    save_job,
-    save_requirement,
-    sealed,
-    snapshot,
-)
 
 from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.core.effects import (
@@ -44,6 +28,22 @@ from p2pfleet.core.effects import (
 from p2pfleet.core.model.ids import JobId, PeerId, sha256
 from p2pfleet.core.wire.messages import Claim
 from p2pfleet.ports import Store, StoredJob
+from tests.adapters.store.stored_values import (
+    ALICE,
+    BOB,
+    CAROL,
+    JOB,
+    closure,
+    frame,
+    manifest,
+    own_seed,
+    reveals,
+    save_frame,
+    save_job,
+    save_requirement,
+    sealed,
+    snapshot,
+)
 
 
 @pytest.fixture

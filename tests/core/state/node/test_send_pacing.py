@@ -1,0 +1,66 @@
+"""How often frames leave: at once for who has little to say, in fuller frames for who says much."""
+
+from __future__ import annotations
+
+from p2pfleet.core import effects as ef
+from p2pfleet.core import events as ev
+from p2pfleet.core.state.job.job import FLUSH_MS
+from p2pfleet.core.state.node.send_pacing import BURST_MS, MESSAGE_MS
+from p2pfleet.core.wire.messages import Deliver, Frame, Release
+from tests.core.bench import Bench, only
+from tests.core.samples import PAULA, manifest, peer, seal, unseal
+
+PEERS = 20
+SECONDS = 20
+
+
+def frames(told: list[object]) -> list[Frame]:
+    return [sign.body for sign in only(ef.Sign, told) if isinstance(sign.body, Frame)]
+
+
+def volunteering(peers: int) -> Bench:
+    """A volunteer in a job that so many others take part in, with the first second behind it."""
+    bench = Bench()
+    bench.meet(PAULA, *(peer(f"mate {number}") for number in range(peers - 1)))
+    body = unseal(seal(manifest(units=10)))
+    bench.tell(ev.ManifestReceived(PAULA, body))
+    bench.tell(ev.JobOpened(body.job))
+    (job,) = bench.node.jobs.values()
+    for other in bench.node.membership.present():
+        job.join(other)
+    bench.wait(5_000)
+    return bench
+
+
+def test_a_single_word_leaves_at_once_however_many_hear_it() -> None:
+    bench = volunteering(PEERS)
+    (job,) = bench.node.jobs.values()
+    job.write([Release((0,))], bench.now)
+    assert len(frames(bench.wait(FLUSH_MS))) == 1
+
+
+def test_who_writes_all_the_time_writes_fuller_frames_and_loses_no_word() -> None:
+    bench = volunteering(PEERS)
+    (job,) = bench.node.jobs.values()
+    told = []
+    words = SECONDS * 1000 // FLUSH_MS
+    for number in range(words):
+        job.write([Release((number % 10,))], bench.now)
+        told += bench.wait(FLUSH_MS)
+    told += bench.wait(2 * BURST_MS)
+    said = frames(told)
+    assert sum(isinstance(word, Release) for frame in said for word in frame.entries) == words
+    messages = sum(len(send.peers) for send in only(ef.Send, told) if type(send.message) is Deliver)
+    assert messages == len(said) * PEERS
+    room = (SECONDS * 1000 + 3 * BURST_MS) // MESSAGE_MS + PEERS
+    assert room / 2 < messages <= room
+
+
+def test_few_peers_are_told_as_often_as_before() -> None:
+    bench = volunteering(2)
+    (job,) = bench.node.jobs.values()
+    told = []
+    for number in range(100):
+        job.write([Release((number % 10,))], bench.now)
+        told += bench.wait(FLUSH_MS)
+    assert len(frames(told)) == 100
