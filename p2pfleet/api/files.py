@@ -22,7 +22,7 @@ from numpy.lib import format as npy
 from p2pfleet.adapters.inputs import Array, arrays_from_bundle
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.scratch import scratch_folder
-from p2pfleet.ports import ModelSignature
+from p2pfleet.ports.sandbox import ModelSignature
 
 
 @runtime_checkable

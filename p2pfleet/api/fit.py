@@ -12,7 +12,7 @@ from p2pfleet.api.files import Arrays, Model, model_bytes, write_arrays
 from p2pfleet.api.terms import UnitFailed
 from p2pfleet.api.trio_client import Job
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.ports import ExecutionFault
+from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.training import Fitted, Plan, Step, fit
 
 

@@ -28,7 +28,7 @@ from p2pfleet.api.terms import Terms, checked_terms, in_python, merged, request_
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import PATIENCE_S
 from p2pfleet.node.data_dir import Place
-from p2pfleet.ports import ModelSignature
+from p2pfleet.ports.sandbox import ModelSignature
 
 _PATHS = (str, os.PathLike)
 _LIMITS = ("memory_mb", "cpu_s", "output_mb")

@@ -442,7 +442,7 @@ class UnitExecuted(_Event, frozen=True, tag="UnitExecuted"):
 
 
 class UnitFaulted(_Event, frozen=True, tag="UnitFaulted"):
-    """The sandbox could not run a unit; ``kind`` as in :class:`p2pfleet.ports.ExecutionFault`."""
+    """The sandbox could not run a unit; ``kind`` as in :class:`ExecutionFault`."""
 
     job: JobId
     unit: int

@@ -20,7 +20,7 @@ from p2pfleet.core.model.metering import (
     Method,
 )
 from p2pfleet.core.rules.metering import UJ_A_J, wear
-from p2pfleet.ports import EnergyLedger, EnergyRow, MeterState
+from p2pfleet.ports.meter import EnergyLedger, EnergyRow, MeterState
 
 DAYS_MAX: Final = 1000
 JOBS_SHOWN: Final = 1000

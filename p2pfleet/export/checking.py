@@ -11,7 +11,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.comparison import ABSOLUTE_UNIT, RELATIVE_UNIT
 from p2pfleet.core.rules.comparison import DEFAULTS
 from p2pfleet.jobs.submit.local_model import OwnModel
-from p2pfleet.ports import ExecutionFault
+from p2pfleet.ports.sandbox import ExecutionFault
 
 PACKAGES = {
     "sklearn": {"sklearn": "scikit-learn", "skl2onnx": "skl2onnx"},

@@ -17,7 +17,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.core.wire.verified import VerifiedManifest
-from p2pfleet.ports import Store, StoredJob
+from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.signing import open_sealed
 
 JOB_BYTES: Final = 32

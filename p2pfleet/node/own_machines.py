@@ -19,7 +19,10 @@ from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.own_machines import MAX_REPORT_BYTES, MachineReport
 from p2pfleet.node.receipts import credit_view
-from p2pfleet.ports import Clock, EnergyLedger, MachineBook, OwnMachine, PeerGone, Store
+from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.meter import EnergyLedger
+from p2pfleet.ports.network import MachineBook, OwnMachine, PeerGone
+from p2pfleet.ports.store import Store
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.power.controller import Steward
 from p2pfleet.runtime.views import idle_reason

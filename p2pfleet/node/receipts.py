@@ -23,7 +23,7 @@ from p2pfleet.core.wire.messages import Manifest, Receipt, Sealed
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedReceipt
 from p2pfleet.jobs.results.writer import SealedText
-from p2pfleet.ports import Store
+from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.signing import open_sealed
 
 log = logging.getLogger(__name__)

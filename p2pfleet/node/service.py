@@ -42,7 +42,8 @@ from p2pfleet.node.job_cleanup import Shelf, removal
 from p2pfleet.node.own_machines import OwnMachines
 from p2pfleet.node.receipts import credit_view, export_receipts
 from p2pfleet.node.work_filter import Chooser, Wish
-from p2pfleet.ports import BlobNotFound, ModelSignature, SandboxReport
+from p2pfleet.ports.bulk import BlobNotFound
+from p2pfleet.ports.sandbox import ModelSignature, SandboxReport
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.jobs_records import opened_record
 from p2pfleet.runtime.crypto.membership import opened_pages

@@ -40,7 +40,8 @@ from p2pfleet.config.toml_file import Mistakes
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.energy import KINDS, Preferences
 from p2pfleet.core.rules.energy.missing_sensors import lacking
-from p2pfleet.ports import Clock, Listener, SourceState, Telemetry
+from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.telemetry import Listener, SourceState, Telemetry
 from p2pfleet.runtime.power.controller import Steward
 from p2pfleet.runtime.power.metering import Metering
 

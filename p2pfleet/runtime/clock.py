@@ -15,7 +15,7 @@ from p2pfleet.core.events import ClockSet, Event
 from p2pfleet.core.model.energy import Clock as LocalClock
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.state.node.node import Node
-from p2pfleet.ports import Clock
+from p2pfleet.ports.clock import Clock
 
 log = logging.getLogger(__name__)
 

@@ -105,7 +105,9 @@ from p2pfleet.core.wire.verified import (
     VerifiedRequirement,
     VerifiedSnapshot,
 )
-from p2pfleet.ports import Clock, Network, PeerGone, Store
+from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.network import Network, PeerGone
+from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.private_jobs import JobLock, entrusting
 from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 from p2pfleet.runtime.disk import DiskWatch

@@ -97,9 +97,9 @@ from p2pfleet.core.wire.versions import (
     unknown_body,
     upgrade_sentence,
 )
-from p2pfleet.ports import (
+from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.network import (
     Announced,
-    Clock,
     Connected,
     Disconnected,
     Moved,

@@ -6,7 +6,7 @@ from collections import OrderedDict, deque
 from collections.abc import Hashable
 
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.ports import Clock
+from p2pfleet.ports.clock import Clock
 
 ANNOUNCED_AN_HOUR = 1_024
 """How many different manifests and closures of one publisher are handed on within an hour."""

@@ -35,7 +35,7 @@ from p2pfleet.core.wire.verified import (
     VerifiedRequirement,
     VerifiedSnapshot,
 )
-from p2pfleet.ports import Store, StoredJob
+from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.membership import opened_pages
 from p2pfleet.runtime.crypto.requirements import opened_requirement
 from p2pfleet.runtime.crypto.signing import open_sealed

@@ -19,7 +19,8 @@ from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.peers.reputation import Standing
 from p2pfleet.core.wire.names import PROTOCOL_VERSION
 from p2pfleet.core.wire.versions import upgrade_sentence
-from p2pfleet.ports import Ban, SandboxReport
+from p2pfleet.ports.network import Ban
+from p2pfleet.ports.sandbox import SandboxReport
 from p2pfleet.runtime.basis import basis_view
 from p2pfleet.runtime.power.controller import Steward
 

@@ -38,7 +38,7 @@ FrameKey = tuple[JobId, PeerId, int, int, int]
 
 
 class StoredJob:
-    """A job as the store has it, in the states that ``ports.StoredJob`` names.
+    """A job as the store has it, in the states that ``StoredJob`` names.
 
     What stands in a dict comes back in the order of first saving.
     """

@@ -14,7 +14,7 @@ from p2pfleet.adapters.inputs import Array, describe
 from p2pfleet.adapters.sandbox.inside.admission.protobuf import Wire
 from p2pfleet.adapters.sandbox.inside.onnx_writer import graph_field, initializer
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.ports import ExecutionFault, TensorSpec
+from p2pfleet.ports.sandbox import ExecutionFault, TensorSpec
 
 LOSS, GRADIENT = "loss", "grad."
 

@@ -27,7 +27,7 @@ from p2pfleet.jobs.submit.prepare import Draft, prepare, read_signature
 from p2pfleet.jobs.submit.submission import limits_of
 from p2pfleet.jobs.submit.submitter import answer, request_of, told_of
 from p2pfleet.node.data_dir import Place
-from p2pfleet.ports import ExecutionFault, Sandbox
+from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
 
 CONFIG = SandboxConfig(idle=False, nice=0)
 

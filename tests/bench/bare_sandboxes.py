@@ -16,7 +16,7 @@ from p2pfleet.adapters.inputs.bundles import bundle_from_arrays
 from p2pfleet.adapters.sandbox import open_sandbox
 from p2pfleet.adapters.sandbox.inside.terms import CALL_UNITS_MAX, INLINE_BYTES
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import SandboxJob
+from p2pfleet.ports.sandbox import SandboxJob
 from tests.bench.working import MODEL, Arrays
 
 LIMITS = Limits(memory_bytes=2**30, cpu_ms=60_000, output_bytes=2**24)

@@ -24,7 +24,7 @@ from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.submit.prepare import Draft, Pin
 from p2pfleet.jobs.submit.submission import stop_of
 from p2pfleet.node.app import RunningNode, SubmitRequest
-from p2pfleet.ports import Packs
+from p2pfleet.ports.bulk import Packs
 
 
 async def prepare_unseen(

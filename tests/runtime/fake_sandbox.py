@@ -10,7 +10,7 @@ import trio
 
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import (
+from p2pfleet.ports.sandbox import (
     Execution,
     ExecutionFault,
     ModelSignature,

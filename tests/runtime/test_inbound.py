@@ -17,7 +17,7 @@ from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Commit, CommitItem, Deliver, Proof, Sealed
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES, MAX_MESSAGE_BYTES
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedSnapshot
-from p2pfleet.ports import Announced, Received
+from p2pfleet.ports.network import Announced, Received
 from p2pfleet.runtime import inbound
 from p2pfleet.runtime.crypto.signing import open_sealed
 from p2pfleet.runtime.inbound import announcement_validator, interpret

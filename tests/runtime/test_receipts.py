@@ -31,7 +31,7 @@ from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import Deliver, Message, Receipt, Sealed
 from p2pfleet.core.wire.names import MAX_ANNOUNCEMENT_BYTES, MAX_MESSAGE_BYTES
 from p2pfleet.core.wire.verified import VerifiedReceipt
-from p2pfleet.ports import Received
+from p2pfleet.ports.network import Received
 from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.inbound import announcement_validator, interpret

@@ -21,7 +21,7 @@ from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Deliver, Goodbye, Hello, PeerRecord, Sealed, Wanted
 from p2pfleet.core.wire.versions import OURS, goodbye, read_newer, told_versions
-from p2pfleet.ports import Disconnected, NetworkEvent, Received
+from p2pfleet.ports.network import Disconnected, NetworkEvent, Received
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.runtime.inbound import interpret, receive

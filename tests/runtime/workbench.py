@@ -16,7 +16,7 @@ from p2pfleet.core.model.ids import Digest, JobId, NetworkId, PeerId, cid_of, sh
 from p2pfleet.core.model.job import BlobRef, Exact, FixedQuorum, PrivateTable, UnitInput, UnitTable
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.ports import BlobNotFound, PartialBlob
+from p2pfleet.ports.bulk import BlobNotFound, PartialBlob
 from p2pfleet.runtime.executor.executor import Workshop
 from tests.runtime.fake_sandbox import LIMITS, FakeSandbox
 

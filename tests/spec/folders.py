@@ -35,7 +35,8 @@ from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedSnapshot
 from p2pfleet.jobs.results.reader import read_manifest
 from p2pfleet.jobs.results.verify import Verification, verify_results
 from p2pfleet.jobs.results.writer import REPORT, SIGNATURE, SignatureText, write_results
-from p2pfleet.ports import Packs, Store, StoredJob
+from p2pfleet.ports.bulk import Packs
+from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.private_jobs import JobLock
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.votes import Booth

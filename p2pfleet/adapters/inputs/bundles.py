@@ -25,7 +25,7 @@ from p2pfleet.core.wire.tensors import (
     decode_bundle,
     encode_bundle,
 )
-from p2pfleet.ports import ModelSignature, TensorSpec
+from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 
 Array = npt.NDArray[Any]
 

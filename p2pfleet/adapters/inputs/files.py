@@ -33,7 +33,7 @@ from p2pfleet.adapters.inputs.reading import (
 from p2pfleet.adapters.inputs.safetensors_file import looks_like_safetensors, open_safetensors
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import MAX_TENSORS
-from p2pfleet.ports import ModelSignature
+from p2pfleet.ports.sandbox import ModelSignature
 
 MAX_INPUT_BYTES = 4 * 2**30
 

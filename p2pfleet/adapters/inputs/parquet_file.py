@@ -19,7 +19,7 @@ import numpy as np
 from p2pfleet.adapters.inputs.bundles import Array, check_names
 from p2pfleet.adapters.inputs.reading import Refused, StoredArray, check_shape, explained
 from p2pfleet.core.wire.tensors import ITEM_BYTES
-from p2pfleet.ports import ModelSignature, TensorSpec
+from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 
 PARQUET_MAGIC = b"PAR1"
 _BATCH_BYTES = 4 * 2**20

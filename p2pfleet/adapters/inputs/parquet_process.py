@@ -25,7 +25,7 @@ from p2pfleet.adapters.inputs.parquet_file import open_parquet
 from p2pfleet.adapters.inputs.reading import Refused, StoredArray, explained
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import ITEM_BYTES
-from p2pfleet.ports import ModelSignature
+from p2pfleet.ports.sandbox import ModelSignature
 
 MEMORY_BYTES = 4 * 2**30
 _PIECE_BYTES = 16 * 2**20

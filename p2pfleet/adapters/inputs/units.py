@@ -26,7 +26,7 @@ from p2pfleet.adapters.inputs.reading import StoredArray, read_rows
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.job import MAX_UNITS
 from p2pfleet.core.wire.tensors import MAX_RANK
-from p2pfleet.ports import ModelSignature, TensorSpec
+from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 
 _SPLIT_TEXT = re.compile(r"([0-9]{1,3})(?::([0-9]{1,12}))?", re.ASCII)
 

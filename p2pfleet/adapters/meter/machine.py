@@ -16,7 +16,7 @@ from p2pfleet.adapters.meter.cpu_time import CpuSeconds, cpu_seconds, threads
 from p2pfleet.adapters.meter.external import ExternalMeter, TotalKwh
 from p2pfleet.adapters.meter.rapl import POWERCAP, Rapl
 from p2pfleet.core.model.metering import Interval, Method
-from p2pfleet.ports import MeterState
+from p2pfleet.ports.meter import MeterState
 
 HOLD_S = 600.0
 """How long the next step of an external meter is waited for; after that it counts as standing."""

@@ -13,14 +13,12 @@ from typing import Protocol
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.lazy_imports import postponed
 from p2pfleet.core.model.ids import NetworkId, PeerId
-from p2pfleet.ports import (
+from p2pfleet.ports.bulk import BlobGate, BlobReader, Bulk
+from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.network import (
     AddressBook,
     Ban,
     BanBook,
-    BlobGate,
-    BlobReader,
-    Bulk,
-    Clock,
     MemberGate,
     Network,
     RecordRule,

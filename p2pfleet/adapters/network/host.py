@@ -57,14 +57,12 @@ from p2pfleet.core.effects import Want
 from p2pfleet.core.errors import Accept, P2pfleetError, Reject, Verdict
 from p2pfleet.core.model.ids import NetworkId, PeerId, short_peer
 from p2pfleet.core.wire.names import FRAME_PROTOCOL, announcements_topic
-from p2pfleet.ports import (
+from p2pfleet.ports.bulk import BlobGate, BlobReader, Bulk
+from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.network import (
     AddressBook,
     Ban,
     BanBook,
-    BlobGate,
-    BlobReader,
-    Bulk,
-    Clock,
     Connected,
     MemberGate,
     Moved,

@@ -14,16 +14,9 @@ from p2pfleet.adapters.network.fault_isolation import Tasks, describe, tame_libr
 from p2pfleet.adapters.network.host import CLOSE_S, Host
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import NetworkId
-from p2pfleet.ports import (
-    AddressBook,
-    BanBook,
-    BlobGate,
-    BlobReader,
-    Clock,
-    MemberGate,
-    RecordRule,
-    Validator,
-)
+from p2pfleet.ports.bulk import BlobGate, BlobReader
+from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.network import AddressBook, BanBook, MemberGate, RecordRule, Validator
 
 logger = logging.getLogger(__name__)
 

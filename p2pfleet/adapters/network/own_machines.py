@@ -26,7 +26,7 @@ from p2pfleet.adapters.network.streams import (
 from p2pfleet.core.model.ids import PeerId, short_peer
 from p2pfleet.core.wire.names import MACHINES_PROTOCOL
 from p2pfleet.core.wire.own_machines import MAX_REPORT_BYTES
-from p2pfleet.ports import PeerGone
+from p2pfleet.ports.network import PeerGone
 
 logger = logging.getLogger(__name__)
 

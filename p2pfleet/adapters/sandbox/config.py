@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from p2pfleet.adapters.sandbox.inside.terms import Terms
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import ExecutionFault
+from p2pfleet.ports.sandbox import ExecutionFault
 
 Milliseconds = Annotated[int, Meta(ge=1, le=7 * 24 * 3600 * 1000)]
 

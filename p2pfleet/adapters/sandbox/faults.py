@@ -6,7 +6,7 @@ import os
 import signal
 
 from p2pfleet.adapters.sandbox.inside.terms import EXIT_MEMORY, EXIT_UNLOCKED
-from p2pfleet.ports import ExecutionFault
+from p2pfleet.ports.sandbox import ExecutionFault
 
 
 def fault_of_exit(exit_: tuple[int, int] | None, cpu_ms: int, memory_bytes: int) -> ExecutionFault:

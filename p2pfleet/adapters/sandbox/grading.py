@@ -21,7 +21,7 @@ import msgspec
 from p2pfleet.adapters.sandbox.inside.syscalls import MACHINES
 from p2pfleet.adapters.sandbox.probe import Findings, Tried
 from p2pfleet.core.model.capability import Capability, Grade
-from p2pfleet.ports import SandboxProperty, SandboxReport
+from p2pfleet.ports.sandbox import SandboxProperty, SandboxReport
 
 # Every property that the attempts can disprove, and what it says when it holds.
 _PROPERTIES = {

@@ -37,7 +37,7 @@ from p2pfleet.adapters.sandbox.replies import (
     shapes_of,
 )
 from p2pfleet.adapters.sandbox.stopwatch import Stopwatch
-from p2pfleet.ports import Execution, ExecutionFault, ModelSignature
+from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature
 
 _GRACE_SECONDS = 1
 _END_SECONDS = 5

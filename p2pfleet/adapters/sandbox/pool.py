@@ -28,7 +28,7 @@ from p2pfleet.adapters.sandbox.job import ChildJob
 from p2pfleet.adapters.sandbox.probe import Findings
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import ExecutionFault, SandboxReport
+from p2pfleet.ports.sandbox import ExecutionFault, SandboxReport
 
 logger = logging.getLogger(__name__)
 

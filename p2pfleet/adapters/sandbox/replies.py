@@ -10,7 +10,7 @@ from msgspec import Meta
 from p2pfleet.adapters.sandbox.inside.bundle import BadBundle, BundleReader, read_bundle
 from p2pfleet.adapters.sandbox.inside.terms import CALL_UNITS_MAX, INLINE_BYTES, MAX_REASON_CHARS
 from p2pfleet.core.wire.tensors import MAX_RANK, MAX_TENSORS, DType
-from p2pfleet.ports import ExecutionFault, ModelSignature, TensorSpec
+from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, TensorSpec
 
 RequestId = Annotated[int, Meta(ge=0, lt=2**53)]
 Microseconds = Annotated[int, Meta(ge=0, lt=2**50)]

@@ -11,7 +11,7 @@ import msgspec
 from p2pfleet.adapters.sandbox.config import SandboxConfig
 from p2pfleet.adapters.sandbox.pool import open_sandbox
 from p2pfleet.adapters.sandbox.unconfined import open_unconfined
-from p2pfleet.ports import Sandbox
+from p2pfleet.ports.sandbox import Sandbox
 
 
 class Executors(msgspec.Struct, frozen=True):

@@ -46,7 +46,7 @@ from p2pfleet.adapters.sandbox.stopwatch import Stopwatch
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.capability import Capability, Grade, RuntimeVersion
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import (
+from p2pfleet.ports.sandbox import (
     Execution,
     ExecutionFault,
     ModelSignature,

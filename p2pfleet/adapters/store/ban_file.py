@@ -10,7 +10,7 @@ import msgspec
 from p2pfleet.adapters.store.durable_file import replace_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import parse_peer, peer_text
-from p2pfleet.ports import Ban
+from p2pfleet.ports.network import Ban
 
 BAN_FILE = "bans.json"
 MAX_FILE_BYTES = 2 * 2**20
@@ -27,7 +27,7 @@ class _Row(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class BanFile:
-    """The port :class:`p2pfleet.ports.BanBook`. Has one user at a time."""
+    """The port :class:`BanBook`. Has one user at a time."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / BAN_FILE

@@ -11,7 +11,7 @@ import msgspec
 from p2pfleet.adapters.store.database import Database, insert_rows
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.metering import Amount, Entry, Kind, Method
-from p2pfleet.ports import EnergyRow
+from p2pfleet.ports.meter import EnergyRow
 
 UNIT_DAYS: Final = 30
 JOB_DAYS: Final = 400

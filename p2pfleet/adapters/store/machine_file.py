@@ -13,7 +13,7 @@ from p2pfleet.adapters.store.durable_file import os_errors_explained, replace_fi
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.wire.own_machines import MachineReport
-from p2pfleet.ports import OwnMachine
+from p2pfleet.ports.network import OwnMachine
 
 MACHINE_FILE = "machines.json"
 MAX_FILE_BYTES = 2**18
@@ -28,7 +28,7 @@ class _Row(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class MachineFile:
-    """The port :class:`p2pfleet.ports.MachineBook`. Has one user at a time."""
+    """The port :class:`MachineBook`. Has one user at a time."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / MACHINE_FILE

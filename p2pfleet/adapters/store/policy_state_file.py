@@ -14,7 +14,7 @@ STEWARD_FILE = "energy.json"
 
 
 class StewardFile(KeptFile[Kept]):
-    """The port :class:`p2pfleet.ports.StewardBook`."""
+    """The port :class:`StewardBook`."""
 
     def __init__(self, folder: Path) -> None:
         advice = "Remove it: a pause that you ordered ends then, nothing else is lost."

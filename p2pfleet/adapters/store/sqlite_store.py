@@ -30,7 +30,7 @@ from p2pfleet.core.model.record import Record
 from p2pfleet.core.rules import commitment
 from p2pfleet.core.rules.reputation import Kind
 from p2pfleet.core.wire.messages import Sealed
-from p2pfleet.ports import StoredJob
+from p2pfleet.ports.store import StoredJob
 
 _log = logging.getLogger(__name__)
 

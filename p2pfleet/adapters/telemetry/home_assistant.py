@@ -26,7 +26,7 @@ from p2pfleet.adapters.telemetry.payloads import Field
 from p2pfleet.adapters.telemetry.secret_files import Secret, read_secret
 from p2pfleet.adapters.telemetry.topics import check_no_place
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.ports import Listener, SourceState
+from p2pfleet.ports.telemetry import Listener, SourceState
 
 if TYPE_CHECKING:
     import httpx
@@ -125,7 +125,7 @@ def is_new(entity: Entity, state: EntityState, now_ms: int) -> bool:
 
 
 class HomeAssistantTelemetry:
-    """Asks for each entity in turn, as a :class:`~p2pfleet.ports.Telemetry`."""
+    """Asks for each entity in turn, as a :class:`Telemetry`."""
 
     def __init__(self, source: HomeAssistantSource) -> None:
         self._source = source

@@ -20,7 +20,7 @@ import trio
 from p2pfleet.adapters.telemetry.backoff import BackOff
 from p2pfleet.adapters.telemetry.broker import Broker, BrokerLink, Ended, Handler, Message, Short
 from p2pfleet.adapters.telemetry.topics import check_topic
-from p2pfleet.ports import SourceState
+from p2pfleet.ports.telemetry import SourceState
 
 STATE_EVERY_S = 1.0
 """State is published so often at most."""

@@ -21,7 +21,7 @@ from p2pfleet.adapters.telemetry.broker import Short
 from p2pfleet.adapters.telemetry.machine_idle import IdleTime
 from p2pfleet.adapters.telemetry.machine_load import OthersLoad, cpu_celsius
 from p2pfleet.adapters.telemetry.power_supplies import PowerSupply
-from p2pfleet.ports import Listener, SourceState
+from p2pfleet.ports.telemetry import Listener, SourceState
 
 NETWORK_S = 30.0
 """How long what NetworkManager said of an interface is believed."""
@@ -59,7 +59,7 @@ class Places(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MachineTelemetry:
-    """This machine, as a :class:`~p2pfleet.ports.Telemetry`.
+    """This machine, as a :class:`Telemetry`.
 
     ``own_cpu_s`` tells the processor time of this node, its children included.
     """

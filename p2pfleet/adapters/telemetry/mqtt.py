@@ -35,7 +35,7 @@ from p2pfleet.adapters.telemetry.profiles import (
 )
 from p2pfleet.adapters.telemetry.topics import check_no_place, check_topic
 from p2pfleet.core.model.energy import KINDS, Source
-from p2pfleet.ports import Listener, SourceState
+from p2pfleet.ports.telemetry import Listener, SourceState
 
 _log = logging.getLogger(__name__)
 
@@ -148,7 +148,7 @@ def profile_of(source: MqttSource) -> Profile:
 
 
 class MqttTelemetry:
-    """One broker and one profile, as a :class:`~p2pfleet.ports.Telemetry`."""
+    """One broker and one profile, as a :class:`Telemetry`."""
 
     def __init__(self, source: MqttSource) -> None:
         self._source = source

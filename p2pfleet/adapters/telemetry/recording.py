@@ -60,7 +60,7 @@ def forget_days(folder: Path) -> None:
 
 
 class Recording:
-    """A :class:`~p2pfleet.ports.Listener` that writes down what it is told.
+    """A :class:`Listener` that writes down what it is told.
 
     ``wall_ms`` is the wall clock, ``keep_days`` how many files are left at the most. ``run``
     writes what has gathered; a day ends by UTC.

@@ -13,7 +13,7 @@ from msgspec import Meta
 from p2pfleet.adapters.telemetry.broker import FilePath
 from p2pfleet.adapters.telemetry.recorded_lines import Moment, moments
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.ports import Listener, SourceState
+from p2pfleet.ports.telemetry import Listener, SourceState
 
 MIN_RATE, MAX_RATE = 1, 10_000
 
@@ -33,7 +33,7 @@ class ReplaySource(
 
 
 class ReplayClock:
-    """A :class:`~p2pfleet.ports.Clock` of a recording: it stands until the replay runs, then goes
+    """A :class:`Clock` of a recording: it stands until the replay runs, then goes
     ``rate`` times as fast as trio's. For the policy only: leases and peers live in real time."""
 
     __slots__ = ("_began_s", "_first_utc_ms", "_rate")
@@ -64,7 +64,7 @@ class ReplayClock:
 
 
 class Replay:
-    """Recorded days as a :class:`~p2pfleet.ports.Telemetry`, with the clock that belongs to them.
+    """Recorded days as a :class:`Telemetry`, with the clock that belongs to them.
 
     At rate 600 a day lasts 144 seconds. Raises P2pfleetError if the rate, or any line of the files,
     is not right: all are read once before anything is told. ``ended`` is set after the last line.

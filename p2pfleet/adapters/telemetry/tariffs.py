@@ -24,7 +24,7 @@ from p2pfleet.adapters.telemetry.secret_files import read_secret
 from p2pfleet.adapters.telemetry.tariff_week import WeekHours, week_tariff, zone_of
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.energy import Tariff
-from p2pfleet.ports import Listener, SourceState
+from p2pfleet.ports.telemetry import Listener, SourceState
 
 if TYPE_CHECKING:
     import httpx
@@ -96,7 +96,7 @@ TariffSource: TypeAlias = (
 
 
 class TariffTelemetry:
-    """One of them, as a :class:`~p2pfleet.ports.Telemetry`.
+    """One of them, as a :class:`Telemetry`.
 
     ``wanted`` says whether any preference needs prices or carbon; it is asked before each request.
     ``now`` is the wall clock (UTC).

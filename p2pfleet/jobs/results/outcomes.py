@@ -18,7 +18,8 @@ from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.jobs.results.writer import UnitLine
-from p2pfleet.ports import Packs, Store
+from p2pfleet.ports.bulk import Packs
+from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.private_jobs import JobLock
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.unit_keys import SecretOf, own_lock

@@ -28,7 +28,7 @@ from p2pfleet.core.wire.messages import (
     frame_hash,
 )
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
-from p2pfleet.ports import Store, StoredJob
+from p2pfleet.ports.store import Store, StoredJob
 
 DISPUTES_TOLD = 100
 POINTS_MAX = 200

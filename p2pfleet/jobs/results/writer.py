@@ -50,7 +50,8 @@ from p2pfleet.core.wire.messages import (
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.jobs.results.basis import tally_of
 from p2pfleet.jobs.results.summary import course_at, opened
-from p2pfleet.ports import Packs, Store, StoredJob
+from p2pfleet.ports.bulk import Packs
+from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.basis import basis_view
 from p2pfleet.runtime.crypto.private_jobs import KEY_BYTES, JobLock
 from p2pfleet.runtime.crypto.signing import Signer

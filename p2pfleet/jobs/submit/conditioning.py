@@ -35,7 +35,7 @@ from p2pfleet.core.model.comparison import RELATIVE_UNIT
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.rules.comparison import DEFAULTS, FLOATS, Allowance, within
 from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
-from p2pfleet.ports import Execution, ExecutionFault, SandboxJob
+from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.runtime.executor.comparison import changed, distance
 
 STEP = 1e-6

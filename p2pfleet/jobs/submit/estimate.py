@@ -20,7 +20,7 @@ from p2pfleet.core.rules.metering import cpu_w
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.submit.sizing import COST_MS
-from p2pfleet.ports import Execution
+from p2pfleet.ports.sandbox import Execution
 
 J_A_KWH = 3_600_000
 SETTLED_A_SECOND = 30

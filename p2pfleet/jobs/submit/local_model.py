@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from p2pfleet.adapters.inputs import Array, arrays_from_bundle, bundle_from_arrays
 from p2pfleet.adapters.sandbox.inside.model import Fault, Model, Spec
 from p2pfleet.core.model.job import MAX_BLOB_BYTES
-from p2pfleet.ports import ExecutionFault, ModelSignature, TensorSpec
+from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, TensorSpec
 
 
 class OwnModel:

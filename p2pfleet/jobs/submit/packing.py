@@ -13,7 +13,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import Cid, Digest, sha256
 from p2pfleet.core.model.job import MAX_PACKS, UnitInput, UnitTable
 from p2pfleet.core.rules.shards import units_of
-from p2pfleet.ports import Packs
+from p2pfleet.ports.bulk import Packs
 
 PACK_BYTES = 32 * 2**20
 PACK_MEMBERS = 4_096

@@ -64,7 +64,8 @@ from p2pfleet.jobs.submit.trial import (
     run_first,
     unconfined,
 )
-from p2pfleet.ports import Execution, ModelSignature, Packs, Sandbox, SandboxJob
+from p2pfleet.ports.bulk import Packs
+from p2pfleet.ports.sandbox import Execution, ModelSignature, Sandbox, SandboxJob
 from p2pfleet.runtime.crypto.private_jobs import JobLock, sealed_length
 from p2pfleet.runtime.executor.unit_keys import SecretOf
 

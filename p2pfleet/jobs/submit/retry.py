@@ -10,7 +10,7 @@ from p2pfleet.core.model.ids import Cid, JobId
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
-from p2pfleet.ports import Store
+from p2pfleet.ports.store import Store
 
 
 def unanswered(store: Store, job: JobId, view: Mapping[str, Any]) -> tuple[Cid, list[int]]:

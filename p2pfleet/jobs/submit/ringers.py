@@ -22,7 +22,8 @@ from p2pfleet.core.rules.terms import ringers_for
 from p2pfleet.core.wire.messages import RINGERS_MAX, OpenRingers, Ringer
 from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.jobs.submit.packing import read_input
-from p2pfleet.ports import Execution, ExecutionFault, Packs, SandboxJob
+from p2pfleet.ports.bulk import Packs
+from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.runtime.crypto.private_jobs import JobLock
 
 PATIENCE_MS = 30_000

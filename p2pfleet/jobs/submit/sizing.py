@@ -20,7 +20,7 @@ from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.ringers import Bench
 from p2pfleet.jobs.submit.submission import SubmitRequest
 from p2pfleet.jobs.submit.trial import cannot_run
-from p2pfleet.ports import ExecutionFault, ModelSignature
+from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature
 
 GROWTH = 8
 NEAR_ENOUGH, NEAR_REFUSED = 0.75, 1.5

@@ -37,7 +37,7 @@ from p2pfleet.core.rules.shards import CROWD, count_for
 from p2pfleet.core.rules.terms import ASSUME_FAULTY, QUORUM, REPLICAS_MAX
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import RINGERS_MAX, Manifest
-from p2pfleet.ports import ModelSignature
+from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.runtime.executor.comparison import suggested
 from p2pfleet.runtime.views import effort_view
 

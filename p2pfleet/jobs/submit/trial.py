@@ -19,10 +19,10 @@ from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.jobs.submit.conditioning import Conditioning, examine
 from p2pfleet.jobs.submit.ringers import PATIENCE_MS, Bench, Ringers, compute, how_many
 from p2pfleet.jobs.submit.submission import SubmitRequest
-from p2pfleet.ports import (
+from p2pfleet.ports.bulk import Packs
+from p2pfleet.ports.sandbox import (
     ExecutionFault,
     ModelSignature,
-    Packs,
     Sandbox,
     SandboxJob,
     SandboxReport,

@@ -10,7 +10,7 @@ from p2pfleet.core.model.network import NetworkTerms
 from p2pfleet.core.rules.jobs_record import jobs_key, judge_jobs_record, newest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedJobsRecord
-from p2pfleet.ports import Clock
+from p2pfleet.ports.clock import Clock
 from p2pfleet.runtime.crypto.signing import open_bytes
 
 MAX_RECORD_BYTES = MAX_FRAME_BYTES + 256

@@ -15,7 +15,7 @@ from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import Sealed
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedAcceptance, VerifiedAdmission
-from p2pfleet.ports import Clock
+from p2pfleet.ports.clock import Clock
 from p2pfleet.runtime.crypto.signing import open_sealed
 
 log = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from p2pfleet.core.events import Event
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.names import RANGES_BYTES, RANGES_MAX, REQUESTS_AHEAD, SMALL_RANGE_BYTES
-from p2pfleet.ports import Bulk
+from p2pfleet.ports.bulk import Bulk
 
 AT_ONCE: Final = 512
 IN_MEMORY_BYTES: Final = 2**20

@@ -56,12 +56,8 @@ from p2pfleet.core.state.volunteer.fair_share import Turns
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
 from p2pfleet.core.wire.tables import decode_table
-from p2pfleet.ports import (
-    BlobNotFound,
-    Bulk,
-    Packs,
-    Sandbox,
-)
+from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
+from p2pfleet.ports.sandbox import Sandbox
 from p2pfleet.runtime.crypto.private_jobs import KeyBox
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, Gatherer, fetch_together

@@ -19,7 +19,7 @@ from typing import Any
 
 import trio
 
-from p2pfleet.ports import SandboxJob
+from p2pfleet.ports.sandbox import SandboxJob
 
 PERIOD_S = 0.5
 _DEBT_MAX_S = 5.0

@@ -18,7 +18,7 @@ from p2pfleet.core.model.job import BlobRef, PrivateTable, UnitTable
 from p2pfleet.core.rules.shards import shard_of
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
-from p2pfleet.ports import Bulk, Packs
+from p2pfleet.ports.bulk import Bulk, Packs
 from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, fetch_into_memory, fetch_together
 
 WHOLE_PACK_BYTES = 2**20

@@ -18,7 +18,7 @@ from p2pfleet.core.errors import DiskTrouble, P2pfleetError
 from p2pfleet.core.events import Event, UnitExecuted, UnitUnavailable
 from p2pfleet.core.model.ids import Cid, Digest, JobId, cid_from_sha256
 from p2pfleet.core.wire.tensors import digest_of
-from p2pfleet.ports import Packs
+from p2pfleet.ports.bulk import Packs
 from p2pfleet.runtime.disk import DiskWatch
 
 log = logging.getLogger(__name__)

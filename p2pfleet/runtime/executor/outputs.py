@@ -24,7 +24,7 @@ from p2pfleet.core.model.ids import Cid, Digest, NetworkId, PeerId, cid_from_sha
 from p2pfleet.core.model.job import Exact
 from p2pfleet.core.rules.commitment import SEED_BYTES, commitment
 from p2pfleet.core.wire.messages import RevealItem
-from p2pfleet.ports import BlobNotFound, Bulk, Packs
+from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
 from p2pfleet.runtime.crypto.private_jobs import UnitLock
 from p2pfleet.runtime.executor.batcher import MemoryBlob
 from p2pfleet.runtime.executor.comparison import verdict

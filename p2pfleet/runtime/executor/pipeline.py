@@ -22,7 +22,8 @@ from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.events import Event, UnitFaulted, UnitUnavailable
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.ports import BlobNotFound, Execution, ExecutionFault, Packs, SandboxJob
+from p2pfleet.ports.bulk import BlobNotFound, Packs
+from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.runtime.executor.batcher import Start
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs

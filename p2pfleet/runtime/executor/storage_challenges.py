@@ -19,7 +19,7 @@ from p2pfleet.core.model.ids import cid_from_sha256
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.rules.custody import SAMPLE_BYTES
 from p2pfleet.core.state.replication.challenges import ABSENT, GOOD, LOST, WRONG
-from p2pfleet.ports import BlobNotFound, Bulk, Packs
+from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
 from p2pfleet.runtime.executor.batcher import MemoryBlob
 
 log = logging.getLogger(__name__)

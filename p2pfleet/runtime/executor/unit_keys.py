@@ -13,7 +13,8 @@ from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.job import PrivateTable, UnitTable
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import PRIVATE_START, decode_table
-from p2pfleet.ports import BlobReader, ExecutionFault, Packs
+from p2pfleet.ports.bulk import BlobReader, Packs
+from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.crypto.private_jobs import JobLock, UnitLock
 
 SecretOf = Callable[[bytes], bytes]

@@ -24,7 +24,9 @@ from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.tensors import ITEM_BYTES, Tensor, decode_bundle, digest_of
-from p2pfleet.ports import BlobNotFound, ExecutionFault, Packs, Sandbox, Store
+from p2pfleet.ports.bulk import BlobNotFound, Packs
+from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
+from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.private_jobs import JobLock, UnitLock
 from p2pfleet.runtime.executor.executor import checked_table
 from p2pfleet.runtime.executor.inputs import Inputs

@@ -15,7 +15,7 @@ import trio
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.state.volunteer.fair_share import Turns
-from p2pfleet.ports import ExecutionFault, Sandbox, SandboxJob
+from p2pfleet.ports.sandbox import ExecutionFault, Sandbox, SandboxJob
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.slots import NOBODY, Slots
 

@@ -46,7 +46,8 @@ from p2pfleet.core.rules.energy.readings import Readings
 from p2pfleet.core.rules.energy.week import first_trip, next_departure
 from p2pfleet.core.state.energy.metering import circumstances
 from p2pfleet.core.state.energy.policy import Energy
-from p2pfleet.ports import Clock, Listener, SourceState, StewardBook, Telemetry
+from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.telemetry import Listener, SourceState, StewardBook, Telemetry
 from p2pfleet.runtime.clock import local_clock
 
 log = logging.getLogger(__name__)

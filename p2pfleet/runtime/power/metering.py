@@ -25,7 +25,8 @@ from p2pfleet.core.model.metering import (
     MeterConfig,
 )
 from p2pfleet.core.state.energy.metering import Accounts
-from p2pfleet.ports import Clock, EnergyLedger, EnergyMeter, MeterState
+from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.meter import EnergyLedger, EnergyMeter, MeterState
 from p2pfleet.runtime.disk import DiskWatch
 
 log = logging.getLogger(__name__)

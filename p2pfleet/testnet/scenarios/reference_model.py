@@ -19,7 +19,7 @@ from p2pfleet.adapters.inputs import (
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.job import Comparison
 from p2pfleet.jobs.submit.local_model import OwnModel
-from p2pfleet.ports import ModelSignature
+from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.runtime.executor.comparison import same_answer
 
 MAX_BUNDLE_BYTES = 2**30

@@ -27,7 +27,7 @@ from p2pfleet.adapters.inputs import (
 )
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import ITEM_BYTES
-from p2pfleet.ports import ModelSignature, TensorSpec
+from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 
 F32 = np.float32
 ROWS = np.arange(60, dtype=F32).reshape(20, 3)

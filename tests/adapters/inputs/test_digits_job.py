@@ -19,7 +19,7 @@ from p2pfleet.adapters.inputs import (
     write_outputs,
 )
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
-from p2pfleet.ports import ModelSignature, TensorSpec
+from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 
 JOB = Path(__file__).parents[3] / "testnet" / "jobs" / "digits"
 SIGNATURE = ModelSignature(

@@ -13,7 +13,7 @@ from hypothesis.extra import numpy as hnp
 from p2pfleet.adapters.inputs import arrays_from_bundle, bundle_from_arrays
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.wire.tensors import ITEM_BYTES, Tensor, decode_bundle, encode_bundle
-from p2pfleet.ports import ModelSignature, TensorSpec
+from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 
 X = TensorSpec("x", "float32", (None, 3))
 Y = TensorSpec("y", "int64", (2,))

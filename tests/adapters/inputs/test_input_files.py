@@ -19,7 +19,7 @@ from hypothesis.extra import numpy as hnp
 from p2pfleet.adapters.inputs import read_input_file
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import ITEM_BYTES
-from p2pfleet.ports import ModelSignature, TensorSpec
+from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 
 X = ModelSignature((TensorSpec("x", "float32", (None, 3)),), ())
 XY = ModelSignature((*X.inputs, TensorSpec("y", "int64", ())), ())

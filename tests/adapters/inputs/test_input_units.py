@@ -17,7 +17,7 @@ from p2pfleet.adapters.inputs import (
 )
 from p2pfleet.adapters.inputs import units as units_module
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.ports import ModelSignature, TensorSpec
+from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 
 FREE = TensorSpec("x", "float32", (None, 3))
 MASK = TensorSpec("mask", "bool", (None,))

@@ -16,7 +16,7 @@ from safetensors.numpy import load_file
 from p2pfleet.adapters.inputs import bundle_from_arrays, joined, read_input_file, write_joined
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import ITEM_BYTES
-from p2pfleet.ports import ModelSignature, TensorSpec
+from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 
 Arrays = dict[str, np.ndarray]
 

@@ -14,7 +14,7 @@ from p2pfleet.adapters.inputs import files, parquet_process, read_input_file
 from p2pfleet.adapters.inputs.parquet_process import open_apart
 from p2pfleet.adapters.inputs.reading import Refused
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.ports import ModelSignature, TensorSpec
+from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 
 X = ModelSignature((TensorSpec("x", "float32", (None, 3)),), ())
 

@@ -10,7 +10,7 @@ import sys
 import trio
 
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.ports import Announced, Connected, Disconnected
+from p2pfleet.ports.network import Announced, Connected, Disconnected
 from tests.adapters.network.harness import node
 
 

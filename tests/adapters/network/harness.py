@@ -20,9 +20,9 @@ from p2pfleet.adapters.network import NetworkConfig, open_network
 from p2pfleet.core.errors import ACCEPT, Verdict
 from p2pfleet.core.model.ids import Cid, NetworkId, PeerId, cid_of
 from p2pfleet.core.model.job import BlobRef
-from p2pfleet.ports import (
+from p2pfleet.ports.bulk import BlobGate
+from p2pfleet.ports.network import (
     BanBook,
-    BlobGate,
     Connected,
     Disconnected,
     MemberGate,

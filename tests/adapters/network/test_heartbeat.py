@@ -10,7 +10,7 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.network import NetworkConfig
-from p2pfleet.ports import Disconnected, Received
+from p2pfleet.ports.network import Disconnected, Received
 from tests.adapters.network.discovery.test_discovery import child
 from tests.adapters.network.harness import QUICK, meet, next_of, node, part, trio_test, until
 

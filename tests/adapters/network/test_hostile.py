@@ -19,7 +19,7 @@ from p2pfleet.core.wire.names import (
     MAX_ANNOUNCEMENT_BYTES,
     MAX_MESSAGE_BYTES,
 )
-from p2pfleet.ports import Received
+from p2pfleet.ports.network import Received
 from tests.adapters.network.harness import (
     QUICK,
     MemoryPartial,

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from p2pfleet.core.wire.own_machines import MAX_REPORT_BYTES
-from p2pfleet.ports import PeerGone
+from p2pfleet.ports.network import PeerGone
 from tests.adapters.network.harness import QUICK, meet, node, trio_test, until
 
 FAST = msgspec.structs.replace(

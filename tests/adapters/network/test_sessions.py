@@ -14,7 +14,7 @@ import trio
 from p2pfleet.core.errors import ACCEPT, Ignore, P2pfleetError, Reject
 from p2pfleet.core.model.ids import parse_peer
 from p2pfleet.core.wire.names import MAX_MESSAGE_BYTES
-from p2pfleet.ports import Connected, Disconnected, PeerGone, Received
+from p2pfleet.ports.network import Connected, Disconnected, PeerGone, Received
 from tests.adapters.network.harness import (
     QUICK,
     Book,

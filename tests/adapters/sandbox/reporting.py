@@ -25,7 +25,7 @@ from p2pfleet.adapters.sandbox.inside.kernel import PR_SET_NO_NEW_PRIVS, mount, 
 from p2pfleet.adapters.sandbox.inside.seccomp import ALLOW, Instruction, failure
 from p2pfleet.adapters.sandbox.inside.syscalls import this_machine
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import ExecutionFault
+from p2pfleet.ports.sandbox import ExecutionFault
 
 LIMITS = Limits(memory_bytes=256 * 2**20, cpu_ms=10_000, output_bytes=8 * 2**20)
 _NEWUSER, _NEWNS = 0x10000000, 0x20000

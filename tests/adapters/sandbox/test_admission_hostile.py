@@ -14,7 +14,7 @@ import pytest
 
 from p2pfleet.adapters.sandbox import SandboxConfig, SandboxPool, open_sandbox
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import ExecutionFault
+from p2pfleet.ports.sandbox import ExecutionFault
 from tests.hostile import FAMILIES, HARMLESS_SAMPLES, HOSTILE, RUNS, Hostile, from_folder
 
 from . import models

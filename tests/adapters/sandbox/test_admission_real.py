@@ -16,7 +16,7 @@ from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.adapters.sandbox.inside.admission import Refusal, admit
 from p2pfleet.adapters.sandbox.inside.model import open_session
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import ExecutionFault
+from p2pfleet.ports.sandbox import ExecutionFault
 from tests.hostile.building import model, node, value
 
 from .admission_models import REAL

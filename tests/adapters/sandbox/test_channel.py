@@ -27,7 +27,7 @@ from p2pfleet.adapters.sandbox.faults import fault_of_exit
 from p2pfleet.adapters.sandbox.inside.terms import INLINE_BYTES, MAX_MESSAGE_BYTES
 from p2pfleet.adapters.sandbox.job import ChildJob
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import ExecutionFault
+from p2pfleet.ports.sandbox import ExecutionFault
 
 from .guarded import guarded
 from .models import bundle

@@ -11,7 +11,7 @@ from onnx import helper
 
 from p2pfleet.adapters.sandbox import SandboxConfig, SandboxPool, open_sandbox
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import ExecutionFault
+from p2pfleet.ports.sandbox import ExecutionFault
 
 from . import models
 from .guarded import guarded

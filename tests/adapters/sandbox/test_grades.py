@@ -19,7 +19,7 @@ from p2pfleet.adapters.sandbox.grading import Denial, grade
 from p2pfleet.adapters.sandbox.inside import boot
 from p2pfleet.adapters.sandbox.probe import Findings, Looked, Tried
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import ExecutionFault
+from p2pfleet.ports.sandbox import ExecutionFault
 
 from . import models, ordinary_user
 from .guarded import guarded

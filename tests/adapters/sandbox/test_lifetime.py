@@ -17,7 +17,7 @@ import trio
 
 from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import ExecutionFault, SandboxJob
+from p2pfleet.ports.sandbox import ExecutionFault, SandboxJob
 
 from . import models
 from .guarded import children_of, ended, guarded, until

@@ -24,7 +24,7 @@ from p2pfleet.adapters.sandbox.faults import fault_of_exit
 from p2pfleet.adapters.sandbox.inside import landlock
 from p2pfleet.adapters.sandbox.inside.terms import EXIT_UNLOCKED
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import ExecutionFault
+from p2pfleet.ports.sandbox import ExecutionFault
 
 from . import models
 from .guarded import children_of, ended, guarded, until

@@ -12,7 +12,7 @@ import trio
 from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.adapters.sandbox.inside.model import session_options
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import ExecutionFault, ModelSignature, Sandbox, SandboxJob, TensorSpec
+from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, Sandbox, SandboxJob, TensorSpec
 
 from . import models
 from .guarded import guarded

@@ -21,7 +21,7 @@ from p2pfleet.adapters.sandbox.inside.numeric import numeric_class
 from p2pfleet.adapters.sandbox.unconfined import UnconfinedSandbox, open_unconfined
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import ExecutionFault
+from p2pfleet.ports.sandbox import ExecutionFault
 
 from . import models
 from .guarded import ended, guarded, until

@@ -21,7 +21,7 @@ from p2pfleet.adapters.sandbox.inside.shapes.guess import guess_of
 from p2pfleet.adapters.sandbox.inside.work import MAX_WORK, count, counted_graph
 from p2pfleet.adapters.sandbox.unconfined import open_unconfined
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import ExecutionFault, SandboxJob
+from p2pfleet.ports.sandbox import ExecutionFault, SandboxJob
 from tests.hostile.building import BOOL, FLOAT, INT64, branch, function, graph, model, node, value
 
 from . import models

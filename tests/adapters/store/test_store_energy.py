@@ -13,7 +13,7 @@ from p2pfleet.adapters.store import SqliteStore, energy_ledger
 from p2pfleet.adapters.store.energy_ledger import JOB_DAYS, UNIT_DAYS
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.metering import Amount, Entry, Kind, Method
-from p2pfleet.ports import EnergyRow
+from p2pfleet.ports.meter import EnergyRow
 from tests.adapters.store.stored_values import JOB, save_job
 
 OTHER = save_job(1).job

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from p2pfleet.adapters.store import FilePacks, pack_index
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import cid_of, cid_text
-from p2pfleet.ports import Packs
+from p2pfleet.ports.bulk import Packs
 from tests.adapters.store.stored_values import content, wanted
 
 MEGABYTE = 10**6

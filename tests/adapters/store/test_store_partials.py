@@ -14,7 +14,7 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import cid_of
 from p2pfleet.core.model.job import BlobRef
-from p2pfleet.ports import PartialBlob
+from p2pfleet.ports.bulk import PartialBlob
 from tests.adapters.store.stored_values import content, wanted
 
 DATA = content(1, 10_000)

@@ -26,7 +26,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.record import Record
-from p2pfleet.ports import Store
+from p2pfleet.ports.store import Store
 from tests.adapters.store.stored_values import (
     ALICE,
     BOB,

@@ -27,7 +27,7 @@ from p2pfleet.core.effects import (
 )
 from p2pfleet.core.model.ids import JobId, PeerId, sha256
 from p2pfleet.core.wire.messages import Claim
-from p2pfleet.ports import Store, StoredJob
+from p2pfleet.ports.store import Store, StoredJob
 from tests.adapters.store.stored_values import (
     ALICE,
     BOB,

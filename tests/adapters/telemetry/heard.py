@@ -12,7 +12,7 @@ from p2pfleet.core.model.energy import KINDS, Plan, Source, Tariff
 
 
 class Heard:
-    """A :class:`~p2pfleet.ports.Listener`: the latest of everything, and that something came."""
+    """A :class:`Listener`: the latest of everything, and that something came."""
 
     def __init__(self) -> None:
         self.values: dict[str, float | bool | None] = {}

@@ -19,7 +19,8 @@ from p2pfleet.adapters.telemetry.recording import Recording, forget_days, record
 from p2pfleet.adapters.telemetry.replay import Replay
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.energy import Plan, Stretch, Tariff
-from p2pfleet.ports import Clock, Listener
+from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.telemetry import Listener
 from tests.adapters.sandbox.guarded import guarded
 from tests.jumping_clock import run_jumping
 

@@ -15,7 +15,7 @@ from safetensors.numpy import load_file
 from p2pfleet.adapters.inputs import bundle_from_arrays, joined, write_outputs
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.results.single_file import FORMATS, destination, write_results_file
-from p2pfleet.ports import ModelSignature, TensorSpec
+from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import DONE, JOB, FakeNode
 

@@ -18,7 +18,7 @@ from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.metering import UJ_A_KWH, Amount, Entry, MeterConfig
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.energy.usage import CSV_COLUMNS, ledger_view
-from p2pfleet.ports import MeterState
+from p2pfleet.ports.meter import MeterState
 from p2pfleet.runtime.power.metering import local_day
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import FakeNode

@@ -12,7 +12,7 @@ from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.wire.own_machines import MachineReport
 from p2pfleet.node.own_machines import machine_view
-from p2pfleet.ports import OwnMachine
+from p2pfleet.ports.network import OwnMachine
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import OTHER, PEER, FakeNode
 

@@ -28,7 +28,7 @@ from p2pfleet.jobs.submit.conditioning import (
     perturb,
 )
 from p2pfleet.jobs.submit.prepare import Draft, SubmitRequest, prepare
-from p2pfleet.ports import Execution, ExecutionFault, ModelSignature
+from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature
 from tests.adapters.sandbox import models
 from tests.adapters.sandbox.models import arrays, bundle
 from tests.e2e.local import document, p2pfleet, publisher

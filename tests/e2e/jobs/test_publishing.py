@@ -51,7 +51,7 @@ from p2pfleet.jobs.submit.submission import (
     window_ms,
 )
 from p2pfleet.node.service import RunningNode
-from p2pfleet.ports import Execution, ExecutionFault, ModelSignature, SandboxJob, TensorSpec
+from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, SandboxJob, TensorSpec
 from p2pfleet.runtime.crypto.private_jobs import JobLock
 from p2pfleet.runtime.executor.inputs import packs_known
 from tests.adapters.sandbox import models

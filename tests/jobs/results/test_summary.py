@@ -9,7 +9,7 @@ from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import JobId, peer_text
 from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.jobs.results.summary import POINTS_MAX, account_at, course_of
-from p2pfleet.ports import Store, StoredJob
+from p2pfleet.ports.store import Store, StoredJob
 from tests.spec.folders import ALICE, BAD, BOB, CAROL, CLOSE, GOOD, MALLORY, Folder
 
 

@@ -6,7 +6,7 @@ import msgspec
 
 from p2pfleet.core.model.job import Confidence, Effort, FixedQuorum
 from p2pfleet.jobs.submit.estimate import Network, estimate
-from p2pfleet.ports import Execution
+from p2pfleet.ports.sandbox import Execution
 from tests.spec.folders import Folder
 
 FIRST = Execution(b"x" * 1_000, cpu_us=1_800_000, wall_ms=9_000)  # the machine was busy

@@ -16,7 +16,7 @@ from p2pfleet.jobs.submit.request import check_seconds
 from p2pfleet.jobs.submit.ringers import Bench
 from p2pfleet.jobs.submit.sizing import measures, next_size, sized, small_units
 from p2pfleet.jobs.submit.submission import SubmitRequest
-from p2pfleet.ports import Execution, ExecutionFault, ModelSignature, TensorSpec
+from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, TensorSpec
 
 FREE = ModelSignature((TensorSpec("x", "float32", (None, 4)),), ())
 

@@ -24,7 +24,7 @@ from p2pfleet.core.events import (
 )
 from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256, cid_of, sha256
 from p2pfleet.core.wire.tensors import digest_of
-from p2pfleet.ports import ExecutionFault
+from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.executor import output_writer
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.runtime.fake_sandbox import FOREVER

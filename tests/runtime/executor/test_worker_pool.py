@@ -12,7 +12,7 @@ import trio
 import trio.testing
 
 from p2pfleet.core.model.ids import JobId
-from p2pfleet.ports import ExecutionFault
+from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.worker_pool import Children
 from tests.runtime.fake_sandbox import FOREVER, LIMITS, FakeSandbox

@@ -20,7 +20,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.events import Event, PermissionChanged
 from p2pfleet.core.model.energy import Departure, Plan, Preferences, Stretch, Tariff
 from p2pfleet.core.model.permission import Permission
-from p2pfleet.ports import Listener, SourceState
+from p2pfleet.ports.telemetry import Listener, SourceState
 from p2pfleet.runtime.power.controller import Steward
 from tests.jumping_clock import run_jumping
 

@@ -17,7 +17,8 @@ from p2pfleet.core.errors import DiskTrouble, P2pfleetError
 from p2pfleet.core.events import UnitExecuted, UnitFaulted
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.metering import Entry, Interval, MeterConfig
-from p2pfleet.ports import EnergyRow, ExecutionFault, MeterState
+from p2pfleet.ports.meter import EnergyRow, MeterState
+from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.power.metering import IDLE_S, WAITING_MAX, Metering, local_day
 from tests.jumping_clock import run_jumping
 from tests.runtime.workbench import JOB, bench, job_of

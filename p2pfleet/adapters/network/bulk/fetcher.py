@@ -25,7 +25,7 @@ from p2pfleet.core.model.ids import Cid, NetworkId, PeerId, sha256, short_peer
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.blobs import BlobRange, BlobRequest, RangesRequest
 from p2pfleet.core.wire.names import PIECE_BYTES, SMALL_RANGE_BYTES
-from p2pfleet.ports import ArrivingPieces, BlobNotFound, PartialBlob
+from p2pfleet.ports.bulk import ArrivingPieces, BlobNotFound, PartialBlob
 
 logger = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ import trio
 
 from p2pfleet.core.model.ids import Cid, cid_from_sha256
 from p2pfleet.core.wire.names import PIECE_BYTES
-from p2pfleet.ports import ArrivingPieces, PartialBlob
+from p2pfleet.ports.bulk import ArrivingPieces, PartialBlob
 
 
 class Arriving:

@@ -26,7 +26,7 @@ from p2pfleet.core.errors import Malformed, P2pfleetError, Reject
 from p2pfleet.core.model.ids import NetworkId, PeerId, short_peer
 from p2pfleet.core.wire.blobs import BlobRequest, Pieces, PiecesRequest
 from p2pfleet.core.wire.names import PIECE_BYTES, PIECES_A_GRANT
-from p2pfleet.ports import ArrivingPieces, BlobNotFound, PartialBlob
+from p2pfleet.ports.bulk import ArrivingPieces, BlobNotFound, PartialBlob
 
 logger = logging.getLogger(__name__)
 

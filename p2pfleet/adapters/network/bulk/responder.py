@@ -24,7 +24,7 @@ from p2pfleet.core.model.ids import Cid, NetworkId, PeerId, cid_from_sha256
 from p2pfleet.core.wire import codec
 from p2pfleet.core.wire.blobs import BlobRange, BlobRequest, Pieces, PiecesRequest, RangesRequest
 from p2pfleet.core.wire.names import PIECE_BYTES, RANGES_BYTES
-from p2pfleet.ports import BlobGate, BlobReader
+from p2pfleet.ports.bulk import BlobGate, BlobReader
 
 logger = logging.getLogger(__name__)
 

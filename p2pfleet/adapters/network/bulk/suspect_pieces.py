@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.ports import ArrivingPieces
+from p2pfleet.ports.bulk import ArrivingPieces
 
 
 class Doubted:

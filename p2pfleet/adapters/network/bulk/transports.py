@@ -20,7 +20,7 @@ from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.names import BLOB_PROTOCOL, BULK_PROTOCOL
-from p2pfleet.ports import BlobGate, BlobReader, PartialBlob
+from p2pfleet.ports.bulk import BlobGate, BlobReader, PartialBlob
 
 
 class Blobs:

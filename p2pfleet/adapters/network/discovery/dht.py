@@ -42,7 +42,7 @@ from p2pfleet.core.errors import Malformed, Reject, Verdict
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.core.rules.jobs_record import NAMESPACE
 from p2pfleet.core.wire.names import rendezvous_key
-from p2pfleet.ports import RecordRule
+from p2pfleet.ports.network import RecordRule
 
 logger = logging.getLogger(__name__)
 

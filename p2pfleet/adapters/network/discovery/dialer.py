@@ -35,7 +35,8 @@ from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.nat.interfaces import on_own_lan, own_interfaces
 from p2pfleet.adapters.network.sessions import Sessions
 from p2pfleet.core.model.ids import PeerId, short_peer
-from p2pfleet.ports import AddressBook, Clock
+from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.network import AddressBook
 
 logger = logging.getLogger(__name__)
 

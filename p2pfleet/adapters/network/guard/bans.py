@@ -27,7 +27,8 @@ from p2pfleet.adapters.network.fault_isolation import describe
 from p2pfleet.adapters.network.guard.limits import MAX_TRACKED_PEERS, address_group, is_loopback
 from p2pfleet.core.errors import Forged, Proven, Reject
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.ports import Ban, BanBook, Clock
+from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.network import Ban, BanBook
 
 logger = logging.getLogger(__name__)
 

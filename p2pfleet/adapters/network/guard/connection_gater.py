@@ -28,7 +28,7 @@ from libp2p.security.secure_session import SecureSession
 from p2pfleet.adapters.network.fault_isolation import refused
 from p2pfleet.adapters.network.guard.swarm_key import ProtectedConnection
 from p2pfleet.adapters.network.identity import peer_of
-from p2pfleet.ports import MemberGate
+from p2pfleet.ports.network import MemberGate
 
 logger = logging.getLogger(__name__)
 

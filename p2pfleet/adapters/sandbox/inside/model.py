@@ -43,7 +43,7 @@ _OUT_OF_MEMORY = re.compile(r"bad_alloc|bad allocation|failed to allocate|out of
 
 
 class Fault(Exception):
-    """The model or the bundle cannot be used; ``kind`` as in ``ports.ExecutionFault``."""
+    """The model or the bundle cannot be used; ``kind`` as in ``ExecutionFault``."""
 
     def __init__(self, kind: str, reason: str) -> None:
         super().__init__(reason)

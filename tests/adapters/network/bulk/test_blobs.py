@@ -24,7 +24,8 @@ from p2pfleet.core.wire.names import (
     REQUESTS_AHEAD,
     SMALL_RANGE_BYTES,
 )
-from p2pfleet.ports import BlobNotFound, Disconnected
+from p2pfleet.ports.bulk import BlobNotFound
+from p2pfleet.ports.network import Disconnected
 from tests.adapters.network.harness import (
     NETWORK,
     QUICK,

@@ -20,7 +20,8 @@ from p2pfleet.adapters.network.bulk.responder import encoded
 from p2pfleet.adapters.network.bulk.tickets import OPENING_BYTES, opening
 from p2pfleet.core.model.ids import Cid, NetworkId, PeerId, cid_of
 from p2pfleet.core.wire.blobs import BlobHeader, BlobRequest, NoTicket, Ticket, TicketRequest
-from p2pfleet.ports import BlobNotFound, Disconnected
+from p2pfleet.ports.bulk import BlobNotFound
+from p2pfleet.ports.network import Disconnected
 from tests.adapters.network.harness import (
     NETWORK,
     QUICK,

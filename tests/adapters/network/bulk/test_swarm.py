@@ -18,7 +18,8 @@ from p2pfleet.core.errors import Reject
 from p2pfleet.core.model.ids import Cid, PeerId, cid_of
 from p2pfleet.core.wire.blobs import BlobRequest, Pieces
 from p2pfleet.core.wire.names import PIECE_BYTES
-from p2pfleet.ports import BlobNotFound, Disconnected
+from p2pfleet.ports.bulk import BlobNotFound
+from p2pfleet.ports.network import Disconnected
 from tests.adapters.network.harness import QUICK, next_of, node, noise, ref_of, trio_test, until
 
 PIECES = 12

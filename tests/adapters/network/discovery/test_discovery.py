@@ -16,7 +16,7 @@ import trio
 from p2pfleet.core.errors import ACCEPT, Reject, Verdict
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.wire.names import MAX_ANNOUNCEMENT_BYTES
-from p2pfleet.ports import Announced, Disconnected
+from p2pfleet.ports.network import Announced, Disconnected
 from tests.adapters.network.harness import QUICK, meet, next_of, node, trio_test, until
 
 

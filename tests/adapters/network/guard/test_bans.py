@@ -15,7 +15,7 @@ from p2pfleet.adapters.network.guard.limits import address_group
 from p2pfleet.adapters.store import BanFile
 from p2pfleet.core.errors import Forged, P2pfleetError, Proven, Reject
 from p2pfleet.core.model.ids import PeerId, sha256
-from p2pfleet.ports import Ban
+from p2pfleet.ports.network import Ban
 from tests.adapters.network.harness import QUICK, Book, Shelf, meet, node, part, trio_test, until
 
 CONFIG = NetworkConfig(reject_limit=4, reject_window_s=10, ban_s=60)

@@ -23,7 +23,7 @@ from p2pfleet.adapters.network.guard.swarm_key import (
 )
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.ports import Connected, Received
+from p2pfleet.ports.network import Connected, Received
 from tests.adapters.network.harness import (
     Book,
     meet,

@@ -23,7 +23,7 @@ from p2pfleet.adapters.network.muxer import bounded_yamux
 from p2pfleet.adapters.network.streams import frame, read_messages
 from p2pfleet.core.errors import Ignore
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.ports import Announced, PeerGone, Received
+from p2pfleet.ports.network import Announced, PeerGone, Received
 from tests.adapters.network.harness import (
     NETWORK,
     QUICK,

@@ -15,7 +15,7 @@ from p2pfleet.adapters.network.guard.scoring import GRAYLIST_FROM, PUBLISH_FROM,
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.core.errors import ACCEPT, Ignore, Reject, Verdict
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.ports import Announced
+from p2pfleet.ports.network import Announced
 from tests.adapters.network.harness import QUICK, meet, next_of, node, seed_of, trio_test, until
 from tests.adapters.network.test_hostile import attacker
 

@@ -31,7 +31,7 @@ from p2pfleet.adapters.network.nat.reachability import observed_by
 from p2pfleet.adapters.network.streams import StreamFailed, open_stream
 from p2pfleet.core.errors import Reject
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.ports import Connected, Received
+from p2pfleet.ports.network import Connected, Received
 from tests.adapters.network.harness import QUICK, meet, next_of, node, noise, part, trio_test, until
 
 RELAY = msgspec.structs.replace(QUICK, relay="on")

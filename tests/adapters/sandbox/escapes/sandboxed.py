@@ -22,7 +22,7 @@ import trio
 from p2pfleet.adapters.sandbox import SandboxConfig, SandboxPool, fork_server, open_sandbox
 from p2pfleet.adapters.sandbox.job import ChildJob
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports import ExecutionFault
+from p2pfleet.ports.sandbox import ExecutionFault
 
 from . import boot, outcome
 from .outcome import Outcome, of_words
