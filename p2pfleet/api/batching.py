@@ -35,7 +35,7 @@ Answer = Future[Outputs]
 Publish = Callable[[Sequence[bytes]], Awaitable[TrioJob]]
 
 
-class Wish:
+class PendingUnit:
     """One unit that somebody waits for: its input bundle, and where its outputs go."""
 
     def __init__(self, bundle: bytes, answer: Answer) -> None:
@@ -48,7 +48,7 @@ class Wish:
             self.answer.set_exception(in_python(error))
 
 
-class Basket:
+class SubmitBatcher:
     """Wishes for one model on the same terms; ``publish`` makes a job of the input bundles.
 
     ``put`` may be called from any thread; ``run`` has to run meanwhile.
@@ -58,14 +58,14 @@ class Basket:
         self._publish = publish
         self._token = token
         self._lock = threading.Lock()
-        self._wishes: list[Wish] = []
+        self._wishes: list[PendingUnit] = []
         self._filled = trio.Event()
         self._last: TrioJob | None = None
 
     def put(self, bundle: bytes, answer: Answer) -> None:
         """Wish for one more unit."""
         with self._lock:
-            self._wishes.append(Wish(bundle, answer))
+            self._wishes.append(PendingUnit(bundle, answer))
             first = len(self._wishes) == 1
         if first:
             self._soon(self._notice)
@@ -100,7 +100,7 @@ class Basket:
                 count = len(self._wishes)
                 await trio.sleep(GATHER_S)
 
-    def _take(self, most_bytes: float = BYTES_MAX) -> list[Wish]:
+    def _take(self, most_bytes: float = BYTES_MAX) -> list[PendingUnit]:
         with self._lock:
             taken, size = 0, 0
             for wish in self._wishes[: UNITS_MAX if math.isfinite(most_bytes) else None]:
@@ -111,7 +111,7 @@ class Basket:
             found, self._wishes = self._wishes[:taken], self._wishes[taken:]
         return found
 
-    async def _begin(self, wishes: list[Wish], nursery: trio.Nursery) -> None:
+    async def _begin(self, wishes: list[PendingUnit], nursery: trio.Nursery) -> None:
         """Publish a job of them. Its first unit is tried before: one that cannot be run must not
         take the others with it, unless they all fail."""
         faults = 0
@@ -133,7 +133,7 @@ class Basket:
                 wish.answer.cancel()
             raise
 
-    async def _deliver(self, job: TrioJob, wishes: Sequence[Wish]) -> None:
+    async def _deliver(self, job: TrioJob, wishes: Sequence[PendingUnit]) -> None:
         """Hand out the answers as they become final. The job ends when nobody waits any more."""
         undecided = set(range(len(wishes)))
         waiting = trio.CancelScope()
@@ -186,12 +186,12 @@ def _told(error: Exception) -> P2pfleetError:
     return P2pfleetError(f"this is a mistake of p2pfleet: {error!r}.", "Please report it.")
 
 
-async def _tell(answers: Sequence[tuple[Wish, Any]]) -> None:
+async def _tell(answers: Sequence[tuple[PendingUnit, Any]]) -> None:
     """In a thread, because whoever waits may have given us a callback that takes its time."""
     await trio.to_thread.run_sync(_tell_all, answers)
 
 
-def _tell_all(answers: Sequence[tuple[Wish, Any]]) -> None:
+def _tell_all(answers: Sequence[tuple[PendingUnit, Any]]) -> None:
     for wish, answer in answers:
         if isinstance(answer, P2pfleetError):
             wish.fail(answer)

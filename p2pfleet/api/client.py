@@ -184,7 +184,7 @@ class Client:
         bundle = known.bundle(arrays)
         self._owed.add(answer)
         answer.add_done_callback(partial(_answered, self))
-        known.basket.put(bundle, answer)
+        known.batcher.put(bundle, answer)
         return answer
 
     # ---- whole jobs --------------------------------------------------------------------------

@@ -53,10 +53,10 @@ def fit_here(
 
     It runs what they run. On processors that round alike the outcome is the same to the bit.
     """
-    from p2pfleet.jobs.submit.local_model import OwnModel  # imports onnxruntime
+    from p2pfleet.jobs.submit.local_model import LocalModel  # imports onnxruntime
 
     def compute(model: bytes, units: Mapping[int, Arrays], number: int) -> list[Arrays]:
-        own = OwnModel(model)
+        own = LocalModel(model)
         try:
             return [own.run(arrays) for arrays in units.values()]
         except ExecutionFault as fault:

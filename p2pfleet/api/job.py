@@ -21,9 +21,9 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, LETTERS, Answer
 from p2pfleet.jobs.results.single_file import destination, write_results_file
-from p2pfleet.jobs.submit.no_volunteer_timeout import Company, is_over
+from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over
 from p2pfleet.node.own_publishers import remember_publisher
-from p2pfleet.runtime.crypto.private_jobs import UnitLock
+from p2pfleet.runtime.crypto.private_jobs import UnitCipher
 
 LOOK_S, SOON_S = 2.0, 0.2
 READ_BYTES = 16 * 2**20
@@ -113,7 +113,7 @@ class TrioJob:
         self.notes: tuple[str, ...] = tuple(answer.get("notes", ()))
         self.terms: Mapping[str, Any] = answer.get("terms", {})
         self._link = link
-        self._company = Company(patience_s)
+        self._company = NoVolunteerTimeout(patience_s)
         self._files = files
 
     async def progress(self) -> Progress:
@@ -264,6 +264,6 @@ def _read(answer: Answer) -> UnitResult | None:
     if hashlib.sha256(bundle).hexdigest() != answer.digest:
         return None
     if answer.key:
-        lock = UnitLock(bytes.fromhex(answer.key), bytes.fromhex(answer.salt), answer.unit)
+        lock = UnitCipher(bytes.fromhex(answer.key), bytes.fromhex(answer.salt), answer.unit)
         bundle = lock.open("output", bundle)
     return UnitResult(answer.unit, answer.state, arrays_from_bundle(bundle, len(bundle)))

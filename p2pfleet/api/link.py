@@ -16,7 +16,7 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.control.server import Method
 from p2pfleet.config.node_file import load_config
 from p2pfleet.node.app import open_node
-from p2pfleet.node.data_dir import Place, check_network, ready_folder
+from p2pfleet.node.data_dir import DataDir, check_network, ready_folder
 from p2pfleet.node.logs import logged_aside
 from p2pfleet.node.rpc import methods_of
 
@@ -53,7 +53,7 @@ class _Through:
 
 
 @asynccontextmanager
-async def open_link(place: Place) -> AsyncIterator[Link]:
+async def open_link(place: DataDir) -> AsyncIterator[Link]:
     """Ask the node that runs in the data folder meant; if none does, run a publisher there while
     the block lasts.
 

@@ -20,14 +20,14 @@ import numpy as np
 import trio
 
 from p2pfleet.adapters.inputs import Array, bundle_from_arrays
-from p2pfleet.api.batching import Answer, Basket, Outputs
+from p2pfleet.api.batching import Answer, Outputs, SubmitBatcher
 from p2pfleet.api.files import Arrays, Files, Model, named
 from p2pfleet.api.job import JobWarning, TrioJob
 from p2pfleet.api.link import Link, open_link
 from p2pfleet.api.terms import Terms, checked_terms, in_python, merged, request_fields
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import PATIENCE_S
-from p2pfleet.node.data_dir import Place
+from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.sandbox import ModelSignature
 
 _PATHS = (str, os.PathLike)
@@ -76,7 +76,7 @@ class KnownModel:
     path: Path
     signature: ModelSignature
     terms: Mapping[str, Any]
-    basket: Basket
+    batcher: SubmitBatcher
 
     def bundle(self, arrays: Arrays) -> bytes:
         """The canonical bytes of one unit's inputs, copied. Raises :class:`P2pfleetError` that
@@ -115,7 +115,7 @@ class TrioClient:
         answer: Answer = Answer()
         done = trio.Event()
         answer.add_done_callback(lambda _: self._token.run_sync_soon(done.set))
-        known.basket.put(known.bundle(arrays), answer)
+        known.batcher.put(known.bundle(arrays), answer)
         try:
             await done.wait()
         finally:
@@ -139,9 +139,9 @@ class TrioClient:
                         warnings.warn(text, JobWarning, stacklevel=2)
                     return job
 
-                basket = Basket(publish, self._token)
-                known = self._known[key] = KnownModel(path, signature, terms, basket)
-                self._nursery.start_soon(basket.run)
+                batcher = SubmitBatcher(publish, self._token)
+                known = self._known[key] = KnownModel(path, signature, terms, batcher)
+                self._nursery.start_soon(batcher.run)
         return known
 
     def known(self, model: Model, terms: Mapping[str, Any]) -> KnownModel | None:
@@ -281,7 +281,7 @@ async def open_client(
     says nothing else. Raises :class:`P2pfleetError`.
     """
     usual = checked_terms(terms)
-    place = Place(_path(data_dir), _path(network))
+    place = DataDir(_path(data_dir), _path(network))
     async with open_link(place) as link:
         files = await trio.to_thread.run_sync(Files, place.folder)
         try:

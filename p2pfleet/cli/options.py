@@ -12,7 +12,7 @@ import click
 
 from p2pfleet.cli.output import Output
 from p2pfleet.jobs.submit.effort import span_ms
-from p2pfleet.node.data_dir import Place
+from p2pfleet.node.data_dir import DataDir
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -42,7 +42,7 @@ def common(command: Command) -> Command:
 
 
 def located(command: Callable[..., Any]) -> Callable[..., Any]:
-    """``--data-dir`` and ``--network``; the command gets a :class:`Place` as ``place``."""
+    """``--data-dir`` and ``--network``; the command gets a :class:`DataDir` as ``place``."""
 
     @click.option(
         "--data-dir", type=click.Path(path_type=Path, file_okay=False), metavar="DIR",
@@ -55,7 +55,7 @@ def located(command: Callable[..., Any]) -> Callable[..., Any]:
     )  # fmt: skip
     @functools.wraps(command)
     def with_place(*args: Any, data_dir: Path | None, network: Path | None, **options: Any) -> Any:
-        return command(*args, place=Place(data_dir, network), **options)
+        return command(*args, place=DataDir(data_dir, network), **options)
 
     return with_place
 

@@ -21,7 +21,7 @@ RATE_OVER_S = 60.0
 RATE_FROM_S = 3.0
 
 
-class Pace:
+class Throughput:
     """Estimates the time left from the units done in the last minute."""
 
     def __init__(self) -> None:
@@ -44,7 +44,7 @@ class JobProgress:
 
     def __init__(self, output: Output) -> None:
         self._output = output
-        self._pace = Pace()
+        self._pace = Throughput()
         self._bar: Bar | None = None
         self._line_at = 0.0
         self._line = ""

@@ -17,7 +17,7 @@ from p2pfleet.core.model.energy import Departure, Preferences
 from p2pfleet.core.model.metering import MeterConfig
 
 
-class Wishes(msgspec.Struct, frozen=True):
+class OwnerPreferences(msgspec.Struct, frozen=True):
     """When the machine may compute, when the car leaves, what the owner says of power and battery;
     ``slots`` is how many units run at once."""
 
@@ -27,7 +27,7 @@ class Wishes(msgspec.Struct, frozen=True):
     slots: int = 1
 
 
-def load_wishes(file: Path | None, changes: Sequence[str] = ()) -> Wishes:
+def load_wishes(file: Path | None, changes: Sequence[str] = ()) -> OwnerPreferences:
     """What ``file`` (a node.toml; ``None``: an empty one) says, with ``changes`` to its section
     ``[energy]``: each a line as it could stand there, quotes around a word being optional.
 
@@ -45,7 +45,9 @@ def load_wishes(file: Path | None, changes: Sequence[str] = ()) -> Wishes:
     if mistakes.found:
         where = "the command line" if file is None else str(file)
         raise ConfigError(where, mistakes.found, "nodes/policy.md has every preference.")
-    return Wishes(energy, departures, meter or MeterConfig(), max(1, values.get("slots", 1)))
+    return OwnerPreferences(
+        energy, departures, meter or MeterConfig(), max(1, values.get("slots", 1))
+    )
 
 
 def _change(line: str, mistakes: Mistakes) -> dict[str, Any]:

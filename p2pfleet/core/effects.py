@@ -352,7 +352,7 @@ class Watch(_Effect, frozen=True, tag="Watch"):
     peers: tuple[PeerId, ...]
 
 
-class Want(_Effect, frozen=True):
+class PeerTarget(_Effect, frozen=True):
     """So many ``peers`` that provide a key of the DHT are wanted as connections; ``provide``: this
     node says that it is one of them. ``here`` are those of them that are connected. ``whom`` are
     wanted beside, whether they provide it or not."""
@@ -364,10 +364,10 @@ class Want(_Effect, frozen=True):
     whom: tuple[PeerId, ...] = ()
 
 
-class Attend(_Effect, frozen=True, tag="Attend"):
+class SetPeerTargets(_Effect, frozen=True, tag="Attend"):
     """Be connected with those who serve the same shards. It replaces what was asked for before."""
 
-    wants: tuple[Want, ...]
+    wants: tuple[PeerTarget, ...]
 
 
 class OpenJob(_Effect, frozen=True, tag="OpenJob"):
@@ -550,7 +550,7 @@ Act = (
     | Reconsider
     | Leave
     | Watch
-    | Attend
+    | SetPeerTargets
     | OpenJob
     | Execute
     | Withdraw

@@ -521,7 +521,7 @@ class BlobFailed(_Event, frozen=True, tag="BlobFailed"):
     reason: str
 
 
-class Several(_Event, frozen=True, tag="Several"):
+class EventBatch(_Event, frozen=True, tag="Several"):
     """What came of several units of ``job`` at once: all of it is taken in before anything follows,
     which takes one round of the job instead of one a unit."""
 
@@ -532,7 +532,7 @@ class Several(_Event, frozen=True, tag="Several"):
 UnitNews = UnitExecuted | BlobArrived | CommitmentsChecked
 
 Event = (
-    Several
+    EventBatch
     | Started
     | AddressesChanged
     | RecordsRestored

@@ -10,7 +10,7 @@ from p2pfleet.adapters.inputs import Array
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.comparison import ABSOLUTE_UNIT, RELATIVE_UNIT
 from p2pfleet.core.rules.comparison import DEFAULTS
-from p2pfleet.jobs.submit.local_model import OwnModel
+from p2pfleet.jobs.submit.local_model import LocalModel
 from p2pfleet.ports.sandbox import ExecutionFault
 
 PACKAGES = {
@@ -38,11 +38,11 @@ def need(extra: str) -> None:
             ) from None
 
 
-def admitted(data: bytes, what: str) -> OwnModel:
+def admitted(data: bytes, what: str) -> LocalModel:
     """The exported model ``data``, loaded. Raises :class:`P2pfleetError` if volunteers would
     refuse it; ``what`` it was made from is told."""
     try:
-        return OwnModel(data)
+        return LocalModel(data)
     except ExecutionFault as fault:
         raise P2pfleetError(
             f"{what} can be written as ONNX, but volunteers would refuse it: {fault.reason}.",
@@ -50,7 +50,7 @@ def admitted(data: bytes, what: str) -> OwnModel:
         ) from None
 
 
-def run(model: OwnModel, arrays: dict[str, Array], what: str) -> dict[str, Array]:
+def run(model: LocalModel, arrays: dict[str, Array], what: str) -> dict[str, Array]:
     """The outputs of ``model``. Raises :class:`P2pfleetError` if it fails, as ``what`` did not."""
     try:
         return model.run(arrays)

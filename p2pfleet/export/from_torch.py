@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.export.checking import admitted, apart, first_line, run, wrong
-from p2pfleet.jobs.submit.local_model import OwnModel
+from p2pfleet.jobs.submit.local_model import LocalModel
 
 OPSET = 20
 
@@ -134,7 +134,7 @@ def batched(given: Sequence[Any]) -> list[bool]:
     return [rows > 1 and one.dim() > 0 and one.shape[0] == rows for one in given]
 
 
-def is_free(model: OwnModel, name: str) -> bool:
+def is_free(model: LocalModel, name: str) -> bool:
     """Whether the input ``name`` takes any number of rows."""
     (shape,) = (spec.shape for spec in model.signature.inputs if spec.name == name)
     return bool(shape) and shape[0] is None

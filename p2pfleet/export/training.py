@@ -40,7 +40,7 @@ OF_THE_LARGEST = 1e-6
 largest of all: some gradients are zero but for rounding."""
 
 
-class Step(NamedTuple):
+class TrainingModule(NamedTuple):
     """A module and its loss, as a function of everything that they depend on."""
 
     module: Any
@@ -78,7 +78,7 @@ def step_of(
     batch = (*tensors(example[0]), *tensors(example[1]))
     inputs = [*input_names(module, len(batch) - 1, kind), TARGET]
     learned, fixed = _state(module, inputs, kind)
-    step = Step(module, loss, tuple(learned), tuple(fixed))
+    step = TrainingModule(module, loss, tuple(learned), tuple(fixed))
     state = (*learned.values(), *fixed.values())
     _check(step, state, batch, kind)
 
@@ -127,7 +127,7 @@ def _state(module: Any, inputs: Sequence[str], kind: str) -> tuple[dict[str, Any
     return learned, fixed
 
 
-def _check(step: Step, state: Sequence[Any], batch: Sequence[Any], kind: str) -> None:
+def _check(step: TrainingModule, state: Sequence[Any], batch: Sequence[Any], kind: str) -> None:
     """That torch itself can take the step, and takes it the same way every time."""
     copies = [value.clone() for value in state]
     try:
@@ -157,7 +157,7 @@ def _check(step: Step, state: Sequence[Any], batch: Sequence[Any], kind: str) ->
         )
 
 
-def _traced(step: Step, values: Sequence[Any], kind: str) -> Any:
+def _traced(step: TrainingModule, values: Sequence[Any], kind: str) -> Any:
     """The step as a graph of plain operators, derivatives included."""
     try:
         # Else a batch of eight is taken to be what a layer with eight features is.
@@ -210,7 +210,7 @@ def _compare(wanted: dict[str, Array], found: dict[str, Array], kind: str) -> No
             )
 
 
-def _check_mean(step: Step, state: Sequence[Any], batch: Sequence[Any]) -> None:
+def _check_mean(step: TrainingModule, state: Sequence[Any], batch: Sequence[Any]) -> None:
     """That the loss is a mean over the batch: training averages over volunteers."""
     rows = batched(batch)
     doubled = [torch.cat([one, one]) if row else one for one, row in zip(batch, rows, strict=True)]

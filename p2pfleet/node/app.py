@@ -25,8 +25,8 @@ from p2pfleet.adapters.store import (
     BanFile,
     FilePacks,
     MachineFile,
+    PolicyStateFile,
     SqliteStore,
-    StewardFile,
     load_or_create_identity,
     lock_data_dir,
 )
@@ -38,19 +38,19 @@ from p2pfleet.core.model.ids import Cid, JobId, PeerId, parse_peer
 from p2pfleet.core.model.metering import Circumstances
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
-from p2pfleet.core.state.volunteer.fair_share import Turns
+from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tensors import decode_bundle, encode_bundle
 from p2pfleet.core.wire.verified import VerifiedAdmission, VerifiedManifest
 from p2pfleet.jobs.submit.prepare import SubmitRequest, prepare, read_signature
 from p2pfleet.jobs.submit.quantisation import is_quantised
 from p2pfleet.jobs.submit.submitter import SUBMITTED
-from p2pfleet.node.job_cleanup import Shelf
+from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.own_machines import OwnMachines, Reporter
 from p2pfleet.node.rpc import methods_of
 from p2pfleet.node.service import RunningNode
 from p2pfleet.node.telemetry_setup import OpenSources, tell_house
-from p2pfleet.node.work_filter import Chooser
+from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.runtime.clock import SystemClock, watch_clock
 from p2pfleet.runtime.crypto.jobs_records import JobsRecords
 from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, opened_pages, read_admission
@@ -59,11 +59,11 @@ from p2pfleet.runtime.crypto.roster_gate import RosterGate, shown_by
 from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
-from p2pfleet.runtime.executor.executor import Workshop, checked_table
+from p2pfleet.runtime.executor.executor import Executor, checked_table
 from p2pfleet.runtime.executor.inputs import packs_known
 from p2pfleet.runtime.executor.unit_run import run_unit
 from p2pfleet.runtime.inbound import announcement_validator, receive
-from p2pfleet.runtime.power.controller import Steward
+from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
 from p2pfleet.runtime.recording import Recorder
 from p2pfleet.runtime.restore import restore
@@ -145,13 +145,13 @@ class _BlobGate:
 
     def __init__(self) -> None:
         self.node: Node | None = None
-        self.workshop: Workshop | None = None
+        self.executor: Executor | None = None
 
     def may_fetch(self, peer: PeerId, cid: Cid) -> bool:
         """Whether ``peer`` may have it."""
         if self.node is None or not self.node.restored:
             return False
-        if self.workshop is not None and self.workshop.is_untold(cid):
+        if self.executor is not None and self.executor.is_untold(cid):
             return False
         return self.node.may_fetch(peer, cid)
 
@@ -250,10 +250,10 @@ async def _running(
             await driver.carry_out(event)
 
         def around() -> Circumstances:
-            return steward.circumstances()
+            return controller.circumstances()
 
-        turns = Turns()
-        chooser = Chooser(config.work, config.data_dir, turns)
+        turns = FairShare()
+        chooser = WorkFilter(config.work, config.data_dir, turns)
         choice = await chooser.load()
         disk = DiskWatch(packs.check_room)
         meter = await trio.to_thread.run_sync(open_meter)
@@ -265,7 +265,7 @@ async def _running(
             around=around,
             disk=disk,
         )
-        workshop = Workshop(
+        executor = Executor(
             me=signer.peer,
             network=config.network.id,
             packs=packs,
@@ -315,14 +315,14 @@ async def _running(
             ),
             store=store,
             network=network,
-            workshop=workshop,
+            executor=executor,
             signer=signer,
             clock=clock,
             recorder=recorder,
             disk=disk,
             spent=metering.spent if config.meter.tell_publishers else None,
         )
-        gate.node, gate.workshop = driver.node, workshop
+        gate.node, gate.executor = driver.node, executor
         sources = OpenSources(
             config, clock, metering, lambda: driver.traffic.octets + network.bulk.moved_bytes
         )
@@ -331,31 +331,31 @@ async def _running(
             await trio.to_thread.run_sync(forget_days, config.data_dir / FOLDER)
         elif sources.telemetry and sources.rate == 1:
             heard = Recording(config.data_dir / FOLDER, clock.wall_ms, config.heard_days)
-        steward = Steward(
+        controller = PowerController(
             config.energy,
             sources.telemetry,
             sources.clock,
             rate=sources.rate,
             node_clock=clock,
             heard=heard,
-            hands=workshop,
+            hands=executor,
             tell=driver.carry_out,
             units=lambda: driver.node.under_way,
-            book=StewardFile(config.data_dir),
+            book=PolicyStateFile(config.data_dir),
             departures=config.departures,
         )
-        await steward.load()
+        await controller.load()
         if members is not None:
             members.node = driver.node
         own_machines = OwnMachines(
             signer.peer,
             MachineFile(config.data_dir),
             network,
-            Reporter(driver.node, steward, disk, store, store.energy),
+            Reporter(driver.node, controller, disk, store, store.energy),
             clock,
         )
         await own_machines.load()
-        shelf = Shelf(store, packs, config.data_dir / SUBMITTED)
+        shelf = FinishedJobs(store, packs, config.data_dir / SUBMITTED)
         await trio.to_thread.run_sync(shelf.tidy)
         body = trio.CancelScope()
         running = RunningNode(
@@ -365,7 +365,7 @@ async def _running(
             packs=packs,
             network=network,
             sandbox=report,
-            workshop=workshop,
+            executor=executor,
             prepare_job=partial(
                 prepare, packs=packs, sandbox=executors.own, secret_of=signer.job_secret
             ),
@@ -376,7 +376,7 @@ async def _running(
             clock=clock,
             stop=body.cancel,
             disk=disk,
-            steward=steward,
+            controller=controller,
             metering=metering,
             own_machines=own_machines,
             chooser=chooser,
@@ -384,9 +384,9 @@ async def _running(
         )
         try:
             await nursery.start(metering.run)
-            await nursery.start(workshop.run)
+            await nursery.start(executor.run)
             await nursery.start(driver.run)
-            await nursery.start(steward.run)
+            await nursery.start(controller.run)
             await nursery.start(disk.run, driver.submit)
             nursery.start_soon(chooser.run)
             if sources.discovery is not None:
@@ -394,7 +394,7 @@ async def _running(
                     tell_house,
                     sources.discovery,
                     config.data_dir,
-                    steward,
+                    controller,
                     metering,
                     lambda: driver.node.executed,
                 )

@@ -28,7 +28,7 @@ DEFAULT_NETWORK = NetworkFile(
 
 
 @dataclass(frozen=True)
-class Place:
+class DataDir:
     """What ``--data-dir`` and ``--network`` say."""
 
     data_dir: Path | None
@@ -59,7 +59,7 @@ def folder_option(folder: Path) -> str:
     return "" if folder == default_data_dir() else f" --data-dir {shlex.quote(str(folder))}"
 
 
-def check_network(place: Place, running: Mapping[str, Any]) -> None:
+def check_network(place: DataDir, running: Mapping[str, Any]) -> None:
     """Raise :class:`P2pfleetError` if the node that runs in the folder meant is on another network
     than the one meant; ``running`` is what it says of its own."""
     if place.network is not None and load_network(place.network).id.hex() != running["id"]:
@@ -131,7 +131,7 @@ def set_up(folder: Path, profile: str, network: NetworkFile) -> None:
     write_file(folder / NODE_FILE, text)
 
 
-def ready_folder(place: Place) -> None:
+def ready_folder(place: DataDir) -> None:
     """Give a folder that was never set up the configuration of a publisher: it ran nothing for
     others before, and must not begin to because 'run' goes on with a job later."""
     known = remembered_network(place.folder)

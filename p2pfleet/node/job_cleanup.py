@@ -23,7 +23,7 @@ from p2pfleet.runtime.crypto.signing import open_sealed
 JOB_BYTES: Final = 32
 
 
-class Shelf:
+class FinishedJobs:
     """``notes`` is the folder of what only the publisher knows of its jobs. Every method blocks."""
 
     def __init__(self, store: Store, packs: FilePacks, notes: Path) -> None:

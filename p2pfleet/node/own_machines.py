@@ -21,10 +21,10 @@ from p2pfleet.core.wire.own_machines import MAX_REPORT_BYTES, MachineReport
 from p2pfleet.node.receipts import credit_view
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.meter import EnergyLedger
-from p2pfleet.ports.network import MachineBook, OwnMachine, PeerGone
+from p2pfleet.ports.network import MachineStore, OwnMachine, PeerGone
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.disk import DiskWatch
-from p2pfleet.runtime.power.controller import Steward
+from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.views import idle_reason
 
 KEEPS_S: Final = 10.0
@@ -100,12 +100,12 @@ class Reporter:
     def __init__(
         self,
         node: Node,
-        steward: Steward,
+        controller: PowerController,
         disk: DiskWatch,
         store: Store,
         ledger: EnergyLedger,
     ) -> None:
-        self._node, self._steward, self._disk = node, steward, disk
+        self._node, self._controller, self._disk = node, controller, disk
         self._store, self._ledger = store, ledger
         self._began = time.monotonic()
         self._sums = (0, 0, 0)
@@ -117,7 +117,7 @@ class Reporter:
             self._summed = time.monotonic()
             self._sums = await trio.to_thread.run_sync(self._sum)
         units, credit, energy_j = self._sums
-        node, decision = self._node, self._steward.decision
+        node, decision = self._node, self._controller.decision
         hindered = f"paused: {self._disk.reason}" if self._disk.reason else ""
         throttled = decision.sentence if decision.reason.code != "free" else ""
         return MachineReport(
@@ -147,7 +147,7 @@ class OwnMachines:
     """Keeps the list of the owner's other machines, and asks them."""
 
     def __init__(
-        self, me: PeerId, book: MachineBook, network: OpenNetwork, reporter: Reporter, clock: Clock
+        self, me: PeerId, book: MachineStore, network: OpenNetwork, reporter: Reporter, clock: Clock
     ) -> None:
         self._me, self._book, self._network = me, book, network
         self._reporter, self._clock = reporter, clock

@@ -34,28 +34,28 @@ from p2pfleet.jobs.results.outcomes import Outcomes
 from p2pfleet.jobs.results.reader import signed_retry
 from p2pfleet.jobs.results.summary import account_at
 from p2pfleet.jobs.results.writer import RETRY, Progress, write_results
-from p2pfleet.jobs.submit.estimate import Network, estimate
+from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate
 from p2pfleet.jobs.submit.prepare import Draft, SubmitRequest
 from p2pfleet.jobs.submit.retry import unanswered
 from p2pfleet.jobs.submit.submitter import Submitter, told_of
-from p2pfleet.node.job_cleanup import Shelf, removal
+from p2pfleet.node.job_cleanup import FinishedJobs, removal
 from p2pfleet.node.own_machines import OwnMachines
 from p2pfleet.node.receipts import credit_view, export_receipts
-from p2pfleet.node.work_filter import Chooser, Wish
+from p2pfleet.node.work_filter import FilterChange, WorkFilter
 from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.ports.sandbox import ModelSignature, SandboxReport
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.jobs_records import opened_record
 from p2pfleet.runtime.crypto.membership import opened_pages
-from p2pfleet.runtime.crypto.private_jobs import JobLock
+from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.crypto.requirements import opened_requirement
 from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
-from p2pfleet.runtime.executor.executor import Workshop
+from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.executor.unit_keys import SecretOf, delegate_of, own_lock
 from p2pfleet.runtime.executor.unit_run import UNIT_RUN, decided_unit
-from p2pfleet.runtime.power.controller import Steward
+from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering, local_day
 from p2pfleet.runtime.views import (
     ban_view,
@@ -90,7 +90,7 @@ class RunningNode:
         packs: FilePacks,
         network: OpenNetwork,
         sandbox: SandboxReport,
-        workshop: Workshop,
+        executor: Executor,
         prepare_job: Callable[..., Any],
         read_signature: Callable[[str, Limits], Awaitable[ModelSignature]],
         run_unit: Callable[..., Any],
@@ -98,11 +98,11 @@ class RunningNode:
         clock: SystemClock,
         stop: Callable[[], None],
         disk: DiskWatch,
-        steward: Steward,
+        controller: PowerController,
         metering: Metering,
         own_machines: OwnMachines,
-        chooser: Chooser,
-        shelf: Shelf,
+        chooser: WorkFilter,
+        shelf: FinishedJobs,
         signer: Signer | None = None,
     ) -> None:
         self._signer = signer
@@ -110,7 +110,7 @@ class RunningNode:
         self._chooser = chooser
         self._shelf = shelf
         self._disk = disk
-        self._steward = steward
+        self._controller = controller
         self._metering = metering
         self._config = config
         self._driver = driver
@@ -118,7 +118,7 @@ class RunningNode:
         self._packs = packs
         self._network = network
         self._sandbox = sandbox
-        self._workshop = workshop
+        self._executor = executor
         self._submitter = Submitter(config, driver, packs, clock, prepare_job)
         self.signature = read_signature
         self.outcomes = Outcomes(driver, store, packs, self.job, self._manifest, secret_of)
@@ -156,7 +156,7 @@ class RunningNode:
         with trio.move_on_after(max(0.0, left_s)):
             while not node.membership.volunteers():
                 await self.wait_changed()
-        network = Network.of(node, request.model_class, self._config.meter)
+        network = NetworkCapacity.of(node, request.model_class, self._config.meter)
         return {**estimate(draft.manifest, draft.first, network), **told_of([draft])}
 
     def find_job(self, text: str) -> JobId:
@@ -192,7 +192,7 @@ class RunningNode:
         node = self._driver.node
         if job in node.jobs:
             view = job_view(node, node.jobs[job], self._now(), self._custody(job))
-            return {**view, "reason": self._workshop.refused.get(job) or view["reason"]}
+            return {**view, "reason": self._executor.refused.get(job) or view["reason"]}
         ended = node.ended.get(job) or self._ended_long_ago(job)
         view = ended_view(ended)
         view["energy"] = spent_view(*self._store.spent(job)) if ended.own else None
@@ -367,12 +367,12 @@ class RunningNode:
                     return
                 await trio.sleep(SPENT_LOOK_S)
 
-    async def _lock(self, job: JobId, manifest: Manifest) -> JobLock | None:
+    async def _lock(self, job: JobId, manifest: Manifest) -> JobCipher | None:
         """What opens the outputs of an own job, if it is private: its table says so, which may have
         been lost here."""
         ref = BlobRef(manifest.table, 0, manifest.table_bytes, cid_sha256(manifest.table))
         with suppress(BlobNotFound):
-            await self._workshop.fetch(job, ref, self._driver.node.membership.present())
+            await self._executor.fetch(job, ref, self._driver.node.membership.present())
         return await trio.to_thread.run_sync(own_lock, self._packs, manifest, self._secret_of)
 
     async def retry(
@@ -406,7 +406,7 @@ class RunningNode:
         sources = sorted(here, key=lambda peer: peer != manifest.publisher)
 
         async def fetch(ref: BlobRef) -> None:
-            await self._workshop.fetch(UNIT_RUN, ref, sources)
+            await self._executor.fetch(UNIT_RUN, ref, sources)
 
         async with self._unit_runs:
             if open_job is None:
@@ -461,20 +461,20 @@ class RunningNode:
             "paused": node.still or bool(self._disk.reason),
             "reason": f"paused: {self._disk.reason}" if self._disk.reason else idle_reason(node),
             "resumes_ms": self._resumes_ms(),
-            "energy": energy_view(self._steward),
-            "heard_s": self._steward.heard_s(),
+            "energy": energy_view(self._controller),
+            "heard_s": self._controller.heard_s(),
             "meter": self._metering.meter.method,
             "peers": len(node.membership.present()),
             "works_on": works_on(node),
             "jobs": states,
             "executed": node.executed,
-            "unwritten": self._workshop.unwritten,
+            "unwritten": self._executor.unwritten,
             "traffic": msgspec.to_builtins(self._driver.traffic),
             "sandbox": sandbox_view(self._sandbox),
             "limits": {
                 "threads": node.slots,
                 "memory_mb": self._config.memory_mb,
-                "cpu_percent": self._workshop.cpu_percent,
+                "cpu_percent": self._executor.cpu_percent,
                 "disk_mb": self._config.disk_mb,
                 "custody_mb": self._config.custody_mb,
                 "custody_used_mb": round(node.kept_bytes / 2**20, 1),
@@ -560,8 +560,8 @@ class RunningNode:
         """``pause``: stop computing; ``finish``: end what runs and begin nothing; both for so long
         or until further notice; ``auto``: as the owner's preferences say. Durable, as the stop of a
         machine ends no pause; returns what is done now."""
-        await self._steward.take_order(kind, for_ms)
-        return energy_view(self._steward)
+        await self._controller.take_order(kind, for_ms)
+        return energy_view(self._controller)
 
     async def energy(self, days: int, job: str | None) -> dict[str, Any]:
         """What this node used in the last ``days`` days, up to now; see ``ledger_view``."""
@@ -581,14 +581,14 @@ class RunningNode:
         """For whom this node works, and for whom not, with the reasons."""
         return self._chooser.view(self._driver.node)
 
-    async def choose(self, wish: Wish) -> dict[str, Any]:
+    async def choose(self, wish: FilterChange) -> dict[str, Any]:
         """Work for others from now on. Durable and obeyed when it returns; the same as ``work``."""
         await self._chooser.change(wish, self._driver.carry_out)
         return self.work()
 
     def _resumes_ms(self) -> int | None:
         """In how many milliseconds a pause is expected to end, if that is known."""
-        at = self._steward.decision.resume_ms
+        at = self._controller.decision.resume_ms
         return None if at is None else max(0, at - self._clock.wall_ms())
 
     async def durable(self) -> None:

@@ -42,7 +42,7 @@ from p2pfleet.core.model.energy import KINDS, Preferences
 from p2pfleet.core.rules.energy.missing_sensors import lacking
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.telemetry import Listener, SourceState, Telemetry
-from p2pfleet.runtime.power.controller import Steward
+from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
 
 Source = MqttSource | HomeAssistantSource | MachineSource | ReplaySource | TariffSource
@@ -90,7 +90,7 @@ def _read(
 
 
 class OpenSources:
-    """What was configured, ready to run: ``telemetry`` for the steward, by ``clock``, ``rate``
+    """What was configured, ready to run: ``telemetry`` for the controller, by ``clock``, ``rate``
     times as fast as real time."""
 
     def __init__(
@@ -155,7 +155,7 @@ class OwnUse:
 async def tell_house(
     discovery: Discovery,
     folder: Path,
-    steward: Steward,
+    controller: PowerController,
     metering: Metering,
     units: Callable[[], int],
 ) -> None:
@@ -167,7 +167,7 @@ async def tell_house(
 
         async def obey(compute: bool) -> None:
             try:
-                await steward.take_order("auto" if compute else "pause")
+                await controller.take_order("auto" if compute else "pause")
             except P2pfleetError as error:
                 log.warning("the order of Home Assistant is not written down: %s", error)
 
@@ -176,12 +176,12 @@ async def tell_house(
 
         name = discovery.device or await trio.to_thread.run_sync(_device_id, folder / DEVICE_FILE)
         device = HomeAssistantDevice(discovery, name, __version__, wanted)
-        steward.house = device
+        controller.house = device
         nursery.start_soon(device.run)
         while True:
-            decision = steward.decision
+            decision = controller.decision
             figures = NodeFigures(
-                allows_compute=steward.order.kind == "auto",
+                allows_compute=controller.order.kind == "auto",
                 action=decision.action,
                 reason=decision.sentence,
                 power_w=round(metering.own_power_w, 1),
@@ -190,7 +190,7 @@ async def tell_house(
             )
             device.tell(figures)
             with trio.move_on_after(HOUSE_S):
-                await steward.decided.wait()
+                await controller.decided.wait()
 
 
 def _device_id(file: Path) -> str:

@@ -13,14 +13,14 @@ from typing import Any, Final
 import msgspec
 import trio
 
-from p2pfleet.adapters.store import KeptFile
+from p2pfleet.adapters.store import JsonFile
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.events import ChoiceMade, Event
 from p2pfleet.core.model.choice import PUBLISHERS_MAX, Choice, Said, Weight
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.model.labels import SUBJECTS
 from p2pfleet.core.state.node.node import Node
-from p2pfleet.core.state.volunteer.fair_share import Account, Turns
+from p2pfleet.core.state.volunteer.fair_share import Account, FairShare
 from p2pfleet.runtime.views import work_view
 
 log = logging.getLogger(__name__)
@@ -30,7 +30,7 @@ TURNS_FILE: Final = "turns.json"
 SAVE_EVERY_S: Final = 60.0
 
 
-class Wish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class FilterChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What the owner says at once. ``peer`` is whom ``allowed`` and ``share`` are about; without
     them, and without a peer for everybody and everything, ``reset`` takes back what was said."""
 
@@ -43,19 +43,19 @@ class Wish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reset: bool = False
 
 
-class Chooser:
+class WorkFilter:
     """``configured`` is what ``node.toml`` says; ``turns`` get the owner's weights."""
 
-    def __init__(self, configured: Choice, folder: Path, turns: Turns) -> None:
+    def __init__(self, configured: Choice, folder: Path, turns: FairShare) -> None:
         self._configured = configured
         self._turns = turns
         self._said = Said()
-        self._said_file = KeptFile(
+        self._said_file = JsonFile(
             folder / WORK_FILE,
             Said(),
             "Remove it: for whom this node works is what node.toml says then.",
         )
-        self._turns_file: KeptFile[dict[str, Account]] = KeptFile(
+        self._turns_file: JsonFile[dict[str, Account]] = JsonFile(
             folder / TURNS_FILE,
             {},
             "Remove it: nobody is owed any time then, nothing else is lost.",
@@ -80,7 +80,7 @@ class Chooser:
         self._turns.weights = choice.weights
         return choice
 
-    async def change(self, wish: Wish, tell: Callable[[Event], Awaitable[None]]) -> None:
+    async def change(self, wish: FilterChange, tell: Callable[[Event], Awaitable[None]]) -> None:
         """Keep what the owner says, then live by it: ``tell`` takes it to the core, which gives
         claims back that are not wanted any more. Raises :class:`P2pfleetError` for nonsense."""
         async with self._changing:
@@ -137,10 +137,10 @@ class Chooser:
         }
 
 
-def wish_of(params: Mapping[str, Any]) -> Wish:
+def wish_of(params: Mapping[str, Any]) -> FilterChange:
     """What came over the control socket."""
     try:
-        return msgspec.convert(params, Wish)
+        return msgspec.convert(params, FilterChange)
     except msgspec.ValidationError as error:
         raise P2pfleetError(
             f"That cannot be chosen: {error}.", "See p2pfleet work --help.", ExitCode.USAGE
@@ -151,7 +151,7 @@ def _allowed(choice: Choice, peer: PeerId) -> bool | None:
     return False if peer in choice.deny else True if peer in choice.allow else None
 
 
-def _checked(wish: Wish) -> Wish:
+def _checked(wish: FilterChange) -> FilterChange:
     advice = "See p2pfleet work --help."
     if wish.peer is not None:
         try:
@@ -169,7 +169,7 @@ def _checked(wish: Wish) -> Wish:
     return wish
 
 
-def _with(said: Said, wish: Wish) -> Said:
+def _with(said: Said, wish: FilterChange) -> Said:
     allowed, shares = dict(said.allowed), dict(said.shares)
     if wish.reset and wish.peer is None:
         return Said()

@@ -9,7 +9,7 @@ import msgspec
 import trio
 
 from p2pfleet.core.effects import (
-    Want,
+    PeerTarget,
 )
 from p2pfleet.core.errors import Verdict
 from p2pfleet.core.model.ids import PeerId
@@ -117,7 +117,7 @@ class Network(Protocol):
         """Part from everybody and meet nobody, until told otherwise; returns at once."""
         ...
 
-    def attend(self, wants: Sequence[Want]) -> None:
+    def attend(self, wants: Sequence[PeerTarget]) -> None:
         """Be connected with those who provide these keys, as far as they are found, and part from
         others for it where all places are taken. Replaces the earlier ones; returns at once."""
         ...
@@ -172,7 +172,7 @@ class OwnMachine(msgspec.Struct, frozen=True):
     report: MachineReport | None = None
 
 
-class MachineBook(Protocol):
+class MachineStore(Protocol):
     """Where the list of the owner's machines outlives the process. Both methods block, and raise
     :class:`P2pfleetError`."""
 
@@ -213,7 +213,7 @@ class Ban(msgspec.Struct, frozen=True):
     times: int
 
 
-class BanBook(Protocol):
+class BanStore(Protocol):
     """Where bans outlive the process. Both methods block."""
 
     def load_bans(self) -> list[Ban]:

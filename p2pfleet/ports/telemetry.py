@@ -61,7 +61,7 @@ class Telemetry(Protocol):
         ...
 
 
-class StewardBook(Protocol):
+class PolicyStateStore(Protocol):
     """Where what the energy policy has to remember is written down. Both block."""
 
     def load(self) -> Kept:

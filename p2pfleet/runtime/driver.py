@@ -21,7 +21,6 @@ import trio
 from p2pfleet.core.effects import (
     Act,
     AskKeys,
-    Attend,
     Challenge,
     CheckCommitments,
     Compare,
@@ -46,6 +45,7 @@ from p2pfleet.core.effects import (
     SendFrames,
     SendReceipts,
     SetPaused,
+    SetPeerTargets,
     ShutJob,
     Sign,
     TellSpent,
@@ -59,6 +59,7 @@ from p2pfleet.core.events import (
     AcceptanceReceived,
     ClosureReceived,
     Event,
+    EventBatch,
     FrameReceived,
     JobsRecordReceived,
     KeysReceived,
@@ -70,7 +71,6 @@ from p2pfleet.core.events import (
     ReceiptReceived,
     RecordSigned,
     RequirementReceived,
-    Several,
     SnapshotReceived,
     Tick,
     UnitNews,
@@ -108,10 +108,10 @@ from p2pfleet.core.wire.verified import (
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import Network, PeerGone
 from p2pfleet.ports.store import Store
-from p2pfleet.runtime.crypto.private_jobs import JobLock, entrusting
+from p2pfleet.runtime.crypto.private_jobs import JobCipher, entrusting
 from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 from p2pfleet.runtime.disk import DiskWatch
-from p2pfleet.runtime.executor.executor import Workshop
+from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.recording import Recorder
 from p2pfleet.runtime.traffic import Traffic, kind_of
 
@@ -142,7 +142,7 @@ def together(events: Sequence[Event]) -> list[Event]:
         if job is None:
             found += run
         else:
-            found.append(Several(job, cast("tuple[UnitNews, ...]", tuple(run))))
+            found.append(EventBatch(job, cast("tuple[UnitNews, ...]", tuple(run))))
     return found
 
 
@@ -160,7 +160,7 @@ class Driver:
         *,
         store: Store,
         network: Network,
-        workshop: Workshop,
+        executor: Executor,
         signer: Signer,
         clock: Clock,
         recorder: Recorder | None = None,
@@ -171,7 +171,7 @@ class Driver:
         self._spent_by = spent
         self._store = store
         self._network = network
-        self._workshop = workshop
+        self._executor = executor
         self._signer = signer
         self._clock = clock
         self._recorder = recorder
@@ -273,7 +273,7 @@ class Driver:
                 self._disk.report(error)
                 if not stands_still:
                     stands_still = self._disk.waited_for = True
-                    self._workshop.act(SetPaused(True))
+                    self._executor.act(SetPaused(True))
                     self._network.hold_off(True)
                 await trio.sleep(self._disk.every_s)
             else:
@@ -281,7 +281,7 @@ class Driver:
         if stands_still:
             self._disk.waited_for = False
             self._network.hold_off(False)
-            self._workshop.act(SetPaused(self.node.still))
+            self._executor.act(SetPaused(self.node.still))
 
     async def _wait(self) -> list[tuple[Event, trio.Event | None]]:
         deadline = self.node.deadline()
@@ -352,9 +352,9 @@ class Driver:
         """Begin one act. Nothing here waits: a slow peer or disk must not hold up the core."""
         match effect:
             case Execute() | CheckCommitments() | Fetch() | OpenJob() | Withdraw() | ShutJob():
-                self._workshop.act(effect)  # first: some of them come once a unit
+                self._executor.act(effect)  # first: some of them come once a unit
             case MakeCommitments() | SetPaused() | Compare() | Challenge() | Unlock():
-                self._workshop.act(effect)
+                self._executor.act(effect)
             case Sign():
                 raise AssertionError("signed in _step")
             case Send(peers=peers, message=message):
@@ -379,12 +379,12 @@ class Driver:
                 self._network.leave(peer)
             case Reconsider():
                 self._network.reconsider()
-            case Attend(wants=wants):
+            case SetPeerTargets(wants=wants):
                 self._network.attend(wants)
             case Watch(peers=peers):
                 self._network.watch(peers)
             case AskKeys(job=job, peer=peer, units=units):
-                public = self._workshop.key_box.public
+                public = self._executor.key_box.public
                 if peer == self._signer.peer:  # a delegate that runs units itself
                     nursery.start_soon(self.submit, KeysRequested(peer, job, public, units))
                 else:
@@ -426,7 +426,7 @@ class Driver:
                 secret = self._signer.entrusted(job, effect.secret)
             else:
                 secret = self._signer.job_secret(effect.salt)
-            box = JobLock(secret, effect.salt).boxed(units, effect.recipient)
+            box = JobCipher(secret, effect.salt).boxed(units, effect.recipient)
         except Malformed as error:
             log.debug("no keys for %s: %s", peer.hex()[:8], error)
             return

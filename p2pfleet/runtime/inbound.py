@@ -110,7 +110,12 @@ from p2pfleet.ports.network import (
     Validator,
 )
 from p2pfleet.runtime.crypto.signing import open_bytes, open_sealed
-from p2pfleet.runtime.rate_limits import BODIES_A_SECOND, BODIES_AT_ONCE, PublishBudget, TalkBudget
+from p2pfleet.runtime.rate_limits import (
+    BODIES_A_SECOND,
+    BODIES_AT_ONCE,
+    MessageBudget,
+    PublishBudget,
+)
 from p2pfleet.runtime.traffic import Traffic
 
 log = logging.getLogger(__name__)
@@ -331,7 +336,7 @@ async def receive(
     events = network.events
     newer: dict[PeerId, bool] = {}
     behind = False
-    talk, bodies = TalkBudget(clock), TalkBudget(clock, BODIES_A_SECOND, BODIES_AT_ONCE)
+    talk, bodies = MessageBudget(clock), MessageBudget(clock, BODIES_A_SECOND, BODIES_AT_ONCE)
     while True:
         batch = [await events.receive()]
         while len(batch) < BATCH:

@@ -57,7 +57,7 @@ class PublishBudget:
         return True
 
 
-class TalkBudget:
+class MessageBudget:
     """How much each peer may say: a rate, and a stock for busy moments."""
 
     def __init__(

@@ -41,7 +41,7 @@ class SaveWithdrawn(msgspec.Struct, frozen=True, tag="SaveWithdrawn"):
     rows: tuple[dict[str, int | bytes], ...]
 
 
-class Step(msgspec.Struct, frozen=True, array_like=True):
+class RecordedStep(msgspec.Struct, frozen=True, array_like=True):
     """One call of the core."""
 
     now: Millis
@@ -51,7 +51,7 @@ class Step(msgspec.Struct, frozen=True, array_like=True):
 
 _encoder = msgspec.msgpack.Encoder()
 _node_decoder = msgspec.msgpack.Decoder(Node)
-_step_decoder = msgspec.msgpack.Decoder(Step)
+_step_decoder = msgspec.msgpack.Decoder(RecordedStep)
 
 
 class Recorder:
@@ -88,7 +88,7 @@ class Recorder:
         if self._failed:
             return
         try:
-            self._write(_encoder.encode(Step(now, event, effects)))
+            self._write(_encoder.encode(RecordedStep(now, event, effects)))
         except OSError as error:
             self._give_up(error)
 
@@ -116,7 +116,7 @@ def segments(folder: Path) -> list[Path]:
     return [path for name in ("previous", "current") if (path := folder / name).exists()]
 
 
-def replay(segment: Path) -> Iterator[tuple[int, Step, list[Effect]]]:
+def replay(segment: Path) -> Iterator[tuple[int, RecordedStep, list[Effect]]]:
     """Run a segment through a fresh core: (number, the recorded step, the effects now).
 
     A recording cut off by a crash ends at its last whole step. Raises :class:`P2pfleetError` if

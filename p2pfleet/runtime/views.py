@@ -16,13 +16,13 @@ from p2pfleet.core.rules.reputation import score, served
 from p2pfleet.core.rules.spending import energy_uj
 from p2pfleet.core.state.job.job import Ended, Job
 from p2pfleet.core.state.node.node import Node
-from p2pfleet.core.state.peers.reputation import Standing
+from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.wire.names import PROTOCOL_VERSION
 from p2pfleet.core.wire.versions import upgrade_sentence
 from p2pfleet.ports.network import Ban
 from p2pfleet.ports.sandbox import SandboxReport
 from p2pfleet.runtime.basis import basis_view
-from p2pfleet.runtime.power.controller import Steward
+from p2pfleet.runtime.power.controller import PowerController
 
 MEANINGS = {
     "matched": "its answer was certified",
@@ -199,7 +199,7 @@ def effort_view(effort: Effort) -> dict[str, Any]:
     }
 
 
-def record_view(standing: Standing, peer: PeerId) -> dict[str, Any]:
+def record_view(standing: ReputationTable, peer: PeerId) -> dict[str, Any]:
     """A peer's record over all classes of models, its score, and what is proved against it.
 
     ``vote`` says whether this node, as a publisher, counts its votes; ``checks`` (by class) is what
@@ -272,13 +272,13 @@ def sandbox_view(report: SandboxReport) -> dict[str, Any]:
     }
 
 
-def energy_view(steward: Steward) -> dict[str, Any]:
+def energy_view(controller: PowerController) -> dict[str, Any]:
     """What the energy policy has decided, why, and how those are doing that tell it what it needs.
 
     ``resume_ms`` is when a pause is expected to end (wall clock, UTC), ``sure`` how that is meant.
     ``recent`` are the last decisions, the newest last, each with when it was made.
     """
-    decision = steward.decision
+    decision = controller.decision
     return {
         "action": decision.action,
         "share_pct": decision.share_pct,
@@ -288,8 +288,8 @@ def energy_view(steward: Steward) -> dict[str, Any]:
         "takes_units": decision.takes_units,
         "resume_ms": decision.resume_ms,
         "sure": decision.sure,
-        "sources": [msgspec.to_builtins(source) for source in steward.sources],
-        "recent": [msgspec.to_builtins(turn) for turn in steward.recent],
+        "sources": [msgspec.to_builtins(source) for source in controller.sources],
+        "recent": [msgspec.to_builtins(turn) for turn in controller.recent],
     }
 
 

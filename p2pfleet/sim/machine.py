@@ -317,7 +317,7 @@ class Machine:
                 pass  # there is no DHT here: peers hand records on
             case ef.Prove():
                 self._prove(act)
-            case ef.Attend(wants=wants):
+            case ef.SetPeerTargets(wants=wants):
                 self.world.network.attend(self.number, wants)
             case ef.Report() | ef.Reconsider() | ef.Leave() | ef.Watch():
                 pass

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from p2pfleet.core import events as ev
-from p2pfleet.core.effects import Want
+from p2pfleet.core.effects import PeerTarget
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.wire.messages import Sealed
 from p2pfleet.sim.kernel import Kernel
@@ -74,7 +74,7 @@ class Network:
         self.delivered = 0
         self.lost = 0
         self.providers: dict[bytes, dict[int, bool]] = {}
-        self.wants: dict[int, tuple[Want, ...]] = {}
+        self.wants: dict[int, tuple[PeerTarget, ...]] = {}
         self.most_connections = 0
         self.lookups = 0
         self._asking: dict[int, int] = {}
@@ -173,7 +173,7 @@ class Network:
 
     # ---- who looks for whom ------------------------------------------------------------------
 
-    def attend(self, number: int, wants: Sequence[Want]) -> None:
+    def attend(self, number: int, wants: Sequence[PeerTarget]) -> None:
         """A machine wants to be connected with those who provide some keys, and provides some."""
         for want in self.wants.pop(number, ()):
             self.providers.get(want.key, {}).pop(number, None)

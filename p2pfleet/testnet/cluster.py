@@ -29,7 +29,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import make_folder
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.testnet.fork_server import PROGRAM, WarmProcess, WarmStarter
+from p2pfleet.testnet.fork_server import PROGRAM, ForkedProcess, ForkServer
 from p2pfleet.testnet.processes import (
     ProcessName,
     is_alive,
@@ -91,8 +91,8 @@ class LocalNetwork:
     def __init__(self, directory: Path, note: Note) -> None:
         self.directory = directory.expanduser().absolute()
         self._note = note
-        self._starter = WarmStarter()
-        self._children: dict[int, subprocess.Popen[bytes] | WarmProcess] = {}
+        self._starter = ForkServer()
+        self._children: dict[int, subprocess.Popen[bytes] | ForkedProcess] = {}
         self._commands: dict[int, list[str]] = {}
         self.nodes: tuple[NodeRecord, ...] = self._load()
 

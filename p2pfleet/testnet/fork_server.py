@@ -62,10 +62,10 @@ class _News(msgspec.Struct, frozen=True):
     code: int | None = None
 
 
-class WarmProcess:
+class ForkedProcess:
     """One process that was started; of :class:`subprocess.Popen`, what is needed of a node's."""
 
-    def __init__(self, starter: WarmStarter, pid: int, stdin: IO[bytes] | None) -> None:
+    def __init__(self, starter: ForkServer, pid: int, stdin: IO[bytes] | None) -> None:
         self._starter = starter
         self.pid = pid
         self.stdin = stdin
@@ -99,7 +99,7 @@ class WarmProcess:
         self.send_signal(signal.SIGKILL)
 
 
-class WarmStarter:
+class ForkServer:
     """The process that others are forked from; started with the first of them."""
 
     def __init__(self) -> None:
@@ -111,7 +111,7 @@ class WarmStarter:
 
     def start(
         self, command: Sequence[str], output: int, *, bound: bool = False
-    ) -> WarmProcess | subprocess.Popen[bytes]:
+    ) -> ForkedProcess | subprocess.Popen[bytes]:
         """Run ``command`` in a session of its own: on Linux by a fork, if it is the program's.
 
         ``output`` is the descriptor for what it says. Its standard input is empty, or if ``bound``
@@ -138,7 +138,7 @@ class WarmStarter:
                 socket.send_fds(channel, [msgspec.json.encode(order)], [reads, output])
                 while not self._begun:
                     self._hear(channel)
-                return WarmProcess(self, self._begun.pop(), stdin)
+                return ForkedProcess(self, self._begun.pop(), stdin)
         except OSError as error:
             raise P2pfleetError(
                 f"No node can be started: {error.strerror or error}.",

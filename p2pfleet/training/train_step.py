@@ -31,10 +31,10 @@ class Step:
     """
 
     def __init__(self, model: bytes, parameters: Mapping[str, Array]) -> None:
-        from p2pfleet.jobs.submit.local_model import OwnModel  # imports onnxruntime
+        from p2pfleet.jobs.submit.local_model import LocalModel  # imports onnxruntime
 
         try:
-            signature = OwnModel(model).signature
+            signature = LocalModel(model).signature
         except ExecutionFault as fault:
             raise _wrong(
                 f"the train step cannot be used as a model: {fault.reason}",

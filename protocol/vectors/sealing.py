@@ -16,12 +16,12 @@ from samples import ALICE, MANIFEST, PRIVATE_TABLE, PUBLISHER, seed_of
 from p2pfleet.core.model.ids import cid_of, sha256
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import job_id
-from p2pfleet.runtime.crypto.private_jobs import JobLock, Purpose, UnitLock, padded_length
+from p2pfleet.runtime.crypto.private_jobs import JobCipher, Purpose, UnitCipher, padded_length
 
 Case = dict[str, Any]
 SALT = MANIFEST.salt
 SECRET = seed_of("the secret of a private job")
-JOB = JobLock(SECRET, SALT)
+JOB = JobCipher(SECRET, SALT)
 
 
 def private() -> Iterable[Case]:
@@ -68,7 +68,7 @@ def _entrusted() -> Case:
     }
 
 
-def _key(lock: UnitLock, purpose: str) -> bytes:
+def _key(lock: UnitCipher, purpose: str) -> bytes:
     return hmac.digest(lock.key, f"p2pfleet-private-{purpose}-1:".encode(), "sha256")
 
 
@@ -106,7 +106,7 @@ def _sealed() -> Iterable[Case]:
         }  # fmt: skip
 
 
-def _by_hand(lock: UnitLock, padded: bytes, of: bytes | None) -> bytes:
+def _by_hand(lock: UnitCipher, padded: bytes, of: bytes | None) -> bytes:
     """What somebody with the key could write, with the nonce ``of`` something, or any."""
     key = lock.output_key
     place = b"p2pfleet-private-1:" + SALT + (3).to_bytes(8, "big")

@@ -21,12 +21,12 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import NetworkId, PeerId, cid_from_sha256, cid_of, cid_sha256, sha256
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.jobs.results.outcomes import LETTERS, Answer
-from p2pfleet.jobs.submit.estimate import Network, estimate
+from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate
 from p2pfleet.jobs.submit.packing import read_input
 from p2pfleet.jobs.submit.prepare import Draft, prepare, read_signature
 from p2pfleet.jobs.submit.submission import limits_of
 from p2pfleet.jobs.submit.submitter import answer, request_of, told_of
-from p2pfleet.node.data_dir import Place
+from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
 
 CONFIG = SandboxConfig(idle=False, nice=0)
@@ -90,7 +90,7 @@ class LoneComputer:
     async def _estimate(self, **params: Any) -> Any:
         draft = await self._draft(params)
         assert draft.first is not None
-        here = Network(slots=(1,), publishers=0, checks=None, cpu_w=10.0, told=True)
+        here = NetworkCapacity(slots=(1,), publishers=0, checks=None, cpu_w=10.0, told=True)
         return {**estimate(draft.manifest, draft.first, here), **told_of([draft])}
 
     async def _draft(self, params: dict[str, Any]) -> Draft:
@@ -185,11 +185,11 @@ class LoneComputer:
         return {"removed": jobs, "unfetched": [], "freed_bytes": 0}
 
 
-def lone_link(folder: Path, opened: Callable[[LoneComputer], None]) -> Callable[[Place], Any]:
+def lone_link(folder: Path, opened: Callable[[LoneComputer], None]) -> Callable[[DataDir], Any]:
     """In place of ``open_link``; ``opened`` hears of the computer."""
 
     @asynccontextmanager
-    async def open_link(place: Place) -> AsyncIterator[LoneComputer]:
+    async def open_link(place: DataDir) -> AsyncIterator[LoneComputer]:
         if place.network is not None:
             raise P2pfleetError("there is no network here.", "Leave it out.", ExitCode.USAGE)
         packs = FilePacks(Path(tempfile.mkdtemp(dir=folder)), 2**30)

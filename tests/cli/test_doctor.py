@@ -18,7 +18,7 @@ import trio
 
 from p2pfleet.adapters.control.socket_path import socket_path
 from p2pfleet.cli.doctor import command, installation, machine, network, sensors
-from p2pfleet.cli.doctor.finding import Patient
+from p2pfleet.cli.doctor.finding import CheckContext
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.network import SignedRequirement
@@ -107,20 +107,20 @@ def test_a_configuration_with_mistakes_is_one_problem_among_others(
 # ---- one by one ----------------------------------------------------------------------------------
 
 
-def patient(home: Path, text: str = NO_LIMITS, **status: Any) -> Patient:
+def patient(home: Path, text: str = NO_LIMITS, **status: Any) -> CheckContext:
     """A folder with this node.toml, and a node that says ``status`` if anything."""
     (home / "node.toml").write_text(text)
     config = load_config(None, data_dir=home, read_sections=read_sources)
-    return Patient(home, config, status or None)
+    return CheckContext(home, config, status or None)
 
 
 def test_a_file_of_somebody_else_in_the_folder_is_found(invoke: Invoke, home: Path) -> None:
     if os.geteuid() != 0:
         pytest.skip("only root can give a file away")
     invoke("init")
-    assert installation.folder(Patient(home)).level == "ok"
+    assert installation.folder(CheckContext(home)).level == "ok"
     os.chown(home / "network.toml", 12345, 12345)
-    found = installation.folder(Patient(home))
+    found = installation.folder(CheckContext(home))
     assert found.level == "problem"
     assert "network.toml" in found.seen
     assert "chown" in found.advice
@@ -143,9 +143,9 @@ def test_few_file_descriptors_are_told_of_the_process_that_runs(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (512, 4096))
-    assert machine.descriptors(Patient(tmp_path)).level == "warning"
+    assert machine.descriptors(CheckContext(tmp_path)).level == "warning"
     monkeypatch.undo()
-    own = Patient(tmp_path, status={"pid": os.getpid(), "open_files": 9})
+    own = CheckContext(tmp_path, status={"pid": os.getpid(), "open_files": 9})
     soft = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     assert machine.descriptors(own).seen.startswith(f"{soft} at a time; the node holds 9")
 
@@ -160,7 +160,7 @@ def test_an_onnxruntime_older_than_the_network_asks_for_is_a_problem(
     asked = SignedRequirement("999.1", 1, 1, b"")
     net = msgspec.structs.replace(examined.config.network, requirement=asked)
     newer = msgspec.structs.replace(examined.config, network=net)
-    (found,) = installation.versions(Patient(home, newer))
+    (found,) = installation.versions(CheckContext(home, newer))
     assert found.level == "problem"
     assert "999.1" in found.seen
 
@@ -245,4 +245,4 @@ def test_reachability_is_what_the_peers_found(
     tmp_path: Path, reachable: bool | None, address: str, level: str
 ) -> None:
     status = {"addresses": [address], "reachable": reachable}
-    assert network.reachability(Patient(tmp_path, status=status)).level == level
+    assert network.reachability(CheckContext(tmp_path, status=status)).level == level

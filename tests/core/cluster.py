@@ -290,7 +290,7 @@ class Cluster:
                 for task, token in frozen:
                     self._finish(machine, task, token)
                 self._work(machine)
-            case ef.Report() | ef.Watch() | ef.Attend() | ef.PublishRecord():
+            case ef.Report() | ef.Watch() | ef.SetPeerTargets() | ef.PublishRecord():
                 pass
             case _:
                 machine.disk.write(effect)

@@ -18,10 +18,10 @@ import psutil
 from onnx import TensorProto, helper, numpy_helper
 
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.testnet.fork_server import PROGRAM, WarmProcess, WarmStarter
+from p2pfleet.testnet.fork_server import PROGRAM, ForkedProcess, ForkServer
 
 COMMAND = list(PROGRAM)
-STARTER = WarmStarter()
+STARTER = ForkServer()
 PATIENCE_S = 90.0
 
 
@@ -63,7 +63,7 @@ class NodeProcess:
         self.client = ControlClient(data_dir, timeout_s=60)
         self._arguments = [*COMMAND, *map(str, arguments)]
         self._log = data_dir.with_name(data_dir.name + ".log")
-        self.process: subprocess.Popen[bytes] | WarmProcess | None = None
+        self.process: subprocess.Popen[bytes] | ForkedProcess | None = None
 
     def start(self) -> None:
         """Start, and wait until it answers."""

@@ -44,11 +44,11 @@ def record_everything(record: Record) -> None:
     from libp2p.security.noise.io import BaseNoiseMsgReadWriter
 
     from p2pfleet.adapters.network.bulk.tls_socket import TlsSocket
-    from p2pfleet.adapters.network.fast_streams import QuickStream
-    from p2pfleet.adapters.network.noise_io import Sealed
+    from p2pfleet.adapters.network.fast_streams import FastStream
+    from p2pfleet.adapters.network.noise_io import NoiseIO
 
-    write_message, write, send = BaseNoiseMsgReadWriter.write_msg, QuickStream.write, TlsSocket.send
-    begin, write_sealed = Sealed.__init__, Sealed.write
+    write_message, write, send = BaseNoiseMsgReadWriter.write_msg, FastStream.write, TlsSocket.send
+    begin, write_sealed = NoiseIO.__init__, NoiseIO.write
 
     async def noted_message(self: Any, msg: bytes, prefix_encoded: bool = False) -> None:
         record.write("noise", id(self), _host(self.get_remote_address()), msg)
@@ -72,8 +72,8 @@ def record_everything(record: Record) -> None:
         send(self, data)
 
     BaseNoiseMsgReadWriter.write_msg = noted_message
-    Sealed.__init__, Sealed.write = noted_begin, noted_sealed  # type: ignore[method-assign]
-    QuickStream.write = noted_write  # type: ignore[method-assign]
+    NoiseIO.__init__, NoiseIO.write = noted_begin, noted_sealed  # type: ignore[method-assign]
+    FastStream.write = noted_write  # type: ignore[method-assign]
     TlsSocket.send = noted_send  # type: ignore[method-assign,assignment]
 
     def heard(event: str, arguments: tuple[Any, ...]) -> None:

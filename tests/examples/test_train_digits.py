@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from p2pfleet import fit_here
-from p2pfleet.jobs.submit.local_model import OwnModel
+from p2pfleet.jobs.submit.local_model import LocalModel
 from tests.masked_cpus.package import build
 
 sys.path.append(str(Path(__file__).parents[2] / "testnet" / "jobs" / "train-digits"))
@@ -36,7 +36,7 @@ def test_the_gradients_are_those_of_the_loss() -> None:
     """Along a random direction in each parameter, against two losses close by."""
     learned, _ = digits()
     batch = {name: rows[::150] for name, rows in learned.items()}
-    step, random = OwnModel(STEP.read_bytes()), np.random.default_rng(4)
+    step, random = LocalModel(STEP.read_bytes()), np.random.default_rng(4)
     parameters: dict[str, Any] = {
         name: value + random.normal(0, 0.1, value.shape).astype(np.float32)
         for name, value in first_parameters().items()
@@ -90,7 +90,7 @@ def test_volunteers_with_other_processors_agree_about_gradients(tmp_path: Path) 
         env=os.environ | {"PYTHONPATH": os.pathsep.join([str(copy), str(CHECKOUT)])},
         timeout=60, check=True,
     )  # fmt: skip
-    step, differ = OwnModel(STEP.read_bytes()), False
+    step, differ = LocalModel(STEP.read_bytes()), False
     for file, case in zip(files, cases, strict=True):
         there = np.load(f"{file}.out.npz")
         for name, here in step.run(case).items():

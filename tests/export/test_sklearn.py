@@ -17,7 +17,7 @@ from sklearn.svm import SVC
 from sklearn.tree import DecisionTreeRegressor
 
 from p2pfleet import P2pfleetError, export
-from p2pfleet.jobs.submit.local_model import OwnModel
+from p2pfleet.jobs.submit.local_model import LocalModel
 
 F32 = np.float32
 IMAGES, LABELS = load_digits(return_X_y=True)
@@ -53,7 +53,7 @@ def test_the_outputs_are_what_the_methods_of_that_name_give(
 ) -> None:
     estimator.fit(IMAGES, labels)
 
-    outputs = OwnModel(export.sklearn(estimator)).run({"X": IMAGES})
+    outputs = LocalModel(export.sklearn(estimator)).run({"X": IMAGES})
 
     assert outputs.keys() == methods
     for method, found in outputs.items():
@@ -100,7 +100,7 @@ def test_what_cannot_be_exported_is_refused_in_a_sentence() -> None:
 def test_an_estimator_that_takes_no_random_numbers_wants_an_example() -> None:
     encoder = OneHotEncoder().fit(IMAGES)
     assert "sklearn(estimator, example)" in refusal(encoder)
-    found = OwnModel(export.sklearn(encoder, IMAGES)).run({"X": IMAGES})
+    found = LocalModel(export.sklearn(encoder, IMAGES)).run({"X": IMAGES})
     assert np.array_equal(found["transform"], encoder.transform(IMAGES).toarray())
 
 

@@ -14,7 +14,7 @@ from torch.nn import functional
 
 from p2pfleet import SGD, Client, P2pfleetError, export, fit_here
 from p2pfleet.export import training
-from p2pfleet.jobs.submit.local_model import OwnModel
+from p2pfleet.jobs.submit.local_model import LocalModel
 
 
 class Reader(nn.Module):
@@ -97,7 +97,7 @@ def test_a_step_gives_the_loss_and_the_gradients_of_torch(name: str) -> None:
 
     step = export.train_step(module, loss, (inputs, target))
 
-    model = OwnModel(step.model)
+    model = LocalModel(step.model)
     (batch,) = [spec.name for spec in model.signature.inputs if spec.name in ("input", "tokens")]
     assert step.parameters.keys() == dict(module.named_parameters()).keys()
     for rows in (3, len(inputs)):  # it takes batches of any size
@@ -131,7 +131,7 @@ def test_a_module_is_exported_as_it_evaluates_and_left_as_it_was() -> None:
 
     assert module.training
     assert module.layer.dropout.training
-    found = OwnModel(data).run({"tokens": tokens[:2].numpy()})
+    found = LocalModel(data).run({"tokens": tokens[:2].numpy()})
     np.testing.assert_allclose(
         found["output"], module.eval()(tokens[:2]).detach(), rtol=1e-4, atol=1e-5
     )
@@ -140,7 +140,7 @@ def test_a_module_is_exported_as_it_evaluates_and_left_as_it_was() -> None:
 
 def test_inputs_outputs_and_frozen_parameters_keep_their_names() -> None:
     module, example = Partly(), (images(8, 8), images(8, 8) + 1)
-    signature = OwnModel(export.torch(module, example)).signature
+    signature = LocalModel(export.torch(module, example)).signature
     assert [spec.name for spec in signature.inputs] == ["one", "two"]
     assert [spec.name for spec in signature.outputs] == ["sum", "product"]
 
@@ -148,7 +148,7 @@ def test_inputs_outputs_and_frozen_parameters_keep_their_names() -> None:
         module, lambda found, target: ((found["sum"] - target) ** 2).mean(), (example, images(8, 8))
     )
     assert set(step.parameters) == {"turn.weight", "idle.weight", "idle.bias"}
-    found = OwnModel(step.model).run(
+    found = LocalModel(step.model).run(
         {**step.parameters, "one": example[0].numpy(), "two": example[1].numpy(),
          "target": images(8, 8).numpy()}
     )  # fmt: skip

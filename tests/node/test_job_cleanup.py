@@ -22,8 +22,8 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId, cid_of
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.wire.messages import job_id
-from p2pfleet.node.data_dir import Place
-from p2pfleet.node.job_cleanup import Shelf
+from p2pfleet.node.data_dir import DataDir
+from p2pfleet.node.job_cleanup import FinishedJobs
 from tests.spec.folders import SIGNERS, Folder
 
 MODEL, TABLE = b"m" * 400, b"t" * 10
@@ -38,7 +38,7 @@ class Publisher:
         self.notes.mkdir(exist_ok=True)
         self.store = SqliteStore.open(folder / "node.sqlite")
         self.packs = FilePacks(folder / "packs", QUOTA_BYTES, 0)
-        self.shelf = Shelf(self.store, self.packs, self.notes)
+        self.shelf = FinishedJobs(self.store, self.packs, self.notes)
 
     def publish(self, number: int, *, own: bool = True, state: str = "completed") -> JobId:
         """A job with the same model as all others, and with 300 bytes of output of its own."""
@@ -83,7 +83,7 @@ def opened(tmp_path: Path) -> Iterator[Callable[[], Publisher]]:
         each.close()
 
 
-def refused(shelf: Shelf, job: JobId) -> P2pfleetError:
+def refused(shelf: FinishedJobs, job: JobId) -> P2pfleetError:
     with pytest.raises(P2pfleetError) as caught:
         shelf.remove([job], unfetched=True)
     return caught.value
@@ -202,7 +202,7 @@ def test_the_command_works_where_no_node_runs(tmp_path: Path) -> None:
         return json.loads(CliRunner().invoke(cli, command).stdout)
 
     assert remove(jobs[0].hex())["unfetched"] == [jobs[0].hex()]
-    tell_fetched(Place(tmp_path, None), {"id": jobs[0].hex(), "state": "completed"})
+    tell_fetched(DataDir(tmp_path, None), {"id": jobs[0].hex(), "state": "completed"})
     assert remove(jobs[0].hex())["freed_bytes"] == 300
     assert remove(jobs[1].hex(), jobs[2].hex()[:12], "--yes")["freed_bytes"] == 1010
     assert "is not known in this folder" in remove(jobs[1].hex())["error"]["message"]

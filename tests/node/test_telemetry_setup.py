@@ -14,7 +14,7 @@ from paho.mqtt.client import Client, MQTTMessage
 from paho.mqtt.enums import CallbackAPIVersion
 
 from p2pfleet.adapters.meter import open_meter
-from p2pfleet.adapters.store import SqliteStore, StewardFile
+from p2pfleet.adapters.store import PolicyStateFile, SqliteStore
 from p2pfleet.adapters.telemetry.home_assistant_discovery import Discovery
 from p2pfleet.adapters.telemetry.machine import MachineTelemetry
 from p2pfleet.adapters.telemetry.replay import Replay
@@ -26,7 +26,7 @@ from p2pfleet.core.model.metering import MeterConfig
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.telemetry_setup import OpenSources, read_sources, tell_house, unheard
 from p2pfleet.runtime.clock import SystemClock
-from p2pfleet.runtime.power.controller import Steward
+from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
 from tests.adapters.telemetry.conftest import broker, mosquitto_program
 from tests.adapters.telemetry.mosquitto import Mosquitto
@@ -136,9 +136,9 @@ async def _house(folder: Path, port: int, metering: Metering) -> dict[str, Any]:
 
     async def tell(event: object) -> None: ...
 
-    steward = Steward(
+    controller = PowerController(
         Preferences(), (), SystemClock(), hands=Hands(), tell=tell, units=lambda: 0,
-        book=StewardFile(folder),
+        book=PolicyStateFile(folder),
     )  # fmt: skip
 
     async def until(condition: Any) -> None:
@@ -148,20 +148,20 @@ async def _house(folder: Path, port: int, metering: Metering) -> dict[str, Any]:
             await trio.sleep(0.02)
 
     try:
-        await steward.load()
+        await controller.load()
         async with trio.open_nursery() as nursery:
-            await nursery.start(steward.run)
+            await nursery.start(controller.run)
             nursery.start_soon(
-                tell_house, Discovery(port=port), folder, steward, metering, lambda: 7
+                tell_house, Discovery(port=port), folder, controller, metering, lambda: 7
             )
             await until(lambda: seen.get("state", {}).get("units") == 7)
             # What the broker kept of an earlier node may come before this one is connected.
-            await until(lambda: any(source.connected for source in steward.sources))
+            await until(lambda: any(source.connected for source in controller.sources))
             client.publish(f"{seen['root']}/allow/set", "OFF")
-            await until(lambda: steward.order.kind == "pause")
+            await until(lambda: controller.order.kind == "pause")
             await until(lambda: "you asked for it" in str(seen["state"]))
             client.publish(f"{seen['root']}/allow/set", "ON")
-            await until(lambda: steward.order.kind == "auto")
+            await until(lambda: controller.order.kind == "auto")
             nursery.cancel_scope.cancel()
     finally:
         client.disconnect()

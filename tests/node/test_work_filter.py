@@ -12,14 +12,14 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.events import ChoiceMade, Event
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import PeerId, peer_text
-from p2pfleet.core.state.volunteer.fair_share import Turns
-from p2pfleet.node.work_filter import TURNS_FILE, WORK_FILE, Chooser, Wish, wish_of
+from p2pfleet.core.state.volunteer.fair_share import FairShare
+from p2pfleet.node.work_filter import TURNS_FILE, WORK_FILE, FilterChange, WorkFilter, wish_of
 
 PAULA, PETER = PeerId(b"\1" * 32), PeerId(b"\2" * 32)
 CONFIGURED = Choice(deny=(PETER,), shares=((PETER, 3),))
 
 
-def changed(folder: Path, *wishes: Wish) -> tuple[Choice, Choice, Turns]:
+def changed(folder: Path, *wishes: FilterChange) -> tuple[Choice, Choice, FairShare]:
     """What the core was told last, and what a new process begins with."""
     told: list[Event] = []
 
@@ -27,16 +27,16 @@ def changed(folder: Path, *wishes: Wish) -> tuple[Choice, Choice, Turns]:
         assert (folder / WORK_FILE).exists(), "durable before it is obeyed"
         told.append(event)
 
-    async def main() -> tuple[Choice, Choice, Turns]:
-        turns = Turns()
-        chooser = Chooser(CONFIGURED, folder, turns)
+    async def main() -> tuple[Choice, Choice, FairShare]:
+        turns = FairShare()
+        chooser = WorkFilter(CONFIGURED, folder, turns)
         await chooser.load()
         for wish in wishes:
             await chooser.change(wish, tell)
         last = told[-1]
         assert isinstance(last, ChoiceMade)
         assert turns.weights == last.choice.weights
-        again = await Chooser(CONFIGURED, folder, Turns()).load()
+        again = await WorkFilter(CONFIGURED, folder, FairShare()).load()
         return last.choice, again, turns
 
     return trio.run(main)
@@ -46,19 +46,19 @@ def test_what_is_said_of_a_publisher_lasts_and_can_be_taken_back(tmp_path: Path)
     paula, peter = peer_text(PAULA), peer_text(PETER)
     now, later, _ = changed(
         tmp_path,
-        Wish(peer=paula, allowed=False),
-        Wish(peer=peter, allowed=True),
-        Wish(peer=paula, share=2),
-        Wish(strangers=False, subjects=("medicine",)),
+        FilterChange(peer=paula, allowed=False),
+        FilterChange(peer=peter, allowed=True),
+        FilterChange(peer=paula, share=2),
+        FilterChange(strangers=False, subjects=("medicine",)),
     )
     assert now == later
     assert (now.allow, now.deny) == ((PETER,), (PAULA,))
     assert now.weights == {PAULA: 2, PETER: 3}
     assert (now.strangers, now.subjects) == (False, ("medicine",))
-    now, later, _ = changed(tmp_path, Wish(peer=peter, reset=True))
+    now, later, _ = changed(tmp_path, FilterChange(peer=peter, reset=True))
     assert now == later
     assert now.deny == tuple(sorted((PAULA, PETER)))
-    now, later, _ = changed(tmp_path, Wish(reset=True))
+    now, later, _ = changed(tmp_path, FilterChange(reset=True))
     assert now == later == CONFIGURED
 
 
@@ -88,22 +88,22 @@ def test_what_cannot_be_meant_is_refused_and_changes_nothing(
 def test_a_damaged_file_says_what_to_do(tmp_path: Path, name: str, text: str) -> None:
     (tmp_path / name).write_text(text)
     with pytest.raises(P2pfleetError, match="Remove") as damaged:
-        trio.run(Chooser(CONFIGURED, tmp_path, Turns()).load)
+        trio.run(WorkFilter(CONFIGURED, tmp_path, FairShare()).load)
     assert damaged.value.code == ExitCode.DAMAGED
 
 
 def test_what_publishers_are_owed_is_known_after_a_restart(tmp_path: Path) -> None:
     async def main() -> None:
-        turns = Turns()
-        chooser = Chooser(CONFIGURED, tmp_path, turns)
+        turns = FairShare()
+        chooser = WorkFilter(CONFIGURED, tmp_path, turns)
         await chooser.load()
         for peer in (PAULA, PETER):
             turns.enter(peer)
         turns.end(turns.begin(PAULA), 90_000.0)
         with trio.move_on_after(0.01):
             await chooser.run()
-        again = Turns()
-        await Chooser(CONFIGURED, tmp_path, again).load()
+        again = FairShare()
+        await WorkFilter(CONFIGURED, tmp_path, again).load()
         assert again.accounts == turns.accounts
         assert again.accounts[PAULA].ahead_ms == 90_000.0
 

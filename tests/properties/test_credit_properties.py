@@ -16,7 +16,7 @@ from p2pfleet.core.rules import credit as rule
 from p2pfleet.core.state.publisher.credit import Answer, Dues
 from p2pfleet.core.state.publisher.judge import Judge, Trial
 from p2pfleet.core.state.voting.settlement import Settlement
-from p2pfleet.core.state.voting.units import Endorsement, Place, Vote
+from p2pfleet.core.state.voting.units import Endorsement, EntryPosition, Vote
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedReceipt
 from p2pfleet.sim.signatures import peer_of, seal, unseal
@@ -63,7 +63,18 @@ class Books:
         for at, (peer, (how, kind, took_ms)) in enumerate(votes.items()):
             own, other = ms.VoteRef(NOBODY, number, at), ms.VoteRef(NOBODY, 100 + number, at)
             unit.votes[peer] = [
-                Vote(0, ANSWER, 9, own, NOBODY, (), bytes(32), bytes(32), Millis(0), Place(1, 0))
+                Vote(
+                    0,
+                    ANSWER,
+                    9,
+                    own,
+                    NOBODY,
+                    (),
+                    bytes(32),
+                    bytes(32),
+                    Millis(0),
+                    EntryPosition(1, 0),
+                )
             ]
             if how == "vote":
                 refs.append(own)

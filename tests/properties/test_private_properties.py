@@ -13,10 +13,10 @@ from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.runtime.crypto.private_jobs import (
     AROUND_BYTES,
-    JobLock,
+    JobCipher,
     KeyBox,
     Purpose,
-    UnitLock,
+    UnitCipher,
     padded_length,
     sealed_length,
     sealed_output,
@@ -35,10 +35,10 @@ PURPOSES = st.sampled_from(("input", "output"))
 def test_what_is_sealed_opens_to_the_same_and_is_the_same_every_time(
     secret: bytes, unit: int, purpose: Purpose, data: bytes
 ) -> None:
-    lock = JobLock(secret, SALT).unit(unit)
+    lock = JobCipher(secret, SALT).unit(unit)
     sealed = lock.seal(purpose, data)
     assert lock.open(purpose, sealed) == data
-    assert UnitLock(lock.key, SALT, unit).seal(purpose, data) == sealed, "for who has the key"
+    assert UnitCipher(lock.key, SALT, unit).seal(purpose, data) == sealed, "for who has the key"
     assert len(sealed) == sealed_length(len(data))
 
 
@@ -46,7 +46,7 @@ def test_what_is_sealed_opens_to_the_same_and_is_the_same_every_time(
 def test_equal_data_of_different_units_have_nothing_in_common(
     secret: bytes, one: int, other: int, data: bytes
 ) -> None:
-    job = JobLock(secret, SALT)
+    job = JobCipher(secret, SALT)
     pieces = [job.unit(one).seal("input", data), job.unit(one).seal("output", data)]
     if one != other:
         pieces.append(job.unit(other).seal("input", data))
@@ -58,7 +58,7 @@ def test_equal_data_of_different_units_have_nothing_in_common(
 def test_one_changed_bit_and_any_other_key_place_or_purpose_open_nothing(
     secret: bytes, unit: int, purpose: Purpose, data: bytes, draw: st.DataObject
 ) -> None:
-    job = JobLock(secret, SALT)
+    job = JobCipher(secret, SALT)
     lock = job.unit(unit)
     sealed = lock.seal(purpose, data)
     at, bit = draw.draw(st.integers(0, len(sealed) - 1)), draw.draw(st.integers(0, 7))
@@ -70,9 +70,9 @@ def test_one_changed_bit_and_any_other_key_place_or_purpose_open_nothing(
         (lock, sealed[: draw.draw(st.integers(0, len(sealed) - 1))], purpose),
         (lock, sealed, another),
         (job.unit(unit ^ 1), sealed, purpose),
-        (UnitLock(lock.key, SALT, unit ^ 1), sealed, purpose),
-        (UnitLock(lock.key, SALT[::-1], unit), sealed, purpose),
-        (UnitLock(lock.output_key, SALT, unit), sealed, purpose),
+        (UnitCipher(lock.key, SALT, unit ^ 1), sealed, purpose),
+        (UnitCipher(lock.key, SALT[::-1], unit), sealed, purpose),
+        (UnitCipher(lock.output_key, SALT, unit), sealed, purpose),
     ):
         with pytest.raises(Malformed):
             key.open(given_for, what)
@@ -82,7 +82,7 @@ def test_one_changed_bit_and_any_other_key_place_or_purpose_open_nothing(
 def test_the_key_of_an_output_makes_the_bytes_that_were_voted_for(
     secret: bytes, unit: int, data: bytes
 ) -> None:
-    lock = JobLock(secret, SALT).unit(unit)
+    lock = JobCipher(secret, SALT).unit(unit)
     assert sealed_output(lock.output_key, SALT, unit, data) == lock.seal("output", data)
 
 
@@ -99,7 +99,7 @@ def test_keys_in_a_box_reach_the_one_it_was_made_for_and_nobody_else(
     secret: bytes, units: list[int]
 ) -> None:
     mine, other = KeyBox(), KeyBox()
-    job = JobLock(secret, SALT)
+    job = JobCipher(secret, SALT)
     box = job.boxed(units, mine.public)
     assert mine.keys(box, len(units)) == [job.unit(unit).key for unit in units]
     for receiver, what, count in ((other, box, len(units)), (mine, box, len(units) + 1),
@@ -111,7 +111,7 @@ def test_keys_in_a_box_reach_the_one_it_was_made_for_and_nobody_else(
 @pytest.mark.parametrize("key", [bytes(32), b"\x01" + bytes(31)])
 def test_no_box_is_made_for_a_key_that_everybody_could_open(key: bytes) -> None:
     with pytest.raises(Malformed):
-        JobLock(bytes(32), SALT).boxed([0], key)
+        JobCipher(bytes(32), SALT).boxed([0], key)
 
 
 # ---- who gets a key --------------------------------------------------------------------------

@@ -15,7 +15,7 @@ from p2pfleet.core.model.record import Record
 from p2pfleet.core.rules.reputation import CAUGHT, PASSED, moved
 from p2pfleet.core.rules.sortition import ALLOWANCE_MAX
 from p2pfleet.core.state.job import intake
-from p2pfleet.core.state.peers.reputation import Standing
+from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.state.voting import decision
 from p2pfleet.core.state.voting.leases import Leases
 from p2pfleet.core.state.voting.settlement import Settlement
@@ -188,7 +188,7 @@ STEPS = st.lists(
 @given(STEPS)
 def test_records_are_the_totals_and_the_moves_of_open_jobs_in_their_order(steps: list[Any]) -> None:
     """So that a restart, which knows nothing else, comes to the same ones."""
-    standing = Standing()
+    standing = ReputationTable()
     for what, job, *rows in steps:
         if what == "open" and job not in standing.classes:
             standing.open(job, "any" if job != JOBS[2] else "other")
@@ -196,7 +196,7 @@ def test_records_are_the_totals_and_the_moves_of_open_jobs_in_their_order(steps:
             standing.move(job, rows[0])
         elif job in standing.classes and what == "end":
             standing.end(job)
-    again = Standing()
+    again = ReputationTable()
     again.totals = dict(standing.totals)
     again.current = dict(standing.totals)
     for job, moves in standing.moves.items():

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.fair_share import CATCH_UP_MS, LEAD_MS, entering, lead_ms, next_publisher
-from p2pfleet.core.state.volunteer.fair_share import Account, Run, Turns
+from p2pfleet.core.state.volunteer.fair_share import Account, FairShare, Run
 
 PEERS = [PeerId(bytes([number]) * 32) for number in range(4)]
 LONGEST_MS = 2_000
@@ -25,7 +25,7 @@ Takes = Callable[[PeerId, int], float]
 class Cores:
     """Some cores, and publishers each of whom always has ``queued`` units waiting."""
 
-    def __init__(self, turns: Turns, cores: int, takes: Takes, queued: int = 3) -> None:
+    def __init__(self, turns: FairShare, cores: int, takes: Takes, queued: int = 3) -> None:
         self.turns = turns
         self.free = cores
         self.takes = takes
@@ -93,7 +93,7 @@ def test_shares_are_within_a_tenth_of_the_weights_and_nobody_starves(
     cores: int, publishers: list[tuple[int, int]]
 ) -> None:
     weights = {peer: weight for peer, (weight, _) in zip(PEERS, publishers, strict=False)}
-    world = Cores(Turns(weights), cores, uneven([each for _, each in publishers]))
+    world = Cores(FairShare(weights), cores, uneven([each for _, each in publishers]))
     for peer in weights:
         world.come(peer)
     total = sum(weights.values())
@@ -115,7 +115,7 @@ def test_who_comes_back_is_owed_no_more_than_the_bound(
     cores: int, away_ms: int, weight: int
 ) -> None:
     stays, returns = PEERS[:2]
-    world = Cores(Turns({returns: weight}), cores, lambda *_: 10_000.0)
+    world = Cores(FairShare({returns: weight}), cores, lambda *_: 10_000.0)
     world.come(stays)
     world.come(returns)
     world.run(200_000)
@@ -134,7 +134,7 @@ def test_who_comes_back_is_owed_no_more_than_the_bound(
 def test_a_hundred_jobs_of_one_publisher_get_no_more_than_one_of_another(
     many: int, cores: int
 ) -> None:
-    world = Cores(Turns(), cores, lambda *_: 100.0, queued=1)
+    world = Cores(FairShare(), cores, lambda *_: 100.0, queued=1)
     crowd, single = PEERS[:2]
     world.come(crowd)
     world.waiting[crowd] = many
@@ -164,11 +164,11 @@ def test_a_newcomer_is_owed_nothing_and_who_is_ahead_stays_ahead() -> None:
 
 def test_accounts_go_on_over_a_restart() -> None:
     one, two = PEERS[:2]
-    turns = Turns()
+    turns = FairShare()
     for peer in (one, two):
         turns.enter(peer)
     turns.end(turns.begin(one), 100_000.0)
-    again = Turns()
+    again = FairShare()
     again.restore(turns.accounts)
     assert again.accounts == {one: Account(100_000.0, 100_000.0), two: Account(0.0, 0.0)}
     for peer in (one, two):

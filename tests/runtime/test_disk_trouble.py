@@ -13,7 +13,7 @@ import trio
 from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.adapters.store.durable_file import explain_os_error
 from p2pfleet.core import events as ev
-from p2pfleet.core.effects import Execute, SetPaused, Want, Write
+from p2pfleet.core.effects import Execute, PeerTarget, SetPaused, Write
 from p2pfleet.core.errors import DiskTrouble
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.ids import PeerId
@@ -78,7 +78,7 @@ class Wires:
     def hold_off(self, alone: bool) -> None:
         self.alone.append(alone)
 
-    def attend(self, wants: Sequence[Want]) -> None:
+    def attend(self, wants: Sequence[PeerTarget]) -> None:
         assert not wants
 
     def watch(self, peers: Sequence[PeerId]) -> None:
@@ -86,7 +86,7 @@ class Wires:
 
 
 class Orders:
-    """A workshop that only writes down when it is to stand still."""
+    """A executor that only writes down when it is to stand still."""
 
     def __init__(self) -> None:
         self.paused: list[bool] = []
@@ -110,7 +110,7 @@ def test_what_is_not_durable_is_not_announced_and_is_once_there_is_room(
             node,
             store=store,  # type: ignore[arg-type]
             network=wires,  # type: ignore[arg-type]
-            workshop=orders,  # type: ignore[arg-type]
+            executor=orders,  # type: ignore[arg-type]
             signer=PAULA,
             clock=StandingClock(),
             disk=disk,

@@ -44,7 +44,7 @@ class World:
 
     async def driven(self, nursery: trio.Nursery) -> driver.Driver:
         me: Any = self
-        made = driver.Driver(me, store=me, network=me, workshop=me, signer=PAULA, clock=me)
+        made = driver.Driver(me, store=me, network=me, executor=me, signer=PAULA, clock=me)
         await nursery.start(made.run)
         return made
 
@@ -88,8 +88,8 @@ def test_only_neighbouring_news_of_one_job_become_one_event() -> None:
     one, two = (ev.BlobArrived(JOB, ref_to(data)) for data in (b"1", b"2"))
     other = ev.BlobArrived(JobId(bytes(32)), ref_to(b"3"))
     assert driver.together([one, two, ev.Tick(), one, other]) == [
-        ev.Several(JOB, (one, two)),
+        ev.EventBatch(JOB, (one, two)),
         ev.Tick(),
-        ev.Several(JOB, (one,)),
-        ev.Several(other.job, (other,)),
+        ev.EventBatch(JOB, (one,)),
+        ev.EventBatch(other.job, (other,)),
     ]

@@ -7,8 +7,8 @@ from p2pfleet.runtime.rate_limits import (
     HOUR_MS,
     MINUTE_MS,
     PUBLISHERS_MAX,
+    MessageBudget,
     PublishBudget,
-    TalkBudget,
 )
 
 
@@ -58,7 +58,7 @@ def test_the_budgets_of_publishers_are_bounded_in_number() -> None:
 
 def test_a_peer_talks_at_a_rate_and_each_on_its_own() -> None:
     clock = SetClock()
-    budget = TalkBudget(clock, a_second=10, at_once=5)
+    budget = MessageBudget(clock, a_second=10, at_once=5)
     assert [budget.allows(peer(0)) for _ in range(6)] == [True] * 5 + [False]
     assert budget.allows(peer(1))
     clock.ms = 250

@@ -194,7 +194,7 @@ async def test_stored_receipts_are_sent_to_the_peer_that_they_are_for(store: Sql
         node,
         store=store,
         network=network,  # type: ignore[arg-type]
-        workshop=None,  # type: ignore[arg-type]
+        executor=None,  # type: ignore[arg-type]
         signer=PAULA,
         clock=StandingClock(),
     )

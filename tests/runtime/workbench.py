@@ -1,4 +1,4 @@
-"""A workshop on a bench: real packs, fake sandboxes, and whatever it answers in a channel."""
+"""A executor on a bench: real packs, fake sandboxes, and whatever it answers in a channel."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from p2pfleet.core.model.job import BlobRef, Exact, FixedQuorum, PrivateTable, U
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.ports.bulk import BlobNotFound, PartialBlob
-from p2pfleet.runtime.executor.executor import Workshop
+from p2pfleet.runtime.executor.executor import Executor
 from tests.runtime.fake_sandbox import LIMITS, FakeSandbox
 
 JOB = JobId(b"\7" * 32)
@@ -63,7 +63,7 @@ class Peers:
 
 
 class Bench:
-    """The workshop and what it said so far."""
+    """The executor and what it said so far."""
 
     def __init__(self, packs: FilePacks, *, peers: Peers | None = None, **options: Any) -> None:
         self.packs = packs
@@ -72,7 +72,7 @@ class Bench:
         self.known: dict[JobId, Manifest] = {}
         self.carry_out: Callable[[Event], Awaitable[None]] = self._take
         self._send, self.answers = trio.open_memory_channel[Event](1000)
-        self.workshop = Workshop(
+        self.executor = Executor(
             me=ME,
             network=NETWORK,
             packs=packs,
@@ -85,7 +85,7 @@ class Bench:
             secret_of=lambda salt: salt + salt,
             **{"slots": 1, **options},
         )
-        self.act = self.workshop.act
+        self.act = self.executor.act
 
     async def _take(self, event: Event) -> None:
         await self._send.send(event)
@@ -112,10 +112,10 @@ class Bench:
 
 @asynccontextmanager
 async def bench(packs: FilePacks, **options: Any) -> AsyncIterator[Bench]:
-    """A workshop that runs for as long as the context lasts."""
+    """A executor that runs for as long as the context lasts."""
     found = Bench(packs, **options)
     async with trio.open_nursery() as nursery:
-        await nursery.start(found.workshop.run)
+        await nursery.start(found.executor.run)
         yield found
         nursery.cancel_scope.cancel()
 

@@ -14,7 +14,7 @@ from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import JobId, NetworkId, cid_of, sha256
 from p2pfleet.core.model.job import Exact, FixedQuorum, Limits
-from p2pfleet.core.state.publisher.credit import Dues, Ledger
+from p2pfleet.core.state.publisher.credit import CreditAccounts, Dues
 from p2pfleet.core.wire.messages import Manifest, Receipt
 from p2pfleet.core.wire.verified import VerifiedReceipt
 from p2pfleet.sim.adversaries.behaviour import Behaviour
@@ -110,12 +110,12 @@ def test_receipts_that_were_lost_at_the_end_of_a_job_are_brought_again(
     clusters: list[Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nothing is sent when it is signed, so that it is like lost."""
-    issued = Ledger.issued
+    issued = CreditAccounts.issued
 
-    def silent(self: Ledger, receipt: VerifiedReceipt, present: bool) -> list[ef.Effect]:
+    def silent(self: CreditAccounts, receipt: VerifiedReceipt, present: bool) -> list[ef.Effect]:
         return issued(self, receipt, present=False)
 
-    monkeypatch.setattr(Ledger, "issued", silent)
+    monkeypatch.setattr(CreditAccounts, "issued", silent)
     jobs = [
         {"publisher": "paula-0", "units": 5},
         {"publisher": "paula-0", "units": 5, "at_ms": 90_000},

@@ -37,7 +37,7 @@ from p2pfleet.jobs.results.verify import Verification, verify_results
 from p2pfleet.jobs.results.writer import REPORT, SIGNATURE, SignatureText, write_results
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.store import Store, StoredJob
-from p2pfleet.runtime.crypto.private_jobs import JobLock
+from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.votes import Booth
 
@@ -70,7 +70,7 @@ class Folder:
         comparison: Exact | Tolerance | None = None,
         ringers: Sequence[Ringer] = (),
         parameters: NetworkParameters = PARAMETERS,
-        lock: JobLock | None = None,
+        lock: JobCipher | None = None,
     ) -> None:
         self.lock = lock
         self.parameters = parameters

@@ -13,9 +13,9 @@ from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.wire.verified import VerifiedManifest
 from p2pfleet.runtime.crypto.private_jobs import (
-    JobLock,
+    JobCipher,
     KeyBox,
-    UnitLock,
+    UnitCipher,
     entrusting,
     padded_length,
     sealed_output,
@@ -28,15 +28,15 @@ FILE = Path(__file__).parents[2] / "protocol" / "vectors" / "private.json"
 CASES: list[Case] = json.loads(FILE.read_text())["cases"]
 
 
-def lock_of(case: Case) -> UnitLock:
-    return UnitLock(bytes.fromhex(case["key"]), bytes.fromhex(case["salt"]), case["unit"])
+def lock_of(case: Case) -> UnitCipher:
+    return UnitCipher(bytes.fromhex(case["key"]), bytes.fromhex(case["salt"]), case["unit"])
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case["about"])
 def test_private_jobs_are_as_the_chapter_says(case: Case) -> None:
     match case["judged"]:
         case "keys":
-            lock = JobLock(bytes.fromhex(case["secret"]), bytes(16)).unit(case["unit"])
+            lock = JobCipher(bytes.fromhex(case["secret"]), bytes(16)).unit(case["unit"])
             assert (lock.key.hex(), lock.output_key.hex()) == (case["key"], case["purposes"][1])
         case "sealed":
             lock, data = lock_of(case), bytes.fromhex(case["data"])

@@ -57,7 +57,7 @@ from p2pfleet.core.rules import (
 from p2pfleet.core.rules.consent import judge_requirement, version_at_least
 from p2pfleet.core.rules.effort import part_of
 from p2pfleet.core.rules.evidence import fault
-from p2pfleet.core.state.job.anti_entropy import Asking
+from p2pfleet.core.state.job.anti_entropy import FrameSync
 from p2pfleet.core.state.job.frames import FrameLog
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.job.shards import Shards
@@ -636,7 +636,7 @@ def test_a_trust_snapshot_is_judged_and_a_newer_one_weighs_votes(case: Case) -> 
     me = PeerId(bytes(32))
     shards = Shards.create(me, manifest.manifest, NOW)
     custody = Custody.create(me, bytes(32))
-    job = Job(manifest.job, manifest, False, settlement, shards, custody, Asking())
+    job = Job(manifest.job, manifest, False, settlement, shards, custody, FrameSync())
     assert job.weigh(found) == case["weighs"]
 
 

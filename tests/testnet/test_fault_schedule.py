@@ -15,8 +15,8 @@ from p2pfleet.node.signals import Interruptions
 from p2pfleet.resources import resource_path
 from p2pfleet.sim.scenario import ScenarioError
 from p2pfleet.testnet.cluster import LocalNetwork
-from p2pfleet.testnet.netns import Weather
-from p2pfleet.testnet.scenarios.fault_schedule import Stage
+from p2pfleet.testnet.netns import LinkConditions
+from p2pfleet.testnet.scenarios.fault_schedule import FaultSchedule
 from p2pfleet.testnet.scenarios.groups import members
 from p2pfleet.testnet.scenarios.hosts import ScenarioHosts
 from p2pfleet.testnet.scenarios.scenario import NetworkScenario, parse_network_scenario
@@ -64,8 +64,8 @@ def test_groups_name_the_nodes_in_order_and_say_how_each_is_connected() -> None:
     found = plan(event('at_s = 1; do = "cut"; groups = [["left", "publisher"], "right"]'))
     assert (found.nodes, found.network, found.seed, found.staged) == (5, "namespaces", 3, True)
     assert members(found.groups) == {"left": range(2), "right": range(2, 5)}
-    assert found.groups[0].weather == Weather(latency_ms=20)
-    assert found.publisher.weather == Weather(bandwidth_mbit=10)
+    assert found.groups[0].weather == LinkConditions(latency_ms=20)
+    assert found.publisher.weather == LinkConditions(bandwidth_mbit=10)
     assert found.events[0].sides == (("left", "publisher"), ("right",))
 
 
@@ -201,7 +201,7 @@ class Play:
     def __init__(self, text: str) -> None:
         self.network = FakeNetwork()
         self.notes: list[str] = []
-        self.stage = Stage(
+        self.stage = FaultSchedule(
             plan(text), cast("LocalNetwork", self.network), 5,
             cast("ScenarioHosts", FakeHosts(self.network)), Interruptions(), self.notes.append,
         )  # fmt: skip

@@ -9,14 +9,14 @@ import struct
 import pytest
 
 from p2pfleet.testnet.netns.link import FLYING_MAX_BYTES, QUEUE_MIN_BYTES, Line
-from p2pfleet.testnet.netns.link_conditions import CLEAR, MTU_FAIR, MTU_FOUL, Weather
+from p2pfleet.testnet.netns.link_conditions import CLEAR, MTU_FAIR, MTU_FOUL, LinkConditions
 from p2pfleet.testnet.netns.switch import Switch, too_big
 
 ALICE, BOB, CAROL, ROUTER = (bytes([10, 77, 0, number]) for number in range(2, 6))
 
 
 def line(**weather: float) -> Line:
-    return Line(Weather(**weather), random.Random(1))
+    return Line(LinkConditions(**weather), random.Random(1))
 
 
 def packet(source: bytes, to: bytes, size: int = 100, flags: int = 0x40) -> bytes:
@@ -32,7 +32,7 @@ class Net:
         self.now = 100.0
         self.came: list[tuple[float, int, bytes]] = []
         self.switch = Switch(7, lambda port, data: self.came.append((self.now, port, data)))
-        self.switch.add(0, ALICE, lan="home", weather=Weather(**weather))
+        self.switch.add(0, ALICE, lan="home", weather=LinkConditions(**weather))
         self.switch.add(1, BOB, lan="home")
         self.switch.add(2, CAROL)
 
@@ -114,7 +114,7 @@ def test_what_is_under_way_is_bounded() -> None:
 
 def test_a_packet_goes_through_the_weather_of_both_ends() -> None:
     net = Net(latency_ms=50)
-    net.switch.change(1, Weather(latency_ms=20))
+    net.switch.change(1, LinkConditions(latency_ms=20))
     net.send(0, packet(ALICE, BOB))
     net.run()
     net.send(1, packet(BOB, ALICE))
@@ -181,7 +181,7 @@ def test_weather_can_change_while_packets_are_under_way() -> None:
 
 def test_a_packet_too_large_for_the_next_link_is_answered_with_the_size_that_fits() -> None:
     net = Net()
-    net.switch.change(1, Weather(loss=0.000001))
+    net.switch.change(1, LinkConditions(loss=0.000001))
     large = packet(ALICE, BOB, 9000)
     net.send(0, large)
     ((_, port, answer),) = net.came

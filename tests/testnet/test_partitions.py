@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from p2pfleet.core.model.ids import JobId, NetworkId, PeerId
 from p2pfleet.core.wire.messages import Endorse, Frame, Reveal, RevealItem, VoteRef
-from p2pfleet.testnet.scenarios.partitions import Apart, Line
+from p2pfleet.testnet.scenarios.partitions import Line, PartitionCheck
 
 PEERS = {number: PeerId(bytes([number]) * 32) for number in range(5)}
 SIDES = {"left": [0, 1], "right": [2, 3]}
@@ -35,8 +35,8 @@ def certified(digest: bytes, *voters: int) -> Line:
     return Line("certified", digest, by(*voters))
 
 
-def apart(books: FakeBooks, units: int = 1, rivals: int = 0) -> Apart:
-    return Apart(10.0, SIDES, units, rivals, PEERS, books)
+def apart(books: FakeBooks, units: int = 1, rivals: int = 0) -> PartitionCheck:
+    return PartitionCheck(10.0, SIDES, units, rivals, PEERS, books)
 
 
 def revealed(author: int, unit: int, digest: bytes) -> Frame:

@@ -18,7 +18,7 @@ from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import (
     AddressBook,
     Ban,
-    BanBook,
+    BanStore,
     MemberGate,
     Network,
     RecordRule,
@@ -80,7 +80,7 @@ def open_network(
     gate: MemberGate | None = None,
     swarm_key: bytes | None = None,
     records: RecordRule | None = None,
-    bans: BanBook | None = None,
+    bans: BanStore | None = None,
 ) -> AbstractAsyncContextManager[OpenNetwork]:
     """Listen, join ``network``, and stay in it for as long as the context lasts.
 

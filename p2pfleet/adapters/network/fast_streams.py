@@ -20,7 +20,7 @@ from libp2p.stream_muxer.exceptions import MuxedStreamClosed, MuxedStreamEOF, Mu
 from libp2p.utils import encode_delim
 
 
-class QuickStream(NetStream):  # type: ignore[misc]
+class FastStream(NetStream):  # type: ignore[misc]
     """A stream of the library, over the own multiplexer."""
 
     def _usable(self) -> None:
@@ -63,7 +63,7 @@ class QuickStream(NetStream):  # type: ignore[misc]
             raise StreamReset from error
 
 
-class QuickClient(MultiselectClient):  # type: ignore[misc]
+class FastClient(MultiselectClient):  # type: ignore[misc]
     """Chooses the protocol of a new stream."""
 
     async def select_one_of(
@@ -90,5 +90,5 @@ class QuickClient(MultiselectClient):  # type: ignore[misc]
 
 def make_quick(host: Any) -> None:
     """Have ``host`` use all of this; the kind of its streams is global to the process."""
-    swarm_connection.NetStream = QuickStream
-    host.multiselect_client = QuickClient()
+    swarm_connection.NetStream = FastStream
+    host.multiselect_client = FastClient()

@@ -20,7 +20,12 @@ from libp2p.network.connection import swarm_connection
 from libp2p.transport.tcp import tcp
 
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.guard.rate_limits import PEERS_A_PLACE, Budget, Places, Purse
+from p2pfleet.adapters.network.guard.rate_limits import (
+    PEERS_A_PLACE,
+    AddressGroups,
+    Budget,
+    PeerRateLimiter,
+)
 from p2pfleet.adapters.network.identity import peer_of
 from p2pfleet.core.errors import Reject, Verdict
 from p2pfleet.core.model.ids import PeerId, short_peer
@@ -151,7 +156,7 @@ class StreamGuard:
         self,
         config: NetworkConfig,
         serve: Handler,
-        places: Places,
+        places: AddressGroups,
         report: Callable[[PeerId, Verdict], None],
     ) -> None:
         self._config = config
@@ -215,7 +220,7 @@ _HANDLED_AT_ONCE = 4
 class _Slowed:
     """A stream whose reading is slowed down to what a purse has."""
 
-    def __init__(self, stream: Any, purse: Purse) -> None:
+    def __init__(self, stream: Any, purse: PeerRateLimiter) -> None:
         self._stream = stream
         self._purse = purse
 
@@ -234,7 +239,9 @@ class _Slowed:
 class TimedHandler:
     """A library handler that would serve its peer for ever and at any rate, given limits."""
 
-    def __init__(self, protocol: str, serve: Handler, seconds: float, places: Places) -> None:
+    def __init__(
+        self, protocol: str, serve: Handler, seconds: float, places: AddressGroups
+    ) -> None:
         self._protocol = protocol
         self._serve = serve
         self._seconds = seconds

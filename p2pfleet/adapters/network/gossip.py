@@ -27,7 +27,7 @@ from libp2p.tools.anyio_service import background_trio_service
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.fault_isolation import contain_tasks, describe, refused
 from p2pfleet.adapters.network.guard.limits import TokenBucket
-from p2pfleet.adapters.network.guard.rate_limits import Budget, Places
+from p2pfleet.adapters.network.guard.rate_limits import AddressGroups, Budget
 from p2pfleet.adapters.network.guard.scoring import Score, parameters
 from p2pfleet.adapters.network.identity import peer_of
 from p2pfleet.core.errors import Accept, Forged, Ignore, Reject, Verdict
@@ -243,7 +243,7 @@ class Announcements:
         events: trio.MemorySendChannel[NetworkEvent],
         report: Callable[[PeerId, Verdict], None],
         ours: Callable[[], list[Any]],
-        places: Places,
+        places: AddressGroups,
         useless: Budget,
         rejects: Callable[[PeerId], int],
     ) -> None:

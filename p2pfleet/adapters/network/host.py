@@ -27,12 +27,12 @@ from p2pfleet.adapters.network.addresses import (
 )
 from p2pfleet.adapters.network.bulk.transports import Blobs
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.discovery.address_filter import Telling
-from p2pfleet.adapters.network.discovery.connection_manager import Attending
+from p2pfleet.adapters.network.discovery.address_filter import AddressFilter
+from p2pfleet.adapters.network.discovery.connection_manager import ConnectionManager
 from p2pfleet.adapters.network.discovery.dht import Rendezvous
 from p2pfleet.adapters.network.discovery.dialer import Dialler
 from p2pfleet.adapters.network.discovery.mdns import Lan
-from p2pfleet.adapters.network.discovery.peerstore import Acquaintances
+from p2pfleet.adapters.network.discovery.peerstore import BoundedPeerStore
 from p2pfleet.adapters.network.fault_isolation import (
     StreamGuard,
     Tasks,
@@ -43,9 +43,9 @@ from p2pfleet.adapters.network.fault_isolation import (
 from p2pfleet.adapters.network.gossip import Announcements
 from p2pfleet.adapters.network.guard.admission import Admission
 from p2pfleet.adapters.network.guard.bans import Bans
-from p2pfleet.adapters.network.guard.connection_gater import Door
-from p2pfleet.adapters.network.guard.memory_budget import Holding
-from p2pfleet.adapters.network.guard.rate_limits import Budget, Places
+from p2pfleet.adapters.network.guard.connection_gater import ConnectionGater
+from p2pfleet.adapters.network.guard.memory_budget import MemoryBudget
+from p2pfleet.adapters.network.guard.rate_limits import AddressGroups, Budget
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.libp2p_host import library_host, limit_answers, notice_connections
 from p2pfleet.adapters.network.nat.circuit import remote_endpoint
@@ -53,7 +53,7 @@ from p2pfleet.adapters.network.nat.interfaces import local_host, own_interfaces,
 from p2pfleet.adapters.network.nat.traversal import Nat
 from p2pfleet.adapters.network.own_machines import OwnMachines
 from p2pfleet.adapters.network.sessions import Session, Sessions
-from p2pfleet.core.effects import Want
+from p2pfleet.core.effects import PeerTarget
 from p2pfleet.core.errors import Accept, P2pfleetError, Reject, Verdict
 from p2pfleet.core.model.ids import NetworkId, PeerId, short_peer
 from p2pfleet.core.wire.names import FRAME_PROTOCOL, announcements_topic
@@ -62,7 +62,7 @@ from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import (
     AddressBook,
     Ban,
-    BanBook,
+    BanStore,
     Connected,
     MemberGate,
     Moved,
@@ -98,7 +98,7 @@ class Host:
         gate: MemberGate | None = None,
         swarm_key: bytes | None = None,
         records: RecordRule | None = None,
-        bans: BanBook | None = None,
+        bans: BanStore | None = None,
     ) -> None:
         self._config = config
         self._tasks = tasks
@@ -106,17 +106,17 @@ class Host:
         self._announced = [parse_announced(text) for text in config.announce]
         self._send, self._events = trio.open_memory_channel[NetworkEvent](config.events)
         self._bans = Bans(clock, config, bans, self._own_ips)
-        self._places = Places(config)
+        self._places = AddressGroups(config)
         self._useless = Budget(self._places, config.useless_per_s, config.useless_burst)
-        self._holding = Holding(config, self._part)
+        self._holding = MemoryBudget(config, self._part)
         frames = Budget(self._places, config.frames_per_s, config.frames_per_s * 4)
-        self._door = Door(gate, swarm_key)
+        self._door = ConnectionGater(gate, swarm_key)
         self._watched: frozenset[PeerId] = frozenset()
         self._started = False
         pair = create_new_key_pair(seed)
-        self._telling = Telling(self._announced, config.bootstrap, self._told_less)
+        self._telling = AddressFilter(self._announced, config.bootstrap, self._told_less)
         yamux = muxer.bounded_yamux(config, self._holding, frames)
-        acquaintances = Acquaintances(self._telling.passes_on)
+        acquaintances = BoundedPeerStore(self._telling.passes_on)
         self._host = library_host(config, pair, self._listen, self._door, yamux, acquaintances)
         swarm = self._swarm = self._host.get_network()
         me = peer_of(self._host.get_id())
@@ -159,7 +159,7 @@ class Host:
             records,
             self._telling.passes_on,
         )
-        self._attending = Attending(
+        self._attending = ConnectionManager(
             config,
             self._rendezvous,
             self._sessions.has,
@@ -170,7 +170,7 @@ class Host:
         self._told_until = 0.0
         # Identify, the DHT and signed records ask for it, and so do relays.
         self._host.get_addrs = self._told_addresses
-        self._wants: tuple[Want, ...] = ()
+        self._wants: tuple[PeerTarget, ...] = ()
         self._machines = OwnMachines(self._host)
         self._nat = Nat(
             config,
@@ -310,7 +310,7 @@ class Host:
         else:
             self._dialler.wake()
 
-    def attend(self, wants: Sequence[Want]) -> None:
+    def attend(self, wants: Sequence[PeerTarget]) -> None:
         """Be connected with those who provide these keys, as far as they are found."""
         self._wants = tuple(wants)
         self._attend()
@@ -322,7 +322,7 @@ class Host:
 
     def _attend(self) -> None:
         own = tuple(sorted(self._machines.peers))
-        companions = (Want(b"", 0, provide=False, whom=own),) if own else ()
+        companions = (PeerTarget(b"", 0, provide=False, whom=own),) if own else ()
         self._attending.attend((*companions, *self._wants))
 
     async def ask_machine(self, peer: PeerId) -> bytes | None:

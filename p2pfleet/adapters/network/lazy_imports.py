@@ -17,7 +17,7 @@ def postponed(*names: str) -> Iterator[None]:
     For what libraries import at their top and need in a corner that is never entered. It saves
     nothing where somebody says ``from name import``.
     """
-    held = {name: _Postponed(name) for name in names if name not in sys.modules}
+    held = {name: _LazyModule(name) for name in names if name not in sys.modules}
     sys.modules.update(held)
     try:
         yield
@@ -27,7 +27,7 @@ def postponed(*names: str) -> Iterator[None]:
                 del sys.modules[name]
 
 
-class _Postponed(ModuleType):
+class _LazyModule(ModuleType):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):  # what the import system asks
             raise AttributeError(name)

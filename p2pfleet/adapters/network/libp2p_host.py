@@ -13,12 +13,12 @@ from libp2p.security.noise.transport import PROTOCOL_ID as NOISE
 
 from p2pfleet.adapters.network import muxer
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.discovery.peerstore import Acquaintances
+from p2pfleet.adapters.network.discovery.peerstore import BoundedPeerStore
 from p2pfleet.adapters.network.fast_streams import make_quick
 from p2pfleet.adapters.network.fault_isolation import TimedHandler
 from p2pfleet.adapters.network.guard.admission import MAX_CONNECTIONS_PER_PEER, connect_quickly
-from p2pfleet.adapters.network.guard.connection_gater import Door
-from p2pfleet.adapters.network.guard.rate_limits import Places
+from p2pfleet.adapters.network.guard.connection_gater import ConnectionGater
+from p2pfleet.adapters.network.guard.rate_limits import AddressGroups
 
 _TIMED = {
     "/ipfs/id/1.0.0": 15.0,
@@ -33,9 +33,9 @@ def library_host(
     config: NetworkConfig,
     pair: Any,
     listen: list[Any],
-    door: Door,
+    door: ConnectionGater,
     yamux: Any,
-    acquaintances: Acquaintances,
+    acquaintances: BoundedPeerStore,
 ) -> Any:
     """A host with the identity of ``pair``, over Noise and ``yamux`` only, that dials once, keeps
     every connection, and lets ``door`` judge those who come."""
@@ -74,7 +74,7 @@ def library_host(
     return host
 
 
-def limit_answers(host: Any, places: Places) -> None:
+def limit_answers(host: Any, places: AddressGroups) -> None:
     """Bound what peers can have the library's own handlers do."""
     for protocol, seconds in _TIMED.items():
         handler = host.multiselect.handlers[protocol]

@@ -16,7 +16,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import NetworkId
 from p2pfleet.ports.bulk import BlobGate, BlobReader
 from p2pfleet.ports.clock import Clock
-from p2pfleet.ports.network import AddressBook, BanBook, MemberGate, RecordRule, Validator
+from p2pfleet.ports.network import AddressBook, BanStore, MemberGate, RecordRule, Validator
 
 logger = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ async def open_host(
     gate: MemberGate | None = None,
     swarm_key: bytes | None = None,
     records: RecordRule | None = None,
-    bans: BanBook | None = None,
+    bans: BanStore | None = None,
 ) -> AsyncIterator[Host]:
     """See :func:`p2pfleet.adapters.network.open_network`."""
     assert len(seed) == 32
@@ -44,7 +44,7 @@ async def open_host(
         parse_listen(text)
     for text in config.bootstrap:
         parse_bootstrap(text)
-    life = _Life(
+    life = _Lifecycle(
         lambda tasks: Host(
             config,
             seed=seed,
@@ -86,7 +86,7 @@ def _single(error: BaseException) -> BaseException | None:
     return error
 
 
-class _Life:
+class _Lifecycle:
     """Runs a host behind a shield: cancelling the caller closes it instead of tearing it."""
 
     def __init__(self, build: Callable[[Tasks], Host]) -> None:

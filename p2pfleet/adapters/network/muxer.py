@@ -35,9 +35,9 @@ from libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID
 
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.fault_isolation import describe, refused, shielded
-from p2pfleet.adapters.network.guard.memory_budget import Holding
+from p2pfleet.adapters.network.guard.memory_budget import MemoryBudget
 from p2pfleet.adapters.network.guard.rate_limits import Budget
-from p2pfleet.adapters.network.noise_io import Sealed
+from p2pfleet.adapters.network.noise_io import NoiseIO
 
 logger = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ _FAREWELL_S = 0.2
 _LATE_S = 1.0
 
 
-class Misbehaved(Exception):
+class MuxerError(Exception):
     """A peer broke the rules of the multiplexer, or sent more than it may."""
 
 
@@ -207,10 +207,10 @@ class Stream(IMuxedStream):  # type: ignore[misc]
     # ---- for the connection ------------------------------------------------------------------
 
     def arrived(self, data: bytes) -> None:
-        """The peer sent these bytes. Raises :class:`Misbehaved` if they are more than it may."""
+        """The peer sent these bytes. Raises :class:`MuxerError` if they are more than it may."""
         self._room -= len(data)
         if self._room < 0:
-            raise Misbehaved("more bytes than the window allows")
+            raise MuxerError("more bytes than the window allows")
         if not self.lost:
             self._buffer += data
             self._readable.set()
@@ -242,7 +242,12 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
     """One connection and its streams. ``heard`` is when the peer last sent anything."""
 
     def __init__(
-        self, config: NetworkConfig, holding: Holding, frames: Budget, secured: Any, peer_id: Any
+        self,
+        config: NetworkConfig,
+        holding: MemoryBudget,
+        frames: Budget,
+        secured: Any,
+        peer_id: Any,
     ) -> None:
         self._config = config
         self._holding = holding
@@ -250,7 +255,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
         self.peer_id = peer_id
         self._key = peer_id.to_bytes()
         self._purse = frames[self._key]
-        self._sealed = Sealed(secured)
+        self._sealed = NoiseIO(secured)
         self.streams: dict[int, Stream] = {}
         self._next = 1 if secured.is_initiator else 2
         self._accepted, self._unaccepted = trio.open_memory_channel[Stream](_UNACCEPTED_MAX)
@@ -410,7 +415,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
     # ---- incoming ----------------------------------------------------------------------------
 
     async def _receive(self) -> None:
-        """Take what comes, until the end. Raises :class:`Misbehaved`."""
+        """Take what comes, until the end. Raises :class:`MuxerError`."""
         buffer = bytearray()
         while not self._over.is_set():
             data, small = await self._sealed.read()
@@ -435,7 +440,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
                 at += len(part)
                 if stream is not None:
                     if not self._holding.admits(self._key, len(part)):
-                        raise Misbehaved(f"{self._held()} bytes sent ahead of what was read")
+                        raise MuxerError(f"{self._held()} bytes sent ahead of what was read")
                     stream.arrived(part)
                 self._body = None
                 if len(part) < left:
@@ -454,7 +459,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
     def _frame(self, version: int, kind: int, flags: int, number: int, length: int) -> int:
         """One frame, whose data is yet to come; how many frames it counts for."""
         if version or kind > _FAREWELL:
-            raise Misbehaved(f"a frame of version {version} and type {kind}")
+            raise MuxerError(f"a frame of version {version} and type {kind}")
         if kind == _PING:
             return self._pinged(flags, length)
         if kind == _FAREWELL:
@@ -476,7 +481,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
 
     def _opened(self, number: int) -> None:
         if number in self.streams or number % 2 == self._next % 2 or not number:
-            raise Misbehaved(f"stream {number} is opened again, or is not the peer's to open")
+            raise MuxerError(f"stream {number} is opened again, or is not the peer's to open")
         stream = Stream(self, number, _ACK)
         try:
             self._accepted.send_nowait(stream)
@@ -501,11 +506,11 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
             stream.finished()
 
     def _answer(self, kind: int, flags: int, number: int, length: int) -> None:
-        """Put a frame in the queue that the peer caused. Raises :class:`Misbehaved` when it takes
+        """Put a frame in the queue that the peer caused. Raises :class:`MuxerError` when it takes
         none of them."""
         self._answers += 1
         if self._answers > _ANSWERS_MAX:
-            raise Misbehaved("it takes no answers")
+            raise MuxerError("it takes no answers")
         self.put(kind, flags, number, length)
 
     # ---- signs of life -----------------------------------------------------------------------
@@ -565,7 +570,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
         await self._pong.wait()
 
 
-def bounded_yamux(config: NetworkConfig, holding: Holding, frames: Budget) -> Any:
+def bounded_yamux(config: NetworkConfig, holding: MemoryBudget, frames: Budget) -> Any:
     """What makes a :class:`Muxer` of a secured connection and its peer's identity; what it buffers
     is on the account of ``holding``, and what it is made to read is paid from ``frames``."""
     return partial(Muxer, config, holding, frames)

@@ -17,7 +17,7 @@ _SMALL_BYTES = 1024
 _PREFIX_BYTES = 2
 
 
-class Sealed:
+class NoiseIO:
     """Reads and writes below ``secured``, a connection after its handshake, which nobody else may
     use from now on but to close it. One reader and one writer."""
 

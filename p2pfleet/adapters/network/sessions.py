@@ -20,8 +20,8 @@ import trio
 from p2pfleet.adapters.network.addresses import CIRCUIT, is_relayed, with_peer
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.fault_isolation import Tasks, describe, refused, reset_quietly
-from p2pfleet.adapters.network.guard.memory_budget import Holding
-from p2pfleet.adapters.network.guard.rate_limits import Budget, Places
+from p2pfleet.adapters.network.guard.memory_budget import MemoryBudget
+from p2pfleet.adapters.network.guard.rate_limits import AddressGroups, Budget
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.streams import (
     SendQueue,
@@ -83,9 +83,9 @@ class Sessions:
         report: Callable[[PeerId, Verdict], None],
         opened: Callable[[PeerId], None],
         ended: Callable[[PeerId, bool], None],
-        places: Places,
+        places: AddressGroups,
         useless: Budget,
-        holding: Holding,
+        holding: MemoryBudget,
         makes_room: Callable[[PeerId, Sequence[Session]], PeerId | None],
     ) -> None:
         self._makes_room = makes_room

@@ -14,7 +14,7 @@ import trio
 from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicator
 
 from p2pfleet.adapters.network.fault_isolation import reset_quietly
-from p2pfleet.adapters.network.guard.rate_limits import Purse
+from p2pfleet.adapters.network.guard.rate_limits import PeerRateLimiter
 
 logger = logging.getLogger(__name__)
 
@@ -173,7 +173,11 @@ def frame(message: bytes) -> bytes:
 
 
 async def read_messages(
-    stream: Any, limit: int, messages: Purse, size: Purse, useless: Purse
+    stream: Any,
+    limit: int,
+    messages: PeerRateLimiter,
+    size: PeerRateLimiter,
+    useless: PeerRateLimiter,
 ) -> AsyncIterator[list[bytes]]:
     """Every message of a stream, a few at a time, slowed down to what the purses have.
 

@@ -18,6 +18,6 @@ ordinary processes (``unconfined``); ``open_executors`` chooses.
 
 from p2pfleet.adapters.sandbox.config import SandboxConfig
 from p2pfleet.adapters.sandbox.pool import SandboxPool, open_sandbox
-from p2pfleet.adapters.sandbox.selector import Executors, open_executors
+from p2pfleet.adapters.sandbox.selector import SandboxSelector, open_executors
 
-__all__ = ["Executors", "SandboxConfig", "SandboxPool", "open_executors", "open_sandbox"]
+__all__ = ["SandboxConfig", "SandboxPool", "SandboxSelector", "open_executors", "open_sandbox"]

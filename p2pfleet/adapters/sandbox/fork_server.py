@@ -22,7 +22,7 @@ from p2pfleet.adapters.sandbox.arena import memory_file
 from p2pfleet.adapters.sandbox.inside import boot
 from p2pfleet.adapters.sandbox.inside.terms import Terms
 from p2pfleet.adapters.sandbox.interpreter import ENVIRONMENT, library_folders
-from p2pfleet.adapters.sandbox.probe import Findings
+from p2pfleet.adapters.sandbox.probe import ProbeReport
 from p2pfleet.adapters.sandbox.starvation_timeout import answers, lacked_processor_s
 
 logger = logging.getLogger(__name__)
@@ -74,7 +74,7 @@ class ForkServer:
         self._log = log
         self._pidfd = os.pidfd_open(process.pid)
         self._server_pidfd: int | None = None
-        self._findings: Findings | None = None
+        self._findings: ProbeReport | None = None
         self._turn = trio.Lock()
         self._last_order = 0
         self._last_child = 0
@@ -139,7 +139,7 @@ class ForkServer:
         return self._process.pid
 
     @property
-    def findings(self) -> Findings:
+    def findings(self) -> ProbeReport:
         """What its self-test showed; only of a server that was started with one."""
         assert self._findings is not None
         return self._findings
@@ -242,7 +242,7 @@ class ForkServer:
                 raise ServerGone(f"it introduced itself by {hello!r}"[:300])
         if how.self_test:
             try:
-                self._findings = msgspec.convert(findings, Findings)
+                self._findings = msgspec.convert(findings, ProbeReport)
             except msgspec.ValidationError as error:
                 raise ServerGone(f"it told of its self-test what makes no sense: {error}") from None
 

@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from p2pfleet.adapters.sandbox.inside.syscalls import MACHINES
-from p2pfleet.adapters.sandbox.probe import Findings, Tried
+from p2pfleet.adapters.sandbox.probe import ProbeReport, Tried
 from p2pfleet.core.model.capability import Capability, Grade
 from p2pfleet.ports.sandbox import SandboxProperty, SandboxReport
 
@@ -61,7 +61,7 @@ class Denial(msgspec.Struct, frozen=True):
         )
 
 
-def grade(findings: Findings, denial: Denial) -> SandboxReport:
+def grade(findings: ProbeReport, denial: Denial) -> SandboxReport:
     """The report on a sandbox that showed these ``findings``."""
     properties = _properties(findings)
     given, reason, advice = _verdict(findings, denial)
@@ -73,7 +73,7 @@ def grade(findings: Findings, denial: Denial) -> SandboxReport:
     )
 
 
-def _properties(findings: Findings) -> list[SandboxProperty]:
+def _properties(findings: ProbeReport) -> list[SandboxProperty]:
     properties = [_shown_by(findings.escapes, name, detail) for name, detail in _PROPERTIES.items()]
     properties.append(
         _shown_by(findings.second_lock, "second lock", "the files stay locked without the filter")
@@ -112,12 +112,12 @@ def _sentence(open_ways: list[Tried]) -> str:
     return "; ".join(f"{attempt.name}: {attempt.how}" for attempt in open_ways[:3])
 
 
-def _isolated(findings: Findings) -> bool:
+def _isolated(findings: ProbeReport) -> bool:
     looked = findings.isolation
     return findings.namespaces and bool(looked) and all(finding.held for finding in looked)
 
 
-def _told_of_namespaces(findings: Findings) -> str:
+def _told_of_namespaces(findings: ProbeReport) -> str:
     if findings.denied:
         step, reason = (*findings.denied, "", "")[:2]
         return f"{step}: {reason}" if step else reason
@@ -127,7 +127,7 @@ def _told_of_namespaces(findings: Findings) -> str:
     )
 
 
-def _verdict(findings: Findings, denial: Denial) -> tuple[Grade, str, str]:
+def _verdict(findings: ProbeReport, denial: Denial) -> tuple[Grade, str, str]:
     if not findings.seccomp:
         if findings.machine not in MACHINES:
             return (
@@ -169,7 +169,7 @@ def _verdict(findings: Findings, denial: Denial) -> tuple[Grade, str, str]:
     )
 
 
-def _why_no_namespaces(findings: Findings, denial: Denial) -> tuple[str, str]:
+def _why_no_namespaces(findings: ProbeReport, denial: Denial) -> tuple[str, str]:
     told = _told_of_namespaces(findings)
     if not denial.wanted:
         return (

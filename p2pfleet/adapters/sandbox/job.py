@@ -25,12 +25,12 @@ from p2pfleet.adapters.sandbox.inside.terms import (
 )
 from p2pfleet.adapters.sandbox.replies import (
     BadReply,
+    BatchReply,
     Counted,
     Done,
-    Fault,
+    FaultReply,
     Ready,
     Reply,
-    Several,
     check_outputs,
     loaded,
     parse_reply,
@@ -197,7 +197,7 @@ class ChildJob:
 
     async def _execute_several(self, inputs: Sequence[bytes]) -> list[Execution]:
         reply, wall_ms = await self._call(inputs)
-        if not isinstance(reply, Several) or len(reply.units) > len(inputs):
+        if not isinstance(reply, BatchReply) or len(reply.units) > len(inputs):
             raise await self._misbehaved("an answer to something else")
         if any(isinstance(payload, int) for payload, _ in reply.units[:-1]):
             raise await self._misbehaved("an output in the arena that is not the last")
@@ -216,7 +216,7 @@ class ChildJob:
         reply = await self._answer(self._wall_ms, self._terms.cpu_ms)
         return reply, math.ceil(self._stopwatch.elapsed() * 1000)
 
-    async def _answer(self, wall_ms: int, cpu_ms: int) -> Ready | Done | Several | Counted:
+    async def _answer(self, wall_ms: int, cpu_ms: int) -> Ready | Done | BatchReply | Counted:
         """The child's next message, within its limits; a fault it reports is raised."""
         self._stopwatch.start(wall_ms / 1000)
         with self._stopwatch.scope as scope:
@@ -232,7 +232,7 @@ class ChildJob:
             reply: Reply = parse_reply(data, self._request)
         except BadReply as error:
             raise await self._misbehaved(str(error)) from error
-        if isinstance(reply, Fault):
+        if isinstance(reply, FaultReply):
             raise reply.to_execution_fault()
         return reply
 

@@ -25,7 +25,7 @@ from p2pfleet.adapters.sandbox.fork_server import (
 from p2pfleet.adapters.sandbox.grading import Denial, grade
 from p2pfleet.adapters.sandbox.inside.terms import Terms
 from p2pfleet.adapters.sandbox.job import ChildJob
-from p2pfleet.adapters.sandbox.probe import Findings
+from p2pfleet.adapters.sandbox.probe import ProbeReport
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.sandbox import ExecutionFault, SandboxReport
@@ -128,7 +128,7 @@ class SandboxPool:
         else:
             logger.info("the sandbox holds: grade %s. %s", capability.grade, self._report.reason)
 
-    async def _first_findings(self) -> Findings:
+    async def _first_findings(self) -> ProbeReport:
         try:
             return (await self.warm()).findings
         except ServerGone as error:

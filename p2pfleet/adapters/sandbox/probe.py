@@ -27,7 +27,7 @@ class Looked(msgspec.Struct, frozen=True, array_like=True):
     detail: Text
 
 
-class Findings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ProbeReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Everything that the self-test showed, unjudged.
 
     ``denied``: the step into the namespaces that this machine denied and its reason, or nothing;

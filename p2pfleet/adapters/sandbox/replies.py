@@ -57,7 +57,7 @@ class Done(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     cpu_us: Microseconds
 
 
-class Several(
+class BatchReply(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="several"
 ):
     """The first units of a call ran; of each what :class:`Done` says."""
@@ -77,7 +77,9 @@ class Counted(
     work: Annotated[int, Meta(ge=1, lt=2**53)]
 
 
-class Fault(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="fault"):
+class FaultReply(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="fault"
+):
     """The model or the unit cannot be run."""
 
     request: RequestId
@@ -90,7 +92,7 @@ class Fault(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
         return ExecutionFault(self.kind, f'the child says: "{text}"')
 
 
-Reply = Ready | Done | Several | Counted | Fault
+Reply = Ready | Done | BatchReply | Counted | FaultReply
 
 
 def loaded(reply: Reply) -> ModelSignature:

@@ -14,7 +14,7 @@ from p2pfleet.adapters.sandbox.unconfined import open_unconfined
 from p2pfleet.ports.sandbox import Sandbox
 
 
-class Executors(msgspec.Struct, frozen=True):
+class SandboxSelector(msgspec.Struct, frozen=True):
     """``strangers``: for other people's jobs; its report is the node's. ``own``: for the models
     that this node publishes, which are tried here first."""
 
@@ -23,7 +23,7 @@ class Executors(msgspec.Struct, frozen=True):
 
 
 @asynccontextmanager
-async def open_executors(config: SandboxConfig | None = None) -> AsyncIterator[Executors]:
+async def open_executors(config: SandboxConfig | None = None) -> AsyncIterator[SandboxSelector]:
     """The sandbox for both, where there is one that holds.
 
     Where it does not hold it runs nothing, and one's own models are tried in ordinary processes;
@@ -32,11 +32,11 @@ async def open_executors(config: SandboxConfig | None = None) -> AsyncIterator[E
     """
     if not sys.platform.startswith("linux"):
         async with open_unconfined(config) as executor:
-            yield Executors(executor, executor)
+            yield SandboxSelector(executor, executor)
         return
     async with open_sandbox(config) as sandbox:
         if sandbox.report.capability.grade != "none":
-            yield Executors(sandbox, sandbox)
+            yield SandboxSelector(sandbox, sandbox)
             return
         async with open_unconfined(config) as own:
-            yield Executors(sandbox, own)
+            yield SandboxSelector(sandbox, own)

@@ -35,7 +35,7 @@ from p2pfleet.adapters.sandbox.replies import (
     BadReply,
     Counted,
     Done,
-    Fault,
+    FaultReply,
     Reply,
     check_outputs,
     loaded,
@@ -291,7 +291,7 @@ class UnconfinedJob:
             try:
                 await self._child.send(request, payload)
                 reply = parse_reply(await self._child.receive(), self._request)
-                if isinstance(reply, Fault):
+                if isinstance(reply, FaultReply):
                     raise reply.to_execution_fault()
                 return reply, await self._outputs(reply)
             except EOFError:

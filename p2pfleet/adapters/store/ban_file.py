@@ -27,7 +27,7 @@ class _Row(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class BanFile:
-    """The port :class:`BanBook`. Has one user at a time."""
+    """The port :class:`BanStore`. Has one user at a time."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / BAN_FILE

@@ -15,7 +15,7 @@ Value = TypeVar("Value")
 MAX_FILE_BYTES = 2**20
 
 
-class KeptFile(Generic[Value]):
+class JsonFile(Generic[Value]):
     """Has one user at a time. ``without`` is what holds while there is no file, ``advice`` what
     somebody loses who removes one that is damaged; ``kind`` is the value's type, if that is more
     than its class."""

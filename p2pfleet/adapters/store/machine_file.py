@@ -28,7 +28,7 @@ class _Row(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class MachineFile:
-    """The port :class:`MachineBook`. Has one user at a time."""
+    """The port :class:`MachineStore`. Has one user at a time."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / MACHINE_FILE

@@ -83,7 +83,7 @@ PACK_INDEX = DatabaseKind(
 )
 
 
-class Place(NamedTuple):
+class BlobLocation(NamedTuple):
     """Where a content lies: in the file of ``blob`` (``blob_length`` bytes), from ``offset``."""
 
     blob: Cid
@@ -115,7 +115,7 @@ class PackIndex:
 
     def __init__(self, database: Database) -> None:
         self._database = database
-        self._unsorted: dict[Cid, Place] = {}
+        self._unsorted: dict[Cid, BlobLocation] = {}
         for cid, length, members in database.rows(
             "SELECT cid, length, members FROM unsorted JOIN blobs ON number = pack ORDER BY pack"
         ):
@@ -140,7 +140,7 @@ class PackIndex:
         """The highest number of use that any blob has."""
         return int(self._database.rows("SELECT coalesce(max(used), 0) FROM blobs")[0][0])
 
-    def places(self, cids: Sequence[Cid], any_copy: bool) -> dict[Cid, Place]:
+    def places(self, cids: Sequence[Cid], any_copy: bool) -> dict[Cid, BlobLocation]:
         """Where those of ``cids`` lie that are known: as a blob of its own if there is one, else
         inside the oldest pack; or wherever it is found first, if ``any_copy`` will do."""
         found = {cid: self._unsorted[cid] for cid in cids if cid in self._unsorted}
@@ -152,7 +152,7 @@ class PackIndex:
             size = 1 << (len(page) - 1).bit_length()
             rows = self._database.rows(_places_query(size), page + [None] * (size - len(page)))
             for _, cid, *place in sorted(rows, key=itemgetter(0), reverse=True):
-                found[cid] = Place._make(place)
+                found[cid] = BlobLocation._make(place)
         return found
 
     def blobs_between(self, low: bytes, high: bytes) -> dict[Cid, int]:
@@ -193,7 +193,7 @@ class PackIndex:
 
     def _remember(self, pack: Cid, size: int, members: Iterable[tuple[Cid, int, int]]) -> None:
         for cid, offset, length in members:
-            self._unsorted.setdefault(cid, Place(pack, offset, length, size))
+            self._unsorted.setdefault(cid, BlobLocation(pack, offset, length, size))
 
     def _sort_in(self) -> None:
         """Let ``members`` have all members."""

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from p2pfleet.adapters.store.blob_files import BlobFiles
 from p2pfleet.adapters.store.durable_file import FREE_SPACE, make_folder, os_errors_explained
-from p2pfleet.adapters.store.pack_index import Member, PackIndex, Place
+from p2pfleet.adapters.store.pack_index import BlobLocation, Member, PackIndex
 from p2pfleet.adapters.store.partial import FilePartial
 from p2pfleet.adapters.store.piece_file import size_in_pieces
 from p2pfleet.core.errors import DiskTrouble, ExitCode, Malformed, P2pfleetError
@@ -346,10 +346,10 @@ class FilePacks:
 
     # ---- finding (under the lock) --------------------------------------------------------------
 
-    def _place(self, cid: Cid) -> Place | None:
+    def _place(self, cid: Cid) -> BlobLocation | None:
         return self._places([cid], any_copy=False).get(cid)
 
-    def _places(self, cids: Iterable[Cid], any_copy: bool = True) -> dict[Cid, Place]:
+    def _places(self, cids: Iterable[Cid], any_copy: bool = True) -> dict[Cid, BlobLocation]:
         wanted = list(dict.fromkeys(cids))
         while True:
             places = self._index.places(wanted, any_copy)

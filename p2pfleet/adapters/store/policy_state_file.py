@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from p2pfleet.adapters.store.json_file import KeptFile
+from p2pfleet.adapters.store.json_file import JsonFile
 from p2pfleet.core.model.energy import Kept
 
-STEWARD_FILE = "energy.json"
+POLICY_STATE_FILE = "energy.json"
 
 
-class StewardFile(KeptFile[Kept]):
-    """The port :class:`StewardBook`."""
+class PolicyStateFile(JsonFile[Kept]):
+    """The port :class:`PolicyStateStore`."""
 
     def __init__(self, folder: Path) -> None:
         advice = "Remove it: a pause that you ordered ends then, nothing else is lost."
-        super().__init__(folder / STEWARD_FILE, Kept(), advice)
+        super().__init__(folder / POLICY_STATE_FILE, Kept(), advice)

@@ -47,7 +47,7 @@ class MachineSource(
     charge: bool = True
 
 
-class Places(msgspec.Struct, frozen=True, kw_only=True):
+class SystemPaths(msgspec.Struct, frozen=True, kw_only=True):
     """Where Linux tells of itself; tests have folders of their own. Programs: ``None``: found."""
 
     dev: Path = Path("/dev")
@@ -68,10 +68,10 @@ class MachineTelemetry:
         self,
         source: MachineSource,
         own_cpu_s: Callable[[], float],
-        places: Places | None = None,
+        places: SystemPaths | None = None,
     ) -> None:
         self._source = source
-        self._places = places or Places()
+        self._places = places or SystemPaths()
         self._idle = IdleTime(self._places.dev, self._places.run, self._places.loginctl)
         self._load = OthersLoad(own_cpu_s)
         self._metered: tuple[str, float, bool | None] | None = None

@@ -16,7 +16,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import parse_job
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.testnet.cluster import LocalNetwork
-from p2pfleet.testnet.scenarios.fault_schedule import Stage
+from p2pfleet.testnet.scenarios.fault_schedule import FaultSchedule
 
 if TYPE_CHECKING:
     from p2pfleet.cli.output import Output
@@ -31,7 +31,7 @@ def publish_there(
     output: Output,
     network: LocalNetwork,
     publisher: int,
-    stage: Stage,
+    stage: FaultSchedule,
     request: SubmitRequest,
     results: Path,
     within_s: float,

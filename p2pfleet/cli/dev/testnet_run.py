@@ -26,11 +26,11 @@ from p2pfleet.node.data_dir import join_network, make_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.cluster import HERE, PEERS_WANTED, LocalNetwork
 from p2pfleet.testnet.scenarios.condition import Condition
-from p2pfleet.testnet.scenarios.fault_schedule import Stage
+from p2pfleet.testnet.scenarios.fault_schedule import FaultSchedule
 from p2pfleet.testnet.scenarios.groups import PUBLISHER
 from p2pfleet.testnet.scenarios.hosts import ScenarioHosts, scenario_hosts
 from p2pfleet.testnet.scenarios.ledger_checks import judge_books
-from p2pfleet.testnet.scenarios.partitions import Apart
+from p2pfleet.testnet.scenarios.partitions import PartitionCheck
 from p2pfleet.testnet.scenarios.scenario import (
     NetworkScenario,
     find_scenario,
@@ -148,7 +148,7 @@ def _perform(
     hosts: ScenarioHosts | None,
     interruptions: Interruptions,
     results: Path,
-) -> tuple[Published, list[Condition], list[int], list[Apart]]:
+) -> tuple[Published, list[Condition], list[int], list[PartitionCheck]]:
     """Publish from a process of its own, and let the scenario's events happen.
 
     What came of it, what was seen of it, the bytes that each host sent, the publisher last, and
@@ -160,7 +160,7 @@ def _perform(
         _remember(plan, network, data_dir)
     seat = hosts.publisher_seat if hosts is not None else HERE
     publisher = network.add_publisher(interruptions, seat)
-    stage = Stage(plan, network, publisher, hosts, interruptions, output.note)
+    stage = FaultSchedule(plan, network, publisher, hosts, interruptions, output.note)
     request = plan.request()
     model = Path(request.model)
     if plan.model_mb:

@@ -9,13 +9,13 @@ from typing import Any
 import click
 import msgspec
 
-from p2pfleet.cli.doctor.finding import Finding, Patient
+from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.node.data_dir import Place, folder_option
+from p2pfleet.node.data_dir import DataDir, folder_option
 
 ANSWER_S = 5.0
 
@@ -24,7 +24,7 @@ ANSWER_S = 5.0
 @located
 @common
 @click.pass_obj
-def doctor(output: Output, place: Place) -> None:
+def doctor(output: Output, place: DataDir) -> None:
     """Examine everything that a volunteer needs, and say what to do about what is wrong.
 
     It works before any node runs; with one it looks at that node, and knows more. The sandbox is
@@ -51,7 +51,7 @@ def doctor(output: Output, place: Place) -> None:
         raise SystemExit(ExitCode.FAILED)
 
 
-def _patient(place: Place) -> tuple[Patient, list[Finding]]:
+def _patient(place: DataDir) -> tuple[CheckContext, list[Finding]]:
     """What there is to examine; a configuration that does not hold is the first finding."""
     from p2pfleet.node.telemetry_setup import read_sources
 
@@ -69,7 +69,7 @@ def _patient(place: Place) -> tuple[Patient, list[Finding]]:
         except P2pfleetError as error:
             found = Finding(name, "problem", error.message.strip(), error.advice)
     status, silent = _ask(folder)
-    return Patient(folder, config, status), [found, *silent]
+    return CheckContext(folder, config, status), [found, *silent]
 
 
 def _ask(folder: Path) -> tuple[dict[str, Any] | None, list[Finding]]:
@@ -86,7 +86,7 @@ def _ask(folder: Path) -> tuple[dict[str, Any] | None, list[Finding]]:
         return None, [Finding("node", "problem", error.message, error.advice)]
 
 
-async def _examine(patient: Patient) -> tuple[dict[str, Any], list[Finding]]:
+async def _examine(patient: CheckContext) -> tuple[dict[str, Any], list[Finding]]:
     """Everything, in the order in which it is told; whatever waits, waits at the same time."""
     import trio
 
@@ -130,7 +130,7 @@ async def _look() -> dict[str, Any]:
         return sandbox_view(executors.strangers.report)
 
 
-def _sandbox(sandbox: dict[str, Any], patient: Patient) -> Finding:
+def _sandbox(sandbox: dict[str, Any], patient: CheckContext) -> Finding:
     grade = sandbox["grade"]
     seen = f"grade {grade}{': ' if sandbox['reason'] else ''}{sandbox['reason']}"
     if grade == "A":
@@ -140,7 +140,7 @@ def _sandbox(sandbox: dict[str, Any], patient: Patient) -> Finding:
     return Finding("sandbox", "warning" if grade == "B" else "problem", seen, sandbox["advice"])
 
 
-def _lines(found: Sequence[Finding], patient: Patient) -> list[str]:
+def _lines(found: Sequence[Finding], patient: CheckContext) -> list[str]:
     lines = []
     for one in found:
         lines.append(f"{one.level:<9}{one.check:<15}{' '.join(one.seen.split())}")

@@ -25,7 +25,7 @@ class Finding(msgspec.Struct, frozen=True):
     advice: str = ""
 
 
-class Patient(msgspec.Struct, frozen=True):
+class CheckContext(msgspec.Struct, frozen=True):
     """What is examined: a data folder, its configuration (``None``: it has none that holds), and
     what the node that runs there says of itself (``None``: none runs)."""
 

@@ -10,7 +10,7 @@ from importlib.metadata import PackageNotFoundError, requires, version
 from pathlib import Path
 
 from p2pfleet import __version__
-from p2pfleet.cli.doctor.finding import Finding, Patient
+from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.cli.node.agreement import may_start
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.rules.consent import version_at_least
@@ -20,7 +20,7 @@ IDENTITY_FILE = "identity.key"
 _PIN = re.compile(r"\s*libp2p(?:\[[^]]*\])?\s*==\s*([0-9.]+)")
 
 
-def versions(patient: Patient) -> list[Finding]:
+def versions(patient: CheckContext) -> list[Finding]:
     """One finding for the whole, or one for each that does not fit."""
     have = {name: _installed(name) for name in ("onnxruntime", "libp2p")}
     found = [
@@ -48,7 +48,7 @@ def versions(patient: Patient) -> list[Finding]:
     return found or [Finding("versions", "ok", f"p2pfleet {__version__}, {seen}, Python {python}")]
 
 
-def agreement(patient: Patient) -> list[Finding]:
+def agreement(patient: CheckContext) -> list[Finding]:
     """Whether somebody agreed that this machine runs strangers' work, if that is needed; a node
     that runs has asked."""
     if patient.status is not None or patient.config is None or may_start(patient.config):
@@ -72,7 +72,7 @@ def _requirements() -> list[str]:
         return []
 
 
-def folder(patient: Patient) -> Finding:
+def folder(patient: CheckContext) -> Finding:
     """Whether the data folder and the key in it are their owner's only."""
     from p2pfleet.adapters.store.identity import load_identity
 

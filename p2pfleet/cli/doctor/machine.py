@@ -7,7 +7,7 @@ import resource
 import shutil
 from pathlib import Path
 
-from p2pfleet.cli.doctor.finding import Finding, Patient
+from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.config.node_file import DISK_MB
 from p2pfleet.core.model.metering import Method
 
@@ -18,7 +18,7 @@ _TIME_ERROR = 5  # linux/timex.h
 _SET_CLOCK = "Run: timedatectl set-ntp true   (or install chrony)."
 
 
-def clock(patient: Patient) -> Finding:
+def clock(patient: CheckContext) -> Finding:
     """By what its peers say; without any, whether the system sets the clock by itself."""
     told = {} if patient.status is None else patient.status.get("clock", {})
     if told.get("warning"):
@@ -46,7 +46,7 @@ def _synchronised() -> bool | None:
     return None if state < 0 else state != _TIME_ERROR
 
 
-def disk(patient: Patient) -> Finding:
+def disk(patient: CheckContext) -> Finding:
     """Whether what the owner grants is there."""
     config, status = patient.config, patient.status
     granted_mb = DISK_MB if config is None else config.disk_mb
@@ -68,7 +68,7 @@ def disk(patient: Patient) -> Finding:
     return Finding("disk", "ok", seen)
 
 
-def memory(patient: Patient) -> Finding:
+def memory(patient: CheckContext) -> Finding:
     """Whether as many units as the owner grants fit in at a time."""
     import psutil
 
@@ -84,7 +84,7 @@ def memory(patient: Patient) -> Finding:
     )  # fmt: skip
 
 
-def descriptors(patient: Patient) -> Finding:
+def descriptors(patient: CheckContext) -> Finding:
     """How many files and connections the node may hold open."""
     status = patient.status
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
@@ -114,7 +114,7 @@ def _limit_of(process: int, otherwise: int) -> int:
         return otherwise
 
 
-def meter(patient: Patient) -> Finding:
+def meter(patient: CheckContext) -> Finding:
     """By what the energy of units is known: the running node's method, else what there would be."""
     from p2pfleet.energy.usage import METHODS
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import trio
 
-from p2pfleet.cli.doctor.finding import Finding, Patient
+from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.config.addresses import on_loopback
 from p2pfleet.node.data_dir import folder_option
 
@@ -18,7 +18,7 @@ _GREETING = b"\x13/multistream/1.0.0\n"
 _ADDRESS = re.compile(r"/(?:ip4|ip6|dns|dns4|dns6)/([^/]+)/tcp/([0-9]+)/")
 
 
-async def bootstrap(patient: Patient) -> Finding:
+async def bootstrap(patient: CheckContext) -> Finding:
     """Whether the addresses that a newcomer starts from answer. Dials them, for three seconds."""
     config = patient.config
     if config is None:
@@ -81,7 +81,7 @@ async def dial(addresses: Sequence[str], encrypted: bool) -> list[str]:
     return found
 
 
-def peers(patient: Patient) -> Finding:
+def peers(patient: CheckContext) -> Finding:
     """Who is connected."""
     if patient.status is None:
         begin = f"Start one: p2pfleet run{folder_option(patient.folder)}"
@@ -101,7 +101,7 @@ def peers(patient: Patient) -> Finding:
     )  # fmt: skip
 
 
-def reachability(patient: Patient) -> Finding:
+def reachability(patient: CheckContext) -> Finding:
     """Whether others can dial this node, as they found when they tried."""
     name = "reachability"
     if patient.status is None:

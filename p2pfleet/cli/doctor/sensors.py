@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from p2pfleet.cli.doctor.finding import Finding, Patient
+from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.cli.output import duration
 from p2pfleet.core.rules.energy.missing_sensors import lacking
 
 JUST_S = 20.0
 
 
-def sensors(patient: Patient) -> list[Finding]:
+def sensors(patient: CheckContext) -> list[Finding]:
     """One finding for the configuration, and one for each source and preference with trouble."""
     from p2pfleet.node.telemetry_setup import source_name, unheard
 
@@ -32,7 +32,7 @@ def _parted(sentence: str) -> tuple[str, str]:
     return seen, advice
 
 
-def _silent(patient: Patient) -> list[Finding]:
+def _silent(patient: CheckContext) -> list[Finding]:
     """What of the running node's sources is in trouble, and what was said too long ago."""
     config, status = patient.config, patient.status
     if status is None or config is None:
@@ -57,7 +57,7 @@ def _silent(patient: Patient) -> list[Finding]:
     ]
 
 
-def _ages(patient: Patient) -> str:
+def _ages(patient: CheckContext) -> str:
     """How old what the policy needs is."""
     assert patient.config is not None
     needed = sorted({name for _, names in lacking(patient.config.energy) for name in names})

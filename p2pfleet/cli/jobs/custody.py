@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfleet.cli.jobs.waiting import look_inside, look_through
 from p2pfleet.cli.output import CommandFailed, Output, duration
-from p2pfleet.cli.progress import Pace
+from p2pfleet.cli.progress import Throughput
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 
@@ -45,7 +45,7 @@ class CustodyWait:
     def __init__(self, output: Output, patience_s: float | None) -> None:
         self._output = output
         self._patience_s = patience_s
-        self._pace = Pace()
+        self._pace = Throughput()
         self._best = -1
         self._better_at = time.monotonic()
         self._line_at = 0.0

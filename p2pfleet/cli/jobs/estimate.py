@@ -9,14 +9,14 @@ from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.output import Output, duration
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.node.data_dir import Place, check_network
+from p2pfleet.node.data_dir import DataDir, check_network
 from p2pfleet.node.signals import Interruptions
 
 if TYPE_CHECKING:
     from p2pfleet.node.app import RunningNode
 
 
-def show_estimate(output: Output, place: Place, request: dict[str, Any]) -> int:
+def show_estimate(output: Output, place: DataDir, request: dict[str, Any]) -> int:
     """Tell what the job of ``request`` would take, through the running node or one of our own."""
     client = client_of(place)
     if client.alive():
@@ -33,7 +33,7 @@ def show_estimate(output: Output, place: Place, request: dict[str, Any]) -> int:
     return ExitCode.OK
 
 
-def _inside(output: Output, place: Place, request: dict[str, Any]) -> dict[str, Any]:
+def _inside(output: Output, place: DataDir, request: dict[str, Any]) -> dict[str, Any]:
     from p2pfleet.cli.embedded import with_node
 
     config = own_node(output, place)

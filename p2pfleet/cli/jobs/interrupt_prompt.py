@@ -66,7 +66,7 @@ def wait_asking(
             cancel()
 
 
-class Doubt:
+class InterruptPrompt:
     """The same for a node in this process, which goes on while the question stands."""
 
     def __init__(self, output: Output) -> None:

@@ -22,7 +22,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.results.single_file import FORMATS, destination, write_results_file
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
-from p2pfleet.node.data_dir import Place
+from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.scratch import scratch_folder
 
 _TALKS = exit_codes(ExitCode.NO_NODE)
@@ -40,7 +40,7 @@ def job() -> None:
 @located
 @common
 @click.pass_obj
-def list_jobs(output: Output, place: Place, own: bool) -> None:
+def list_jobs(output: Output, place: DataDir, own: bool) -> None:
     """List jobs.
 
     Where no node runs, the network is asked for the jobs that the folder's identity published.
@@ -71,7 +71,7 @@ def list_jobs(output: Output, place: Place, own: bool) -> None:
 @located
 @common
 @click.pass_obj
-def show(output: Output, place: Place, job_id: str) -> None:
+def show(output: Output, place: DataDir, job_id: str) -> None:
     """Show one job: its units, who computed them, where answers differed, how it went on.
 
     Name, purpose, subject and licence are its publisher's word: nobody checked them.
@@ -114,7 +114,7 @@ def energy_text(spent: dict[str, Any]) -> str:
 @located
 @common
 @click.pass_obj
-def watch(output: Output, place: Place, job_id: str) -> int:
+def watch(output: Output, place: DataDir, job_id: str) -> int:
     """Wait until a job is over. Stopping to watch does not stop the job."""
     found = wait_through(client_of(place), job_id, output, None, "")
     output.result(found, outcome(found))
@@ -136,7 +136,7 @@ def watch(output: Output, place: Place, job_id: str) -> int:
 @common
 @click.pass_obj
 def results(
-    output: Output, place: Place, job_id: str, to: Path, asked: str | None, stack: bool
+    output: Output, place: DataDir, job_id: str, to: Path, asked: str | None, stack: bool
 ) -> int:
     """Write the results of a job to a folder, or its outputs to one file.
 
@@ -178,7 +178,7 @@ def results(
 
 
 def _collected(
-    output: Output, place: Place, job_id: str, folder: Path
+    output: Output, place: DataDir, job_id: str, folder: Path
 ) -> tuple[dict[str, Any], Path, list[dict[str, Any]]]:
     """Write a job's results into ``folder``: the job, the folder's path, the jobs that retried it,
     one after the other."""
@@ -223,7 +223,7 @@ def _tell_results(
 @located
 @common
 @click.pass_obj
-def cancel(output: Output, place: Place, job_id: str) -> None:
+def cancel(output: Output, place: DataDir, job_id: str) -> None:
     """End an own job before its time; what is settled stays."""
     client = client_of(place)
     before: dict[str, Any] = client.call("job", job=job_id)

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfleet.cli.jobs.custody import PATIENCE_S as KEEP_PATIENCE_S
 from p2pfleet.cli.jobs.custody import keep_inside, keep_through
-from p2pfleet.cli.jobs.interrupt_prompt import Doubt, wait_asking
+from p2pfleet.cli.jobs.interrupt_prompt import InterruptPrompt, wait_asking
 from p2pfleet.cli.jobs.waiting import outcome, succeeded, verify_command, wait_inside, wait_through
 from p2pfleet.cli.node.agreement import tell_address
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.node.data_dir import Place, check_network, folder_option, ready_folder
+from p2pfleet.node.data_dir import DataDir, check_network, folder_option, ready_folder
 from p2pfleet.node.logs import log_to_file
 from p2pfleet.node.signals import Interruptions
 
@@ -59,7 +59,7 @@ class Findings:
 
 def submit_through(
     client: ControlClient,
-    place: Place,
+    place: DataDir,
     output: Output,
     request: dict[str, Any],
     results: Path | None,
@@ -107,7 +107,7 @@ def submit_through(
 
 
 def submit_embedded(
-    place: Place,
+    place: DataDir,
     output: Output,
     request: dict[str, Any],
     results: Path | None,
@@ -122,7 +122,7 @@ def submit_embedded(
     where = folder_option(config.data_dir)
     go_on = f"The job is kept, and goes on with: p2pfleet run{where}"
     published: list[str] = []
-    doubt = Doubt(output)
+    doubt = InterruptPrompt(output)
 
     async def publish(node: RunningNode) -> dict[str, Any]:
         import msgspec
@@ -178,7 +178,7 @@ def submit_embedded(
     )
 
 
-def own_node(output: Output, place: Place) -> NodeConfig:
+def own_node(output: Output, place: DataDir) -> NodeConfig:
     """How to run a publisher for as long as a command lasts; it logs to a file."""
     ready_folder(place)
     config = load_config(None, data_dir=place.folder, network=place.network, roles=("publisher",))
@@ -193,7 +193,7 @@ def finish(
     results: Path | None,
     findings: Findings,
     detached: str | None = None,
-    place: Place | None = None,
+    place: DataDir | None = None,
 ) -> int:
     """Show how the job stands and what to do next; the exit code of the command.
 

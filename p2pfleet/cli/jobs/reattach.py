@@ -18,7 +18,7 @@ from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
-from p2pfleet.node.data_dir import Place, ready_folder, remembered_network
+from p2pfleet.node.data_dir import DataDir, ready_folder, remembered_network
 from p2pfleet.node.logs import log_to_file
 from p2pfleet.node.signals import Interruptions
 
@@ -32,14 +32,14 @@ SETTLE_S = 3.0
 AGAIN_S = 5.0
 
 
-def can_recall(place: Place) -> bool:
+def can_recall(place: DataDir) -> bool:
     """Whether the folder holds an identity, and it is known which network it is of."""
     folder = place.folder
     known = place.network is not None or remembered_network(folder) is not None
     return known and (folder / "identity.key").exists()
 
 
-def recalled_jobs(place: Place, output: Output) -> list[dict[str, Any]]:
+def recalled_jobs(place: DataDir, output: Output) -> list[dict[str, Any]]:
     """The jobs that this identity published, as far as they are known here or to others."""
 
     async def body(node: RunningNode) -> list[dict[str, Any]]:
@@ -57,7 +57,7 @@ def recalled_jobs(place: Place, output: Output) -> list[dict[str, Any]]:
 
 
 def recalled_results(
-    place: Place, output: Output, job_id: str, folder: Path
+    place: DataDir, output: Output, job_id: str, folder: Path
 ) -> tuple[dict[str, Any], Path]:
     """Collect a job of this identity's own into ``folder``; its last state, and the folder's path.
 
@@ -145,7 +145,7 @@ async def _collect(node: RunningNode, job_id: str, output: Output) -> dict[str, 
                 await node.wait_changed()
 
 
-def _with_node(place: Place, output: Output, body: Any) -> Any:
+def _with_node(place: DataDir, output: Output, body: Any) -> Any:
     from p2pfleet.cli.embedded import with_node
 
     ready_folder(place)

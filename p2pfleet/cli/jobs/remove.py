@@ -15,11 +15,11 @@ from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, exit_codes
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
-from p2pfleet.node.data_dir import Place
+from p2pfleet.node.data_dir import DataDir
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.store import SqliteStore
-    from p2pfleet.node.job_cleanup import Shelf
+    from p2pfleet.node.job_cleanup import FinishedJobs
 
 _KNOWN = "See `p2pfleet job list`."
 
@@ -30,7 +30,7 @@ _KNOWN = "See `p2pfleet job list`."
 @located
 @common
 @click.pass_obj
-def remove(output: Output, place: Place, job_ids: tuple[str, ...], yes: bool) -> None:
+def remove(output: Output, place: DataDir, job_ids: tuple[str, ...], yes: bool) -> None:
     """Delete own jobs that are over, with their inputs and results, from this disk.
 
     What other jobs use as well stays. Results that were written elsewhere are not touched, nor is
@@ -56,7 +56,7 @@ def remove(output: Output, place: Place, job_ids: tuple[str, ...], yes: bool) ->
     output.result(done, [f"removed {count} {'job' if count == 1 else 'jobs'}: {freed}"])
 
 
-def tell_fetched(place: Place, *jobs: Mapping[str, Any]) -> None:
+def tell_fetched(place: DataDir, *jobs: Mapping[str, Any]) -> None:
     """The results of these jobs are written: those that are over may make room for others."""
     client = client_of(place)
     # Without this they just stay; that is no reason to fail now.
@@ -71,7 +71,7 @@ def tell_fetched(place: Place, *jobs: Mapping[str, Any]) -> None:
                     shelf.fetched(find_stored_job(store, job, _KNOWN))
 
 
-def _remove(place: Place, job_ids: tuple[str, ...], unfetched: bool) -> dict[str, Any]:
+def _remove(place: DataDir, job_ids: tuple[str, ...], unfetched: bool) -> dict[str, Any]:
     client = client_of(place)
     if client.alive() or not (place.folder / "node.sqlite").is_file():
         done: dict[str, Any] = client.call("remove", jobs=list(job_ids), unfetched=unfetched)
@@ -82,12 +82,12 @@ def _remove(place: Place, job_ids: tuple[str, ...], unfetched: bool) -> dict[str
 
 
 @contextmanager
-def _shelf(place: Place) -> Iterator[tuple[SqliteStore, Shelf]]:
+def _shelf(place: DataDir) -> Iterator[tuple[SqliteStore, FinishedJobs]]:
     """The jobs of a folder in which no node runs, and none can start while the block lasts."""
     from p2pfleet.adapters.store import FilePacks, SqliteStore, lock_data_dir
     from p2pfleet.config.node_file import load_config
     from p2pfleet.jobs.submit.submitter import SUBMITTED
-    from p2pfleet.node.job_cleanup import Shelf
+    from p2pfleet.node.job_cleanup import FinishedJobs
 
     config = load_config(None, data_dir=place.folder, network=place.network)
     with lock_data_dir(config.data_dir) as folder:
@@ -95,7 +95,7 @@ def _shelf(place: Place) -> Iterator[tuple[SqliteStore, Shelf]]:
         try:
             packs = FilePacks(folder / "packs", config.disk_mb * 2**20)
             try:
-                yield store, Shelf(store, packs, folder / SUBMITTED)
+                yield store, FinishedJobs(store, packs, folder / SUBMITTED)
             finally:
                 packs.close()
         finally:

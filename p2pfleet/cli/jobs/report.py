@@ -12,7 +12,7 @@ from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.node.data_dir import Place
+from p2pfleet.node.data_dir import DataDir
 
 
 @click.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS))
@@ -29,7 +29,7 @@ from p2pfleet.node.data_dir import Place
 @common
 @click.pass_obj
 def report(
-    output: Output, place: Place, job_id: str | None, file: Path, results: Path | None
+    output: Output, place: DataDir, job_id: str | None, file: Path, results: Path | None
 ) -> None:
     """Write a page that tells how a job went and carries the evidence.
 
@@ -62,7 +62,7 @@ def report(
     )
 
 
-def _collect(place: Place, output: Output, job_id: str, folder: Path) -> None:
+def _collect(place: DataDir, output: Output, job_id: str, folder: Path) -> None:
     """What proves the results of a job, in ``folder``."""
     client = client_of(place)
     if not client.alive() and can_recall(place):

@@ -11,7 +11,7 @@ from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.job import BUDGET_MAX
-from p2pfleet.node.data_dir import Place
+from p2pfleet.node.data_dir import DataDir
 
 
 @click.command(epilog=exit_codes(ExitCode.NO_NODE))
@@ -38,7 +38,7 @@ from p2pfleet.node.data_dir import Place
 @located
 @common
 @click.pass_obj
-def retry(output: Output, /, place: Place, job_id: str, **limits: Any) -> None:
+def retry(output: Output, /, place: DataDir, job_id: str, **limits: Any) -> None:
     """Publish again what an own job left without an answer when it ended.
 
     That makes a job of its own, with the terms of the first one but for the options given here, and

@@ -31,7 +31,7 @@ from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.results.single_file import destination, write_results_file
 from p2pfleet.jobs.submit.no_volunteer_timeout import PATIENCE_S
 from p2pfleet.jobs.submit.request import alone_tolerances, make_request
-from p2pfleet.node.data_dir import Place, folder_option, make_folder
+from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
 from p2pfleet.node.scratch import scratch_folder
 
 
@@ -197,7 +197,7 @@ class _Submit(click.Command):
 def submit(
     output: Output,
     /,
-    place: Place,
+    place: DataDir,
     model: Path,
     inputs: tuple[Path, ...],
     to: Path | None,

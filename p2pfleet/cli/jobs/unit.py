@@ -11,7 +11,7 @@ from p2pfleet.cli.node.control import sandbox_text
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.core.errors import ExitCode
-from p2pfleet.node.data_dir import Place
+from p2pfleet.node.data_dir import DataDir
 
 # A unit may take as long as the owner's limits let it, and the model may have to be fetched first.
 PATIENCE_S = 4 * 3600.0
@@ -43,7 +43,7 @@ def unit() -> None:
 @located
 @common
 @click.pass_obj
-def run(output: Output, place: Place, job_id: str, number: int) -> int:
+def run(output: Output, place: DataDir, job_id: str, number: int) -> int:
     """Run unit UNIT of JOB in the local sandbox, to see what a volunteer sees.
 
     Units are numbered from 0. The result is shown and thrown away: nothing is claimed, voted for or

@@ -21,14 +21,14 @@ from p2pfleet.core.model.ids import cid_from_sha256
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.wire.verified import VerifiedManifest, VerifiedRequirement
-from p2pfleet.node.data_dir import Place, folder_option
+from p2pfleet.node.data_dir import DataDir, folder_option
 from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 from p2pfleet.runtime.executor.unit_run import UNIT_RUN, decided_unit, run_unit
 
 STORE_FILE = "node.sqlite"
 
 
-def run_offline(place: Place, text: str, number: int) -> dict[str, Any]:
+def run_offline(place: DataDir, text: str, number: int) -> dict[str, Any]:
     """Run unit ``number`` of the job whose id begins with ``text``; see ``run_unit``.
 
     Raises :class:`P2pfleetError`, also when the folder does not hold all that it takes.

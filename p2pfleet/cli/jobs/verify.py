@@ -15,7 +15,7 @@ from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import NODE_FILE, default_data_dir, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import PeerId, peer_text
-from p2pfleet.node.data_dir import Place
+from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import is_remembered
 
 if TYPE_CHECKING:
@@ -291,7 +291,7 @@ def _trust_lines(found: Verification) -> list[str]:
 
 
 def _folders(data_dir: Path | None) -> list[Path]:
-    folder = Place(data_dir, None).folder if data_dir else default_data_dir()
+    folder = DataDir(data_dir, None).folder if data_dir else default_data_dir()
     return [folder, *sorted(path for path in folder.glob("networks/*") if path.is_dir())]
 
 

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.submit.no_volunteer_timeout import Company, is_over
-from p2pfleet.node.data_dir import Place, folder_option
+from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over
+from p2pfleet.node.data_dir import DataDir, folder_option
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.control.client import ControlClient
@@ -30,7 +30,7 @@ class Wait:
 
     def __init__(self, progress: JobProgress, patience_s: float | None) -> None:
         self._progress = progress
-        self._company = Company(patience_s)
+        self._company = NoVolunteerTimeout(patience_s)
 
     def over(self, job: Mapping[str, Any], go_on: str) -> bool:
         """Show ``job``; whether there is nothing more to wait for.
@@ -115,7 +115,7 @@ def basis_lines(job: Mapping[str, Any]) -> list[str]:
     return [f"basis: {basis['sentence']}"] if basis and job["settled"] else []
 
 
-def verify_command(results: Path, place: Place | None) -> str:
+def verify_command(results: Path, place: DataDir | None) -> str:
     """Return the command that verifies own results, with the data folder if one was named."""
     where = "" if place is None or place.data_dir is None else folder_option(place.folder)
     return f"p2pfleet verify {shlex.quote(str(results))}{where}"

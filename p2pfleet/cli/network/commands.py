@@ -29,7 +29,7 @@ from p2pfleet.core.model.swarm_key import (
     SWARM_KEY_BYTES,
     parse_swarm_key,
 )
-from p2pfleet.node.data_dir import Place
+from p2pfleet.node.data_dir import DataDir
 
 FILE = click.Path(path_type=Path, dir_okay=False)
 owners_folder = click.option(
@@ -176,7 +176,7 @@ def add_bootstrap(
 
     found = load_network(file)
     if not addresses:
-        folder = Place(data_dir, file).folder
+        folder = DataDir(data_dir, file).folder
         status = ControlClient(folder).call("status")
         if status["network"]["id"] != found.id.hex():
             raise P2pfleetError(

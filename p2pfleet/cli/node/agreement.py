@@ -23,10 +23,10 @@ from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.rules.metering import cpu_w
-from p2pfleet.node.data_dir import Place, folder_option
+from p2pfleet.node.data_dir import DataDir, folder_option
 
 if TYPE_CHECKING:
-    from p2pfleet.adapters.store import KeptFile
+    from p2pfleet.adapters.store import JsonFile
 
 VERSION: Final = 1
 """Raised when the text changes in substance: then everybody is asked again."""
@@ -162,10 +162,10 @@ def tell_address(output: Output, config: NodeConfig) -> None:
 @located
 @common
 @click.pass_context
-def agreement(context: click.Context, place: Place) -> None:
+def agreement(context: click.Context, place: DataDir) -> None:
     """Show what volunteering means for this machine, and whether somebody agreed to it."""
     if context.invoked_subcommand is not None:
-        if place != Place(None, None):
+        if place != DataDir(None, None):
             raise click.UsageError("--data-dir and --network belong behind the last word.")
         return
     output: Output = context.obj
@@ -179,7 +179,7 @@ def agreement(context: click.Context, place: Place) -> None:
 @located
 @common
 @click.pass_obj
-def accept(output: Output, place: Place, yes: bool) -> None:
+def accept(output: Output, place: DataDir, yes: bool) -> None:
     """Read what volunteering means, and agree to it."""
     config = _config(place)
     if yes:
@@ -200,7 +200,7 @@ def accept(output: Output, place: Place, yes: bool) -> None:
 @located
 @common
 @click.pass_obj
-def withdraw(output: Output, place: Place) -> None:
+def withdraw(output: Output, place: DataDir) -> None:
     """Take the agreement back: a volunteer that runs stops now, and starts no more.
 
     It gives its units back before it ends, so it costs no reputation. Files stay where they are.
@@ -217,14 +217,14 @@ def withdraw(output: Output, place: Place) -> None:
     output.result({"agreed": False, "stopped": stopped}, lines)
 
 
-def _config(place: Place) -> NodeConfig:
+def _config(place: DataDir) -> NodeConfig:
     return load_config(None, data_dir=place.folder, network=place.network)
 
 
-def _file(folder: Path) -> KeptFile[Agreement]:
-    from p2pfleet.adapters.store import KeptFile
+def _file(folder: Path) -> JsonFile[Agreement]:
+    from p2pfleet.adapters.store import JsonFile
 
-    return KeptFile(folder / AGREEMENT_FILE, Agreement(), "Remove it: you are asked again then.")
+    return JsonFile(folder / AGREEMENT_FILE, Agreement(), "Remove it: you are asked again then.")
 
 
 def _save(folder: Path, answer: Agreement) -> None:

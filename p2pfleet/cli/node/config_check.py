@@ -11,7 +11,7 @@ from p2pfleet.config.energy import energy_document
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.config.work import work_document
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.node.data_dir import Place, profile_file
+from p2pfleet.node.data_dir import DataDir, profile_file
 
 
 @click.group()
@@ -24,7 +24,7 @@ def config() -> None:
 @located
 @common
 @click.pass_obj
-def check(output: Output, place: Place, profile: str | None) -> None:
+def check(output: Output, place: DataDir, profile: str | None) -> None:
     """Check node.toml and network.toml; show what they come to, defaults included."""
     file = profile_file(profile) if profile else None
     from p2pfleet.node.telemetry_setup import read_sources, source_name, unheard

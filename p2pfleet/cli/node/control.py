@@ -10,7 +10,7 @@ import click
 from p2pfleet.cli.options import common, located, parse_duration
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
-from p2pfleet.node.data_dir import Place
+from p2pfleet.node.data_dir import DataDir
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.control.client import ControlClient
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 _TALKS = exit_codes(ExitCode.NO_NODE)
 
 
-def client_of(place: Place) -> ControlClient:
+def client_of(place: DataDir) -> ControlClient:
     """A client of the node that runs in the folder meant."""
     from p2pfleet.adapters.control.client import ControlClient
 
@@ -29,7 +29,7 @@ def client_of(place: Place) -> ControlClient:
 @located
 @common
 @click.pass_obj
-def status(output: Output, place: Place) -> None:
+def status(output: Output, place: DataDir) -> None:
     """Show what the running node does, and why if it does nothing."""
     found: dict[str, Any] = client_of(place).call("status")
     energy = found.get("energy", {})
@@ -115,7 +115,7 @@ def sandbox_text(sandbox: dict[str, Any]) -> str:
 @located
 @common
 @click.pass_obj
-def pause(output: Output, place: Place, for_ms: int | None) -> None:
+def pause(output: Output, place: DataDir, for_ms: int | None) -> None:
     """Stop computing at once; the node stays on the network. It lasts over a restart."""
     decided = client_of(place).call("pause", for_ms=for_ms)
     until = f"for {duration(for_ms / 1000)}" if for_ms else "until 'p2pfleet resume'"
@@ -126,7 +126,7 @@ def pause(output: Output, place: Place, for_ms: int | None) -> None:
 @located
 @common
 @click.pass_obj
-def finish(output: Output, place: Place) -> None:
+def finish(output: Output, place: DataDir) -> None:
     """Finish the units that run, begin no more, and then stop computing."""
     decided = client_of(place).call("finish")
     lines = [decided["sentence"], "'p2pfleet resume' takes that back"]
@@ -137,7 +137,7 @@ def finish(output: Output, place: Place) -> None:
 @located
 @common
 @click.pass_obj
-def resume(output: Output, place: Place) -> None:
+def resume(output: Output, place: DataDir) -> None:
     """Go on computing, as far as your preferences allow."""
     decided = client_of(place).call("resume")
     going_on = decided["action"] != "pause"
@@ -147,7 +147,7 @@ def resume(output: Output, place: Place) -> None:
     )
 
 
-def _banned(output: Output, place: Place) -> None:
+def _banned(output: Output, place: DataDir) -> None:
     found: list[dict[str, Any]] = client_of(place).call("bans")
     rows = [
         (
@@ -169,7 +169,7 @@ def _banned(output: Output, place: Place) -> None:
 @located
 @common
 @click.pass_obj
-def peers(output: Output, place: Place, banned: bool, unban: str | None) -> None:
+def peers(output: Output, place: DataDir, banned: bool, unban: str | None) -> None:
     """List the peers that the node is connected to, or those that it refuses.
 
     A peer is refused after it sent too much that was wrong: for 10 minutes, and longer each time.
@@ -204,7 +204,7 @@ def peers(output: Output, place: Place, banned: bool, unban: str | None) -> None
 @located
 @common
 @click.pass_obj
-def reputation(output: Output, place: Place, peer: str | None) -> None:
+def reputation(output: Output, place: DataDir, peer: str | None) -> None:
     """Show what this node's own jobs have shown of every peer, or the whole story of PEER.
 
     'agreed' counts answers that were certified or found right by this node itself, 'contradicted'

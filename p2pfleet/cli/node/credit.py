@@ -15,7 +15,7 @@ from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import PeerId, peer_text
-from p2pfleet.node.data_dir import Place
+from p2pfleet.node.data_dir import DataDir
 
 FILE = click.Path(path_type=Path, dir_okay=False)
 COLUMNS = ("publisher", "kind", "job", "units", "work", "credit", "receipts", "issued_ms")
@@ -40,7 +40,7 @@ COLUMNS = ("publisher", "kind", "job", "units", "work", "credit", "receipts", "i
 @click.pass_obj
 def credit(
     output: Output,
-    place: Place,
+    place: DataDir,
     as_csv: bool,
     publishers: tuple[str, ...],
     export: Path | None,
@@ -106,7 +106,7 @@ def _lines(found: dict[str, Any]) -> list[str]:
     return lines[1:]
 
 
-def _export(output: Output, place: Place, file: Path, publishers: tuple[str, ...]) -> None:
+def _export(output: Output, place: DataDir, file: Path, publishers: tuple[str, ...]) -> None:
     file = file.expanduser().absolute()
     if file.exists():
         raise P2pfleetError(

@@ -12,7 +12,7 @@ import click
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.node.data_dir import Place
+from p2pfleet.node.data_dir import DataDir
 
 # Those of p2pfleet.energy.usage, which is not imported where a node answers.
 DAYS_MAX = 1000
@@ -35,7 +35,7 @@ def _job_text(_: click.Context, __: click.Parameter, value: str | None) -> str |
 @located
 @common
 @click.pass_obj
-def energy(output: Output, place: Place, as_csv: bool, days: int, job: str | None) -> int:
+def energy(output: Output, place: DataDir, as_csv: bool, days: int, job: str | None) -> int:
     """Show the energy that this node used, by day, job and unit.
 
     Each figure says by which method it came about, and whether it was measured or is an estimate;

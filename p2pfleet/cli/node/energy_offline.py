@@ -10,14 +10,14 @@ from p2pfleet.cli.jobs.stored_job import find_stored_job
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.energy.usage import ledger_view
-from p2pfleet.node.data_dir import Place, folder_option
+from p2pfleet.node.data_dir import DataDir, folder_option
 from p2pfleet.runtime.power.metering import local_day
 
 STORE_FILE = "node.sqlite"
 _KNOWN = "'p2pfleet energy' without --job shows those that used energy here."
 
 
-def energy_offline(place: Place, days: int, text: str | None) -> dict[str, Any]:
+def energy_offline(place: DataDir, days: int, text: str | None) -> dict[str, Any]:
     """See ``ledger_view``; ``text`` begins the id of the job. Raises :class:`P2pfleetError`."""
     folder = place.folder
     if not (folder / STORE_FILE).is_file():

@@ -19,7 +19,7 @@ from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile
-from p2pfleet.node.data_dir import Place, folder_option, join_network, remembered_network
+from p2pfleet.node.data_dir import DataDir, folder_option, join_network, remembered_network
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.store.identity_export import Export
@@ -51,7 +51,7 @@ def identity() -> None:
 @located
 @common
 @click.pass_obj
-def show(output: Output, place: Place) -> None:
+def show(output: Output, place: DataDir) -> None:
     """Show the peer id, and what belongs to it. Nothing of it is secret."""
     from p2pfleet.adapters.store.identity import load_identity, peer_of
 
@@ -85,7 +85,7 @@ def show(output: Output, place: Place) -> None:
 @common
 @click.pass_obj
 def export(
-    output: Output, place: Place, file: Path, move: bool, passphrase_file: str | None
+    output: Output, place: DataDir, file: Path, move: bool, passphrase_file: str | None
 ) -> None:
     """Write the identity to FILE, encrypted with a passphrase, for a backup or another machine.
 
@@ -147,7 +147,7 @@ def _gathered(folder: Path) -> Export:
 @common
 @click.pass_obj
 def import_(
-    output: Output, place: Place, file: Path, replace: bool, passphrase_file: str | None
+    output: Output, place: DataDir, file: Path, replace: bool, passphrase_file: str | None
 ) -> None:
     """Make this machine's node the one whose identity is in FILE.
 
@@ -192,7 +192,7 @@ def import_(
 
 
 @contextmanager
-def _network_of(found: Export, place: Place) -> Iterator[tuple[NetworkFile | None, Path]]:
+def _network_of(found: Export, place: DataDir) -> Iterator[tuple[NetworkFile | None, Path]]:
     """The network that came along, and the folder that is meant."""
     if not found.network:
         yield None, place.folder
@@ -201,7 +201,7 @@ def _network_of(found: Export, place: Place) -> Iterator[tuple[NetworkFile | Non
         file = Path(made, NETWORK_FILE)
         file.touch(0o600)
         file.write_text(found.network, "utf-8")
-        yield load_network(file), Place(place.data_dir, file).folder
+        yield load_network(file), DataDir(place.data_dir, file).folder
 
 
 def _check_network(folder: Path, network: NetworkFile | None, peer: Any) -> None:

@@ -18,7 +18,7 @@ from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import (
     DEFAULT_NETWORK,
     PROFILES,
-    Place,
+    DataDir,
     folder_option,
     join_network,
     remembered_network,
@@ -39,7 +39,7 @@ from p2pfleet.node.data_dir import (
 @located
 @common
 @click.pass_obj
-def init(output: Output, place: Place, profile: str, agree: bool) -> None:
+def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
     """Set up a data folder: identity, network and configuration.
 
     For a volunteer it tells what that means for this machine, and asks whether you agree.

@@ -11,7 +11,7 @@ from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode
-from p2pfleet.node.data_dir import Place
+from p2pfleet.node.data_dir import DataDir
 
 JOULES_A_KWH = 3_600_000
 _CODES = exit_codes(ExitCode.DAMAGED)
@@ -39,7 +39,7 @@ def machines() -> None:
 @located
 @common
 @click.pass_obj
-def list_(output: Output, place: Place) -> None:
+def list_(output: Output, place: DataDir) -> None:
     """Show this machine and the others that you added, and when each was seen last.
 
     Where no node runs here, it is what they said last.
@@ -63,7 +63,7 @@ def list_(output: Output, place: Place) -> None:
 @located
 @common
 @click.pass_obj
-def add(output: Output, place: Place, name: str, peer: str) -> None:
+def add(output: Output, place: DataDir, name: str, peer: str) -> None:
     """Call the machine with the peer id PEER ('p2pfleet identity show' there) NAME here.
 
     It may ask this one from now on. To be told by it, add this machine there as well.
@@ -82,7 +82,7 @@ def add(output: Output, place: Place, name: str, peer: str) -> None:
 @located
 @common
 @click.pass_obj
-def remove(output: Output, place: Place, name: str) -> None:
+def remove(output: Output, place: DataDir, name: str) -> None:
     """Let NAME hear nothing from this machine any more."""
     client = client_of(place)
     if client.alive():
@@ -92,7 +92,7 @@ def remove(output: Output, place: Place, name: str) -> None:
     output.result({"removed": name}, [f"{name} hears nothing from this machine any more"])
 
 
-def _changed(place: Place, name: str, peer: str | None) -> str:
+def _changed(place: DataDir, name: str, peer: str | None) -> str:
     """The same without a running node; returns this machine's peer id."""
     from p2pfleet.adapters.store import MachineFile, lock_data_dir, peer_of
     from p2pfleet.adapters.store.identity import load_identity

@@ -11,10 +11,10 @@ import click
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.node.data_dir import Place, profile_file
+from p2pfleet.node.data_dir import DataDir, profile_file
 
 if TYPE_CHECKING:
-    from p2pfleet.config.preferences import Wishes
+    from p2pfleet.config.preferences import OwnerPreferences
     from p2pfleet.energy.preview.replay import Pace
 
 ROWS_SHOWN = 100
@@ -51,7 +51,7 @@ def policy() -> None:
 @click.pass_obj
 def preview(
     output: Output,
-    place: Place,
+    place: DataDir,
     days: tuple[str, ...],
     profile: str | None,
     changes: tuple[str, ...],
@@ -89,7 +89,7 @@ def preview(
     output.result(view, lines_of(view, headline(view)))
 
 
-def _days(named: tuple[str, ...], place: Place) -> list[Path]:
+def _days(named: tuple[str, ...], place: DataDir) -> list[Path]:
     from p2pfleet.adapters.telemetry.recording import FOLDER, recorded_days
     from p2pfleet.resources import resource_path
 
@@ -109,7 +109,7 @@ def _days(named: tuple[str, ...], place: Place) -> list[Path]:
     return found
 
 
-def _pace(place: Place, wishes: Wishes) -> Pace:
+def _pace(place: DataDir, wishes: OwnerPreferences) -> Pace:
     """What computing takes here, by the ledger of energy if there is one."""
     from p2pfleet.adapters.control.client import ControlClient
     from p2pfleet.cli.node.energy_offline import STORE_FILE, energy_offline

@@ -15,7 +15,7 @@ from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import NODE_FILE, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.wire.disclosures import AUDIENCES, DISCLOSURES, NEVER, Disclosure
-from p2pfleet.node.data_dir import Place
+from p2pfleet.node.data_dir import DataDir
 
 _WIDTH = 100
 
@@ -25,7 +25,7 @@ _WIDTH = 100
 @located
 @common
 @click.pass_obj
-def privacy(output: Output, place: Place, publisher: bool) -> None:
+def privacy(output: Output, place: DataDir, publisher: bool) -> None:
     """Show what leaves this machine, to whom, why, and how to switch it off.
 
     With the values that the node tells now, if it runs.
@@ -53,7 +53,7 @@ def privacy(output: Output, place: Place, publisher: bool) -> None:
     output.result(document, _lines(entries, values, services))
 
 
-def _values(place: Place) -> dict[str, Any]:
+def _values(place: DataDir) -> dict[str, Any]:
     """What a running node tells now, by entry; nothing if none runs."""
     try:
         status: dict[str, Any] = client_of(place).call("status")
@@ -76,7 +76,7 @@ def _values(place: Place) -> dict[str, Any]:
     }
 
 
-def _services(place: Place) -> list[dict[str, str]]:
+def _services(place: DataDir) -> list[dict[str, str]]:
     """Whom the node asks or tells something because its owner configured it."""
     if not (place.folder / NODE_FILE).exists():
         return []

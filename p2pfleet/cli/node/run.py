@@ -19,7 +19,7 @@ from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.node.data_dir import Place, folder_option, join_network, profile_file
+from p2pfleet.node.data_dir import DataDir, folder_option, join_network, profile_file
 from p2pfleet.node.logs import log_to_stderr
 from p2pfleet.node.signals import Interruptions
 
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 @click.pass_obj
 def run(
     output: Output,
-    place: Place,
+    place: DataDir,
     profile: str | None,
     listen: tuple[str, ...],
     bootstrap: tuple[str, ...],

@@ -12,7 +12,7 @@ from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.choice import SHARE_MAX
 from p2pfleet.core.model.labels import SUBJECTS
-from p2pfleet.node.data_dir import Place
+from p2pfleet.node.data_dir import DataDir
 
 _TALKS = exit_codes(ExitCode.NO_NODE)
 
@@ -30,7 +30,7 @@ _peer_argument = click.argument("peer", metavar="PEER", callback=_peer)
 @located
 @common
 @click.pass_context
-def work(context: click.Context, place: Place) -> None:
+def work(context: click.Context, place: DataDir) -> None:
     """Show for whom the running node works, on what, and why not for others; or change it.
 
     Whatever you change holds at once and over a restart, and goes before node.toml. Units of a job
@@ -39,7 +39,7 @@ def work(context: click.Context, place: Place) -> None:
     """
     if context.invoked_subcommand is None:
         _show(context.obj, client_of(place).call("work"))
-    elif place != Place(None, None):
+    elif place != DataDir(None, None):
         raise click.UsageError("--data-dir and --network belong behind the last word.")
 
 
@@ -48,7 +48,7 @@ def work(context: click.Context, place: Place) -> None:
 @located
 @common
 @click.pass_obj
-def allow(output: Output, place: Place, peer: str) -> None:
+def allow(output: Output, place: DataDir, peer: str) -> None:
     """Work for PEER, whatever its jobs are about."""
     _change(output, place, peer=peer, allowed=True)
 
@@ -58,7 +58,7 @@ def allow(output: Output, place: Place, peer: str) -> None:
 @located
 @common
 @click.pass_obj
-def deny(output: Output, place: Place, peer: str) -> None:
+def deny(output: Output, place: DataDir, peer: str) -> None:
     """Do no work for PEER any more."""
     _change(output, place, peer=peer, allowed=False)
 
@@ -69,7 +69,7 @@ def deny(output: Output, place: Place, peer: str) -> None:
 @located
 @common
 @click.pass_obj
-def share(output: Output, place: Place, peer: str, weight: int) -> None:
+def share(output: Output, place: DataDir, peer: str, weight: int) -> None:
     """Give PEER as much time as WEIGHT others get who have 1, while all have work."""
     _change(output, place, peer=peer, share=weight)
 
@@ -79,7 +79,7 @@ def share(output: Output, place: Place, peer: str, weight: int) -> None:
 @located
 @common
 @click.pass_obj
-def strangers(output: Output, place: Place, answer: str) -> None:
+def strangers(output: Output, place: DataDir, answer: str) -> None:
     """Say whether to work for publishers whom you did not allow by name."""
     _change(output, place, strangers=answer == "yes")
 
@@ -96,7 +96,7 @@ def strangers(output: Output, place: Place, answer: str) -> None:
 @located
 @common
 @click.pass_obj
-def subjects(output: Output, place: Place, only: tuple[str, ...], not_: tuple[str, ...]) -> None:
+def subjects(output: Output, place: DataDir, only: tuple[str, ...], not_: tuple[str, ...]) -> None:
     """Choose subjects; without an option, all of them.
 
     Publishers whom you allowed by name are not asked for theirs.
@@ -111,12 +111,12 @@ def subjects(output: Output, place: Place, only: tuple[str, ...], not_: tuple[st
 @located
 @common
 @click.pass_obj
-def reset(output: Output, place: Place, peer: str | None) -> None:
+def reset(output: Output, place: DataDir, peer: str | None) -> None:
     """Take back what you said of PEER, or all that you said: node.toml holds again."""
     _change(output, place, peer=peer, reset=True)
 
 
-def _change(output: Output, place: Place, **wish: Any) -> None:
+def _change(output: Output, place: DataDir, **wish: Any) -> None:
     _show(output, client_of(place).call("choose", **wish))
 
 

@@ -13,7 +13,7 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from p2pfleet.adapters.telemetry.recorded_lines import Moment
-from p2pfleet.config.preferences import Wishes
+from p2pfleet.config.preferences import OwnerPreferences
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.energy import (
     KINDS,
@@ -90,7 +90,7 @@ class Preview(msgspec.Struct, frozen=True):
     missing: tuple[tuple[str, tuple[str, ...]], ...]
 
 
-def preview(moments: Iterable[Moment], wishes: Wishes, pace: Pace) -> Preview:
+def preview(moments: Iterable[Moment], wishes: OwnerPreferences, pace: Pace) -> Preview:
     """What a node would have done. Raises P2pfleetError if there is nothing to go by."""
     trial: _Trial | None = None
     for moment in moments:
@@ -117,7 +117,7 @@ def preview(moments: Iterable[Moment], wishes: Wishes, pace: Pace) -> Preview:
 class _Trial:
     """A node that only decides. It is a clock as well: it shows when the last line was said."""
 
-    def __init__(self, wishes: Wishes, pace: Pace, first_ms: int) -> None:
+    def __init__(self, wishes: OwnerPreferences, pace: Pace, first_ms: int) -> None:
         self.spans: list[Span] = []
         self.amount = Amount()
         self.charge: list[Point] = []

@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from p2pfleet.config.preferences import Wishes
+from p2pfleet.config.preferences import OwnerPreferences
 from p2pfleet.core.model.metering import GUESSED_CPU_W
 from p2pfleet.core.rules.metering import cpu_w
 from p2pfleet.energy.preview.replay import Pace, Preview, Span
@@ -21,7 +21,7 @@ OFF: Final = {"power_source": "any"}
 HOUR_MS: Final = 3_600_000
 
 
-def pace_of(ledger: Mapping[str, Any] | None, wishes: Wishes) -> Pace:
+def pace_of(ledger: Mapping[str, Any] | None, wishes: OwnerPreferences) -> Pace:
     """What computing takes on this machine: by its ledger of energy (``energy.ledger_view``), if
     enough units ran; else by what the owner said of its watts; else a guess."""
     rows = [] if ledger is None else [row for row in ledger["totals"] if row["for"] == "units"]
@@ -44,7 +44,7 @@ def pace_of(ledger: Mapping[str, Any] | None, wishes: Wishes) -> Pace:
     return Pace(watts, UNIT_S, (told, unit))
 
 
-def preview_view(found: Preview, wishes: Wishes, pace: Pace) -> dict[str, Any]:
+def preview_view(found: Preview, wishes: OwnerPreferences, pace: Pace) -> dict[str, Any]:
     """A preview for JSON. Times are local, lengths minutes."""
     spans = found.spans
     rests = [

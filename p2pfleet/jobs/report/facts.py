@@ -12,7 +12,7 @@ from msgspec import Meta
 from p2pfleet.core.model.ids import Digest
 from p2pfleet.core.wire.messages import Snapshot
 from p2pfleet.jobs.results.reader import MAX_REPORT_BYTES
-from p2pfleet.jobs.results.summary import POINTS_MAX, Account, account_of
+from p2pfleet.jobs.results.summary import POINTS_MAX, JobSummary, account_of
 from p2pfleet.jobs.results.verify import Examined
 from p2pfleet.jobs.results.writer import REPORT
 
@@ -63,7 +63,7 @@ class Facts(msgspec.Struct, frozen=True):
     """All that the page tells. ``newest`` is the newest trust snapshot that weighed votes."""
 
     examined: Examined
-    account: Account
+    account: JobSummary
     noted: Noted
     newest: Snapshot | None
 

@@ -20,7 +20,7 @@ from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.jobs.results.writer import UnitLine
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.store import Store
-from p2pfleet.runtime.crypto.private_jobs import JobLock
+from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.unit_keys import SecretOf, own_lock
 
@@ -139,7 +139,7 @@ class Outcomes:
         state: str,
         reason: str,
         certificate: Certificate | None,
-        lock: JobLock | None,
+        lock: JobCipher | None,
         salt: bytes,
     ) -> Answer:
         if certificate is None or state == "failed":

@@ -55,7 +55,7 @@ class Dispute(msgspec.Struct, frozen=True):
     by_word: bool
 
 
-class Account(msgspec.Struct, frozen=True):
+class JobSummary(msgspec.Struct, frozen=True):
     """``replicas``: how many certified units have so many answers that count for or against them.
     ``shares`` are sorted by votes; ``disputes`` are the first hundred of ``disputed``."""
 
@@ -69,7 +69,7 @@ Decided = tuple[str, Certificate]
 """The state of a certified or settled unit, and its certificate."""
 
 
-def account_of(decided: Iterable[Decided], frames: Mapping[FrameHash, Frame]) -> Account:
+def account_of(decided: Iterable[Decided], frames: Mapping[FrameHash, Frame]) -> JobSummary:
     """The account of these units. Votes whose frames are missing are left out."""
     replicas: Counter[int] = Counter()
     votes: Counter[PeerId] = Counter()
@@ -98,7 +98,7 @@ def account_of(decided: Iterable[Decided], frames: Mapping[FrameHash, Frame]) ->
             )
     peers = sorted({*votes, *against}, key=lambda peer: (-votes[peer], against[peer], peer))
     shares = (Share(peer_text(peer), votes[peer], against[peer]) for peer in peers)
-    return Account(dict(sorted(replicas.items())), tuple(shares), disputed, tuple(disputes))
+    return JobSummary(dict(sorted(replicas.items())), tuple(shares), disputed, tuple(disputes))
 
 
 def _voters(refs: Sequence[VoteRef], frames: Mapping[FrameHash, Frame]) -> dict[PeerId, Digest]:

@@ -53,7 +53,7 @@ from p2pfleet.jobs.results.summary import course_at, opened
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.basis import basis_view
-from p2pfleet.runtime.crypto.private_jobs import KEY_BYTES, JobLock
+from p2pfleet.runtime.crypto.private_jobs import KEY_BYTES, JobCipher
 from p2pfleet.runtime.crypto.signing import Signer
 
 MANIFEST = "manifest.json"
@@ -257,7 +257,7 @@ def write_results(
     network: NetworkParameters,
     store: Store,
     packs: Packs,
-    lock: JobLock | None = None,
+    lock: JobCipher | None = None,
     delegate: PeerId | None = None,
     progress: Progress | None = None,
     outputs: bool = True,

@@ -27,7 +27,7 @@ SETTLED_A_SECOND = 30
 """So many units a second one publisher settles at most, roughly (``protocol/shards.md``)."""
 
 
-class Network(msgspec.Struct, frozen=True):
+class NetworkCapacity(msgspec.Struct, frozen=True):
     """What a publisher sees of the network now.
 
     ``slots`` are how many units each volunteer runs at once, ``publishers`` how many others have
@@ -43,7 +43,7 @@ class Network(msgspec.Struct, frozen=True):
     told: bool
 
     @classmethod
-    def of(cls, node: Node, model_class: str, meter: MeterConfig) -> Network:
+    def of(cls, node: Node, model_class: str, meter: MeterConfig) -> NetworkCapacity:
         """As the running ``node`` sees it."""
         records = node.membership.records
         others = {job.manifest.publisher for job in node.jobs.values() if not job.own}
@@ -58,7 +58,7 @@ class Network(msgspec.Struct, frozen=True):
         )
 
 
-def estimate(manifest: Manifest, first: Execution, network: Network) -> dict[str, Any]:
+def estimate(manifest: Manifest, first: Execution, network: NetworkCapacity) -> dict[str, Any]:
     """What the job would take, if every unit is like the ``first``, which has run here.
 
     ``executions`` by volunteers, ``replicas`` of them a unit, with ``cpu_hours`` in all;
@@ -104,7 +104,7 @@ def _moved(manifest: Manifest, output: int, executions: int, volunteers: int) ->
     return share * manifest.total_bytes + max(1, volunteers) * manifest.model_bytes + outputs + kept
 
 
-def _reasons(manifest: Manifest, network: Network, short: bool) -> dict[str, str]:
+def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[str, str]:
     volunteers, slots = len(network.slots), sum(network.slots)
     who = "as the owner of this machine says" if network.told else "a guess"
     known = ""

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from p2pfleet.adapters.inputs import Array, arrays_from_bundle, bundle_from_arrays
-from p2pfleet.adapters.sandbox.inside.model import Fault, Model, Spec
+from p2pfleet.adapters.sandbox.inside.model import Model, ModelError, Spec
 from p2pfleet.core.model.job import MAX_BLOB_BYTES
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, TensorSpec
 
 
-class OwnModel:
+class LocalModel:
     """What the ONNX file ``data`` takes and gives (``signature``).
 
     Raises :class:`ExecutionFault` if volunteers would refuse it, with the rule that it breaks.
@@ -22,7 +22,7 @@ class OwnModel:
     def __init__(self, data: bytes) -> None:
         try:
             self._model = Model(lambda: data)
-        except Fault as fault:
+        except ModelError as fault:
             raise ExecutionFault(fault.kind, fault.reason) from None
         self.signature = ModelSignature(_specs(self._model.inputs), _specs(self._model.outputs))
 
@@ -35,7 +35,7 @@ class OwnModel:
         bundle = bundle_from_arrays(arrays, self.signature)
         try:
             result = self._model.run(memoryview(bundle), MAX_BLOB_BYTES)
-        except Fault as fault:
+        except ModelError as fault:
             raise ExecutionFault(fault.kind, fault.reason) from None
         outputs = bytearray(result.size)
         result.write(memoryview(outputs))

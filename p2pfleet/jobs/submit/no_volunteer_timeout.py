@@ -21,7 +21,7 @@ def done_units(job: Mapping[str, Any]) -> int:
     return int(job["settled"]) + int(job["failed"])
 
 
-class Company:
+class NoVolunteerTimeout:
     """Notices that nobody comes. ``patience_s``: how long no volunteer at all may be there;
     ``None``: for ever."""
 

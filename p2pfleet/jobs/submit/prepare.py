@@ -66,7 +66,7 @@ from p2pfleet.jobs.submit.trial import (
 )
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import Execution, ModelSignature, Sandbox, SandboxJob
-from p2pfleet.runtime.crypto.private_jobs import JobLock, sealed_length
+from p2pfleet.runtime.crypto.private_jobs import JobCipher, sealed_length
 from p2pfleet.runtime.executor.unit_keys import SecretOf
 
 __all__ = ["Draft", "Pin", "SubmitRequest", "prepare", "read_signature"]
@@ -159,7 +159,7 @@ async def prepare(
     early = _early_warnings(shortage(stop) if snapshot is None else "", request.strict)
     model, child = await _load(request.model, limits, sandbox)
     salt, keep = secrets.token_bytes(16), partial(_keep, packs, pin=pin)
-    lock = JobLock(secret_of(salt), salt) if request.private else None
+    lock = JobCipher(secret_of(salt), salt) if request.private else None
     bench = Bench(child, partial(sandbox.load, model, limits))
     sizes: tuple[str, ...] = ()
     try:
@@ -315,7 +315,7 @@ def _pack_inputs(
     signature: ModelSignature,
     packs: Packs,
     pin: Pin,
-    lock: JobLock | None,
+    lock: JobCipher | None,
     marks: Fingerprint,
 ) -> tuple[UnitTable, list[str], bytes]:
     """The table, the names of the units, and the input of the first, which is readable here.

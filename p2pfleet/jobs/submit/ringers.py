@@ -24,7 +24,7 @@ from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.jobs.submit.packing import read_input
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
-from p2pfleet.runtime.crypto.private_jobs import JobLock
+from p2pfleet.runtime.crypto.private_jobs import JobCipher
 
 PATIENCE_MS = 30_000
 """So much sandbox time the ringers take at most that nobody asked for by number."""
@@ -97,7 +97,7 @@ async def compute(
     count: int,
     patience_ms: int | None,
     keep: Callable[[bytes], Cid],
-    lock: JobLock | None = None,
+    lock: JobCipher | None = None,
 ) -> Ringers:
     """Draw ``count`` units of ``table``, run them, and ``keep`` what they gave.
 

@@ -27,12 +27,12 @@ from p2pfleet.ports.sandbox import (
     SandboxJob,
     SandboxReport,
 )
-from p2pfleet.runtime.crypto.private_jobs import JobLock
+from p2pfleet.runtime.crypto.private_jobs import JobCipher
 
 LONG_TRIAL_S = 10
 
 
-class Findings(msgspec.Struct, frozen=True):
+class TrialReport(msgspec.Struct, frozen=True):
     """``warnings``: why volunteers may not agree; ``notes``: what was not tested or took long."""
 
     warnings: tuple[str, ...] = ()
@@ -118,7 +118,7 @@ def cannot_run(name: str, fault: ExecutionFault) -> P2pfleetError:
     )
 
 
-def findings(first: FirstUnit, *, floats_exact: bool, strict: bool) -> Findings:
+def findings(first: FirstUnit, *, floats_exact: bool, strict: bool) -> TrialReport:
     """What comes of running the first unit again.
 
     ``floats_exact``: floating outputs are compared byte for byte. Raises :class:`P2pfleetError` for
@@ -146,7 +146,7 @@ def findings(first: FirstUnit, *, floats_exact: bool, strict: bool) -> Findings:
             f"once takes {found.first.cpu_ms / 1000:.1f} s of processor time"
         )
     warnings = _instability(first, floats_exact, strict)
-    return Findings(warnings, tuple(notes))
+    return TrialReport(warnings, tuple(notes))
 
 
 def _instability(first: FirstUnit, floats_exact: bool, strict: bool) -> tuple[str, ...]:
@@ -187,8 +187,8 @@ async def ringers_of(
     names: list[str],
     found: Conditioning,
     keep: Callable[[bytes], Cid],
-    lock: JobLock | None,
-) -> tuple[Ringers, Findings]:
+    lock: JobCipher | None,
+) -> tuple[Ringers, TrialReport]:
     """The ringers of the job, and what came of running them.
 
     Raises :class:`P2pfleetError` if no child can be had, a pack cannot be read back, or for
@@ -196,14 +196,14 @@ async def ringers_of(
     """
     asked = request.ringers
     if asked == 0 or (asked is None and request.confidence is None):
-        return Ringers(), Findings()
+        return Ringers(), TrialReport()
     if found.verdict == "not deterministic":
-        return Ringers(), Findings(notes=("no ringers: the answers are not the same twice",))
+        return Ringers(), TrialReport(notes=("no ringers: the answers are not the same twice",))
     count = how_many(len(table.units), asked, found.first.wall_ms)
     if not count:
         took = found.first.wall_ms / 1000
         note = f"no ringers: a unit takes {took:.0f} s here (--ringers N asks for N all the same)"
-        return Ringers(), Findings(notes=(note,))
+        return Ringers(), TrialReport(notes=(note,))
     started = trio.current_time()
     try:
         patience_ms = PATIENCE_MS if asked is None else None
@@ -229,4 +229,4 @@ async def ringers_of(
         notes.append(f"computing {len(ringers.ringers)} ringers here took {seconds:.0f} s")
     if not ringers.ringers:
         notes.append("no ringers: none of the units that were drawn can be run here")
-    return ringers, Findings(warnings, tuple(notes))
+    return ringers, TrialReport(warnings, tuple(notes))

@@ -39,7 +39,7 @@ _PURPOSES: Final = {
 Purpose = Literal["input", "output"]
 
 
-class UnitLock:
+class UnitCipher:
     """What the key of one unit opens. ``salt`` is that of the job's manifest."""
 
     def __init__(self, key: bytes, salt: bytes, unit: int) -> None:
@@ -65,7 +65,7 @@ class UnitLock:
         return _open(self._key(purpose), self._place, sealed)
 
 
-class JobLock:
+class JobCipher:
     """The keys of all units of one job, for its publisher."""
 
     def __init__(self, secret: bytes, salt: bytes) -> None:
@@ -73,10 +73,10 @@ class JobLock:
         self._secret = secret
         self._salt = salt
 
-    def unit(self, number: int) -> UnitLock:
+    def unit(self, number: int) -> UnitCipher:
         """The lock of one unit."""
         key = hmac.digest(self._secret, _UNIT + number.to_bytes(8, "big"), "sha256")
-        return UnitLock(key, self._salt, number)
+        return UnitCipher(key, self._salt, number)
 
     def boxed(self, units: Sequence[int], recipient: bytes) -> bytes:
         """The keys of ``units``, one after the other, in a box that only the owner of the X25519

@@ -26,7 +26,7 @@ Start = Callable[[JobId, Callable[[], Awaitable[None]], Callable[[str], Sequence
 """Runs something for a job, until that is shut; with what to tell if it fails unforeseen."""
 
 
-class Gatherer(Generic[T]):
+class Batcher(Generic[T]):
     """Hands what is added to ``work``, up to ``at_once`` at a time, in order; for each job and key
     one such call is under way at a time. ``lost`` makes the event for what an unforeseen failure
     leaves undone."""

@@ -52,7 +52,7 @@ from p2pfleet.core.model.ids import (
 from p2pfleet.core.model.job import BlobRef, PrivateTable, UnitTable
 from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.commitment import SEED_BYTES
-from p2pfleet.core.state.volunteer.fair_share import Turns
+from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
 from p2pfleet.core.wire.tables import decode_table
@@ -60,15 +60,15 @@ from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
 from p2pfleet.ports.sandbox import Sandbox
 from p2pfleet.runtime.crypto.private_jobs import KeyBox
 from p2pfleet.runtime.disk import DiskWatch
-from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, Gatherer, fetch_together
+from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, Batcher, fetch_together
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs, packs_known
-from p2pfleet.runtime.executor.output_writer import Keeper, Submit, keep_together
+from p2pfleet.runtime.executor.output_writer import OutputWriter, Submit, keep_together
 from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs, unchecked
-from p2pfleet.runtime.executor.pipeline import GONE, Lane, Tools, Twist
-from p2pfleet.runtime.executor.storage_challenges import UNASKED, Samples
-from p2pfleet.runtime.executor.unit_keys import Locks, SecretOf, may_read, own_lock
-from p2pfleet.runtime.executor.worker_pool import Children
+from p2pfleet.runtime.executor.pipeline import GONE, JobPipeline, PipelineContext, Twist
+from p2pfleet.runtime.executor.storage_challenges import UNASKED, StorageChallenges
+from p2pfleet.runtime.executor.unit_keys import SecretOf, UnitCiphers, may_read, own_lock
+from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from p2pfleet.runtime.power.metering import Metering
 
 log = logging.getLogger(__name__)
@@ -93,7 +93,7 @@ Order = (
 ManifestOf = Callable[[JobId], Manifest | None]
 
 
-class Workshop:
+class Executor:
     """Runs units of all jobs in at most ``slots`` children at once, and besides them, one at a time
     and without a slot, units of jobs that ``me`` published.
 
@@ -123,7 +123,7 @@ class Workshop:
         slow_s: float = 0.0,
         disk: DiskWatch | None = None,
         metering: Metering | None = None,
-        turns: Turns | None = None,
+        turns: FairShare | None = None,
         is_quantised: Callable[[bytes], bool] | None = None,
     ) -> None:
         self._me = me
@@ -134,29 +134,31 @@ class Workshop:
         self._secret_of = secret_of
         self.key_box = KeyBox()
         self._governor = Governor(cpu_percent)
-        self._children = Children(sandbox, slots, self._governor, turns)
+        self._children = WorkerPool(sandbox, slots, self._governor, turns)
         # The owner's limits are on work for others; an own job would never settle under a pause.
         self._own_governor = Governor()
-        self._own_children = Children(own, 1, self._own_governor)
+        self._own_children = WorkerPool(own, 1, self._own_governor)
         self._kept = Outputs(packs, bulk, me, network, is_quantised)
-        self._samples = Samples(packs, bulk)
+        self._samples = StorageChallenges(packs, bulk)
         self._fetches = trio.CapacityLimiter(FETCHES_AT_ONCE)
-        self._fetches_small = Gatherer(self._start, self._fetch_together, not_fetched)
-        self._fetches_middling = Gatherer(
+        self._fetches_small = Batcher(self._start, self._fetch_together, not_fetched)
+        self._fetches_middling = Batcher(
             self._start, self._fetch_together, not_fetched, MIDDLING_AT_ONCE
         )
-        self._checks: Gatherer[CheckCommitments] = Gatherer(
+        self._checks: Batcher[CheckCommitments] = Batcher(
             self._start, self._check, lambda each, why: unchecked(each)
         )
-        self._lanes: dict[JobId, Lane] = {}
+        self._pipelines: dict[JobId, JobPipeline] = {}
         self._scopes: dict[JobId, list[trio.CancelScope]] = {}
         self._leaving: set[JobId] = set()
         self.refused: dict[JobId, str] = {}
         """Why a job's blobs cannot be kept here for now: the disk quota, above all."""
         self._nursery: trio.Nursery | None = None
         self._disk = disk or DiskWatch()
-        self._keeper = Keeper(packs, self._lanes.keys(), submit, carry_out, self._unpin, self._disk)
-        self._tools = Tools(
+        self._keeper = OutputWriter(
+            packs, self._pipelines.keys(), submit, carry_out, self._unpin, self._disk
+        )
+        self._tools = PipelineContext(
             start=self._start,
             submit=submit,
             packs=packs,
@@ -189,7 +191,7 @@ class Workshop:
     @property
     def unwritten(self) -> int:
         """Units that were run, whose outputs wait for others to be written with."""
-        return sum(lane.unwritten for lane in self._lanes.values())
+        return sum(pipeline.unwritten for pipeline in self._pipelines.values())
 
     def set_share(self, percent: int) -> None:
         """Let children compute ``percent`` (1 to 100) of the time from now on."""
@@ -207,8 +209,8 @@ class Workshop:
         assert self._nursery is not None
         match effect:
             case Execute():
-                if effect.job in self._lanes:
-                    self._lanes[effect.job].add(effect.unit, effect.sources)
+                if effect.job in self._pipelines:
+                    self._pipelines[effect.job].add(effect.unit, effect.sources)
             case CheckCommitments():
                 self._checks.add(effect.job, effect)
             case Fetch():
@@ -220,8 +222,8 @@ class Workshop:
                     lambda why: [JobUnavailable(job, why, final=True)],
                 )
             case Withdraw(job=job):
-                if job in self._lanes:
-                    self._lanes[job].withdraw(effect.units, effect.kill)
+                if job in self._pipelines:
+                    self._pipelines[job].withdraw(effect.units, effect.kill)
             case ShutJob(job=job, keep=keep):
                 self._shut(job, keep)
                 if keep and effect.unpin:
@@ -329,8 +331,8 @@ class Workshop:
             )
         locks = None
         if isinstance(units, PrivateTable):
-            locks = await self._locks(effect.job, manifest) if own else Locks(manifest, None)
-        self._lanes[effect.job] = Lane(effect.job, manifest, inputs, locks, tools)
+            locks = await self._locks(effect.job, manifest) if own else UnitCiphers(manifest, None)
+        self._pipelines[effect.job] = JobPipeline(effect.job, manifest, inputs, locks, tools)
         packs = await trio.to_thread.run_sync(packs_known, effect.job, manifest, units)
         await self._submit(packs)
         await self._submit(JobOpened(effect.job))
@@ -429,38 +431,38 @@ class Workshop:
                 verdict = await self._kept.compare(effect, manifest.comparison, lock, model)
         await self._submit(compared(effect, verdict))
 
-    async def _locks(self, job: JobId, manifest: Manifest) -> Locks | None:
+    async def _locks(self, job: JobId, manifest: Manifest) -> UnitCiphers | None:
         """The locks of a job, ``None`` if it is not private."""
-        lane = self._lanes.get(job)
-        if lane is not None:
-            return lane.locks
+        pipeline = self._pipelines.get(job)
+        if pipeline is not None:
+            return pipeline.locks
         if manifest.publisher != self._me:
             return None
         own = await trio.to_thread.run_sync(own_lock, self._packs, manifest, self._secret_of)
-        return None if own is None else Locks(manifest, own)
+        return None if own is None else UnitCiphers(manifest, own)
 
     async def _manifest(self, job: JobId) -> Manifest | None:
-        lane = self._lanes.get(job)
-        if lane is not None:
-            return lane.manifest
+        pipeline = self._pipelines.get(job)
+        if pipeline is not None:
+            return pipeline.manifest
         return await trio.to_thread.run_sync(self._manifest_of, job)
 
     # ---- units -------------------------------------------------------------------------------
 
     async def _unlock(self, effect: Unlock) -> None:
         """Let units go on whose keys have come."""
-        lane = self._lanes.get(effect.job)
-        if lane is None or lane.locks is None:
+        pipeline = self._pipelines.get(effect.job)
+        if pipeline is None or pipeline.locks is None:
             return
         try:
             keys = self.key_box.keys(effect.box, len(effect.units))
         except Malformed as error:
-            lane.withdraw(effect.units, kill=True)
+            pipeline.withdraw(effect.units, kill=True)
             for unit in effect.units:
                 await self._submit(UnitUnavailable(effect.job, unit, f"no key: {error}"))
             return
         for unit, key in zip(effect.units, keys, strict=True):
-            lane.unlock(unit, key)
+            pipeline.unlock(unit, key)
 
     def _shut(self, job: JobId, keep: bool) -> None:
         scopes = self._scopes.pop(job, [])
@@ -468,8 +470,8 @@ class Workshop:
             scope.cancel()
         for gatherer in (self._fetches_small, self._fetches_middling, self._checks):
             gatherer.forget(job)
-        if job in self._lanes:
-            self._lanes.pop(job).shut()
+        if job in self._pipelines:
+            self._pipelines.pop(job).shut()
         self.refused.pop(job, None)
         for children in (self._children, self._own_children):
             children.end(job)

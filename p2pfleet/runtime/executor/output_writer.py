@@ -45,7 +45,7 @@ class Finished(NamedTuple):
     wall_ms: int
 
 
-class Keeper:
+class OutputWriter:
     """Keeps the outputs of ``jobs`` in work, in the order in which they are handed in.
 
     ``carry_out`` is ``submit`` that waits until the core has taken the event in. ``unpin`` lets go

@@ -25,7 +25,7 @@ from p2pfleet.core.model.job import Exact
 from p2pfleet.core.rules.commitment import SEED_BYTES, commitment
 from p2pfleet.core.wire.messages import RevealItem
 from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
-from p2pfleet.runtime.crypto.private_jobs import UnitLock
+from p2pfleet.runtime.crypto.private_jobs import UnitCipher
 from p2pfleet.runtime.executor.batcher import MemoryBlob
 from p2pfleet.runtime.executor.comparison import verdict
 
@@ -125,7 +125,7 @@ class Outputs:
         self,
         effect: Compare,
         comparison: Exact | Tolerance,
-        lock: UnitLock | None = None,
+        lock: UnitCipher | None = None,
         model: Cid | None = None,
     ) -> str:
         """Fetch the candidate, and what ``verdict`` says of it; or that it could not be had.
@@ -156,7 +156,7 @@ class Outputs:
         candidate: MemoryBlob,
         own: Digest,
         comparison: Exact | Tolerance,
-        lock: UnitLock | None,
+        lock: UnitCipher | None,
         model: Cid | None,
     ) -> str:
         mine = self._packs.read(cid_from_sha256(own))

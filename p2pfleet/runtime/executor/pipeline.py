@@ -1,4 +1,4 @@
-"""The way of one job's units through the workshop: to their inputs, to a child, to the disk.
+"""The way of one job's units through the executor: to their inputs, to a child, to the disk.
 
     wanted -> fetched -> (locked: no key yet) -> ready -> in a call of a child -> done -> kept
 
@@ -27,9 +27,9 @@ from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.runtime.executor.batcher import Start
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs
-from p2pfleet.runtime.executor.output_writer import Finished, Keeper, Submit
-from p2pfleet.runtime.executor.unit_keys import Locks, sealed_within
-from p2pfleet.runtime.executor.worker_pool import Children
+from p2pfleet.runtime.executor.output_writer import Finished, OutputWriter, Submit
+from p2pfleet.runtime.executor.unit_keys import UnitCiphers, sealed_within
+from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from p2pfleet.runtime.power.metering import Metering
 
 log = logging.getLogger(__name__)
@@ -48,15 +48,15 @@ Twist = Callable[[bytes], bytes]
 
 
 @dataclass(frozen=True)
-class Tools:
-    """What the lanes of a workshop share. ``twist`` and ``slow_s`` are for testnets."""
+class PipelineContext:
+    """What the lanes of a executor share. ``twist`` and ``slow_s`` are for testnets."""
 
     start: Start
     submit: Submit
     packs: Packs
-    children: Children
+    children: WorkerPool
     governor: Governor
-    keeper: Keeper
+    keeper: OutputWriter
     metering: Metering | None
     twist: Twist | None
     slow_s: float
@@ -74,11 +74,16 @@ class _Step:
         self.executing = False
 
 
-class Lane:
+class JobPipeline:
     """Answers each unit that is added with one event, unless it is withdrawn or the lane shut."""
 
     def __init__(
-        self, job: JobId, manifest: Manifest, inputs: Inputs, locks: Locks | None, tools: Tools
+        self,
+        job: JobId,
+        manifest: Manifest,
+        inputs: Inputs,
+        locks: UnitCiphers | None,
+        tools: PipelineContext,
     ) -> None:
         self.manifest = manifest
         self.locks = locks

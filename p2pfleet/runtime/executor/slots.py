@@ -9,7 +9,7 @@ from typing import Final
 import trio
 
 from p2pfleet.core.model.ids import JobId, PeerId
-from p2pfleet.core.state.volunteer.fair_share import Run, Turns
+from p2pfleet.core.state.volunteer.fair_share import FairShare, Run
 
 NOBODY: Final = PeerId(b"")
 
@@ -42,7 +42,7 @@ class Slots:
     """``turns`` decides whose unit is next; units of one publisher come in their order. ``warm``
     tells the jobs whose model is loaded in a child that has nothing to do."""
 
-    def __init__(self, count: int, turns: Turns, warm: Callable[[], Collection[JobId]]) -> None:
+    def __init__(self, count: int, turns: FairShare, warm: Callable[[], Collection[JobId]]) -> None:
         self.turns = turns
         self._warm = warm
         self._free = count

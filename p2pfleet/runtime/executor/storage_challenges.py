@@ -37,7 +37,7 @@ class _Sample(MemoryBlob):
         return True
 
 
-class Samples:
+class StorageChallenges:
     """Asks for pieces, a few at a time."""
 
     def __init__(self, packs: Packs, bulk: Bulk) -> None:

@@ -1,4 +1,4 @@
-"""Keys of private jobs' units in the workshop, for as long as a unit is under way.
+"""Keys of private jobs' units in the executor, for as long as a unit is under way.
 
 Of its own jobs a node makes them; of others it waits until their publisher has sent them. They are
 in memory only.
@@ -15,32 +15,32 @@ from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import PRIVATE_START, decode_table
 from p2pfleet.ports.bulk import BlobReader, Packs
 from p2pfleet.ports.sandbox import ExecutionFault
-from p2pfleet.runtime.crypto.private_jobs import JobLock, UnitLock
+from p2pfleet.runtime.crypto.private_jobs import JobCipher, UnitCipher
 
 SecretOf = Callable[[bytes], bytes]
 """Makes the secret of a node's own private job from the salt in its manifest."""
 
 
-class Locks:
+class UnitCiphers:
     """Those of one job; ``own`` is there at its publisher.
 
     Where answers are compared within a tolerance, keys are kept until the job is shut: who ran a
     unit has to read the others' answers to it.
     """
 
-    def __init__(self, manifest: Manifest, own: JobLock | None) -> None:
+    def __init__(self, manifest: Manifest, own: JobCipher | None) -> None:
         self._salt = manifest.salt
         self._keeps = isinstance(manifest.comparison, Tolerance)
         self._own = own
-        self._here: dict[int, UnitLock] = {}
+        self._here: dict[int, UnitCipher] = {}
 
-    def here(self, unit: int) -> UnitLock | None:
+    def here(self, unit: int) -> UnitCipher | None:
         """The lock of a unit, if its key is here."""
         return self._here.get(unit) if self._own is None else self._own.unit(unit)
 
     def put(self, unit: int, key: bytes) -> None:
         """The key of a unit has come."""
-        self._here[unit] = UnitLock(key, self._salt, unit)
+        self._here[unit] = UnitCipher(key, self._salt, unit)
 
     def drop(self, unit: int) -> None:
         """Nobody runs the unit here any more."""
@@ -53,7 +53,7 @@ def may_read(table: UnitTable, peer: PeerId) -> bool:
     return not isinstance(table, PrivateTable) or not table.chosen or peer in table.chosen
 
 
-def own_lock(packs: BlobReader, manifest: Manifest, secret_of: SecretOf) -> JobLock | None:
+def own_lock(packs: BlobReader, manifest: Manifest, secret_of: SecretOf) -> JobCipher | None:
     """The lock of a job of this node's own; ``None`` if it is not private by the first bytes of its
     table, or that is not here. Blocks."""
     located = packs.locate(manifest.table)
@@ -63,7 +63,7 @@ def own_lock(packs: BlobReader, manifest: Manifest, secret_of: SecretOf) -> JobL
     with path.open("rb") as file:
         file.seek(offset)
         private = file.read(len(PRIVATE_START)) == PRIVATE_START
-    return JobLock(secret_of(manifest.salt), manifest.salt) if private else None
+    return JobCipher(secret_of(manifest.salt), manifest.salt) if private else None
 
 
 def delegate_of(packs: Packs, manifest: Manifest) -> PeerId | None:
@@ -73,7 +73,7 @@ def delegate_of(packs: Packs, manifest: Manifest) -> PeerId | None:
     return table.delegate if isinstance(table, PrivateTable) else None
 
 
-def sealed_within(lock: UnitLock, output: bytes, manifest: Manifest) -> bytes:
+def sealed_within(lock: UnitCipher, output: bytes, manifest: Manifest) -> bytes:
     """A unit's output, encrypted. Raises :class:`ExecutionFault` if that is more than the job
     allows."""
     sealed = lock.seal("output", output)

@@ -27,7 +27,7 @@ from p2pfleet.core.wire.tensors import ITEM_BYTES, Tensor, decode_bundle, digest
 from p2pfleet.ports.bulk import BlobNotFound, Packs
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
 from p2pfleet.ports.store import Store
-from p2pfleet.runtime.crypto.private_jobs import JobLock, UnitLock
+from p2pfleet.runtime.crypto.private_jobs import JobCipher, UnitCipher
 from p2pfleet.runtime.executor.executor import checked_table
 from p2pfleet.runtime.executor.inputs import Inputs
 from p2pfleet.runtime.executor.unit_keys import SecretOf
@@ -179,7 +179,7 @@ async def _blobs(
     packs: Packs,
     fetch: FetchBlob,
     secret_of: SecretOf | None,
-) -> tuple[bytes, bytes, UnitLock | None]:
+) -> tuple[bytes, bytes, UnitCipher | None]:
     """The model, the unit's input bundle, and the lock of a private job's unit."""
     table = BlobRef(manifest.table, 0, manifest.table_bytes, cid_sha256(manifest.table))
     model = BlobRef(manifest.model, 0, manifest.model_bytes, cid_sha256(manifest.model))
@@ -197,7 +197,7 @@ async def _blobs(
                     "A volunteer gets a unit's key for as long as it has a claim on the unit.",
                     ExitCode.USAGE,
                 )
-            lock = JobLock(secret_of(manifest.salt), manifest.salt).unit(number)
+            lock = JobCipher(secret_of(manifest.salt), manifest.salt).unit(number)
         what = "model"
         await fetch(model)
         data = await trio.to_thread.run_sync(packs.read, manifest.model)

@@ -14,21 +14,21 @@ import trio
 
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.model.job import Limits
-from p2pfleet.core.state.volunteer.fair_share import Turns
+from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox, SandboxJob
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.slots import NOBODY, Slots
 
 
-class Children:
+class WorkerPool:
     """Lends children to units, publishers in ``turns``; ends those that nobody will want again."""
 
     def __init__(
-        self, sandbox: Sandbox, slots: int, governor: Governor, turns: Turns | None = None
+        self, sandbox: Sandbox, slots: int, governor: Governor, turns: FairShare | None = None
     ) -> None:
         self._sandbox = sandbox
         self._governor = governor
-        self._slots = Slots(max(1, slots), turns or Turns(), self._warm)
+        self._slots = Slots(max(1, slots), turns or FairShare(), self._warm)
         self.slots = max(1, slots)
         self._idle: list[tuple[JobId, SandboxJob]] = []
         self._busy: dict[int, tuple[JobId, SandboxJob]] = {}

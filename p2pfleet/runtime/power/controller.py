@@ -47,7 +47,7 @@ from p2pfleet.core.rules.energy.week import first_trip, next_departure
 from p2pfleet.core.state.energy.metering import circumstances
 from p2pfleet.core.state.energy.policy import Energy
 from p2pfleet.ports.clock import Clock
-from p2pfleet.ports.telemetry import Listener, SourceState, StewardBook, Telemetry
+from p2pfleet.ports.telemetry import Listener, PolicyStateStore, SourceState, Telemetry
 from p2pfleet.runtime.clock import local_clock
 
 log = logging.getLogger(__name__)
@@ -68,8 +68,8 @@ class Turn(msgspec.Struct, frozen=True):
     code: Code
 
 
-class Hands(Protocol):
-    """What the steward moves itself: the workshop."""
+class Actuator(Protocol):
+    """What the controller moves itself: the executor."""
 
     def act(self, effect: SetPaused) -> None:
         """Freeze, thaw or end children, at once."""
@@ -97,7 +97,7 @@ class Reporting(Protocol):
         ...
 
 
-class Steward:
+class PowerController:
     """``tell`` takes a changed permission to the core; ``units`` counts what is under way.
 
     ``clock`` is the policy's: ``rate`` times as fast as real time where a recorded day is replayed,
@@ -110,10 +110,10 @@ class Steward:
         sources: Sequence[Telemetry],
         clock: Clock,
         *,
-        hands: Hands,
+        hands: Actuator,
         tell: Callable[[Event], Awaitable[None]],
         units: Callable[[], int],
-        book: StewardBook,
+        book: PolicyStateStore,
         departures: Sequence[Departure] = (),
         rate: float = 1.0,
         node_clock: Clock | None = None,
@@ -124,7 +124,7 @@ class Steward:
         self.decision = Decision("run", 100, Reason("free"), True)
         self.order = Order()
         self._sources = tuple(sources)
-        self._ears = [_Ear(self, heard) for _ in sources]
+        self._ears = [_SensorListener(self, heard) for _ in sources]
         self._recording = heard
         self._clock = clock
         self._node_clock = node_clock or clock
@@ -176,7 +176,7 @@ class Steward:
 
     # ---- in ----------------------------------------------------------------------------------
 
-    def others_tell(self, ear: _Ear, source: Source) -> bool:
+    def others_tell(self, ear: _SensorListener, source: Source) -> bool:
         """Whether anybody but the source behind ``ear`` tells of the car, or of the house."""
         return any(other.of(source) for other in self._ears if other is not ear)
 
@@ -289,12 +289,12 @@ class Steward:
             self._saved = kept
 
 
-class _Ear:
+class _SensorListener:
     """What one source says goes through one of these. ``known`` is its last word on each sensor of
     which it knows something."""
 
-    def __init__(self, steward: Steward, heard: Listener | None) -> None:
-        self._steward = steward
+    def __init__(self, controller: PowerController, heard: Listener | None) -> None:
+        self._controller = controller
         self._heard = heard
         self.known: dict[str, float | bool] = {}
         self.told = Tariff()
@@ -306,27 +306,27 @@ class _Ear:
             self.known.pop(name, None)
         else:
             self.known[name] = value
-        steward = self._steward
-        before, now = steward.sensors, steward.now()
-        steward.sensors = (hear if fresh else recall)(before, name, value, now)
-        if steward.sensors is not before:
-            steward.stir()
+        controller = self._controller
+        before, now = controller.sensors, controller.now()
+        controller.sensors = (hear if fresh else recall)(before, name, value, now)
+        if controller.sensors is not before:
+            controller.stir()
         if self._heard is not None:
             self._heard.say(name, value, fresh=fresh)
 
     def alive(self, source: Source) -> None:
         """A sign of life. It holds for what this source said: where another one tells of the same
         car or house, that one may be lost, and what it had said has to grow stale."""
-        if self._steward.others_tell(self, source):
+        if self._controller.others_tell(self, source):
             for name, value in self.of(source).items():
                 self.say(name, value)
             return
-        steward, now = self._steward, self._steward.now()
+        controller, now = self._controller, self._controller.now()
         if source == "car":
-            steward.sensors = msgspec.structs.replace(steward.sensors, car_alive_at=now)
+            controller.sensors = msgspec.structs.replace(controller.sensors, car_alive_at=now)
         elif source == "house":
-            steward.sensors = msgspec.structs.replace(steward.sensors, house_alive_at=now)
-        steward.stir()
+            controller.sensors = msgspec.structs.replace(controller.sensors, house_alive_at=now)
+        controller.stir()
         if self._heard is not None:
             self._heard.alive(source)
 
@@ -337,19 +337,19 @@ class _Ear:
     def tariff(self, tariff: Tariff) -> None:
         """Prices to come."""
         self.told = tariff
-        self._steward.stir()
+        self._controller.stir()
         if self._heard is not None:
             self._heard.tariff(tariff)
 
     def plan(self, plan: Plan | None) -> None:
         """The next trip."""
         self.plan_told = plan
-        self._steward.stir()
+        self._controller.stir()
         if self._heard is not None:
             self._heard.plan(plan)
 
 
-async def _listen(source: Telemetry, ear: _Ear) -> None:
+async def _listen(source: Telemetry, ear: _SensorListener) -> None:
     """A source that fails falls silent, and what it had said grows stale: the node pauses until the
     source, begun anew, speaks again."""
     while True:

@@ -5,6 +5,6 @@ and no library. testnet/README.md says how it is built and why.
 """
 
 from p2pfleet.testnet.netns.internet import Host, Internet, Router, Traffic, obstacle, sweep
-from p2pfleet.testnet.netns.link_conditions import CLEAR, Weather
+from p2pfleet.testnet.netns.link_conditions import CLEAR, LinkConditions
 
-__all__ = ["CLEAR", "Host", "Internet", "Router", "Traffic", "Weather", "obstacle", "sweep"]
+__all__ = ["CLEAR", "Host", "Internet", "LinkConditions", "Router", "Traffic", "obstacle", "sweep"]

@@ -29,19 +29,19 @@ import msgspec
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.testnet.netns import enter, kernel
 from p2pfleet.testnet.netns.cleanup import end_orphans, mark_of
-from p2pfleet.testnet.netns.link_conditions import CLEAR, Weather
+from p2pfleet.testnet.netns.link_conditions import CLEAR, LinkConditions
 from p2pfleet.testnet.netns.requests import (
     AddHost,
     AddRouter,
     Built,
-    ChangeWeather,
     Count,
     Cut,
     ForwardPort,
     Heal,
     Renumber,
+    SetLinkConditions,
 )
-from p2pfleet.testnet.netns.supervisor_process import ADVICE, GuardProcess
+from p2pfleet.testnet.netns.supervisor_process import ADVICE, SupervisorProcess
 from p2pfleet.testnet.netns.switch import PUBLIC
 
 ROUTERS_MAX = 250
@@ -119,7 +119,7 @@ class Host:
         internet: Internet,
         name: str,
         ip: str,
-        weather: Weather,
+        weather: LinkConditions,
         router: Router | None,
         built: Built,
     ) -> None:
@@ -165,9 +165,9 @@ class Host:
         finally:
             os.close(descriptor)
 
-    def change(self, weather: Weather) -> None:
+    def change(self, weather: LinkConditions) -> None:
         """From now on, this weather on this host's link."""
-        self._internet.guard.order(ChangeWeather(self.port, weather))
+        self._internet.guard.order(SetLinkConditions(self.port, weather))
         self.weather = weather
 
     def renumber(self) -> str:
@@ -192,7 +192,7 @@ class Internet:
     """
 
     def __init__(self, seed: int = 0, public: str = PUBLIC_NETWORK) -> None:
-        self.guard = GuardProcess(seed)
+        self.guard = SupervisorProcess(seed)
         self._public = ipaddress.IPv4Network(public)
         self._used: dict[int, int] = {}
         self.hosts: dict[str, Host] = {}
@@ -229,7 +229,7 @@ class Internet:
     def host(
         self,
         name: str,
-        weather: Weather = CLEAR,
+        weather: LinkConditions = CLEAR,
         *,
         behind: Router | None = None,
         lan: str = "",
@@ -260,7 +260,7 @@ class Internet:
             behind.hosts.append(host)
         return host
 
-    def router(self, name: str, nat: Nat = "cone", weather: Weather = CLEAR) -> Router:
+    def router(self, name: str, nat: Nat = "cone", weather: LinkConditions = CLEAR) -> Router:
         """A new router with a public address; ``weather`` is that of its link to the public."""
         self._unused(name)
         segment = len(self.routers) + 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from p2pfleet.testnet.netns.link_conditions import MTU_FOUL, Weather
+from p2pfleet.testnet.netns.link_conditions import MTU_FOUL, LinkConditions
 
 QUEUE_S = 0.25
 QUEUE_MIN_BYTES = 16 * MTU_FOUL
@@ -19,7 +19,7 @@ class Line:
     than ``FLYING_MAX_BYTES`` are on their way.
     """
 
-    def __init__(self, weather: Weather, luck: random.Random) -> None:
+    def __init__(self, weather: LinkConditions, luck: random.Random) -> None:
         self._luck = luck
         self._free_at = 0.0
         self._last_at = 0.0
@@ -28,7 +28,7 @@ class Line:
         self.overflowed = 0
         self.change(weather)
 
-    def change(self, weather: Weather) -> None:
+    def change(self, weather: LinkConditions) -> None:
         """From now on, this weather. What is under way stays under way."""
         self._latency_s = weather.latency_ms / 1000
         self._jitter_s = weather.jitter_ms / 1000

@@ -15,7 +15,7 @@ Loss = Annotated[float, Meta(ge=0, le=1)]
 Bandwidth = Annotated[float, Meta(ge=0, le=100_000)]
 
 
-class Weather(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class LinkConditions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The link between a host and the rest, for packets of either direction.
 
     A packet takes ``latency_ms`` and up to ``jitter_ms`` more, evenly spread, but never overtakes
@@ -39,4 +39,4 @@ class Weather(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return MTU_FOUL if self.loss or self.bandwidth_mbit else MTU_FAIR
 
 
-CLEAR = Weather()
+CLEAR = LinkConditions()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from p2pfleet.testnet.netns.link_conditions import Weather
+from p2pfleet.testnet.netns.link_conditions import LinkConditions
 
 MAX_BYTES = 128 * 1024
 
@@ -17,7 +17,7 @@ class AddHost(msgspec.Struct, frozen=True, tag=True):
     segment: int
     lan: str
     gateway: str
-    weather: Weather
+    weather: LinkConditions
 
 
 class AddRouter(msgspec.Struct, frozen=True, tag=True):
@@ -29,7 +29,7 @@ class AddRouter(msgspec.Struct, frozen=True, tag=True):
     inside_prefix: int
     segment: int
     nat: str
-    weather: Weather
+    weather: LinkConditions
 
 
 class ForwardPort(msgspec.Struct, frozen=True, tag=True):
@@ -41,9 +41,9 @@ class ForwardPort(msgspec.Struct, frozen=True, tag=True):
     address: str
 
 
-class ChangeWeather(msgspec.Struct, frozen=True, tag=True):
+class SetLinkConditions(msgspec.Struct, frozen=True, tag=True):
     port: int
-    weather: Weather
+    weather: LinkConditions
 
 
 class Renumber(msgspec.Struct, frozen=True, tag=True):
@@ -67,10 +67,10 @@ class Count(msgspec.Struct, frozen=True, tag=True):
     port: int
 
 
-Order = AddHost | AddRouter | ForwardPort | ChangeWeather | Renumber | Cut | Heal | Count
+Order = AddHost | AddRouter | ForwardPort | SetLinkConditions | Renumber | Cut | Heal | Count
 
 
-class Letter(msgspec.Struct, frozen=True):
+class Request(msgspec.Struct, frozen=True):
     """An order with its number, so that an answer that nobody waited for is known as such."""
 
     number: int

@@ -30,7 +30,6 @@ from p2pfleet.testnet.netns.requests import (
     AddRouter,
     Answer,
     Built,
-    ChangeWeather,
     Count,
     Counted,
     Cut,
@@ -38,10 +37,11 @@ from p2pfleet.testnet.netns.requests import (
     Failed,
     ForwardPort,
     Heal,
-    Letter,
     Order,
     Renumber,
     Reply,
+    Request,
+    SetLinkConditions,
 )
 from p2pfleet.testnet.netns.switch import Switch
 from p2pfleet.testnet.processes import name_process
@@ -70,7 +70,7 @@ class _Plug(msgspec.Struct, frozen=True):
             kernel.add_route(*_EVERYTHING, self.device, self.gateway)
 
 
-class Guard:
+class Supervisor:
     """Carries out orders from ``control``, and packets between whiles."""
 
     def __init__(self, control: socket.socket, seed: int) -> None:
@@ -82,7 +82,7 @@ class Guard:
         self._namespaces: list[int] = []
         self._poll = select.epoll()
         self._poll.register(control.fileno(), select.EPOLLIN)
-        self._decode: Callable[[bytes], Letter] = msgspec.json.Decoder(Letter).decode
+        self._decode: Callable[[bytes], Request] = msgspec.json.Decoder(Request).decode
 
     def serve(self) -> None:
         """Until the other end of ``control`` is closed."""
@@ -144,7 +144,7 @@ class Guard:
             case ForwardPort():
                 with kernel.inside(order.namespace):
                     nat.forward_port(_OUTSIDE, order.protocol, order.port, order.address)
-            case ChangeWeather():
+            case SetLinkConditions():
                 plug = self._plugs[order.port]
                 with kernel.inside(plug.namespace):
                     kernel.set_mtu(plug.device, order.weather.mtu)
@@ -229,7 +229,7 @@ def main(descriptor: str, seed: str) -> None:
     signal.signal(signal.SIGTERM, terminated)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     with socket.socket(fileno=int(descriptor)) as control:
-        guard = Guard(control, int(seed))
+        guard = Supervisor(control, int(seed))
         try:
             guard.serve()
         finally:

@@ -21,9 +21,9 @@ from p2pfleet.testnet.netns.requests import (
     Counted,
     Failed,
     Heal,
-    Letter,
     Order,
     Reply,
+    Request,
 )
 from p2pfleet.testnet.processes import ProcessName, name_process
 
@@ -32,7 +32,7 @@ ADVICE = "Run it as root on Linux (in a container: with --privileged)."
 _PATIENCE_S = 30.0
 
 
-class GuardProcess:
+class SupervisorProcess:
     """One guard. May be ordered about by several threads."""
 
     def __init__(self, seed: int) -> None:
@@ -120,7 +120,7 @@ class GuardProcess:
             raise P2pfleetError("the hosts are not up.", "Open the internet first.")
         self._number += 1
         try:
-            control.send(msgspec.json.encode(Letter(self._number, order)))
+            control.send(msgspec.json.encode(Request(self._number, order)))
             while data := control.recv(MAX_BYTES):
                 reply = msgspec.json.decode(data, type=Reply)
                 # An answer to an earlier one was not waited for, since a signal came in between.

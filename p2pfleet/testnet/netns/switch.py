@@ -14,7 +14,7 @@ import struct
 from collections.abc import Callable, Collection, Iterable
 
 from p2pfleet.testnet.netns.link import Line
-from p2pfleet.testnet.netns.link_conditions import CLEAR, Weather
+from p2pfleet.testnet.netns.link_conditions import CLEAR, LinkConditions
 
 PUBLIC = 0
 FLYING_MAX_BYTES = 256 * 2**20
@@ -33,7 +33,13 @@ class Port:
     """One host's plug: ``up`` is the line away from the host, ``down`` the one to it."""
 
     def __init__(
-        self, number: int, address: bytes, segment: int, lan: str, weather: Weather, seed: str
+        self,
+        number: int,
+        address: bytes,
+        segment: int,
+        lan: str,
+        weather: LinkConditions,
+        seed: str,
     ) -> None:
         self.number = number
         self.address = address
@@ -70,7 +76,7 @@ class Switch:
         *,
         lan: str = "",
         gateway: bool = False,
-        weather: Weather = CLEAR,
+        weather: LinkConditions = CLEAR,
     ) -> None:
         """A port with an IPv4 address of 4 bytes. ``gateway``: what nobody in the segment has as
         an address goes there."""
@@ -92,7 +98,7 @@ class Switch:
         port.address = address
         self._addresses[port.segment, address] = port
 
-    def change(self, number: int, weather: Weather) -> None:
+    def change(self, number: int, weather: LinkConditions) -> None:
         """From now on, this weather on the port's link."""
         port = self._ports[number]
         port.mtu = weather.mtu

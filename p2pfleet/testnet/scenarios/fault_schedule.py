@@ -14,7 +14,7 @@ from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.scenarios.condition import Condition
 from p2pfleet.testnet.scenarios.groups import OF_LINKS, OPPOSITES, PUBLISHER, Deed, Event, members
 from p2pfleet.testnet.scenarios.hosts import ScenarioHosts
-from p2pfleet.testnet.scenarios.partitions import Apart, StoredBooks
+from p2pfleet.testnet.scenarios.partitions import PartitionCheck, StoredUnitLedgers
 from p2pfleet.testnet.scenarios.scenario import NetworkScenario
 
 _SIGNALS = {
@@ -24,7 +24,7 @@ _SIGNALS = {
 
 
 @dataclass(frozen=True)
-class _Act:
+class _Action:
     """``do`` the event to these nodes; ``again``: it is the event itself, not its opposite."""
 
     event: Event
@@ -34,7 +34,7 @@ class _Act:
 
 
 @dataclass(frozen=True)
-class _Hope:
+class _PendingCheck:
     """By ``until_s``, these nodes have so many peers."""
 
     at_s: float
@@ -43,7 +43,7 @@ class _Hope:
     peers: int
 
 
-class Stage:
+class FaultSchedule:
     """The events of ``plan``, each in its time. ``publisher`` is the number of its node.
 
     Time is passed in: seconds since the job was published. What is drawn is drawn from the
@@ -66,13 +66,13 @@ class Stage:
         self._luck = random.Random(f"stage {plan.seed}")  # noqa: S311
         self._groups = {name: tuple(numbers) for name, numbers in members(plan.groups).items()}
         self._groups[PUBLISHER] = (publisher,)
-        self._due: list[tuple[float, int, _Act]] = []
+        self._due: list[tuple[float, int, _Action]] = []
         self._count = 0
-        self._hopes: list[_Hope] = []
+        self._hopes: list[_PendingCheck] = []
         self._first = len(plan.events)
         self._happened = 0
         self._job: JobId | None = None
-        self.apart: list[Apart] = []
+        self.apart: list[PartitionCheck] = []
         self.conditions: list[Condition] = []
         for event in plan.events:
             self._add(event.at_s, event)
@@ -117,20 +117,20 @@ class Stage:
     # ---- events --------------------------------------------------------------------------
 
     def _add(self, at_s: float, event: Event) -> None:
-        self._push(at_s, _Act(event, event.do, (), again=True))
+        self._push(at_s, _Action(event, event.do, (), again=True))
 
-    def _push(self, at_s: float, act: _Act) -> None:
+    def _push(self, at_s: float, act: _Action) -> None:
         self._count += 1
         heapq.heappush(self._due, (at_s, self._count, act))
 
-    def _happen(self, at_s: float, act: _Act, now_s: float) -> None:
+    def _happen(self, at_s: float, act: _Action, now_s: float) -> None:
         event = act.event
         numbers = act.numbers
         if act.again:
             numbers = self._picked(event)
             self._happened += at_s == event.at_s
             if event.for_s is not None:
-                opposite = _Act(event, OPPOSITES[event.do], numbers, again=False)
+                opposite = _Action(event, OPPOSITES[event.do], numbers, again=False)
                 self._push(at_s + event.for_s, opposite)
             if event.every_s is not None:
                 next_s = at_s + self._luck.uniform(*event.every_s)
@@ -152,7 +152,7 @@ class Stage:
             self._change_links(do, event, numbers)
             who = " | ".join("+".join(side) for side in event.sides) if do != "heal" else ""
         elif do == "expect-peers":
-            self._hopes.append(_Hope(now_s, now_s + event.within_s, numbers, event.peers))
+            self._hopes.append(_PendingCheck(now_s, now_s + event.within_s, numbers, event.peers))
             return
         elif do == "expect-certified":
             self.apart.append(self._ask_sides(event, now_s))
@@ -176,28 +176,28 @@ class Stage:
             for number in numbers:
                 everybody[number].change(event.weather)
 
-    def _ask_sides(self, event: Event, now_s: float) -> Apart:
+    def _ask_sides(self, event: Event, now_s: float) -> PartitionCheck:
         assert self._job is not None
         sides = {
             "+".join(side): [number for name in side for number in self._groups[name]]
             for side in event.sides
         }
         peers = {node.number: parse_peer(node.peer) for node in self._network.nodes if node.peer}
-        books = StoredBooks(self._network.folder, self._job)
-        return Apart(now_s, sides, event.units, event.rivals, peers, books)
+        books = StoredUnitLedgers(self._network.folder, self._job)
+        return PartitionCheck(now_s, sides, event.units, event.rivals, peers, books)
 
     def _called(self, number: int) -> str:
         return PUBLISHER if (number,) == self._groups[PUBLISHER] else f"node {number}"
 
     # ---- expectations --------------------------------------------------------------------
 
-    def _look(self, hope: _Hope, now_s: float) -> None:
+    def _look(self, hope: _PendingCheck, now_s: float) -> None:
         lonely = [number for number in hope.numbers if self._peers(number) < hope.peers]
         if not lonely or now_s >= hope.until_s:
             self._hopes.remove(hope)
             self._judge(hope, now_s if not lonely else None)
 
-    def _judge(self, hope: _Hope, met_s: float | None) -> None:
+    def _judge(self, hope: _PendingCheck, met_s: float | None) -> None:
         what = f"within {hope.until_s - hope.at_s:.0f} s from {hope.at_s:.0f} s on, "
         what += ", ".join(self._called(number) for number in hope.numbers)
         what += f" had {hope.peers} peers"

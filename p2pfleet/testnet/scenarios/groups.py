@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from p2pfleet.testnet.netns.link_conditions import Bandwidth, Delay, Loss, Weather
+from p2pfleet.testnet.netns.link_conditions import Bandwidth, Delay, LinkConditions, Loss
 
 PUBLISHER = "publisher"
 DAY_S = 86_400.0
@@ -58,13 +58,13 @@ class Link(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
     lan: LanName = ""
 
     @property
-    def weather(self) -> Weather:
-        return Weather(self.latency_ms, self.jitter_ms, self.loss, self.bandwidth_mbit)
+    def weather(self) -> LinkConditions:
+        return LinkConditions(self.latency_ms, self.jitter_ms, self.loss, self.bandwidth_mbit)
 
     @property
     def plain(self) -> bool:
         """Whether a loopback device will do."""
-        return self.weather == Weather() and self.nat == "none" and not self.lan
+        return self.weather == LinkConditions() and self.nat == "none" and not self.lan
 
 
 class Group(Link, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -110,8 +110,8 @@ class Event(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     rivals: Annotated[int, Meta(ge=0, le=100_000)] = 0
 
     @property
-    def weather(self) -> Weather:
-        return Weather(self.latency_ms, self.jitter_ms, self.loss, self.bandwidth_mbit)
+    def weather(self) -> LinkConditions:
+        return LinkConditions(self.latency_ms, self.jitter_ms, self.loss, self.bandwidth_mbit)
 
     @property
     def sides(self) -> tuple[tuple[str, ...], ...]:
@@ -190,6 +190,6 @@ def _misfits(event: Event, network: Network, names: set[str], count: int) -> lis
         mistakes.append(".every_s: the first must not be larger than the second")
     if event.until_s is not None and event.every_s is None:
         mistakes.append(".until_s: says nothing without every_s")
-    if event.do != "weather" and event.weather != Weather():
+    if event.do != "weather" and event.weather != LinkConditions():
         mistakes.append(f".do: {event.do} changes no weather")
     return mistakes

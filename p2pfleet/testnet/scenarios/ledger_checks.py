@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from p2pfleet.core.model.ids import parse_job
 from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.scenarios.condition import Condition
-from p2pfleet.testnet.scenarios.partitions import Apart, StoredBooks
+from p2pfleet.testnet.scenarios.partitions import PartitionCheck, StoredUnitLedgers
 from p2pfleet.testnet.scenarios.scenario import NetworkScenario
 from p2pfleet.testnet.scenarios.waste import waste
 
 
 def judge_books(
-    plan: NetworkScenario, network: LocalNetwork, job_text: str, apart: Sequence[Apart]
+    plan: NetworkScenario, network: LocalNetwork, job_text: str, apart: Sequence[PartitionCheck]
 ) -> list[Condition]:
     """How many executions were for nothing, and what became of what sides certified apart."""
     if plan.expect.wasted_max is None and not apart:
@@ -50,7 +50,7 @@ def judge_books(
                 f"where {seen.needed} were needed",
             )
         )
-    ledger = StoredBooks(network.folder, job).ledger(publisher)
+    ledger = StoredUnitLedgers(network.folder, job).ledger(publisher)
     for each in apart:
         found += each.judge(ledger, frames)
     return found

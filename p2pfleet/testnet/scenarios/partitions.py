@@ -42,7 +42,7 @@ class Line(msgspec.Struct, frozen=True):
     votes: frozenset[bytes] = frozenset()
 
 
-class Books(Protocol):
+class UnitLedgers(Protocol):
     """What a node has written down of the job; empty where it cannot be read just now."""
 
     def ledger(self, number: int) -> Mapping[int, Line]:
@@ -52,7 +52,7 @@ class Books(Protocol):
         """Who wrote each frame that it has, by the frame's hash."""
 
 
-class StoredBooks:
+class StoredUnitLedgers:
     """The same from the stores of nodes that may be running; ``folder`` gives a data folder."""
 
     def __init__(self, folder: Callable[[int], Path], job: JobId) -> None:
@@ -86,7 +86,7 @@ def _line(state: str, detail: bytes) -> Line:
     return Line(state, certificate.digest, frozenset(vote.frame for vote in certificate.votes))
 
 
-class Apart:
+class PartitionCheck:
     """The units that every one of ``sides`` (names, and the numbers of their nodes) certified by
     votes of its own at the moment ``at_s``. At least ``units`` such units are expected, of them
     ``rivals`` with different answers. ``peers`` are all nodes, by number.
@@ -99,7 +99,7 @@ class Apart:
         units: int,
         rivals: int,
         peers: Mapping[int, PeerId],
-        books: Books,
+        books: UnitLedgers,
     ) -> None:
         self._at_s = at_s
         self._sides = sides

@@ -18,19 +18,19 @@ from p2pfleet.adapters.inputs import (
 )
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.job import Comparison
-from p2pfleet.jobs.submit.local_model import OwnModel
+from p2pfleet.jobs.submit.local_model import LocalModel
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.runtime.executor.comparison import same_answer
 
 MAX_BUNDLE_BYTES = 2**30
 
 
-class PlainModel:
+class ReferenceModel:
     """A model as plain onnxruntime runs it: one session, the CPU, nothing else set."""
 
     def __init__(self, path: Path) -> None:
         data = path.read_bytes()
-        self.signature = OwnModel(data).signature
+        self.signature = LocalModel(data).signature
         self._session = onnxruntime.InferenceSession(data, providers=["CPUExecutionProvider"])
 
     def run(self, inputs: dict[str, Array]) -> dict[str, Array]:
@@ -41,7 +41,7 @@ class PlainModel:
 
 def right_answers(model: Path, inputs: tuple[Path, ...], split: str | None) -> Iterator[bytes]:
     """The canonical bundle of the outputs of each unit, in the order of their numbers."""
-    plain = PlainModel(model)
+    plain = ReferenceModel(model)
     outputs = ModelSignature(plain.signature.outputs, ())
     cut = None if split is None else parse_split(split)
     for _, bundle in units_from_files(inputs, plain.signature, cut):

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfleet import Adam
-from p2pfleet.jobs.submit.local_model import OwnModel
+from p2pfleet.jobs.submit.local_model import LocalModel
 
 Array = NDArray[Any]
 Arrays = dict[str, Array]
@@ -43,7 +43,7 @@ def digits() -> tuple[Arrays, Arrays]:
 def first_parameters() -> Arrays:
     """Biases of zero; weights drawn evenly, as wide as keeps the scale of what passes through
     (K. He and others, 2015). The same with every version of numpy."""
-    signature = OwnModel((HERE / "reader.onnx").read_bytes()).signature
+    signature = LocalModel((HERE / "reader.onnx").read_bytes()).signature
     shapes = {spec.name: spec.shape for spec in signature.inputs if spec.name != "image"}
     source = np.random.Philox(key=np.array([SEED, 0], np.uint64))
     found = {}
@@ -60,6 +60,6 @@ def first_parameters() -> Arrays:
 
 def share_read(parameters: Mapping[str, Array], held_out: Arrays) -> float:
     """The share of these images that are read as labelled."""
-    reader = OwnModel((HERE / "reader.onnx").read_bytes())
+    reader = LocalModel((HERE / "reader.onnx").read_bytes())
     read = reader.run({"image": held_out["image"], **parameters})["read"]
     return float(np.mean(read == held_out["label"]))

@@ -22,7 +22,7 @@ from p2pfleet.core.model.ids import Cid, NetworkId, PeerId, cid_of
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.ports.bulk import BlobGate
 from p2pfleet.ports.network import (
-    BanBook,
+    BanStore,
     Connected,
     Disconnected,
     MemberGate,
@@ -174,7 +174,7 @@ def node(
     gate: MemberGate | None = None,
     swarm_key: bytes | None = None,
     records: RecordRule | None = None,
-    bans: BanBook | None = None,
+    bans: BanStore | None = None,
 ) -> AbstractAsyncContextManager[Any]:
     """Open the network as node ``number``."""
     return open_network(

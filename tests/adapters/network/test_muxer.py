@@ -16,8 +16,8 @@ from libp2p.stream_muxer.exceptions import MuxedStreamClosed, MuxedStreamEOF, Mu
 from libp2p.stream_muxer.yamux.yamux import Yamux
 
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.guard.memory_budget import Holding
-from p2pfleet.adapters.network.guard.rate_limits import Budget, Places
+from p2pfleet.adapters.network.guard.memory_budget import MemoryBudget
+from p2pfleet.adapters.network.guard.rate_limits import AddressGroups, Budget
 from p2pfleet.adapters.network.muxer import FIRST_WINDOW_BYTES, bounded_yamux
 
 CONFIG = NetworkConfig()
@@ -70,8 +70,10 @@ class Secured:
 
 
 def own(secured: Any, identity: Any) -> Any:
-    holding = Holding(CONFIG, lambda key: None)
-    return bounded_yamux(CONFIG, holding, Budget(Places(CONFIG), 1e9, 1e9))(secured, identity)
+    holding = MemoryBudget(CONFIG, lambda key: None)
+    return bounded_yamux(CONFIG, holding, Budget(AddressGroups(CONFIG), 1e9, 1e9))(
+        secured, identity
+    )
 
 
 @asynccontextmanager

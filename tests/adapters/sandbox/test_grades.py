@@ -17,7 +17,7 @@ import pytest
 from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.adapters.sandbox.grading import Denial, grade
 from p2pfleet.adapters.sandbox.inside import boot
-from p2pfleet.adapters.sandbox.probe import Findings, Looked, Tried
+from p2pfleet.adapters.sandbox.probe import Looked, ProbeReport, Tried
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.sandbox import ExecutionFault
 
@@ -31,7 +31,7 @@ PREVENTED = (
 )  # fmt: skip
 SHOWN = {*PREVENTED, "second lock"}
 
-BEST = Findings(
+BEST = ProbeReport(
     machine="x86_64",
     seccomp=True,
     landlock=7,
@@ -47,7 +47,7 @@ UNSHARED = ("unshare", "Operation not permitted")
 OPEN_FILES = (Tried("reading a folder", "second lock", False, "it was possible"),)
 
 
-def changed(**fields: Any) -> Findings:
+def changed(**fields: Any) -> ProbeReport:
     return msgspec.structs.replace(BEST, **fields)
 
 

@@ -11,7 +11,7 @@ import trio
 
 from p2pfleet.adapters.meter.cpu_time import own_cpu_s
 from p2pfleet.adapters.telemetry import machine_load, machine_network, power_supplies
-from p2pfleet.adapters.telemetry.machine import MachineSource, MachineTelemetry, Places
+from p2pfleet.adapters.telemetry.machine import MachineSource, MachineTelemetry, SystemPaths
 from p2pfleet.adapters.telemetry.machine_idle import IdleTime
 from p2pfleet.adapters.telemetry.machine_load import OthersLoad
 from p2pfleet.core.model.energy import KINDS
@@ -271,7 +271,7 @@ def test_a_kernel_that_knows_no_batteries_silences_nothing_else(
     @guarded()
     async def main() -> None:
         heard = Heard()
-        places = Places(sys=tmp_path, proc=tmp_path, dev=tmp_path, run=tmp_path)
+        places = SystemPaths(sys=tmp_path, proc=tmp_path, dev=tmp_path, run=tmp_path)
         telemetry = MachineTelemetry(MachineSource(every_s=0.05), lambda: 0.0, places)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(telemetry.run, heard)
@@ -291,7 +291,7 @@ def test_beside_a_car_the_charge_of_the_machine_is_not_told(tmp_path: Path) -> N
         for charge in (True, False):
             heard = Heard()
             source = MachineSource(every_s=0.05, charge=charge)
-            places = Places(sys=tmp_path, proc=tmp_path, dev=tmp_path, run=tmp_path)
+            places = SystemPaths(sys=tmp_path, proc=tmp_path, dev=tmp_path, run=tmp_path)
             telemetry = MachineTelemetry(source, lambda: 0.0, places)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(telemetry.run, heard)

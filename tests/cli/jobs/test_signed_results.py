@@ -32,10 +32,10 @@ from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.results.reader import read_manifest, signed_retry
 from p2pfleet.jobs.results.verify import examine
 from p2pfleet.jobs.results.writer import CERTIFICATES, REPORT, RETRY, SIGNATURE, UnitLine, keyless
-from p2pfleet.node.data_dir import Place
+from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.runtime.basis import basis_view
-from p2pfleet.runtime.crypto.private_jobs import JobLock
+from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.crypto.signing import open_sealed
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import JOB, FakeNode, job
@@ -146,7 +146,7 @@ def test_the_signature_is_as_specified_and_no_wire_message(made: Folder) -> None
 
 
 def test_a_private_page_is_signed_without_its_keys(invoke: Invoke, tmp_path: Path) -> None:
-    lock = JobLock(b"s" * 32, bytes(16))
+    lock = JobCipher(b"s" * 32, bytes(16))
     private, ciphertext = Folder(lock=lock), lock.unit(0).seal("output", GOOD)
     private.settle(0, bundle=ciphertext)
     folder = tmp_path / "results"
@@ -323,7 +323,7 @@ def test_the_summary_of_submit_tells_the_basis_and_a_command_that_finds_the_key(
 ) -> None:
     basis = basis_view(made.manifest, AuditTally(executed=1), 10)
     over = job(state="completed", settled=10, open=0, basis=basis)
-    finish(Output(), over, results, Findings(), None, Place(tmp_path / "data", None))
+    finish(Output(), over, results, Findings(), None, DataDir(tmp_path / "data", None))
     told = capsys.readouterr().err
     assert basis["sentence"] in told
     assert f"verify {results} --data-dir {tmp_path / 'data'}" in told

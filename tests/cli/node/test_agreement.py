@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfleet.adapters.store import KeptFile
+from p2pfleet.adapters.store import JsonFile
 from p2pfleet.cli.node import agreement as module
 from p2pfleet.cli.node.agreement import AGREEMENT_FILE, IP_NOTE, VERSION, Agreement
 from p2pfleet.config.network_file import save_network
@@ -43,7 +43,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> Started:
 
 
 def answer(folder: Path) -> Agreement:
-    return KeptFile(folder / AGREEMENT_FILE, Agreement(), "").load()
+    return JsonFile(folder / AGREEMENT_FILE, Agreement(), "").load()
 
 
 def test_without_a_terminal_a_volunteer_does_not_start_until_somebody_agreed(

@@ -17,7 +17,7 @@ from p2pfleet.adapters.store import load_or_create_identity
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.results.reader import read_manifest
-from p2pfleet.runtime.crypto.private_jobs import JobLock
+from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.e2e.local import (
     NodeProcess,
@@ -63,7 +63,7 @@ def written(data_dir: Path) -> Iterator[tuple[Path, bytes]]:
 
 def keys_of(data_dir: Path, manifest: Manifest) -> list[bytes]:
     secret = Signer(load_or_create_identity(data_dir / "identity.key")).job_secret(manifest.salt)
-    lock = JobLock(secret, manifest.salt)
+    lock = JobCipher(secret, manifest.salt)
     return [secret, *(lock.unit(number).key for number in range(manifest.units))]
 
 

@@ -52,7 +52,7 @@ from p2pfleet.jobs.submit.submission import (
 )
 from p2pfleet.node.service import RunningNode
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, SandboxJob, TensorSpec
-from p2pfleet.runtime.crypto.private_jobs import JobLock
+from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.inputs import packs_known
 from tests.adapters.sandbox import models
 from tests.adapters.sandbox.models import bundle
@@ -524,7 +524,7 @@ async def test_of_a_private_job_nothing_is_written_down_but_what_its_keys_open(
     assert "volunteers get the key of each unit from this node alone" in draft.notes[0]
 
     packs = FilePacks(tmp_path / "packs", 2**30, 0)
-    lock = JobLock(manifest.salt + manifest.salt, manifest.salt)
+    lock = JobCipher(manifest.salt + manifest.salt, manifest.salt)
     for number, ringer in enumerate(draft.ringers):
         unit = lock.unit(number)
         given = decode_bundle(unit.open("input", read_input(packs, table, number)), 2**20)
@@ -658,13 +658,13 @@ async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_cor
         packs=FilePacks(tmp_path / "packs", 2**30, 0),
         network=cast("Any", SimpleNamespace(addresses=())),
         sandbox=cast("Any", None),
-        workshop=cast("Any", None),
+        executor=cast("Any", None),
         prepare_job=prepare_job,
         run_unit=cast("Any", None),
         secret_of=cast("Any", None),
         clock=cast("Any", SimpleNamespace(wall_ms=lambda: 1)),
         disk=cast("Any", None),
-        steward=cast("Any", None),
+        controller=cast("Any", None),
         metering=cast("Any", None),
         own_machines=cast("Any", None),
         read_signature=cast("Any", None),

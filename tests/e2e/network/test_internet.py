@@ -18,7 +18,7 @@ import psutil
 import pytest
 
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.testnet.netns import CLEAR, Host, Internet, Router, Weather, sweep
+from p2pfleet.testnet.netns import CLEAR, Host, Internet, LinkConditions, Router, sweep
 from tests.e2e.hosts import Tag, devices, in_namespaces, mounted_namespaces, udp, wants_hosts
 from tests.e2e.local import wait_until
 
@@ -83,9 +83,9 @@ def transfer_s(source: Host, target: Host, size: int) -> float:
 def test_a_link_delays_and_squeezes_what_passes_it_until_its_weather_changes(
     internet: Internet,
 ) -> None:
-    near, far = internet.host("near"), internet.host("far", Weather(latency_ms=60))
+    near, far = internet.host("near"), internet.host("far", LinkConditions(latency_ms=60))
     assert 0.12 <= round_trip_s(near, far) < 0.5
-    far.change(Weather(bandwidth_mbit=16))
+    far.change(LinkConditions(bandwidth_mbit=16))
     # Two megabytes a second, less what its queue takes at once.
     assert 0.4 <= transfer_s(near, far, 10**6) < 10
     far.change(CLEAR)
@@ -100,7 +100,7 @@ def test_fast_links_carry_thirty_megabytes_a_second(internet: Internet) -> None:
 
 
 def test_tcp_gets_through_loss_and_the_link_counts_what_it_took(internet: Internet) -> None:
-    near, far = internet.host("near"), internet.host("far", Weather(latency_ms=5, loss=0.02))
+    near, far = internet.host("near"), internet.host("far", LinkConditions(latency_ms=5, loss=0.02))
     transfer_s(near, far, 10**6)
     traffic = near.traffic()
     assert traffic.sent_bytes > 1.02 * 10**6, "headers, and some of it twice"

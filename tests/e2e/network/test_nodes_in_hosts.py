@@ -12,7 +12,7 @@ import pytest
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.resources import resource_path
-from p2pfleet.testnet.netns import Host, Internet, Weather
+from p2pfleet.testnet.netns import Host, Internet, LinkConditions
 from tests.e2e.hosts import Tag, node_in, wants_hosts
 from tests.e2e.local import NodeProcess, finished, wait_until
 
@@ -20,7 +20,7 @@ from tests.e2e.local import NodeProcess, finished, wait_until
 pytestmark = [pytest.mark.e2e, pytest.mark.long, wants_hosts]
 
 DIGITS = resource_path("testnet", "jobs", "digits")
-FAR = Weather(latency_ms=50)
+FAR = LinkConditions(latency_ms=50)
 VOLUNTEERS = 3
 
 

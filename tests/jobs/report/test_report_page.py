@@ -18,7 +18,7 @@ from p2pfleet.core.model.labels import Labels
 from p2pfleet.jobs.report import build, evidence
 from p2pfleet.jobs.report.build import CheckedPage, check_page, make_page
 from p2pfleet.jobs.results.writer import CERTIFICATES, FRAMES, REPORT
-from p2pfleet.runtime.crypto.private_jobs import JobLock
+from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from tests.spec.folders import (
     ALICE,
     BAD,
@@ -193,7 +193,7 @@ def test_a_page_is_verified_by_itself_and_with_the_outputs(folder: Path, file: P
 
 
 def test_the_keys_of_a_private_job_stay_out_of_its_page(tmp_path: Path) -> None:
-    lock = JobLock(bytes(range(32)), bytes(16))
+    lock = JobCipher(bytes(range(32)), bytes(16))
     made = Folder(lock=lock)
     sealed = lock.unit(0).seal("output", GOOD)
     made.settle(0, bundle=sealed)

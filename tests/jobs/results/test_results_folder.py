@@ -28,7 +28,7 @@ from p2pfleet.jobs.results.writer import (
     SNAPSHOTS,
     SealedText,
 )
-from p2pfleet.runtime.crypto.private_jobs import JobLock
+from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from tests.spec.folders import (
     ALICE,
     BAD,
@@ -73,7 +73,7 @@ def test_a_folder_holds_and_its_report_names_every_file(tmp_path: Path) -> None:
 def test_outputs_of_a_private_job_are_readable_and_held_against_the_votes_by_their_keys(
     tmp_path: Path,
 ) -> None:
-    lock = JobLock(b"s" * 32, bytes(16))
+    lock = JobCipher(b"s" * 32, bytes(16))
     job = Folder(lock=lock)
     for unit in (0, 1):
         job.settle(unit, bundle=lock.unit(unit).seal("output", GOOD))

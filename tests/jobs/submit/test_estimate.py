@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgspec
 
 from p2pfleet.core.model.job import Confidence, Effort, FixedQuorum
-from p2pfleet.jobs.submit.estimate import Network, estimate
+from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate
 from p2pfleet.ports.sandbox import Execution
 from tests.spec.folders import Folder
 
 FIRST = Execution(b"x" * 1_000, cpu_us=1_800_000, wall_ms=9_000)  # the machine was busy
-FOUR = Network(slots=(1, 1, 2, 4), publishers=0, checks=None, cpu_w=10.0, told=True)
+FOUR = NetworkCapacity(slots=(1, 1, 2, 4), publishers=0, checks=None, cpu_w=10.0, told=True)
 MANIFEST = msgspec.structs.replace(
     Folder().manifest,
     units=1_000, total_bytes=5_000_000, model_bytes=1_000_000, stop=FixedQuorum(2, 7),

@@ -13,7 +13,7 @@ from p2pfleet.core.events import BlobArrived, BlobFailed, Event, UnitExecuted
 from p2pfleet.core.model.ids import JobId, cid_of
 from p2pfleet.core.wire.names import RANGES_MAX, SMALL_RANGE_BYTES
 from p2pfleet.runtime.executor import inputs
-from p2pfleet.runtime.executor.batcher import Gatherer
+from p2pfleet.runtime.executor.batcher import Batcher
 from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.workbench import JOB, PUBLISHER, Peers, bench, job_of, ref_to
 
@@ -90,7 +90,7 @@ async def test_an_unforeseen_failure_leaves_nothing_without_an_answer() -> None:
 
             nursery.start_soon(run)
 
-        gatherer: Gatherer[bytes] = Gatherer(
+        gatherer: Batcher[bytes] = Batcher(
             start, work, lambda each, why: BlobFailed(JOB, ref_to(each), why)
         )
         for each in OUTPUTS:

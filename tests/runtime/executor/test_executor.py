@@ -1,4 +1,4 @@
-"""The workshop answers every order to run a unit, and orders that follow on its answer as well."""
+"""The executor answers every order to run a unit, and orders that follow on its answer as well."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ OWN_JOB = JobId(b"\x08" * 32)
 async def test_a_unit_that_is_wanted_again_as_soon_as_it_failed_is_run_again(
     packs: FilePacks,
 ) -> None:
-    """The core says so while the workshop is still telling it of the failure."""
+    """The core says so while the executor is still telling it of the failure."""
     async with bench(packs) as there:
         there.sandbox.unit_fault = ExecutionFault("crash", "it fell over")
         await there.open(job_of(packs, INPUT))
@@ -61,9 +61,9 @@ async def test_the_time_in_which_the_share_stood_still_counts_for_how_long_units
         await there.next(JobOpened)
         there.act(Execute(JOB, 0, ()))
         executed = await there.next(UnitExecuted)
-        assert there.workshop.cpu_percent == 20
-        there.workshop.set_share(60)
-        assert there.workshop.cpu_percent == 60
+        assert there.executor.cpu_percent == 20
+        there.executor.set_share(60)
+        assert there.executor.cpu_percent == 60
     assert executed.wall_ms == 5, "one millisecond at a fifth of the time"
 
 
@@ -110,7 +110,7 @@ async def test_a_publisher_runs_its_own_units_in_its_own_sandbox_one_at_a_time(
         there.act(ShutJob(OWN_JOB, keep=True))
         assert there.own.started[0].dead
         assert not there.sandbox.started[0].dead
-    assert there.sandbox.started[0].dead, "the end of the workshop is theirs as well"
+    assert there.sandbox.started[0].dead, "the end of the executor is theirs as well"
 
 
 @guarded()
@@ -163,9 +163,9 @@ async def test_a_job_says_when_the_quota_keeps_its_blobs_out(
         fetch = Fetch(JOB, ref_to(b"not here"), ())
         there.act(fetch)
         await there.next(BlobFailed)
-        assert there.workshop.refused == {JOB: "the disk quota is used up. Remove a job."}
+        assert there.executor.refused == {JOB: "the disk quota is used up. Remove a job."}
         there.act(ShutJob(JOB, keep=True))
-        assert there.workshop.refused == {}
+        assert there.executor.refused == {}
 
 
 @guarded()
@@ -210,16 +210,16 @@ async def test_an_output_is_nobodys_until_the_core_has_taken_it_in(packs: FilePa
 
         there.carry_out = slow
         await there.open(job_of(packs, INPUT))
-        assert not there.workshop.is_untold(cid)
+        assert not there.executor.is_untold(cid)
         there.act(Execute(JOB, 0, ()))
         await taking.wait()
         assert packs.has(cid)
-        assert there.workshop.is_untold(cid)
-        assert not there.workshop.is_untold(cid_of(b"something else"))
+        assert there.executor.is_untold(cid)
+        assert not there.executor.is_untold(cid_of(b"something else"))
         taken.set()
         await there.next(UnitExecuted)
         await trio.testing.wait_all_tasks_blocked()
-        assert not there.workshop.is_untold(cid)
+        assert not there.executor.is_untold(cid)
 
 
 @guarded()
@@ -278,6 +278,6 @@ async def test_an_output_that_cannot_be_kept_is_the_units_bad_luck(
         assert (event.job, event.unit) == (JOB, 0)
         assert str(failure.args[0])[:8] in event.reason
         await trio.testing.wait_all_tasks_blocked()
-        assert not there.workshop.is_untold(cid_of(INPUT * 2))
+        assert not there.executor.is_untold(cid_of(INPUT * 2))
         there.act(Execute(JOB, 0, ()))
         await there.next(UnitExecuted)

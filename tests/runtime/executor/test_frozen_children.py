@@ -9,7 +9,7 @@ from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.job import Limits
 from p2pfleet.runtime.executor.governor import Governor
-from p2pfleet.runtime.executor.worker_pool import Children
+from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.adapters.sandbox import models
 
 JOB = JobId(b"\1" * 32)
@@ -23,7 +23,7 @@ def test_a_model_may_take_its_wall_time_to_load_however_long_it_was_frozen() -> 
         with trio.fail_after(30):
             async with open_sandbox(CONFIG) as sandbox, trio.open_nursery() as nursery:
                 governor = Governor()
-                children = Children(sandbox, 1, governor)
+                children = WorkerPool(sandbox, 1, governor)
                 nursery.start_soon(governor.run)
                 outputs = []
 

@@ -313,7 +313,7 @@ async def test_a_job_that_is_shut_ends_its_comparisons_and_leaves_nothing(
         await trio.testing.wait_all_tasks_blocked()
         assert len(peers.asked) == COMPARED_AT_ONCE, "so many at once"
         there.act(ShutJob(JOB, keep=False))
-        await until(lambda: not there.workshop._scopes and not there.workshop._leaving)
+        await until(lambda: not there.executor._scopes and not there.executor._leaving)
         assert there.quiet()
         there.act(compare(NEAR))
         assert (await there.next(Compared)).verdict == "near", "the places are free again"
@@ -348,7 +348,7 @@ async def test_a_job_that_is_shut_in_the_middle_of_reading_is_answered_no_more(
     monkeypatch.setattr(packs, "read_each", partial(map, counted))
     async with bench(packs) as there:
         there.act(MakeCommitments(JOB, (item_of(0, OWN), item_of(1, OWN), item_of(2, OWN))))
-        await until(lambda: reads and not there.workshop._scopes)
+        await until(lambda: reads and not there.executor._scopes)
         monkeypatch.undo()
         there.act(MakeCommitments(OTHER, (item_of(7, OWN),)))
         assert (await there.next(CommitmentsMade)).job == OTHER
@@ -365,7 +365,7 @@ async def test_only_a_few_threads_read_at_a_time(
 
     def watched(cid: Cid) -> bytes:
         nonlocal busiest
-        busiest = max(busiest, there.workshop._kept._readers.borrowed_tokens)
+        busiest = max(busiest, there.executor._kept._readers.borrowed_tokens)
         return OWN
 
     monkeypatch.setattr(packs, "read_each", partial(map, watched))

@@ -1,4 +1,4 @@
-"""Units go through the workshop in company, and each has its own fate all the same."""
+"""Units go through the executor in company, and each has its own fate all the same."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ async def test_inputs_come_ahead_within_a_bound_and_a_shut_job_leaves_no_task(
         await trio.testing.wait_all_tasks_blocked(0.05)
         assert len(there.peers.asked) == 5
         there.act(ShutJob(JOB, keep=False))
-        await until(lambda: not packs.owners() and not there.workshop._scopes)
+        await until(lambda: not packs.owners() and not there.executor._scopes)
 
 
 @guarded()

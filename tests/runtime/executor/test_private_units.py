@@ -1,4 +1,4 @@
-"""Units of private jobs in the workshop: they wait for their keys, and leave nothing readable."""
+"""Units of private jobs in the executor: they wait for their keys, and leave nothing readable."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, cid_from_sha256, sha256
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
-from p2pfleet.runtime.crypto.private_jobs import JobLock, sealed_length
+from p2pfleet.runtime.crypto.private_jobs import JobCipher, sealed_length
 from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.workbench import JOB, ME, PUBLISHER, Bench, bench, job_of, ref_to
 
 SALT = b"\3" * 16
-LOCK = JobLock(SALT + SALT, SALT)  # the secret that the bench makes for its own jobs
+LOCK = JobCipher(SALT + SALT, SALT)  # the secret that the bench makes for its own jobs
 SECRETS = (b"what nobody may read", b"nor this")
 SEALED = tuple(LOCK.unit(number).seal("input", data) for number, data in enumerate(SECRETS))
 
 
-def unlock(there: Bench, *units: int, lock: JobLock = LOCK) -> None:
-    there.act(Unlock(JOB, units, lock.boxed(units, there.workshop.key_box.public)))
+def unlock(there: Bench, *units: int, lock: JobCipher = LOCK) -> None:
+    there.act(Unlock(JOB, units, lock.boxed(units, there.executor.key_box.public)))
 
 
 def seen(folder: Path) -> bytes:
@@ -84,7 +84,7 @@ async def test_keys_that_open_nothing_give_the_unit_back(packs: FilePacks) -> No
         there.act(Unlock(JOB, (0,), bytes(80)))
         assert "no key" in (await there.next(UnitUnavailable)).reason
         there.act(Execute(JOB, 0, ()))
-        unlock(there, 0, lock=JobLock(bytes(32), SALT))
+        unlock(there, 0, lock=JobCipher(bytes(32), SALT))
         assert "not encrypted with this unit's key" in (await there.next(UnitUnavailable)).reason
 
 

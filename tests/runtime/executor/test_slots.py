@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from p2pfleet.core.model.ids import JobId, PeerId
-from p2pfleet.core.state.volunteer.fair_share import Turns
+from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.runtime.executor.slots import Slots
 
 PAULA, PETER = PeerId(b"\1" * 32), PeerId(b"\2" * 32)
@@ -28,7 +28,7 @@ async def work(slots: Slots, publisher: PeerId, number: int, unit_s: float) -> N
 
 def test_ten_jobs_of_one_publisher_get_half_of_what_one_with_twice_the_weight_gets() -> None:
     async def main() -> None:
-        turns = Turns({PETER: 2})
+        turns = FairShare({PETER: 2})
         slots = Slots(2, turns, lambda: ())
         with trio.move_on_after(600):
             async with trio.open_nursery() as nursery:
@@ -45,7 +45,7 @@ def test_ten_jobs_of_one_publisher_get_half_of_what_one_with_twice_the_weight_ge
 
 def test_nobody_pays_for_the_time_in_which_children_stand_still() -> None:
     async def main() -> None:
-        slots = Slots(1, Turns(), lambda: ())
+        slots = Slots(1, FairShare(), lambda: ())
         async with slots.slot(PAULA, job(1)):
             await trio.sleep(1)
             slots.set_paused(True)
@@ -60,7 +60,7 @@ def test_nobody_pays_for_the_time_in_which_children_stand_still() -> None:
 
 def test_whoever_gives_up_waiting_takes_no_slot_with_it() -> None:
     async def main() -> None:
-        slots = Slots(1, Turns(), lambda: ())
+        slots = Slots(1, FairShare(), lambda: ())
         served = []
 
         async def serve(number: int) -> None:
@@ -86,7 +86,7 @@ def test_whoever_gives_up_waiting_takes_no_slot_with_it() -> None:
 def test_a_publisher_whose_model_is_loaded_goes_on_for_a_while() -> None:
     async def main() -> None:
         warm = [job(1)]
-        slots = Slots(1, Turns(), lambda: warm)
+        slots = Slots(1, FairShare(), lambda: warm)
         order: list[PeerId] = []
 
         async def serve(publisher: PeerId, number: int) -> None:

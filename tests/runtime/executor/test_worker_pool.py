@@ -14,7 +14,7 @@ import trio.testing
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.executor.governor import Governor
-from p2pfleet.runtime.executor.worker_pool import Children
+from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.runtime.fake_sandbox import FOREVER, LIMITS, FakeSandbox
 
 JOB = JobId(b"\1" * 32)
@@ -36,9 +36,9 @@ def guarded(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 @asynccontextmanager
 async def children_of(
     sandbox: FakeSandbox, slots: int = 1, percent: int = 100
-) -> AsyncIterator[tuple[Children, trio.Nursery]]:
+) -> AsyncIterator[tuple[WorkerPool, trio.Nursery]]:
     governor = Governor(percent)
-    children = Children(sandbox, slots, governor)
+    children = WorkerPool(sandbox, slots, governor)
     async with trio.open_nursery() as nursery:
         await nursery.start(governor.run)
         try:
@@ -48,7 +48,7 @@ async def children_of(
             children.close()
 
 
-async def serve(children: Children, job: JobId = JOB) -> None:
+async def serve(children: WorkerPool, job: JobId = JOB) -> None:
     async with children.child(job, lambda: b"model", LIMITS) as child:
         await child.execute(b"")
 
@@ -148,7 +148,7 @@ async def test_a_model_read_when_the_pause_began_waits_for_its_end() -> None:
 async def test_two_shelves_under_one_governor_pause_and_go_on_together() -> None:
     ours, theirs = FakeSandbox(unit_s=0.05), FakeSandbox(unit_s=0.05)
     async with children_of(ours) as (children, nursery):
-        others = Children(theirs, 1, children._governor)
+        others = WorkerPool(theirs, 1, children._governor)
         nursery.start_soon(serve, children)
         await until(lambda: ours.started and ours.started[0].loaded)
         for shelf in (children, others):

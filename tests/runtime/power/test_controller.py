@@ -1,4 +1,4 @@
-"""The steward between sources and node, on a clock that jumps."""
+"""The controller between sources and node, on a clock that jumps."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ import pytest
 import trio
 import trio.testing
 
-from p2pfleet.adapters.store import StewardFile
+from p2pfleet.adapters.store import PolicyStateFile
 from p2pfleet.core.effects import SetPaused
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.events import Event, PermissionChanged
 from p2pfleet.core.model.energy import Departure, Plan, Preferences, Stretch, Tariff
 from p2pfleet.core.model.permission import Permission
 from p2pfleet.ports.telemetry import Listener, SourceState
-from p2pfleet.runtime.power.controller import Steward
+from p2pfleet.runtime.power.controller import PowerController
 from tests.jumping_clock import run_jumping
 
 MONDAY_MS = 1_767_571_200_000
@@ -85,7 +85,7 @@ class Source:
 
 
 class Node:
-    """Whom the steward moves: what it was told, in order."""
+    """Whom the controller moves: what it was told, in order."""
 
     def __init__(self) -> None:
         self.told: list[SetPaused | Permission | int] = []
@@ -107,25 +107,25 @@ class Node:
 
 
 @asynccontextmanager
-async def steward_of(
+async def controller_of(
     node: Node, preferences: Preferences, folder: Path, *sources: Source, **how: Any
-) -> AsyncIterator[Steward]:
-    """A steward that runs."""
-    steward = Steward(
+) -> AsyncIterator[PowerController]:
+    """A controller that runs."""
+    controller = PowerController(
         preferences,
         sources,
         MockedClock(),
         hands=node,
         tell=node.tell,
         units=lambda: node.units,
-        book=StewardFile(folder),
+        book=PolicyStateFile(folder),
         **how,
     )
-    await steward.load()
+    await controller.load()
     async with trio.open_nursery() as nursery:
-        await nursery.start(steward.run)
+        await nursery.start(controller.run)
         await trio.testing.wait_all_tasks_blocked()
-        yield steward
+        yield controller
         nursery.cancel_scope.cancel()
 
 
@@ -137,9 +137,9 @@ def parks(source: Source) -> None:
 @timeless
 async def test_who_prefers_nothing_and_says_nothing_computes(tmp_path: Path) -> None:
     node = Node()
-    async with steward_of(node, Preferences(), tmp_path) as steward:
+    async with controller_of(node, Preferences(), tmp_path) as controller:
         await trio.sleep(3 * 3600)
-        assert steward.decision.action == "run"
+        assert controller.decision.action == "run"
         assert node.told == []
     assert os.listdir(tmp_path) == [], "nothing is written where nothing has to be kept"
 
@@ -147,7 +147,7 @@ async def test_who_prefers_nothing_and_says_nothing_computes(tmp_path: Path) -> 
 @timeless
 async def test_drive_off_ends_children_before_anybody_else_hears_of_it(tmp_path: Path) -> None:
     node, car = Node(), Source()
-    async with steward_of(node, PARKED, tmp_path, car):
+    async with controller_of(node, PARKED, tmp_path, car):
         assert node.permission.action == "pause", "nothing is known of the car yet"
         parks(car)
         await trio.sleep(6)
@@ -163,13 +163,14 @@ async def test_drive_off_ends_children_before_anybody_else_hears_of_it(tmp_path:
 @timeless
 async def test_the_last_decisions_are_remembered_each_once_with_its_time(tmp_path: Path) -> None:
     source = Source()
-    async with steward_of(Node(), PARKED, tmp_path, source) as steward:
+    async with controller_of(Node(), PARKED, tmp_path, source) as controller:
         for parked in (True, True, False, False, True):
             await trio.sleep(10)
             source.ear.say("is_in_park", parked)
         await trio.sleep(10)
         told = [
-            ((turn.utc_ms - MONDAY_MS) // 1000, turn.action, turn.code) for turn in steward.recent
+            ((turn.utc_ms - MONDAY_MS) // 1000, turn.action, turn.code)
+            for turn in controller.recent
         ]
     assert told == [
         (0, "pause", "unheard"), (10, "pause", "settling"), (15, "run", "free"),
@@ -182,7 +183,7 @@ async def test_a_source_that_lives_does_not_vouch_for_what_a_lost_one_had_said(
     tmp_path: Path,
 ) -> None:
     node, car, thermometer = Node(), Source(), Source()
-    async with steward_of(node, PARKED, tmp_path, car, thermometer):
+    async with controller_of(node, PARKED, tmp_path, car, thermometer):
         parks(car)
         for _ in range(20):
             thermometer.ear.say("cabin_celsius", 20.0)
@@ -201,7 +202,7 @@ async def test_a_source_that_falls_silent_pauses_the_node_once_its_word_is_stale
     tmp_path: Path,
 ) -> None:
     node, car = Node(), Source()
-    async with steward_of(node, PARKED, tmp_path, car):
+    async with controller_of(node, PARKED, tmp_path, car):
         parks(car)
         await trio.sleep(119)
         assert node.permission.action == "run"
@@ -216,7 +217,7 @@ async def test_a_source_that_falls_silent_pauses_the_node_once_its_word_is_stale
 @timeless
 async def test_what_a_broker_had_kept_counts_only_after_a_sign_of_life(tmp_path: Path) -> None:
     node, car = Node(), Source()
-    async with steward_of(node, PARKED, tmp_path, car):
+    async with controller_of(node, PARKED, tmp_path, car):
         car.ear.say("is_in_park", True, fresh=False)
         car.ear.say("is_moving", False, fresh=False)
         await trio.sleep(10)
@@ -235,7 +236,7 @@ async def test_a_source_that_breaks_is_a_silent_one_until_it_is_begun_anew(
 ) -> None:
     node, car = Node(), Source(fails=True)
     with caplog.at_level(logging.ERROR):
-        async with steward_of(node, PARKED, tmp_path, car):
+        async with controller_of(node, PARKED, tmp_path, car):
             await trio.sleep(1)
             assert node.permission.action == "pause"
             car.fails = False
@@ -249,23 +250,23 @@ async def test_a_source_that_breaks_is_a_silent_one_until_it_is_begun_anew(
 @timeless
 async def test_an_order_is_obeyed_durable_and_outlives_the_node(tmp_path: Path) -> None:
     node = Node()
-    async with steward_of(node, Preferences(), tmp_path) as steward:
-        decided = await steward.take_order("pause")
+    async with controller_of(node, Preferences(), tmp_path) as controller:
+        decided = await controller.take_order("pause")
         assert decided.action == "pause"
         assert node.told[:1] == [SetPaused(True)]
     again = Node()
-    async with steward_of(again, Preferences(), tmp_path) as steward:
+    async with controller_of(again, Preferences(), tmp_path) as controller:
         assert again.permission.action == "pause"
-        assert (await steward.take_order("auto")).action == "run"
+        assert (await controller.take_order("auto")).action == "run"
         assert again.permission == Permission()
 
 
 @timeless
 async def test_a_pause_for_two_hours_ends_after_two_hours(tmp_path: Path) -> None:
     node = Node()
-    async with steward_of(node, Preferences(), tmp_path) as steward:
-        decided = await steward.take_order("pause", 2 * HOUR_MS)
-        assert decided.resume_ms == MONDAY_MS + steward.now() + 2 * HOUR_MS
+    async with controller_of(node, Preferences(), tmp_path) as controller:
+        decided = await controller.take_order("pause", 2 * HOUR_MS)
+        assert decided.resume_ms == MONDAY_MS + controller.now() + 2 * HOUR_MS
         await trio.sleep(7199)
         assert node.permission.action == "pause"
         await trio.sleep(2)
@@ -276,26 +277,28 @@ async def test_a_pause_for_two_hours_ends_after_two_hours(tmp_path: Path) -> Non
 async def test_who_finishes_goes_on_until_the_last_unit_is_done(tmp_path: Path) -> None:
     node = Node()
     node.units = 2
-    async with steward_of(node, Preferences(), tmp_path) as steward:
-        await steward.take_order("finish")
+    async with controller_of(node, Preferences(), tmp_path) as controller:
+        await controller.take_order("finish")
         assert (node.permission.action, node.permission.takes_units) == ("run", False)
         await trio.sleep(60)
         assert node.permission.action == "run"
         node.units = 0
         await trio.sleep(1)
         assert node.permission.action == "pause"
-        assert "finished" in steward.decision.reason.code
+        assert "finished" in controller.decision.reason.code
 
 
 @timeless
 async def test_what_is_begun_has_to_be_done_before_the_next_departure(tmp_path: Path) -> None:
     node, car = Node(), Source()
     at_seven = Departure(7 * 60, days=(0,), trip_km=10)
-    async with steward_of(node, Preferences(), tmp_path, car, departures=[at_seven]) as steward:
+    async with controller_of(
+        node, Preferences(), tmp_path, car, departures=[at_seven]
+    ) as controller:
         assert node.permission.ends_at is not None
-        here = MONDAY_MS + steward.now()
+        here = MONDAY_MS + controller.now()
         assert node.permission.ends_at == pytest.approx(
-            steward.now() + MONDAY_MS + 7 * HOUR_MS - here, abs=5
+            controller.now() + MONDAY_MS + 7 * HOUR_MS - here, abs=5
         )
         car.ear.plan(Plan(MONDAY_MS + HOUR_MS))
         await trio.testing.wait_all_tasks_blocked()
@@ -307,7 +310,7 @@ async def test_the_first_source_that_tells_prices_is_believed(tmp_path: Path) ->
     node, one, other = Node(), Source(), Source()
     cheap = Preferences(power_source="cheap", max_price_per_kwh=0.2, dwell_s=0)
     day = MONDAY_MS - HOUR_MS, MONDAY_MS + 72 * HOUR_MS
-    async with steward_of(node, cheap, tmp_path, one, other):
+    async with controller_of(node, cheap, tmp_path, one, other):
         assert node.permission.action == "pause"
         other.ear.tariff(Tariff(price=(Stretch(*day, 0.1),)))
         await trio.sleep(0.1)
@@ -320,7 +323,7 @@ async def test_the_first_source_that_tells_prices_is_believed(tmp_path: Path) ->
 @timeless
 async def test_a_share_is_handed_on(tmp_path: Path) -> None:
     node = Node()
-    async with steward_of(node, Preferences(cpu_share_pct=40), tmp_path):
+    async with controller_of(node, Preferences(cpu_share_pct=40), tmp_path):
         assert 40 in node.told
         assert node.permission.action == "run"
 
@@ -328,5 +331,5 @@ async def test_a_share_is_handed_on(tmp_path: Path) -> None:
 def test_a_damaged_file_says_what_to_do(tmp_path: Path) -> None:
     (tmp_path / "energy.json").write_text("{")
     with pytest.raises(P2pfleetError, match="cannot be read") as refused:
-        StewardFile(tmp_path).load()
+        PolicyStateFile(tmp_path).load()
     assert "Remove it" in refused.value.advice

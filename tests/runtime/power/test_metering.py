@@ -260,7 +260,7 @@ def test_what_a_job_took_is_asked_for_with_what_is_not_written_down_yet(world: W
     played(play, world)
 
 
-# ---- in the workshop -----------------------------------------------------------------------------
+# ---- in the executor -----------------------------------------------------------------------------
 
 
 def test_units_are_on_account_from_their_start_to_their_end(world: World, packs: FilePacks) -> None:

@@ -20,7 +20,7 @@ from p2pfleet.adapters.network.addresses import usable
 from p2pfleet.adapters.network.bulk.certificate import check, dialling_context
 from p2pfleet.adapters.network.bulk.control import BulkControl
 from p2pfleet.adapters.network.bulk.responder import MAX_HEADER_BYTES, encoded
-from p2pfleet.adapters.network.bulk.stream_transport import Carrier, checked_header
+from p2pfleet.adapters.network.bulk.stream_transport import BlobTransport, checked_header
 from p2pfleet.adapters.network.bulk.tickets import opening
 from p2pfleet.adapters.network.bulk.tls_socket import (
     SLOWEST_BYTES_PER_S,
@@ -47,8 +47,8 @@ Sign = Callable[[bytes], bytes]
 Asked = Sequence[tuple[BlobRequest, Sink]]
 
 
-class BulkCarrier:
-    """The :class:`Carrier` over direct TLS connections, with another one to fall back on."""
+class BulkTransport:
+    """The :class:`BlobTransport` over direct TLS connections, with another one to fall back on."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class BulkCarrier:
         host: Any,
         control: BulkControl,
         sign: Sign,
-        fallback: Carrier,
+        fallback: BlobTransport,
     ) -> None:
         self._config = config
         self._network = network
@@ -74,7 +74,7 @@ class BulkCarrier:
         self.taken_bytes = 0
 
     async def receive(self, source: PeerId, request: BlobRequest, block: int, sink: Sink) -> bool:
-        """See :class:`Carrier`."""
+        """See :class:`BlobTransport`."""
         return (await self.receive_each(source, [(request, sink)], block))[0]
 
     async def receive_each(self, source: PeerId, asked: Asked, block: int) -> list[bool]:
@@ -94,7 +94,7 @@ class BulkCarrier:
             return await self._receive_by_any(source, asked, block)
 
     async def small(self, source: PeerId, request: RangesRequest) -> tuple[bytes, ...]:
-        """See :class:`Carrier`: what is small comes over libp2p."""
+        """See :class:`BlobTransport`: what is small comes over libp2p."""
         found = await self._fallback.small(source, request)
         self.taken_bytes += sum(map(len, found))
         return found
@@ -104,7 +104,7 @@ class BulkCarrier:
         if connection is not None:
             try:
                 return await self._receive(connection, source, asked, block)
-            except _NotEvenAsked as error:
+            except _RequestNotSent as error:
                 logger.debug("a kept bulk connection to %s: %s", short_peer(source), error)
         if _length(asked) >= self._config.bulk_from_bytes:
             connection = await self._dial(source)
@@ -248,7 +248,7 @@ class BulkCarrier:
         return {text.split("/")[2] for one in addresses if (text := usable(one)) is not None}
 
 
-class _NotEvenAsked(StreamFailed):
+class _RequestNotSent(StreamFailed):
     """The request could not be sent, or was not answered at all."""
 
 
@@ -261,7 +261,7 @@ def _receive(connection: TlsSocket, asked: Asked, block: int) -> list[bool]:
         connection.send(b"".join(encoded(request) for request, _ in asked))
         header = connection.receive_message(MAX_HEADER_BYTES)
     except StreamFailed as error:
-        raise _NotEvenAsked(str(error)) from error
+        raise _RequestNotSent(str(error)) from error
     found: list[bool] = []
     for request, sink in asked:
         if found:

@@ -11,11 +11,11 @@ from typing import Any
 
 import trio
 
-from p2pfleet.adapters.network.bulk.responder import BlobAnswers, encoded
+from p2pfleet.adapters.network.bulk.responder import BlobResponder, encoded
 from p2pfleet.adapters.network.bulk.stream_transport import Report, answer_on
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.fault_isolation import reset_quietly
-from p2pfleet.adapters.network.guard.rate_limits import Budget, Places
+from p2pfleet.adapters.network.guard.rate_limits import AddressGroups, Budget
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.streams import (
     StreamFailed,
@@ -47,17 +47,17 @@ _IDLE_STREAMS_PER_PEER = 4
 GiveTicket = Callable[[PeerId], Ticket | NoTicket]
 
 
-class BulkDesk:
+class BulkControlServer:
     """Answers the questions of peers."""
 
     def __init__(
         self,
         config: NetworkConfig,
         network: NetworkId,
-        answers: BlobAnswers,
+        answers: BlobResponder,
         ticket: GiveTicket,
         report: Report,
-        places: Places,
+        places: AddressGroups,
     ) -> None:
         self._config = config
         self._network = network

@@ -8,12 +8,12 @@ from collections.abc import Callable, Sequence
 
 import trio
 
-from p2pfleet.adapters.network.bulk.client import BulkCarrier
+from p2pfleet.adapters.network.bulk.client import BulkTransport
 from p2pfleet.adapters.network.bulk.control import BulkControl
-from p2pfleet.adapters.network.bulk.incoming import Arriving
+from p2pfleet.adapters.network.bulk.incoming import IncomingBlobs
 from p2pfleet.adapters.network.bulk.pieces import PieceFetch
 from p2pfleet.adapters.network.bulk.stream_transport import Report
-from p2pfleet.adapters.network.bulk.suspect_pieces import Doubted
+from p2pfleet.adapters.network.bulk.suspect_pieces import SuspectPieces
 from p2pfleet.adapters.network.bulk.tls_socket import Sink
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.fault_isolation import refused
@@ -41,9 +41,9 @@ class BlobFetcher:
         self,
         config: NetworkConfig,
         network: NetworkId,
-        carrier: BulkCarrier,
+        carrier: BulkTransport,
         control: BulkControl,
-        arriving: Arriving,
+        arriving: IncomingBlobs,
         report: Report,
     ) -> None:
         self._config = config
@@ -120,7 +120,7 @@ class BlobFetcher:
             if shared:
                 self._arriving.end(cid)
         # Only the whole has a hash: who was wrong shows once the right bytes are here.
-        doubted = await trio.to_thread.run_sync(Doubted, pieces, fetch.senders)
+        doubted = await trio.to_thread.run_sync(SuspectPieces, pieces, fetch.senders)
         alone = None if before else doubted.alone()
         if alone is not None:
             self._wrong(alone, doubted)
@@ -182,7 +182,7 @@ class BlobFetcher:
         while len(self._distrusted) > MAX_TRACKED_PEERS:
             self._distrusted.popitem(last=False)
 
-    def _wrong(self, source: PeerId, doubted: Doubted | None = None) -> None:
+    def _wrong(self, source: PeerId, doubted: SuspectPieces | None = None) -> None:
         """``source`` sent wrong bytes; it is blamed once for each blob."""
         if doubted is not None:
             if source in doubted.blamed:

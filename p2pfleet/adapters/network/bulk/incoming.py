@@ -11,7 +11,7 @@ from p2pfleet.core.wire.names import PIECE_BYTES
 from p2pfleet.ports.bulk import ArrivingPieces, PartialBlob
 
 
-class Arriving:
+class IncomingBlobs:
     """The whole blobs that are being fetched, by CID. (Ranges of packs are nobody else's.)"""
 
     def __init__(self) -> None:

@@ -17,9 +17,9 @@ from typing import Final
 import trio
 
 from p2pfleet.adapters.network.bulk.control import BulkControl
-from p2pfleet.adapters.network.bulk.incoming import Arriving
+from p2pfleet.adapters.network.bulk.incoming import IncomingBlobs
 from p2pfleet.adapters.network.bulk.responder import packed, unpacked
-from p2pfleet.adapters.network.bulk.stream_transport import Carrier, Report
+from p2pfleet.adapters.network.bulk.stream_transport import BlobTransport, Report
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong
 from p2pfleet.core.errors import Malformed, P2pfleetError, Reject
@@ -67,9 +67,9 @@ class PieceFetch:
         partial: PartialBlob,
         pieces: ArrivingPieces,
         sources: Sequence[PeerId],
-        carrier: Carrier,
+        carrier: BlobTransport,
         control: BulkControl,
-        arriving: Arriving,
+        arriving: IncomingBlobs,
         report: Report,
         distrusted: Collection[PeerId] = (),
         wholes_only: bool = False,

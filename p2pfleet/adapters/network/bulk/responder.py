@@ -13,11 +13,11 @@ from pathlib import Path
 
 import trio
 
-from p2pfleet.adapters.network.bulk.incoming import Arriving
-from p2pfleet.adapters.network.bulk.super_seeding import Rations
+from p2pfleet.adapters.network.bulk.incoming import IncomingBlobs
+from p2pfleet.adapters.network.bulk.super_seeding import PieceAllocator
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.fault_isolation import describe
-from p2pfleet.adapters.network.guard.rate_limits import PEERS_A_PLACE, Budget, Places
+from p2pfleet.adapters.network.guard.rate_limits import PEERS_A_PLACE, AddressGroups, Budget
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import Cid, NetworkId, PeerId, cid_from_sha256
@@ -41,7 +41,7 @@ Place = tuple[int, int]
 """A descriptor, and the position in it where a range begins."""
 
 
-class BlobAnswers:
+class BlobResponder:
     """Looks up what peers ask for, as far as they may have it, and in turn.
 
     A blob that ``may_fetch`` denies to a peer is not here for that peer. ``given_bytes`` counts
@@ -54,8 +54,8 @@ class BlobAnswers:
         network: NetworkId,
         blobs: BlobReader,
         may_fetch: BlobGate,
-        arriving: Arriving,
-        places: Places,
+        arriving: IncomingBlobs,
+        places: AddressGroups,
     ) -> None:
         self._config = config
         self._network = network
@@ -63,7 +63,7 @@ class BlobAnswers:
         self._may_fetch = may_fetch
         self._arriving = arriving
         self._places = places
-        self._rations = Rations()
+        self._rations = PieceAllocator()
         self.given_bytes = 0
         self._nowhere = secrets.token_bytes(32)
         self._slots = trio.CapacityLimiter(config.serves)

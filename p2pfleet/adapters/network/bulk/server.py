@@ -19,7 +19,12 @@ from itertools import compress
 import trio
 
 from p2pfleet.adapters.network.bulk.certificate import OwnCertificate
-from p2pfleet.adapters.network.bulk.responder import MAX_REQUEST_BYTES, BlobAnswers, Place, encoded
+from p2pfleet.adapters.network.bulk.responder import (
+    MAX_REQUEST_BYTES,
+    BlobResponder,
+    Place,
+    encoded,
+)
 from p2pfleet.adapters.network.bulk.stream_transport import Report
 from p2pfleet.adapters.network.bulk.tickets import OPENING_BYTES, Tickets
 from p2pfleet.adapters.network.bulk.tls_socket import SLOWEST_BYTES_PER_S, SLOWEST_S, TlsSocket
@@ -48,7 +53,7 @@ class BulkServer:
         self,
         config: NetworkConfig,
         certificate: OwnCertificate,
-        answers: BlobAnswers,
+        answers: BlobResponder,
         report: Report,
     ) -> None:
         self._config = config

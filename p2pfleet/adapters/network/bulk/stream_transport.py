@@ -19,7 +19,7 @@ from p2pfleet.adapters.network.bulk.responder import (
     MAX_HEADER_BYTES,
     MAX_RANGES_BYTES,
     MAX_RANGES_REQUEST_BYTES,
-    BlobAnswers,
+    BlobResponder,
     encoded,
 )
 from p2pfleet.adapters.network.bulk.tls_socket import SLOWEST_BYTES_PER_S, SLOWEST_S, Sink
@@ -49,7 +49,7 @@ _RANGES_A_REQUEST = 4
 Report = Callable[[PeerId, Verdict], None]
 
 
-class Carrier(Protocol):
+class BlobTransport(Protocol):
     """One way for the bytes of a blob."""
 
     async def receive(self, source: PeerId, request: BlobRequest, block: int, sink: Sink) -> bool:
@@ -112,7 +112,7 @@ async def answer_on(
 class BlobServer:
     """Answers requests for blobs, as long as the asking peer keeps reading."""
 
-    def __init__(self, config: NetworkConfig, answers: BlobAnswers, report: Report) -> None:
+    def __init__(self, config: NetworkConfig, answers: BlobResponder, report: Report) -> None:
         self._config = config
         self._answers = answers
         self._report = report
@@ -171,8 +171,8 @@ async def _pread(descriptor: int, size: int, position: int) -> bytes:
     return await trio.to_thread.run_sync(os.pread, descriptor, size, position)
 
 
-class StreamCarrier:
-    """The :class:`Carrier` over libp2p streams."""
+class StreamTransport:
+    """The :class:`BlobTransport` over libp2p streams."""
 
     def __init__(self, config: NetworkConfig, host: Any) -> None:
         self._config = config
@@ -180,7 +180,7 @@ class StreamCarrier:
         self._idle: dict[PeerId, list[Any]] = {}
 
     async def receive(self, source: PeerId, request: BlobRequest, block: int, sink: Sink) -> bool:
-        """See :class:`Carrier`."""
+        """See :class:`BlobTransport`."""
         stream, data = await self._answer(source, request, MAX_HEADER_BYTES)
         clean = False
         try:
@@ -196,7 +196,7 @@ class StreamCarrier:
         return found
 
     async def small(self, source: PeerId, request: RangesRequest) -> tuple[bytes, ...]:
-        """See :class:`Carrier`."""
+        """See :class:`BlobTransport`."""
         stream, data = await self._answer(source, request, MAX_RANGES_BYTES)
         try:
             answer: Ranges = codec.decode(data, Ranges, MAX_RANGES_BYTES)

@@ -29,7 +29,7 @@ class _Given:
         self.at = 0.0
 
 
-class Rations:
+class PieceAllocator:
     """What this node has given lately, by blob."""
 
     def __init__(self, now: Callable[[], float] = trio.current_time) -> None:

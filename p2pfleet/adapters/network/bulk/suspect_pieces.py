@@ -10,7 +10,7 @@ from p2pfleet.core.model.ids import PeerId
 from p2pfleet.ports.bulk import ArrivingPieces
 
 
-class Doubted:
+class SuspectPieces:
     """Remembers what each piece was, and who sent it (see ``PieceFetch.senders``). Blocks."""
 
     def __init__(self, pieces: ArrivingPieces, senders: Mapping[int, tuple[PeerId, bool]]) -> None:

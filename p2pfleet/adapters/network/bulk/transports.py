@@ -6,16 +6,16 @@ from collections.abc import Sequence
 from typing import Any
 
 from p2pfleet.adapters.network.bulk.certificate import OwnCertificate
-from p2pfleet.adapters.network.bulk.client import BulkCarrier, Sign
-from p2pfleet.adapters.network.bulk.control import BulkControl, BulkDesk
+from p2pfleet.adapters.network.bulk.client import BulkTransport, Sign
+from p2pfleet.adapters.network.bulk.control import BulkControl, BulkControlServer
 from p2pfleet.adapters.network.bulk.fetcher import BlobFetcher
-from p2pfleet.adapters.network.bulk.incoming import Arriving
-from p2pfleet.adapters.network.bulk.responder import BlobAnswers
+from p2pfleet.adapters.network.bulk.incoming import IncomingBlobs
+from p2pfleet.adapters.network.bulk.responder import BlobResponder
 from p2pfleet.adapters.network.bulk.server import BulkServer
-from p2pfleet.adapters.network.bulk.stream_transport import BlobServer, Report, StreamCarrier
+from p2pfleet.adapters.network.bulk.stream_transport import BlobServer, Report, StreamTransport
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.fault_isolation import Tasks
-from p2pfleet.adapters.network.guard.rate_limits import Places
+from p2pfleet.adapters.network.guard.rate_limits import AddressGroups
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.core.model.job import BlobRef
@@ -36,18 +36,18 @@ class Blobs:
         blobs: BlobReader,
         may_fetch: BlobGate,
         report: Report,
-        places: Places,
+        places: AddressGroups,
     ) -> None:
         self._config = config
         self._host = host
-        arriving = Arriving()
-        answers = self._answers = BlobAnswers(config, network, blobs, may_fetch, arriving, places)
+        arriving = IncomingBlobs()
+        answers = self._answers = BlobResponder(config, network, blobs, may_fetch, arriving, places)
         self._server = BulkServer(config, OwnCertificate(me, sign), answers, report)
         self._control = BulkControl(config, host, report)
-        self._streams = StreamCarrier(config, host)
-        self._carrier = BulkCarrier(config, network, host, self._control, sign, self._streams)
+        self._streams = StreamTransport(config, host)
+        self._carrier = BulkTransport(config, network, host, self._control, sign, self._streams)
         self._fetcher = BlobFetcher(config, network, self._carrier, self._control, arriving, report)
-        desk = BulkDesk(config, network, answers, self._server.ticket, report, places)
+        desk = BulkControlServer(config, network, answers, self._server.ticket, report, places)
         host.set_stream_handler(BLOB_PROTOCOL, BlobServer(config, answers, report).serve)
         host.set_stream_handler(BULK_PROTOCOL, desk.serve)
 

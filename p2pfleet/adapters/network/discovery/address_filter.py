@@ -56,7 +56,7 @@ class _Seconds:
 peer_record.timestamp_seq = _Seconds()
 
 
-class Telling:
+class AddressFilter:
     """What one node tells of addresses, its own and others'.
 
     ``announced`` are told whatever they are; ``bootstrap`` are those that the node starts from.

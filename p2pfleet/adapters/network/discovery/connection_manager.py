@@ -27,7 +27,7 @@ import trio
 
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.fault_isolation import describe
-from p2pfleet.core.effects import Want
+from p2pfleet.core.effects import PeerTarget
 from p2pfleet.core.model.ids import PeerId
 
 logger = logging.getLogger(__name__)
@@ -67,7 +67,7 @@ class Keys(Protocol):
         ...
 
 
-class Place(Protocol):
+class ConnectionSlots(Protocol):
     """One who is connected, or about to be: :class:`Session`."""
 
     @property
@@ -81,7 +81,7 @@ class Place(Protocol):
         ...
 
 
-class Attending:
+class ConnectionManager:
     """Looks for whom is wanted, and says who has to make room. ``dialled`` says whether this node
     dialled a peer that is connected, ``seek`` takes addresses of those that are to be dialled."""
 
@@ -98,7 +98,7 @@ class Attending:
         self._connected = connected
         self._dialled = dialled
         self._seek = seek
-        self._wants: tuple[Want, ...] = ()
+        self._wants: tuple[PeerTarget, ...] = ()
         self._provided: dict[bytes, float] = {}
         self._looked: dict[bytes, float] = {}
         self._pause: dict[bytes, float] = {}
@@ -111,7 +111,7 @@ class Attending:
         self.look_ups = 0
         self.provides = 0
 
-    def attend(self, wants: Sequence[Want]) -> None:
+    def attend(self, wants: Sequence[PeerTarget]) -> None:
         """From now on these are wanted, and no others."""
         most = self._config.target_peers
         self._wants = tuple(
@@ -146,7 +146,7 @@ class Attending:
             for want in self._wants
         )
 
-    def makes_room(self, newcomer: PeerId, here: Sequence[Place]) -> PeerId | None:
+    def makes_room(self, newcomer: PeerId, here: Sequence[ConnectionSlots]) -> PeerId | None:
         """Who of those that are here gives its place to a newcomer; ``None``: nobody."""
         spare = [place for place in here if not self.wanted(place.peer)]
         now = trio.current_time()

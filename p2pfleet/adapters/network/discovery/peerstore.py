@@ -63,7 +63,7 @@ class _Bounded(dict[Any, Any]):
         return self[key]
 
 
-class Acquaintances(PeerStore):  # type: ignore[misc]
+class BoundedPeerStore(PeerStore):  # type: ignore[misc]
     """The library's peer store, for so many peers, addresses and records, whatever is told.
 
     What it holds the DHT hands on: only addresses that ``passes_on`` allows.

@@ -17,7 +17,7 @@ from p2pfleet.adapters.network.addresses import CIRCUIT, is_relayed, parse_diala
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.fault_isolation import describe, refused, shielded
 from p2pfleet.adapters.network.guard.bans import Bans
-from p2pfleet.adapters.network.guard.connection_gater import Door
+from p2pfleet.adapters.network.guard.connection_gater import ConnectionGater
 from p2pfleet.adapters.network.guard.limits import (
     Buckets,
     TokenBucket,
@@ -57,7 +57,7 @@ class Admission:
     """
 
     def __init__(
-        self, config: NetworkConfig, swarm: Any, me: PeerId, bans: Bans, door: Door
+        self, config: NetworkConfig, swarm: Any, me: PeerId, bans: Bans, door: ConnectionGater
     ) -> None:
         self._config = config
         self._swarm = swarm
@@ -311,7 +311,7 @@ class Admission:
             done.set()
 
 
-def connect_quickly(swarm: Any, seconds: float, door: Door) -> None:
+def connect_quickly(swarm: Any, seconds: float, door: ConnectionGater) -> None:
     """Give up on an address that does not take a TCP connection within ``seconds``.
 
     The handshake may take longer: then somebody is there, and busy.
@@ -320,7 +320,9 @@ def connect_quickly(swarm: Any, seconds: float, door: Door) -> None:
         transport.dial = _limited(transport.dial, seconds, door)
 
 
-def _limited(dial: Callable[[Any], Any], seconds: float, door: Door) -> Callable[[Any], Any]:
+def _limited(
+    dial: Callable[[Any], Any], seconds: float, door: ConnectionGater
+) -> Callable[[Any], Any]:
     async def limited(address: Any) -> Any:
         try:
             with trio.fail_after(seconds):

@@ -28,7 +28,7 @@ from p2pfleet.adapters.network.guard.limits import MAX_TRACKED_PEERS, address_gr
 from p2pfleet.core.errors import Forged, Proven, Reject
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.ports.clock import Clock
-from p2pfleet.ports.network import Ban, BanBook
+from p2pfleet.ports.network import Ban, BanStore
 
 logger = logging.getLogger(__name__)
 
@@ -87,7 +87,7 @@ class Bans:
         self,
         clock: Clock,
         config: NetworkConfig,
-        book: BanBook | None = None,
+        book: BanStore | None = None,
         own_addresses: Callable[[], Collection[str]] = tuple,
     ) -> None:
         """``own_addresses`` gives the IP addresses of this machine."""

@@ -40,7 +40,7 @@ class NotAMember(HandshakeFailure):  # type: ignore[misc]
     """The other side does not belong to this closed network."""
 
 
-class Door:
+class ConnectionGater:
     """What stands in front of a node of a closed network; of an open one it lets everybody in.
 
     ``refused`` counts the refusals, by reason.
@@ -95,7 +95,7 @@ class Door:
 class _MemberNoise(Transport):  # type: ignore[misc]
     """Noise that ends the handshake with a stranger."""
 
-    def __init__(self, pair: Any, exchange: Any, door: Door) -> None:
+    def __init__(self, pair: Any, exchange: Any, door: ConnectionGater) -> None:
         super().__init__(pair, noise_privkey=exchange)
         self._door = door
 
@@ -105,7 +105,7 @@ class _MemberNoise(Transport):  # type: ignore[misc]
 
 
 class _MemberPattern(PatternXX):  # type: ignore[misc]
-    def __init__(self, door: Door, *keys: Any) -> None:
+    def __init__(self, door: ConnectionGater, *keys: Any) -> None:
         super().__init__(*keys)
         self._door = door
 

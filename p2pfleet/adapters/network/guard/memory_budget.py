@@ -17,7 +17,7 @@ from p2pfleet.adapters.network.config import NetworkConfig
 Gauge = Callable[[], int]
 
 
-class Holding:
+class MemoryBudget:
     """How many bytes are held, for whom."""
 
     def __init__(self, config: NetworkConfig, part: Callable[[bytes], None]) -> None:

@@ -17,7 +17,7 @@ PEERS_A_PLACE = 4.0
 """How many peers' budgets a place has."""
 
 
-class Places:
+class AddressGroups:
     """Where the connected peers are: an address group, or ``None`` for loopback and unknown."""
 
     def __init__(self, config: NetworkConfig) -> None:
@@ -53,7 +53,7 @@ class Places:
         return None if standing is None else next(reversed(standing.values()))
 
 
-class Purse:
+class PeerRateLimiter:
     """What one peer may spend of one thing: its own budget, and its place's."""
 
     def __init__(self, buckets: tuple[TokenBucket, ...]) -> None:
@@ -75,14 +75,14 @@ class Purse:
 class Budget:
     """One thing that peers use up, at ``rate`` a second and at most ``burst`` at once."""
 
-    def __init__(self, places: Places, rate: float, burst: float) -> None:
+    def __init__(self, places: AddressGroups, rate: float, burst: float) -> None:
         self._places = places
         self._peers = Buckets(rate, burst)
         self._groups = Buckets(rate * PEERS_A_PLACE, burst * PEERS_A_PLACE)
 
-    def __getitem__(self, key: bytes) -> Purse:
+    def __getitem__(self, key: bytes) -> PeerRateLimiter:
         """The purse of the peer with this library id; outlives its connections."""
         group = self._places.of(key)
         if group is None:
-            return Purse((self._peers[key],))
-        return Purse((self._peers[key], self._groups[group.encode()]))
+            return PeerRateLimiter((self._peers[key],))
+        return PeerRateLimiter((self._peers[key], self._groups[group.encode()]))

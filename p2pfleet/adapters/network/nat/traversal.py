@@ -9,7 +9,7 @@ from multiaddr import Multiaddr
 
 from p2pfleet.adapters.network.addresses import is_relayed, on_loopback
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.discovery.address_filter import Telling
+from p2pfleet.adapters.network.discovery.address_filter import AddressFilter
 from p2pfleet.adapters.network.fault_isolation import Tasks
 from p2pfleet.adapters.network.guard.admission import Admission
 from p2pfleet.adapters.network.identity import library_id, peer_of
@@ -40,7 +40,7 @@ class Nat:
         listening: Callable[[], list[Any]],
         changed: Callable[[], None],
         protect: Callable[[Any], Any],
-        telling: Telling,
+        telling: AddressFilter,
     ) -> None:
         self._config = config
         self._host = host

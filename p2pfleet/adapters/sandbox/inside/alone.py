@@ -85,12 +85,12 @@ class _Channel:
         """Send a reply, and after it what does not fit into it."""
         import msgpack
 
-        from .model import Fault
+        from .model import ModelError
         from .terms import MAX_MESSAGE_BYTES
 
         data: bytes = msgpack.packb(message)
         if len(data) > MAX_MESSAGE_BYTES:
-            raise Fault("model", "the names of its inputs and outputs are too long to tell")
+            raise ModelError("model", "the names of its inputs and outputs are too long to tell")
         for part in (len(data).to_bytes(HEAD_BYTES, "big") + data, payload):
             view = memoryview(part)
             while view:
@@ -140,7 +140,7 @@ def _work(channel: _Channel, raw_terms: list[Any], model_bytes: bytearray) -> No
     import msgpack
 
     from .cpu_time import CpuWatch
-    from .model import Fault, Model
+    from .model import Model, ModelError
     from .terms import INLINE_BYTES, MAX_REASON_CHARS, Terms
     from .warm import warm_up
     from .work import count_for
@@ -150,7 +150,7 @@ def _work(channel: _Channel, raw_terms: list[Any], model_bytes: bytearray) -> No
     warm_up()
     limits.begin(terms)
 
-    def fail(number: int, fault: Fault) -> None:
+    def fail(number: int, fault: ModelError) -> None:
         reason = "".join(char if char.isprintable() else " " for char in fault.reason)
         reason = reason.encode("utf-8", "replace").decode()[:MAX_REASON_CHARS]
         channel.send(["fault", number, fault.kind, reason])
@@ -162,7 +162,7 @@ def _work(channel: _Channel, raw_terms: list[Any], model_bytes: bytearray) -> No
         model = Model(lambda: bytes(model_bytes), contrib_ops=terms.contrib_ops)
         limits.stop_cpu()
         channel.send(["ready", 0, model.inputs, model.outputs])
-    except Fault as fault:
+    except ModelError as fault:
         fail(0, fault)
         return
 
@@ -173,7 +173,7 @@ def _work(channel: _Channel, raw_terms: list[Any], model_bytes: bytearray) -> No
             limits.start_cpu(terms.load_cpu_ms)
             try:
                 work = count_for(bytes(model_bytes), msgpack.unpackb(bundle))
-            except Fault as fault:
+            except ModelError as fault:
                 fail(number, fault)
                 return
             finally:
@@ -188,7 +188,7 @@ def _work(channel: _Channel, raw_terms: list[Any], model_bytes: bytearray) -> No
             limits.grant(len(bundle) + result.size)
             outputs = bytearray(result.size)
             result.write(memoryview(outputs))
-        except Fault as fault:
+        except ModelError as fault:
             fail(number, fault)
             continue
         finally:

@@ -12,7 +12,7 @@ import msgpack
 from .cpu_time import CpuWatch
 from .kernel import SharedMapping
 from .lockdown import CpuBudget, Locks, lock_down
-from .model import Fault, Model
+from .model import Model, ModelError
 from .terms import CALL_US, INLINE_BYTES, MAX_MESSAGE_BYTES, MAX_REASON_CHARS, OWN_FD, Terms
 from .work import count_for
 
@@ -60,7 +60,7 @@ def live(terms: Terms, origin: Origin, fds: tuple[int, int, int, int]) -> None:
         model = Model(lambda: bytes(model_bytes.view), contrib_ops=terms.contrib_ops)
         budget.stop()
         _send(["ready", 0, model.inputs, model.outputs])
-    except Fault as fault:
+    except ModelError as fault:
         _send_fault(0, fault)
         return
 
@@ -72,7 +72,7 @@ def live(terms: Terms, origin: Origin, fds: tuple[int, int, int, int]) -> None:
             budget.start(terms.load_cpu_ms)
             try:
                 _send(["counted", number, count_for(model_bytes.view, payload)])
-            except Fault as fault:
+            except ModelError as fault:
                 _send_fault(number, fault)
                 return
             budget.stop()
@@ -85,7 +85,7 @@ def live(terms: Terms, origin: Origin, fds: tuple[int, int, int, int]) -> None:
             else:
                 bundle = inputs.view[:payload] if isinstance(payload, int) else memoryview(payload)
                 _send(["done", number, *_run(model, [bundle], outputs.view, terms, budget)[0]])
-        except Fault as fault:
+        except ModelError as fault:
             _send_fault(number, fault)
 
 
@@ -118,7 +118,9 @@ def _answer(model: Model, bundle: memoryview, arena: memoryview, terms: Terms) -
         result.write(memoryview(small))
         return bytes(small)
     if result.size > len(arena):
-        raise Fault("output", f"the outputs take {result.size} bytes, {len(arena)} fit the arena")
+        raise ModelError(
+            "output", f"the outputs take {result.size} bytes, {len(arena)} fit the arena"
+        )
     result.write(arena)
     return result.size
 
@@ -126,11 +128,11 @@ def _answer(model: Model, bundle: memoryview, arena: memoryview, terms: Terms) -
 def _send(message: list[Any]) -> None:
     data: bytes = msgpack.packb(message)
     if len(data) > MAX_MESSAGE_BYTES:
-        raise Fault("model", "the names of its inputs and outputs are too long to tell")
+        raise ModelError("model", "the names of its inputs and outputs are too long to tell")
     os.write(CHANNEL, data)
 
 
-def _send_fault(number: int, fault: Fault) -> None:
+def _send_fault(number: int, fault: ModelError) -> None:
     reason = "".join(char if char.isprintable() else " " for char in fault.reason)
     reason = reason.encode("utf-8", "replace").decode()[:MAX_REASON_CHARS]
     _send(["fault", number, fault.kind, reason])

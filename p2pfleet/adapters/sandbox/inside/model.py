@@ -42,7 +42,7 @@ _DTYPES = {
 _OUT_OF_MEMORY = re.compile(r"bad_alloc|bad allocation|failed to allocate|out of memory", re.I)
 
 
-class Fault(Exception):
+class ModelError(Exception):
     """The model or the bundle cannot be used; ``kind`` as in ``ExecutionFault``."""
 
     def __init__(self, kind: str, reason: str) -> None:
@@ -83,7 +83,7 @@ def open_session(model: bytes) -> ort.InferenceSession:
 
 
 class Model:
-    """A loaded model. Every failure is a :class:`Fault`.
+    """A loaded model. Every failure is a :class:`ModelError`.
 
     ``contrib_ops``: whether onnxruntime's own operators (com.microsoft) are admitted.
     """
@@ -94,7 +94,7 @@ class Model:
             self._unranked, self._session = _admitted_session(read(), contrib_ops)
             self.inputs = _specs("input", self._session.get_inputs())
             self.outputs = _specs("output", self._session.get_outputs())
-        except Fault:
+        except ModelError:
             raise
         except Exception as error:
             raise _fault_of(error) from None
@@ -107,12 +107,12 @@ class Model:
                 _feeds(self.inputs, self._unranked, bundle, self._reader),
             )
             result = Result(self.outputs, values)
-        except Fault:
+        except ModelError:
             raise
         except Exception as error:
             raise _fault_of(error) from None
         if result.size > limit:
-            raise Fault("output", f"the outputs take {result.size} bytes, allowed are {limit}")
+            raise ModelError("output", f"the outputs take {result.size} bytes, allowed are {limit}")
         return result
 
 
@@ -123,7 +123,7 @@ def _admitted_session(
     try:
         admitted = admit(model, contrib_ops=contrib_ops)
     except Refusal as refusal:
-        raise Fault("model", str(refusal)) from None
+        raise ModelError("model", str(refusal)) from None
     return admitted.unranked, open_session(model)
 
 
@@ -136,13 +136,13 @@ class Result:
         self.size = len(head)
         for spec, value in zip(specs, values, strict=True):
             if not isinstance(value, np.ndarray) or value.dtype != spec.dtype:
-                raise Fault("model", f"output {spec.name!r} is not a tensor of {spec.dtype}")
+                raise ModelError("model", f"output {spec.name!r} is not a tensor of {spec.dtype}")
             # Not ascontiguousarray, which turns a scalar into a list of one.
             array = np.asarray(value, order="C")
             try:
                 tensor_head = _tensor_head(spec.name, spec.dtype, array.shape)
             except BadBundle as error:
-                raise Fault("output", str(error)) from None
+                raise ModelError("output", str(error)) from None
             self._parts.append((head + tensor_head, array.reshape(-1).view(np.uint8)))
             self.size += len(tensor_head) + array.nbytes
             head = b""
@@ -161,17 +161,17 @@ class Result:
 
 def _specs(role: str, nodes: list[Any]) -> tuple[Spec, ...]:
     if len(nodes) > MAX_TENSORS:
-        raise Fault("model", f"it has {len(nodes)} {role}s, at most {MAX_TENSORS} are allowed")
+        raise ModelError("model", f"it has {len(nodes)} {role}s, at most {MAX_TENSORS} are allowed")
     specs: list[Spec] = []
     for node in nodes:
         if node.type not in _DTYPES:
-            raise Fault(
+            raise ModelError(
                 "model",
                 f"{role} {node.name!r} is a {node.type}; only tensors of {', '.join(ITEM_BYTES)} "
                 "can travel",
             )
         if not 1 <= len(node.name) <= MAX_NAME_CHARS or len(node.shape) > MAX_RANK:
-            raise Fault(
+            raise ModelError(
                 "model",
                 f"{role} {len(specs)} has a name or a shape that is too long "
                 f"({MAX_NAME_CHARS} characters, {MAX_RANK} axes)",
@@ -189,9 +189,9 @@ def _feeds(
     try:
         entries = reader.read(bundle)
     except BadBundle as error:
-        raise Fault("input", f"not a canonical bundle: {error}") from None
+        raise ModelError("input", f"not a canonical bundle: {error}") from None
     if len(entries) != len(specs):
-        raise Fault(
+        raise ModelError(
             "input",
             f"the bundle holds {len(entries)} tensors where the model takes {len(specs)}: "
             + ", ".join(repr(spec.name) for spec in specs),
@@ -204,11 +204,11 @@ def _feeds(
 
 def _array(spec: Spec, entry: Entry, bundle: memoryview, *, ranked: bool) -> np.ndarray[Any, Any]:
     if entry.name != spec.name:
-        raise Fault(
+        raise ModelError(
             "input", f"tensor {entry.name!r} stands where the model takes input {spec.name!r}"
         )
     if entry.dtype != spec.dtype:
-        raise Fault(
+        raise ModelError(
             "input",
             f"input {spec.name!r} is given as {entry.dtype} where the model takes {spec.dtype}",
         )
@@ -218,7 +218,7 @@ def _array(spec: Spec, entry: Entry, bundle: memoryview, *, ranked: bool) -> np.
         or any(want not in (None, have) for want, have in zip(spec.shape, entry.shape, strict=True))
     ):
         wanted = ", ".join("any" if dim is None else str(dim) for dim in spec.shape)
-        raise Fault(
+        raise ModelError(
             "input",
             f"input {spec.name!r} is given with shape {list(entry.shape)} where the model takes "
             f"[{wanted}]",
@@ -226,7 +226,7 @@ def _array(spec: Spec, entry: Entry, bundle: memoryview, *, ranked: bool) -> np.
     try:
         array = np.empty(entry.shape, entry.dtype)
     except ValueError:
-        raise Fault("input", f"input {spec.name!r} has an impossible shape") from None
+        raise ModelError("input", f"input {spec.name!r} has an impossible shape") from None
     if array.size:
         data = np.frombuffer(bundle[entry.start : entry.stop], np.uint8)
         # Copied, because in the bundle the elements lie wherever the names end, unaligned.
@@ -234,8 +234,8 @@ def _array(spec: Spec, entry: Entry, bundle: memoryview, *, ranked: bool) -> np.
     return array
 
 
-def _fault_of(error: Exception) -> Fault:
+def _fault_of(error: Exception) -> ModelError:
     text = str(error) or type(error).__name__
     if isinstance(error, MemoryError) or _OUT_OF_MEMORY.search(text):
-        return Fault("memory", "the model needs more memory than its limit")
-    return Fault("model", text)
+        return ModelError("memory", "the model needs more memory than its limit")
+    return ModelError("model", text)

@@ -39,7 +39,7 @@ from .admission.onnx_graph import (
 )
 from .admission.protobuf import BadMessage, Buffer, Wire
 from .admission.refusal import Refusal
-from .model import Fault
+from .model import ModelError
 from .shapes.call import Call
 from .shapes.guess import NOTHING, SCALAR, Guess, guess_of
 from .shapes.operation_counts import operations
@@ -74,12 +74,12 @@ def counted_graph(
 def count_for(model: Buffer, asked: list[Any]) -> int:
     """:func:`count` for a child: ``asked`` holds ``[name, dims]`` of each input.
 
-    Raises :class:`Fault` if the model is none that was admitted.
+    Raises :class:`ModelError` if the model is none that was admitted.
     """
     try:
         return count(model, {name: tuple(dims) for name, dims in asked})
     except (BadMessage, Refusal) as error:
-        raise Fault("model", f"its work cannot be counted: {error}") from None
+        raise ModelError("model", f"its work cannot be counted: {error}") from None
 
 
 class _Names:

@@ -39,7 +39,7 @@ NO_TARIFF = Tariff()
 AUTO = Order()
 
 
-class Step(msgspec.Struct, frozen=True, array_like=True):
+class PolicyUpdate(msgspec.Struct, frozen=True, array_like=True):
     """From ``at`` on, sensors left so much of the processor (percent)."""
 
     at: Millis
@@ -62,7 +62,7 @@ class Energy(msgspec.Struct):
     latched: tuple[Code, ...] = ()
     solar: Solar = Solar()
     plugged: bool | None = None
-    recent: list[Step] = []
+    recent: list[PolicyUpdate] = []
     soft_since: Millis | None = None
     action: Action | None = None
     share_pct: int = 0
@@ -150,13 +150,13 @@ class Energy(msgspec.Struct):
         while recent and recent[-1].share_pct > share_pct:
             recent.pop()
         if not recent or recent[-1].share_pct < share_pct:
-            recent.append(Step(now, share_pct))
+            recent.append(PolicyUpdate(now, share_pct))
         while len(recent) > 1 and now - recent[1].at >= dwell_ms:
             recent.pop(0)
 
     def _began_anew(self, now: Millis) -> None:
         """The clock runs behind what was written down: of the times nothing is worth anything."""
-        self.recent = [Step(now, 0)]
+        self.recent = [PolicyUpdate(now, 0)]
         self.soft_since = None
         self.solar = Solar()
         self.action = None if self.action is None else "pause"

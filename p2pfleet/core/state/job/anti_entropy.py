@@ -32,7 +32,7 @@ SHARDS_A_TURN = 8
 HELD_TOLD = 64
 
 
-class Asking(msgspec.Struct):
+class FrameSync(msgspec.Struct):
     """When somebody was last told and asked, and what came of it.
 
     ``due_at`` is the next :meth:`in_turn`, the ``turn``-th; not before ``turn_at``, but for what

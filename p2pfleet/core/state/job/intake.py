@@ -16,11 +16,11 @@ from p2pfleet.core.state.voting.grants import Grants
 from p2pfleet.core.state.voting.settlement import (
     Corner,
     Counts,
-    Fault,
     Heard,
     Known,
     Outcome,
     Parked,
+    PeerFault,
     Settlement,
 )
 from p2pfleet.core.state.voting.units import (
@@ -28,7 +28,7 @@ from p2pfleet.core.state.voting.units import (
     ATTEMPTS_A_PEER,
     Committed,
     Endorsement,
-    Place,
+    EntryPosition,
     Vote,
 )
 from p2pfleet.core.wire.messages import (
@@ -68,7 +68,7 @@ def apply(
     outcome = Outcome()
     author = frame.author
     shard = frame.frame.shard
-    place = Place(frame.frame.incarnation, frame.frame.sequence, shard)
+    place = EntryPosition(frame.frame.incarnation, frame.frame.sequence, shard)
     last = settlement.latest.get((author, shard))
     overtaken = last is not None and (place.incarnation, place.sequence) < (
         last.incarnation,
@@ -260,7 +260,9 @@ def _committed(
     return whole
 
 
-def _heard_first(settlement: Settlement, author: PeerId, place: Place, entry: Commit) -> None:
+def _heard_first(
+    settlement: Settlement, author: PeerId, place: EntryPosition, entry: Commit
+) -> None:
     """Of this node's own commitments in one attempt the others count the one that they heard
     first: the earlier one, also if this node had lost it and has made another since."""
     for item in entry.items:
@@ -285,7 +287,7 @@ def _heard_first(settlement: Settlement, author: PeerId, place: Place, entry: Co
 def _revealed(
     settlement: Settlement,
     author: PeerId,
-    place: Place,
+    place: EntryPosition,
     frame: FrameHash,
     index: int,
     entry: Reveal,
@@ -298,7 +300,7 @@ def _revealed(
         named = settlement.heard.get(entry.commit)
         if named is not None:  # what it names there is no commitment
             if named.author == author:
-                outcome.faults.append(Fault(author, named.place))
+                outcome.faults.append(PeerFault(author, named.place))
             return
         waiting = settlement.pending.setdefault(author, {})
         if len(waiting) < PENDING_A_PEER:
@@ -307,7 +309,7 @@ def _revealed(
     if known.author != author:
         return
     if rule.matches(known.entry, entry):
-        outcome.faults.append(Fault(author, known.place))
+        outcome.faults.append(PeerFault(author, known.place))
         return
     parked = settlement.parked.get(author, {}).get((entry.commit, entry.index))
     if parked is not None and parked.reveal is None:
@@ -327,7 +329,7 @@ def _revealed(
         if earlier is not None:
             same_life = earlier.place.incarnation == place.incarnation
             if earlier.digest != item.digest and same_life:
-                outcome.faults.append(Fault(author, earlier.place))
+                outcome.faults.append(PeerFault(author, earlier.place))
             continue
         if committed is None:
             continue
@@ -365,7 +367,7 @@ def _no_commitment(
     """A frame is here: what its author still reveals of it is no commitment."""
     waiting = settlement.pending[author]
     for key in [key for key in waiting if key[0] == frame]:
-        outcome.faults.append(Fault(author, waiting.pop(key)[0]))
+        outcome.faults.append(PeerFault(author, waiting.pop(key)[0]))
     if not waiting:
         del settlement.pending[author]
 
@@ -373,7 +375,7 @@ def _no_commitment(
 def _endorsed(
     settlement: Settlement,
     author: PeerId,
-    place: Place,
+    place: EntryPosition,
     ref: VoteRef,
     entry: Endorse,
     outcome: Outcome,
@@ -385,7 +387,7 @@ def _endorsed(
     if earlier is not None:
         same_life = earlier.place.incarnation == place.incarnation
         if earlier.digest != entry.digest and same_life:
-            outcome.faults.append(Fault(author, earlier.place))
+            outcome.faults.append(PeerFault(author, earlier.place))
     elif len(mine) < ATTEMPTS_A_PEER:
         mine.append(Endorsement(entry.attempt, entry.digest, entry.own, ref, place))
         mine.sort(key=lambda each: each.attempt)

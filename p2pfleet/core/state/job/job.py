@@ -10,16 +10,16 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from p2pfleet.core.effects import Effect, Send, ShutJob, Sign, UnitRow, Want
+from p2pfleet.core.effects import Effect, PeerTarget, Send, ShutJob, Sign, UnitRow
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, JobId, Millis, PeerId
 from p2pfleet.core.rules.admission import named_units
 from p2pfleet.core.rules.shards import size_of
-from p2pfleet.core.state.job.anti_entropy import Asking
+from p2pfleet.core.state.job.anti_entropy import FrameSync
 from p2pfleet.core.state.job.frames import FrameLog
 from p2pfleet.core.state.job.private import Private
-from p2pfleet.core.state.job.shards import ANSWER_MS, UNIT_MS, Around, Shards
-from p2pfleet.core.state.peers.publisher_liveness import Sighting
+from p2pfleet.core.state.job.shards import ANSWER_MS, UNIT_MS, ShardContext, Shards
+from p2pfleet.core.state.peers.publisher_liveness import PublisherLiveness
 from p2pfleet.core.state.publisher.publisher import Publisher
 from p2pfleet.core.state.replication.custody import Custody
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
@@ -95,8 +95,8 @@ class Job(msgspec.Struct):
     settlement: Settlement
     shards: Shards
     custody: Custody
-    asking: Asking
-    sighting: Sighting = msgspec.field(default_factory=Sighting)
+    asking: FrameSync
+    sighting: PublisherLiveness = msgspec.field(default_factory=PublisherLiveness)
     logs: dict[int, FrameLog] = {}
     snapshot: VerifiedSnapshot | None = None
     snapshot_bytes: int = 0
@@ -426,7 +426,7 @@ class Job(msgspec.Struct):
         volunteer, settlement = self.volunteer, self.settlement
         assert volunteer is not None
         owing = volunteer.owing(settlement)
-        near = Around(
+        near = ShardContext(
             need=settlement.at_first,
             undecided=settlement.undecided,
             free=lambda shard: shard not in owing,
@@ -443,7 +443,7 @@ class Job(msgspec.Struct):
             volunteer.serve(settlement, tuple(wanted))
         return joined, left
 
-    def attend(self, present: Callable[[PeerId], bool], now: Millis) -> list[Want]:
+    def attend(self, present: Callable[[PeerId], bool], now: Millis) -> list[PeerTarget]:
         """With whom to be connected for this job's sake, if it has several shards."""
         if self.manifest.shards == 1 or not self.joined:
             return []

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from p2pfleet.core.effects import Want
+from p2pfleet.core.effects import PeerTarget
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.rules import shards as rule
 from p2pfleet.core.wire.messages import SHARD_ROWS_MAX, Manifest, ShardRow, ShardsSummary
@@ -49,7 +49,7 @@ class Heard(msgspec.Struct, frozen=True, array_like=True):
     at: Millis
 
 
-class Around(msgspec.Struct, frozen=True):
+class ShardContext(msgspec.Struct, frozen=True):
     """What a look around needs to know of this node's own work.
 
     ``need`` is how many volunteers a unit wants at first; ``undecided`` how many units of a shard
@@ -242,19 +242,22 @@ class Shards(msgspec.Struct):
 
     # ---- whom to be connected with -----------------------------------------------------------
 
-    def wants(self, job: JobId, undecided: Callable[[int], int], publisher: PeerId) -> list[Want]:
+    def wants(
+        self, job: JobId, undecided: Callable[[int], int], publisher: PeerId
+    ) -> list[PeerTarget]:
         """As a volunteer: mates in the shards that it serves, and to be found for those that are
         done and of which it is a record keeper; and a place for the publisher when it comes."""
         found = [
-            Want(rule.meeting_key(job, shard), rule.MATES_MAX, True, self._here(shard))
+            PeerTarget(rule.meeting_key(job, shard), rule.MATES_MAX, True, self._here(shard))
             for shard in self.served
         ]
         done = [shard for shard in self.known if shard not in self.served and not undecided(shard)]
         kept = [shard for shard in done if self.speaks(shard)]
         found.extend(
-            Want(rule.meeting_key(job, shard), 0, provide=True) for shard in kept[-KEPT_KNOWN:]
+            PeerTarget(rule.meeting_key(job, shard), 0, provide=True)
+            for shard in kept[-KEPT_KNOWN:]
         )
-        return [*found, Want(rule.meeting_key(job, 0), 0, False, (publisher,))]
+        return [*found, PeerTarget(rule.meeting_key(job, 0), 0, False, (publisher,))]
 
     def visit(
         self,
@@ -262,7 +265,7 @@ class Shards(msgspec.Struct):
         final: Callable[[int], bool],
         now: Millis,
         lacking: Mapping[int, Sequence[PeerId]],
-    ) -> list[Want]:
+    ) -> list[PeerTarget]:
         """As the publisher: a few members of a few shards that are not final, in turn, and first
         of those of which nobody is here; and a few of those that have what it is ``lacking``."""
         if now >= self.visit_at:
@@ -275,7 +278,7 @@ class Shards(msgspec.Struct):
             if left:
                 self.visits = left[min(VISITS, len(left)) - 1] + 1
         return [
-            Want(
+            PeerTarget(
                 rule.meeting_key(job, shard),
                 VISITED,
                 False,
@@ -295,7 +298,7 @@ class Shards(msgspec.Struct):
         self.recalled[shard] = now
         self.look_at = now
 
-    def look(self, around: Around, now: Millis) -> tuple[list[int], list[int]]:
+    def look(self, around: ShardContext, now: Millis) -> tuple[list[int], list[int]]:
         """Look where this node is needed; returns the shards that it serves now and did not
         before, and those that it leaves."""
         self.look_at = Millis(now + LOOK_MS)
@@ -327,7 +330,7 @@ class Shards(msgspec.Struct):
             self.look_at = Millis(now + CAUGHT_UP_MS)
         return joined, left
 
-    def _check_hearsay(self, around: Around) -> None:
+    def _check_hearsay(self, around: ShardContext) -> None:
         """Note if this node has work in a shard that was said to have less of it, or far more
         members. Each such finding lets it check the next shard without waiting."""
         if self.doubted is None:
@@ -348,7 +351,7 @@ class Shards(msgspec.Struct):
             return False
         return now - self.met.setdefault(shard, now) >= CAUGHT_UP_MS
 
-    def _over(self, shard: int, around: Around, now: Millis) -> bool:
+    def _over(self, shard: int, around: ShardContext, now: Millis) -> bool:
         """Whether there is nothing left to do in a shard."""
         return around.idle and around.free(shard) and self._done(shard, around, now)
 
@@ -359,7 +362,7 @@ class Shards(msgspec.Struct):
         mates = list(self.members.get(self.home, ()))
         return rule.crowded_out(self.salt, self.home, self.me, mates)
 
-    def _done(self, shard: int, around: Around, now: Millis) -> bool:
+    def _done(self, shard: int, around: ShardContext, now: Millis) -> bool:
         recalled = self.recalled.get(shard)
         if recalled is not None and now - recalled < RECALLED_MS:
             return False
@@ -368,7 +371,7 @@ class Shards(msgspec.Struct):
         heard = None if shard in self.served else self.heard.get(shard)
         return heard is not None and not heard.open
 
-    def _lacks_hands(self, shard: int, around: Around, now: Millis) -> bool:
+    def _lacks_hands(self, shard: int, around: ShardContext, now: Millis) -> bool:
         """Whether those who serve a shard have work for more than a minute. Who was at home
         elsewhere has to get all its frames; it looks at unknown ones now and then only."""
         if self.home is None or shard in self.recalled or not self._done(self.home, around, now):
@@ -386,7 +389,7 @@ class Shards(msgspec.Struct):
         """How many volunteers the job has, as far as is known."""
         return max(self.crowd, sum(heard.members for heard in self.heard.values()))
 
-    def _next(self, around: Around, now: Millis) -> int | None:
+    def _next(self, around: ShardContext, now: Millis) -> int | None:
         full: int | None = None
         doubtful: int | None = None
         for shard in self.order:
@@ -430,7 +433,7 @@ class Shards(msgspec.Struct):
             return None  # whom one knows by chance are not all; a few who are all will say so
         return 0 if now - self.began >= UNHEARD_MS else None
 
-    def _starving(self, around: Around, now: Millis) -> dict[int, int]:
+    def _starving(self, around: ShardContext, now: Millis) -> dict[int, int]:
         """Shards that have starved for a while and to which this node is called: how many members
         each has, this node not counted."""
         found: dict[int, int] = {}
@@ -458,7 +461,7 @@ class Shards(msgspec.Struct):
         mates = self.members.get(shard, ())
         return sum(rule.rank(self.salt, shard, mate) < mine for mate in mates) >= need
 
-    def _help(self, around: Around, now: Millis) -> None:
+    def _help(self, around: ShardContext, now: Millis) -> None:
         held = self.helped
         if held is not None and not around.free(held):
             return

@@ -18,7 +18,7 @@ from p2pfleet.core.state.volunteer.volunteer import Volunteer
 LOOK_MS = 500
 
 
-class Portions(msgspec.Struct):
+class ClaimQuota(msgspec.Struct):
     """Looked at twice a second at most: it only sizes claims, the cores are shared exactly.
 
     Jobs in ``waiting`` claim nothing, as their publisher wants another one done first.

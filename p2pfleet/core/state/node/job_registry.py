@@ -21,7 +21,7 @@ def worked_for(job: Job) -> bool:
     return job.own or bool(job.sequences) or any(me in log.entries for log in job.logs.values())
 
 
-class Book(msgspec.Struct):
+class JobRegistry(msgspec.Struct):
     """``open`` in the order of first sight; ``ended`` in the order of their end.
 
     ``tombstones`` (when the job expires, wall-clock milliseconds) keep an ended job from starting

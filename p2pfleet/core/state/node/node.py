@@ -12,14 +12,14 @@ import msgspec
 
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import (
-    Attend,
     Effect,
     Gossip,
+    PeerTarget,
     Report,
     Send,
     SetPaused,
+    SetPeerTargets,
     Sign,
-    Want,
     Watch,
     Withdraw,
 )
@@ -29,7 +29,7 @@ from p2pfleet.core.model.ids import Cid, Digest, JobId, Millis, NetworkId, PeerI
 from p2pfleet.core.model.network import CLOCK_SKEW_MS, NetworkTerms
 from p2pfleet.core.model.permission import FREE, Permission
 from p2pfleet.core.state.job.job import Ended, Job
-from p2pfleet.core.state.node.claim_quota import Portions
+from p2pfleet.core.state.node.claim_quota import ClaimQuota
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.directory import Directory
 from p2pfleet.core.state.node.handlers import (
@@ -47,24 +47,24 @@ from p2pfleet.core.state.node.handlers import (
     trust,
     units,
 )
-from p2pfleet.core.state.node.job_registry import Book, worked_for
-from p2pfleet.core.state.node.open_queue import Openings
+from p2pfleet.core.state.node.job_registry import JobRegistry, worked_for
+from p2pfleet.core.state.node.open_queue import OpenQueue
 from p2pfleet.core.state.node.repair import Repair
 from p2pfleet.core.state.node.rounds import (
-    Around,
+    RoundContext,
     counts,
     last_lot,
     neighbours,
     publisher_round,
     volunteer_round,
 )
-from p2pfleet.core.state.node.send_pacing import Pace
-from p2pfleet.core.state.peers.clock_skew import Skew
+from p2pfleet.core.state.node.send_pacing import SendPacer
+from p2pfleet.core.state.peers.clock_skew import ClockSkew
 from p2pfleet.core.state.peers.membership import Membership
 from p2pfleet.core.state.peers.publisher_liveness import SIGN_MS
-from p2pfleet.core.state.peers.reputation import Standing
+from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.state.peers.roster import Roster, stranger
-from p2pfleet.core.state.publisher.credit import Ledger
+from p2pfleet.core.state.publisher.credit import CreditAccounts
 from p2pfleet.core.wire.messages import PeerRecord, Proof
 from p2pfleet.core.wire.verified import VerifiedSnapshot
 
@@ -93,16 +93,16 @@ class Node(msgspec.Struct):
     roles: tuple[str, ...]
     consent: Consent
     membership: Membership
-    standing: Standing
-    book: Book
+    standing: ReputationTable
+    book: JobRegistry
     repair: Repair
     roster: Roster
     directory: Directory
-    ledger: Ledger = msgspec.field(default_factory=Ledger)
-    skew: Skew = msgspec.field(default_factory=Skew)
-    openings: Openings = msgspec.field(default_factory=Openings)
-    pace: Pace = msgspec.field(default_factory=Pace)
-    portions: Portions = msgspec.field(default_factory=Portions)
+    ledger: CreditAccounts = msgspec.field(default_factory=CreditAccounts)
+    skew: ClockSkew = msgspec.field(default_factory=ClockSkew)
+    openings: OpenQueue = msgspec.field(default_factory=OpenQueue)
+    pace: SendPacer = msgspec.field(default_factory=SendPacer)
+    portions: ClaimQuota = msgspec.field(default_factory=ClaimQuota)
     custody_bytes: int = CUSTODY_BYTES
     model_bytes: int = MODEL_BYTES
     frames_grown: int = 0
@@ -127,7 +127,7 @@ class Node(msgspec.Struct):
     turn: int = 0
     watched: tuple[PeerId, ...] = ()
     watch_at: Millis = Millis(0)
-    attending: tuple[Want, ...] = ()
+    attending: tuple[PeerTarget, ...] = ()
     attend_at: Millis = Millis(0)
 
     @classmethod
@@ -156,8 +156,8 @@ class Node(msgspec.Struct):
             roles,
             consent,
             membership=here,
-            standing=Standing(),
-            book=Book(),
+            standing=ReputationTable(),
+            book=JobRegistry(),
             repair=Repair(),
             roster=roster,
             directory=Directory(me),
@@ -361,8 +361,8 @@ class Node(msgspec.Struct):
         publisher = job.manifest.publisher
         return job.custody.input_sources(self.membership.present_after(publisher), publisher)
 
-    def _around(self, job: Job) -> Around:
-        return Around(
+    def _around(self, job: Job) -> RoundContext:
+        return RoundContext(
             self.standing,
             self.membership.here,
             self.membership.numeric_class,
@@ -524,7 +524,7 @@ class Node(msgspec.Struct):
         if wants == self.attending:
             return []
         self.attending = wants
-        return [Attend(wants)]
+        return [SetPeerTargets(wants)]
 
     def _watch(self, now: Millis) -> list[Effect]:
         """Who is to be watched closely from now on; looked at on the way, and needs no tick: while

@@ -20,7 +20,7 @@ PAUSE_MAX_MS = 15_000
 PUBLISHERS_MAX = 1_024
 
 
-class Openings(msgspec.Struct):
+class OpenQueue(msgspec.Struct):
     """All by publisher: jobs that are ``begun``, and ``queued`` in the order in which they come;
     ``failures``: how many failed one after the other; ``until``: when the next may be begun.
 

@@ -14,7 +14,7 @@ import msgspec
 from p2pfleet.core.effects import Effect, Report, Send
 from p2pfleet.core.errors import Reject
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
-from p2pfleet.core.state.node.job_registry import JOBS_MAX, Book
+from p2pfleet.core.state.node.job_registry import JOBS_MAX, JobRegistry
 from p2pfleet.core.wire.messages import AuthorPosition, Deliver, JobsSummary
 
 ANSWER_EVERY_MS = 500
@@ -45,7 +45,7 @@ class Repair(msgspec.Struct):
         return True
 
     @staticmethod
-    def known_jobs(book: Book) -> JobsSummary:
+    def known_jobs(book: JobRegistry) -> JobsSummary:
         """Open jobs, and the last that ended; who still has an older one open is told anyway."""
         return JobsSummary(
             tuple(sorted(book.open)[:JOBS_MAX]), tuple(sorted(list(book.ended)[-ENDED_TOLD:]))
@@ -53,7 +53,7 @@ class Repair(msgspec.Struct):
 
     def answer_jobs(
         self,
-        book: Book,
+        book: JobRegistry,
         peer: PeerId,
         theirs_open: tuple[JobId, ...],
         theirs_closed: tuple[JobId, ...],
@@ -76,7 +76,7 @@ class Repair(msgspec.Struct):
 
     def answer_frames(
         self,
-        book: Book,
+        book: JobRegistry,
         peer: PeerId,
         job_id: JobId,
         positions: tuple[AuthorPosition, ...],

@@ -17,7 +17,7 @@ from p2pfleet.core.rules.effort import until
 from p2pfleet.core.rules.reputation import PROVED
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.job.private import PATIENCE_MS
-from p2pfleet.core.state.peers.reputation import Standing
+from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.state.publisher.judge import Context
 from p2pfleet.core.state.replication.custody import Neighbours
 from p2pfleet.core.state.voting import decision
@@ -27,10 +27,10 @@ ROUNDS_MAX = 64
 LAST_WORD_MS = 2_000
 
 
-class Around(msgspec.Struct):
+class RoundContext(msgspec.Struct):
     """What a round needs to know of the rest of the node."""
 
-    standing: Standing
+    standing: ReputationTable
     present: Callable[[PeerId], bool]
     numeric_class: Callable[[PeerId], bytes]
     sources: Callable[[], tuple[PeerId, ...]]
@@ -43,7 +43,7 @@ class Around(msgspec.Struct):
     deadline_at: Millis | None = None
 
 
-def counts(job: Job, standing: Standing) -> Callable[[PeerId], bool]:
+def counts(job: Job, standing: ReputationTable) -> Callable[[PeerId], bool]:
     """Whose votes and claims this node counts in a job."""
     private, model_class = job.private, job.manifest.trust.model_class
     excluded, proved = job.settlement.excluded, standing.proved
@@ -63,7 +63,7 @@ def rows(job: Job, outcome: Outcome) -> list[Effect]:
     return [SaveUnits(job.id, tuple(outcome.rows))] if outcome.rows else []
 
 
-def publisher_round(job: Job, around: Around, now: Millis) -> list[Effect]:
+def publisher_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
     """Fetch what is certified, judge it, settle it."""
     publisher, settlement = job.publisher, job.settlement
     assert publisher is not None
@@ -101,7 +101,7 @@ def publisher_round(job: Job, around: Around, now: Millis) -> list[Effect]:
     return effects + publisher.advance(settlement, now, around.present, job.custody.sources)
 
 
-def last_lot(job: Job, around: Around, now: Millis) -> list[Effect]:
+def last_lot(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
     """Settle the blocks that have passed their audit, because the job ends before its time."""
     assert job.publisher is not None
     judge = job.publisher.judge
@@ -109,12 +109,12 @@ def last_lot(job: Job, around: Around, now: Millis) -> list[Effect]:
     return [*effects, *_move(job, around, now), *judge.save(job.settlement)]
 
 
-def _context(job: Job, around: Around, now: Millis) -> Context:
+def _context(job: Job, around: RoundContext, now: Millis) -> Context:
     counting = counts(job, around.standing)
     return Context(now, counting, around.present, around.numeric_class, around.sources)
 
 
-def _ended_early(job: Job, around: Around, now: Millis, counting: Counts) -> Outcome:
+def _ended_early(job: Job, around: RoundContext, now: Millis, counting: Counts) -> Outcome:
     """Units that get no answer any more, since the deadline has passed or the budget is used up."""
     publisher = job.publisher
     assert publisher is not None
@@ -136,7 +136,7 @@ def _ended_early(job: Job, around: Around, now: Millis, counting: Counts) -> Out
     return outcome
 
 
-def neighbours(job: Job, around: Around, now: Millis) -> Neighbours:
+def neighbours(job: Job, around: RoundContext, now: Millis) -> Neighbours:
     """The others, as the custody of a job sees them."""
     volunteer = job.volunteer
     return Neighbours(
@@ -155,14 +155,14 @@ def neighbours(job: Job, around: Around, now: Millis) -> Neighbours:
     )
 
 
-def keep_round(job: Job, around: Around, now: Millis) -> list[Effect]:
+def keep_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
     """See to it that the job's blobs have their copies."""
     entries, effects = job.custody.advance(job.settlement, neighbours(job, around, now), now)
     job.write(entries, now)
     return effects
 
 
-def _move(job: Job, around: Around, now: Millis) -> list[Effect]:
+def _move(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
     """Move records, and exclude from the job whoever the moves expose."""
     assert job.publisher is not None
     judge, standing = job.publisher.judge, around.standing
@@ -182,7 +182,7 @@ def _move(job: Job, around: Around, now: Millis) -> list[Effect]:
     return effects
 
 
-def volunteer_round(job: Job, around: Around, now: Millis) -> list[Effect]:
+def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
     """Commit, reveal, compare; give up what is not needed and take on what is."""
     volunteer, settlement = job.volunteer, job.settlement
     assert volunteer is not None

@@ -10,7 +10,7 @@ MESSAGE_MS = 25
 BURST_MS = 1_000
 
 
-class Pace(msgspec.Struct):
+class SendPacer(msgspec.Struct):
     """An allowance of messages: one frame for one peer uses up ``MESSAGE_MS``, and as much comes
     back with time; a second's worth may leave at once.
 

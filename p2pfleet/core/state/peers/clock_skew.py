@@ -19,7 +19,7 @@ PEERS_MIN = 3
 PEERS_MAX = 64
 
 
-class Skew(msgspec.Struct):
+class ClockSkew(msgspec.Struct):
     """By peer, how many milliseconds its clock was ahead of this one when it was last heard."""
 
     heard: dict[PeerId, int] = {}

@@ -21,7 +21,7 @@ SEEN_MS = 180_000
 TOLD_MAX = 256
 
 
-class Sighting(msgspec.Struct):
+class PublisherLiveness(msgspec.Struct):
     """The newest ``record`` of a publisher that reached this node, when it did (``at``), and by
     peer the sequence of the one that it is known to have (``told``)."""
 

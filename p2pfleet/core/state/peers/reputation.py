@@ -19,7 +19,7 @@ from p2pfleet.core.wire.messages import SNAPSHOT_PEERS_MAX, PeerChecks
 Key = tuple[str, PeerId]
 
 
-class Standing(msgspec.Struct):
+class ReputationTable(msgspec.Struct):
     """``moves`` by open job, then by peer and unit, in the order in which they were made;
     ``current`` are totals and moves together."""
 

@@ -225,7 +225,7 @@ def _voters(unit: Unit) -> list[PeerId]:
     ]
 
 
-class Ledger(msgspec.Struct):
+class CreditAccounts(msgspec.Struct):
     """``open`` are dues of this node's own open jobs, ``held`` the newest receipts for itself.
 
     ``untold`` says how often a peer is still to be sent its last receipts, unasked: a message may

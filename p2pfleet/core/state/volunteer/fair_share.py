@@ -33,7 +33,7 @@ class Run(msgspec.Struct, frozen=True):
     charged_ms: float
 
 
-class Turns:
+class FairShare:
     """``weights`` are the owner's; who is not named has 1. Times are milliseconds of one core.
 
     A publisher *has work* from :meth:`enter` until as many :meth:`leave`.

@@ -21,7 +21,7 @@ SPLITS_ONE_IN = 10
 ClassOf = Callable[[PeerId], bytes]
 
 
-class Classes(msgspec.Struct):
+class NumericClasses(msgspec.Struct):
     """``split`` are the units on which another class disagreed with this volunteer; once they are
     frequent, the job is ``homogeneous`` here for good."""
 

@@ -22,7 +22,7 @@ from p2pfleet.core.model.permission import FREE, Permission
 from p2pfleet.core.rules import claims as rule
 from p2pfleet.core.rules import shards
 from p2pfleet.core.state.volunteer.answers import Answers, Counts
-from p2pfleet.core.state.volunteer.numeric_classes import Classes
+from p2pfleet.core.state.volunteer.numeric_classes import NumericClasses
 from p2pfleet.core.state.voting import budget
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.messages import (
@@ -71,7 +71,7 @@ class Volunteer(msgspec.Struct):
     me: PeerId
     slots: int
     answers: Answers
-    classes: Classes = msgspec.field(default_factory=Classes)
+    classes: NumericClasses = msgspec.field(default_factory=NumericClasses)
     open: bool = False
     opening: bool = False
     open_at: Millis | None = None

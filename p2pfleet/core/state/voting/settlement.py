@@ -24,7 +24,7 @@ from p2pfleet.core.rules import shards, sortition
 from p2pfleet.core.rules.claims import gives_way
 from p2pfleet.core.state.voting.grants import Grants
 from p2pfleet.core.state.voting.leases import HOLD_LEASES, Leases
-from p2pfleet.core.state.voting.units import Place, Unit
+from p2pfleet.core.state.voting.units import EntryPosition, Unit
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Certificate, Commit, Failure, Manifest, Reveal
 from p2pfleet.core.wire.verified import VerifiedSnapshot
@@ -44,7 +44,7 @@ class Known(msgspec.Struct, frozen=True, array_like=True):
     """An entry of commitments: its author, where it stands, and what it says."""
 
     author: PeerId
-    place: Place
+    place: EntryPosition
     entry: Commit
 
 
@@ -52,22 +52,22 @@ class Heard(msgspec.Struct, frozen=True, array_like=True):
     """A frame that is here: its author, and where it stands."""
 
     author: PeerId
-    place: Place
+    place: EntryPosition
 
 
 class Parked(msgspec.Struct):
     """An entry that answers units without a claim, and the reveal that belongs to it."""
 
-    place: Place
+    place: EntryPosition
     entry: Commit | Failure
-    reveal: tuple[Place, FrameHash, int, Reveal] | None = None
+    reveal: tuple[EntryPosition, FrameHash, int, Reveal] | None = None
 
 
-class Fault(msgspec.Struct, frozen=True, array_like=True):
+class PeerFault(msgspec.Struct, frozen=True, array_like=True):
     """The frame just taken in and this earlier one of the same author may prove a fault."""
 
     author: PeerId
-    place: Place
+    place: EntryPosition
 
 
 class Outcome(msgspec.Struct):
@@ -75,7 +75,7 @@ class Outcome(msgspec.Struct):
 
     rows: list[UnitRow] = []
     touched: list[int] = []
-    faults: list[Fault] = []
+    faults: list[PeerFault] = []
 
 
 class Settlement(msgspec.Struct):
@@ -113,10 +113,12 @@ class Settlement(msgspec.Struct):
     tally: dict[str, int] = {}
     decided: dict[int, int] = {}
     finals: dict[int, int] = {}
-    latest: dict[tuple[PeerId, int], Place] = {}
+    latest: dict[tuple[PeerId, int], EntryPosition] = {}
     commits: dict[tuple[FrameHash, int], Known] = {}
     heard: dict[FrameHash, Heard] = {}
-    pending: dict[PeerId, dict[tuple[FrameHash, int], tuple[Place, FrameHash, int, Reveal]]] = {}
+    pending: dict[
+        PeerId, dict[tuple[FrameHash, int], tuple[EntryPosition, FrameHash, int, Reveal]]
+    ] = {}
     owed: dict[PeerId, dict[tuple[int, int], Millis]] = {}
     later: dict[int, Millis] = {}
     later_at: Millis | None = None

@@ -15,7 +15,7 @@ ATTEMPT_MAX = 255
 ATTEMPTS_A_PEER = 8
 
 
-class Place(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class EntryPosition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Where a frame stands in its author's sequence, of which it has one a shard."""
 
     incarnation: int
@@ -47,7 +47,7 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False):
     seed: bytes
     commitment: bytes
     counts_from: Millis
-    place: Place
+    place: EntryPosition
 
 
 class Endorsement(msgspec.Struct, frozen=True, array_like=True):
@@ -57,7 +57,7 @@ class Endorsement(msgspec.Struct, frozen=True, array_like=True):
     digest: Digest
     own: VoteRef
     ref: VoteRef
-    place: Place = Place(0, 0)
+    place: EntryPosition = EntryPosition(0, 0)
 
 
 class Unit(msgspec.Struct, gc=False):

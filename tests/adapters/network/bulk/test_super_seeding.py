@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfleet.adapters.network.bulk.responder import packed, unpacked
-from p2pfleet.adapters.network.bulk.super_seeding import PATIENCE_MS, Rations
+from p2pfleet.adapters.network.bulk.super_seeding import PATIENCE_MS, PieceAllocator
 from p2pfleet.core.model.ids import PeerId, cid_of
 
 BLOB = (cid_of(b"model"), 0, 8)
@@ -14,7 +14,7 @@ PEERS = [PeerId(bytes([number]) * 32) for number in range(12)]
 
 
 def test_those_who_ask_together_get_different_pieces_and_all_of_them_are_given_once() -> None:
-    rations = Rations(now=lambda: 0.0)
+    rations = PieceAllocator(now=lambda: 0.0)
     held, none = bytearray(b"\1" * 50), bytearray(50)
     given_out = [p for i in range(10) for p in rations.grant(BLOB, PEERS[i], held, none, 5, 0)[0]]
     assert sorted(given_out) == list(range(50))
@@ -24,7 +24,7 @@ def test_those_who_ask_together_get_different_pieces_and_all_of_them_are_given_o
 
 def test_after_a_minute_of_rest_everything_is_given_anew() -> None:
     now = [0.0]
-    rations = Rations(now=lambda: now[0])
+    rations = PieceAllocator(now=lambda: now[0])
     held, none = bytearray(b"\1\1"), bytearray(2)
     assert rations.grant(BLOB, PEERS[0], held, none, 2, 0)[0] == (0, 1)
     now[0] = 59.0
@@ -38,7 +38,7 @@ def test_after_a_minute_of_rest_everything_is_given_anew() -> None:
 def test_only_what_is_here_and_lacking_is_given_and_never_too_much(
     asks: list[tuple[int, int, int, int, int]],
 ) -> None:
-    rations = Rations(now=lambda: 0.0)
+    rations = PieceAllocator(now=lambda: 0.0)
     for who, here, there, most, waited_ms in asks:
         held, asker = unpacked(bytes([here]), 8), unpacked(bytes([there]), 8)
         take, wait_ms = rations.grant(BLOB, PEERS[who], held, asker, most, waited_ms)

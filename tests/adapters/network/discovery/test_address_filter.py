@@ -12,8 +12,8 @@ from libp2p.identity.identify.pb.identify_pb2 import Identify
 from libp2p.peer.envelope import consume_envelope
 from multiaddr import Multiaddr
 
-from p2pfleet.adapters.network.discovery.address_filter import Telling, at_home
-from p2pfleet.adapters.network.discovery.peerstore import Acquaintances
+from p2pfleet.adapters.network.discovery.address_filter import AddressFilter, at_home
+from p2pfleet.adapters.network.discovery.peerstore import BoundedPeerStore
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.nat.circuit import IDENTIFY, read_message
 from p2pfleet.adapters.network.streams import open_stream
@@ -51,7 +51,7 @@ def test_which_addresses_lead_nowhere_but_home(address: str, private: bool) -> N
 
 
 def test_a_node_of_a_public_network_keeps_its_private_addresses_to_itself() -> None:
-    telling = Telling([], [NEAR, FAR])
+    telling = AddressFilter([], [NEAR, FAR])
     assert telling.told([ROOM, STREET, HALL, RELAY, SELF]) == [STREET]
     assert telling.told([ROOM, HALL, SELF]) == [SELF]
     assert telling.told([ROOM]) == [SELF], "the library would tell where it listens instead"
@@ -60,15 +60,19 @@ def test_a_node_of_a_public_network_keeps_its_private_addresses_to_itself() -> N
 
 def test_a_network_that_lives_on_private_addresses_tells_them() -> None:
     everything = [ROOM, HALL, RELAY, SELF]
-    assert Telling([], []).told(everything) == everything
-    assert Telling([], []).told([*everything, STREET]) == [STREET], "who is seen needs no more"
+    assert AddressFilter([], []).told(everything) == everything
+    assert AddressFilter([], []).told([*everything, STREET]) == [STREET], (
+        "who is seen needs no more"
+    )
     both = [*everything, STREET]
-    assert Telling([], [NEAR]).told(both) == both, "a laboratory's machine may have a public one"
+    assert AddressFilter([], [NEAR]).told(both) == both, (
+        "a laboratory's machine may have a public one"
+    )
 
 
 def test_without_a_bootstrap_one_public_address_of_anybody_ends_it() -> None:
     changes: list[bool] = []
-    telling = Telling([], [], lambda: changes.append(True))
+    telling = AddressFilter([], [], lambda: changes.append(True))
     telling.hear([NEAR])
     assert telling.told([ROOM, SELF]) == [ROOM, SELF]
     telling.hear([FAR])
@@ -76,7 +80,7 @@ def test_without_a_bootstrap_one_public_address_of_anybody_ends_it() -> None:
     assert telling.told([ROOM, SELF]) == [SELF]
     assert changes == [True], "whom it was told before hears that it is over"
 
-    laboratory = Telling([], [NEAR])
+    laboratory = AddressFilter([], [NEAR])
     laboratory.hear([FAR])
     assert laboratory.told([ROOM, SELF]) == [ROOM, SELF], "no stranger silences a laboratory"
 
@@ -93,12 +97,12 @@ async def test_who_comes_back_by_its_address_book_tells_no_more_than_before(
 
 
 def test_what_the_owner_announces_is_told_whatever_it_is() -> None:
-    assert Telling([ROOM], [FAR]).told([ROOM, RELAY]) == [ROOM]
+    assert AddressFilter([ROOM], [FAR]).told([ROOM, RELAY]) == [ROOM]
 
 
 def test_a_neighbour_s_private_address_is_not_handed_on() -> None:
     for bootstrap, kept in ((FAR, [STREET]), (NEAR, [ROOM, STREET])):
-        store = Acquaintances(Telling([], [bootstrap]).passes_on)
+        store = BoundedPeerStore(AddressFilter([], [bootstrap]).passes_on)
         identity = library_id(PeerId(seed_of(9)))
         store.add_addrs(identity, [ROOM, STREET], 60)
         assert store.addrs(identity) == kept

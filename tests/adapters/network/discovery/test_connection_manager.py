@@ -13,8 +13,8 @@ import trio
 import trio.testing
 from libp2p.kad_dht.peer_routing import PeerRouting
 
-from p2pfleet.adapters.network.discovery.connection_manager import Attending
-from p2pfleet.core.effects import Want
+from p2pfleet.adapters.network.discovery.connection_manager import ConnectionManager
+from p2pfleet.core.effects import PeerTarget
 from p2pfleet.core.model.ids import PeerId
 from tests.adapters.network.harness import QUICK, meet, node, trio_test, until
 
@@ -54,8 +54,8 @@ async def test_who_provides_a_key_is_found_and_takes_the_place_of_who_is_not_wan
         nursery = await stack.enter_async_context(trio.open_nursery())
         nursery.start_soon(watch_size, full, sizes)
         for mate in mates:
-            mate.attend((Want(KEY, 0, provide=True),))
-        full.attend((Want(KEY, 2, provide=False),))
+            mate.attend((PeerTarget(KEY, 0, provide=True),))
+        full.attend((PeerTarget(KEY, 2, provide=False),))
         wanted = {mate.peer for mate in mates}
         await until(lambda: wanted <= peers_of(full))
         assert len(peers_of(full) & {other.peer for other in others}) <= 1
@@ -85,7 +85,7 @@ async def test_who_is_wanted_itself_is_found_by_its_name_and_stays() -> None:
         wanted = await stack.enter_async_context(node(2, way.addresses, config=LONELY))
         seeker = await stack.enter_async_context(node(3, way.addresses, config=LONELY))
         await until(lambda: way.peer in peers_of(wanted) and way.peer in peers_of(seeker))
-        seeker.attend((Want(KEY, 0, False, whom=(wanted.peer,)),))
+        seeker.attend((PeerTarget(KEY, 0, False, whom=(wanted.peer,)),))
         await until(lambda: wanted.peer in peers_of(seeker))
 
 
@@ -108,7 +108,7 @@ async def test_where_everybody_is_connected_nobody_searches_through_the_network(
                 await stack.enter_async_context(node(number, nodes[0].addresses, config=FAST))
             )
         await until(lambda: all(len(one.peers()) == 5 for one in nodes))
-        nodes[1].attend((Want(KEY, 5, provide=True),))
+        nodes[1].attend((PeerTarget(KEY, 5, provide=True),))
         attending = nodes[1]._attending
         await until(lambda: attending.provides > 0 and attending.look_ups > 1)
         looking = nodes[2]._rendezvous
@@ -173,12 +173,14 @@ async def test_the_dht_is_asked_for_what_is_lacking_only_and_rarely() -> None:
     config = msgspec.structs.replace(
         FAST, attend_every_s=0.1, attend_again_s=0.4, provide_pause_s=0.2
     )
-    attending = Attending(config, dht, lambda peer: False, lambda peer: False, sought.append)
+    attending = ConnectionManager(
+        config, dht, lambda peer: False, lambda peer: False, sought.append
+    )
     keys = [bytes([n]) * 34 for n in range(5)]
-    enough = Want(b"enough", 1, True, (THREE,))
+    enough = PeerTarget(b"enough", 1, True, (THREE,))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(attending.run)
-        attending.attend((enough, *(Want(key, 2, True) for key in keys)))
+        attending.attend((enough, *(PeerTarget(key, 2, True) for key in keys)))
         await trio.sleep(4.0)
         nursery.cancel_scope.cancel()
     assert {key for _, key in dht.asked} == set(keys)
@@ -198,10 +200,12 @@ def test_where_the_dht_is_slow_look_ups_do_not_pile_up() -> None:
             return {}
 
     async def main() -> None:
-        attending = Attending(QUICK, Slow(), lambda p: False, lambda p: False, lambda found: None)
+        attending = ConnectionManager(
+            QUICK, Slow(), lambda p: False, lambda p: False, lambda found: None
+        )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(attending.run)
-            attending.attend([Want(bytes([n]) * 34, 2, provide=False) for n in range(60)])
+            attending.attend([PeerTarget(bytes([n]) * 34, 2, provide=False) for n in range(60)])
             await trio.sleep(600.0)
             assert len(nursery.child_tasks) == 1
             assert trio.lowlevel.current_statistics().tasks_living < 20
@@ -229,10 +233,12 @@ def test_of_many_who_provide_a_key_few_search_through_the_network() -> None:
             return {}
 
     async def main(here: tuple[PeerId, ...]) -> None:
-        attending = Attending(QUICK, Noted(), lambda p: False, lambda p: False, lambda found: None)
+        attending = ConnectionManager(
+            QUICK, Noted(), lambda p: False, lambda p: False, lambda found: None
+        )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(attending.run)
-            attending.attend([Want(KEY, 24, True, here)])
+            attending.attend([PeerTarget(KEY, 24, True, here)])
             await trio.sleep(80_000.0)
             nursery.cancel_scope.cancel()
 
@@ -261,10 +267,12 @@ def test_who_answers_slowly_is_asked_as_much_more_rarely() -> None:
 
     async def main() -> None:
         dht = Busy()
-        attending = Attending(QUICK, dht, lambda p: False, lambda p: False, lambda found: None)
+        attending = ConnectionManager(
+            QUICK, dht, lambda p: False, lambda p: False, lambda found: None
+        )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(attending.run)
-            attending.attend([Want(KEY, 24, provide=True)])
+            attending.attend([PeerTarget(KEY, 24, provide=True)])
             await trio.sleep(3_600.0)
             nursery.cancel_scope.cancel()
         for asked in (dht.asked, dht.provided):
@@ -275,7 +283,7 @@ def test_who_answers_slowly_is_asked_as_much_more_rarely() -> None:
 
 @trio_test()
 async def test_who_is_wanted_is_never_displaced_and_whom_this_node_dialled_only_for_such() -> None:
-    attending = Attending(
+    attending = ConnectionManager(
         msgspec.structs.replace(FAST, room_every_s=0.05),
         Dht(),
         lambda peer: True,
@@ -286,13 +294,13 @@ async def test_who_is_wanted_is_never_displaced_and_whom_this_node_dialled_only_
     assert attending.makes_room(THREE, here) is None  # not at once
     await trio.sleep(0.06)
     assert attending.makes_room(THREE, here) == ONE
-    attending.attend((Want(KEY, 2, False, (ONE,)),))
+    attending.attend((PeerTarget(KEY, 2, False, (ONE,)),))
     await trio.sleep(0.06)
     assert attending.makes_room(THREE, here) is None
-    attending.attend((Want(KEY, 2, False, (ONE, THREE)),))
+    attending.attend((PeerTarget(KEY, 2, False, (ONE, THREE)),))
     assert attending.makes_room(THREE, here) == TWO
     assert attending.makes_room(THREE, here[:1]) is None
-    attending.attend((Want(KEY, 1, False, (ONE,), whom=(TWO,)),))
+    attending.attend((PeerTarget(KEY, 1, False, (ONE,), whom=(TWO,)),))
     assert attending.makes_room(THREE, here) is None, "enough of the key, and the other is wanted"
 
 
@@ -300,13 +308,15 @@ async def test_who_is_wanted_is_never_displaced_and_whom_this_node_dialled_only_
 async def test_whoever_is_wanted_by_name_is_asked_for_once_and_dialled_where_it_is() -> None:
     dht, sought = Dht(), list[dict[PeerId, list[str]]]()
     config = msgspec.structs.replace(FAST, attend_every_s=0.05, attend_again_s=30.0)
-    attending = Attending(config, dht, lambda peer: False, lambda peer: False, sought.append)
+    attending = ConnectionManager(
+        config, dht, lambda peer: False, lambda peer: False, sought.append
+    )
     lost = PeerId(bytes([9]) * 32)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(attending.run)
-        attending.attend((Want(KEY, 0, False, whom=(THREE, lost)),))
+        attending.attend((PeerTarget(KEY, 0, False, whom=(THREE, lost)),))
         await until(lambda: sought[-1] == {THREE: ["/ip4/127.0.0.1/tcp/3"]} and len(dht.asked) == 2)
-        attending.attend((Want(KEY, 0, False, whom=(THREE, lost)),))
+        attending.attend((PeerTarget(KEY, 0, False, whom=(THREE, lost)),))
         await trio.sleep(0.2)
         nursery.cancel_scope.cancel()
     assert [key for _, key in dht.asked] == [THREE, lost]

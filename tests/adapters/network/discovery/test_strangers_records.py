@@ -19,7 +19,7 @@ from libp2p.peer.peerstore import create_signed_peer_record
 from multiaddr import Multiaddr
 
 from p2pfleet.adapters.network.discovery import peerstore, record_store
-from p2pfleet.adapters.network.discovery.peerstore import Acquaintances, read_record
+from p2pfleet.adapters.network.discovery.peerstore import BoundedPeerStore, read_record
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.core.model.ids import PeerId, peer_text
 from tests.adapters.network.harness import QUICK, Book, node, seed_of, trio_test
@@ -129,7 +129,7 @@ def test_a_record_that_is_told_again_is_the_same_and_a_forged_one_never_holds() 
 
 
 def test_of_one_peer_few_addresses_and_protocols_are_kept() -> None:
-    store = Acquaintances()
+    store = BoundedPeerStore()
     identity = library_id(PeerId(seed_of(1)))
     luck = random.Random(1)
     addresses = [_address(luck) for _ in range(50)]
@@ -142,7 +142,7 @@ def test_of_one_peer_few_addresses_and_protocols_are_kept() -> None:
 
 
 def test_who_is_connected_is_not_forgotten_for_strangers() -> None:
-    store = Acquaintances()
+    store = BoundedPeerStore()
     friend = library_id(PeerId(seed_of(1)))
     store.keep = lambda identity: identity == friend
     for number in range(peerstore.MAX_PEERS + 50):

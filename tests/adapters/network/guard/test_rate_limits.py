@@ -13,11 +13,11 @@ import pytest
 import trio
 import trio.testing
 
-from p2pfleet.adapters.network.bulk.incoming import Arriving
-from p2pfleet.adapters.network.bulk.responder import BlobAnswers
+from p2pfleet.adapters.network.bulk.incoming import IncomingBlobs
+from p2pfleet.adapters.network.bulk.responder import BlobResponder
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.guard.memory_budget import Holding
-from p2pfleet.adapters.network.guard.rate_limits import PEERS_A_PLACE, Budget, Places
+from p2pfleet.adapters.network.guard.memory_budget import MemoryBudget
+from p2pfleet.adapters.network.guard.rate_limits import PEERS_A_PLACE, AddressGroups, Budget
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.muxer import bounded_yamux
 from p2pfleet.adapters.network.streams import frame, read_messages
@@ -64,7 +64,7 @@ class Connection:
 
 
 def test_a_peer_is_where_its_newest_connection_is_and_nowhere_once_it_is_gone() -> None:
-    places = Places(CONFIG)
+    places = AddressGroups(CONFIG)
     first, second = Connection(b"a", "203.0.113.9"), Connection(b"a", "2001:db8:1:2:3::4")
     places.connected(first)
     places.connected(second)
@@ -84,7 +84,7 @@ def test_a_peer_is_where_its_newest_connection_is_and_nowhere_once_it_is_gone() 
 
 @trio_test(5)
 async def test_many_peers_behind_one_address_have_no_more_than_four() -> None:
-    places = Places(CONFIG)
+    places = AddressGroups(CONFIG)
     keys = [b"peer %d" % number for number in range(16)]
     for key in keys:
         places.connected(Connection(key, "203.0.113.9"))
@@ -101,7 +101,7 @@ async def test_many_peers_behind_one_address_have_no_more_than_four() -> None:
 
 def test_all_buffers_of_a_peer_are_one_account() -> None:
     parted: list[bytes] = []
-    holding = Holding(CONFIG, parted.append)
+    holding = MemoryBudget(CONFIG, parted.append)
     buffers = {"window": 60, "queue": 30}
     holding.watch(b"a", "window", lambda: buffers["window"])
     holding.watch(b"a", "queue", lambda: buffers["queue"])
@@ -119,7 +119,7 @@ def test_all_buffers_of_a_peer_are_one_account() -> None:
 
 def test_when_all_hold_too_much_together_who_holds_most_has_to_go() -> None:
     parted: list[bytes] = []
-    holding = Holding(CONFIG, parted.append)
+    holding = MemoryBudget(CONFIG, parted.append)
     held = {b"a": 90, b"b": 70, b"c": 80}
     for key in held:
         holding.watch(key, "window", partial(held.__getitem__, key))
@@ -193,8 +193,8 @@ def test_tiny_messages_of_no_use_are_not_handed_on_by_the_thousand() -> None:
 
     async def main() -> None:
         nonlocal taken
-        plenty = Budget(Places(CONFIG), 1e9, 1e9)[b"a"]
-        useless = Budget(Places(CONFIG), 1, 100)[b"a"]
+        plenty = Budget(AddressGroups(CONFIG), 1e9, 1e9)[b"a"]
+        useless = Budget(AddressGroups(CONFIG), 1, 100)[b"a"]
         flood = Flood(frame(b"x") * 50_000)
         with trio.move_on_after(10):
             async for messages in read_messages(flood, 100, plenty, plenty, useless):
@@ -207,12 +207,12 @@ def test_tiny_messages_of_no_use_are_not_handed_on_by_the_thousand() -> None:
 
 @trio_test(5)
 async def test_those_who_read_slowly_from_one_address_leave_others_a_turn() -> None:
-    places = Places(CONFIG)
+    places = AddressGroups(CONFIG)
     peers = [PeerId(bytes([number]) * 32) for number in range(1, 13)]
     for number, peer in enumerate(peers):
         address = f"203.0.113.{9 if number < 11 else 10}"
         places.connected(Connection(library_id(peer).to_bytes(), address))
-    answers = BlobAnswers(CONFIG, NETWORK, Shelf(Path()), anybody, Arriving(), places)
+    answers = BlobResponder(CONFIG, NETWORK, Shelf(Path()), anybody, IncomingBlobs(), places)
     reading: list[PeerId] = []
 
     async def read_slowly(peer: PeerId) -> None:
@@ -303,8 +303,8 @@ def test_what_carries_nothing_over_a_connection_does_not_keep_a_node_busy(flood:
             close=reading.close,
             _drain=lambda limit: b"",
         )
-        frames = Budget(Places(CONFIG), 2_000, 4_000)
-        holding = Holding(NetworkConfig(), lambda key: None)
+        frames = Budget(AddressGroups(CONFIG), 2_000, 4_000)
+        holding = MemoryBudget(NetworkConfig(), lambda key: None)
         muxer = bounded_yamux(CONFIG, holding, frames)(session, Identity(b"flooder"))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(muxer.start)
@@ -326,7 +326,9 @@ def test_empty_gossip_messages_do_not_hold_up_everything_else() -> None:
         taken.append(trio.current_time())
 
     async def main() -> None:
-        received = Budget(Places(CONFIG), CONFIG.gossip_bytes_per_s, CONFIG.gossip_bytes_per_s)
+        received = Budget(
+            AddressGroups(CONFIG), CONFIG.gossip_bytes_per_s, CONFIG.gossip_bytes_per_s
+        )
         pubsub: Any = _Pubsub.__new__(_Pubsub)
         pubsub._manager = SimpleNamespace(is_running=True)
         pubsub.fleet = SimpleNamespace(received=received)

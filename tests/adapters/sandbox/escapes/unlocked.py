@@ -20,7 +20,7 @@ from p2pfleet.adapters.sandbox.arena import Arena, memory_file, seal
 from p2pfleet.adapters.sandbox.config import SandboxConfig
 from p2pfleet.adapters.sandbox.inside import child
 from p2pfleet.adapters.sandbox.inside.lockdown import Locks
-from p2pfleet.adapters.sandbox.inside.model import Fault
+from p2pfleet.adapters.sandbox.inside.model import ModelError
 from p2pfleet.core.model.job import Limits
 
 from . import outcome
@@ -41,7 +41,7 @@ def main() -> None:
     outcomes = {}
     # The names as the child's module uses them.
     changes: dict[str, Any] = {
-        "Model": taken_over(Fault),
+        "Model": taken_over(ModelError),
         "lock_down": _seclude,
         "OWN_FD": _ALL_DESCRIPTORS,
     }

@@ -7,7 +7,7 @@ from typing import Any
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
-from p2pfleet.core.state.node.open_queue import AT_ONCE, PAUSE_MAX_MS, PUBLISHERS_MAX, Openings
+from p2pfleet.core.state.node.open_queue import AT_ONCE, PAUSE_MAX_MS, PUBLISHERS_MAX, OpenQueue
 from tests.core.bench import Bench, only
 from tests.core.samples import BOB, MALLORY, PAULA, manifest, peer, record, seal, unseal
 
@@ -84,7 +84,7 @@ def test_a_job_that_ends_while_it_is_opened_gives_its_place_to_another() -> None
 
 
 def test_of_publishers_that_failed_few_are_remembered() -> None:
-    openings = Openings()
+    openings = OpenQueue()
     for number in range(PUBLISHERS_MAX + 50):
         openings.fail(peer(f"publisher {number}"), Millis(1_000))
     assert len(openings.failures) == len(openings.until) == PUBLISHERS_MAX

@@ -9,7 +9,7 @@ from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.network import CLOCK_SKEW_MS
-from p2pfleet.core.state.peers.clock_skew import FRESH_MS, PEERS_MAX, Skew
+from p2pfleet.core.state.peers.clock_skew import FRESH_MS, PEERS_MAX, ClockSkew
 from p2pfleet.core.wire.messages import Hello, PeerRecord
 from tests.core.bench import Bench, only
 from tests.core.samples import (
@@ -86,7 +86,7 @@ def test_a_minority_of_liars_moves_nothing() -> None:
 
 
 def test_what_is_remembered_of_clocks_is_bounded_and_a_peer_counts_once() -> None:
-    skew = Skew()
+    skew = ClockSkew()
     for number in range(3 * PEERS_MAX):
         skew.take(peer(f"one-{number}"), WALL_MS, WALL_MS)
         skew.take(BOB, WALL_MS, WALL_MS)

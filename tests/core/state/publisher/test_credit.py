@@ -37,12 +37,12 @@ from p2pfleet.core.state.publisher.credit import (
     TOLD_AGAIN,
     TOLD_AT_HELLO,
     Answer,
+    CreditAccounts,
     Dues,
-    Ledger,
 )
 from p2pfleet.core.state.publisher.judge import Judge, Trial
 from p2pfleet.core.state.voting.settlement import Settlement
-from p2pfleet.core.state.voting.units import Place, Vote
+from p2pfleet.core.state.voting.units import EntryPosition, Vote
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedReceipt
 from p2pfleet.sim.signatures import peer_of, seal, unseal
@@ -229,7 +229,7 @@ class Table:
                     seed=bytes(32),
                     commitment=bytes(32),
                     counts_from=Millis(0),
-                    place=Place(1, 0),
+                    place=EntryPosition(1, 0),
                 )
             ]
         refs = tuple(vote_ref(peer, number) for peer in voters)
@@ -444,7 +444,10 @@ def test_frames_that_others_hand_on_or_that_a_newcomer_brings_tell_no_times() ->
         (BACKLOG_MS, ALICE, "an age"),
         (BACKLOG_MS, BOB, None),
     ):
-        ledger, settlement = Ledger(), Settlement.create(JOB, MANIFEST, Millis(0), judge=True)
+        ledger, settlement = (
+            CreditAccounts(),
+            Settlement.create(JOB, MANIFEST, Millis(0), judge=True),
+        )
         dues = ledger.begin(JOB, MANIFEST)
         if greeted_ago is not None:
             ledger.greet(ALICE, Millis(NOW - greeted_ago))
@@ -458,7 +461,7 @@ def test_frames_that_others_hand_on_or_that_a_newcomer_brings_tell_no_times() ->
 
 
 def test_a_receipt_is_kept_before_it_is_sent_and_sent_again_a_few_times() -> None:
-    ledger = Ledger()
+    ledger = CreditAccounts()
     signed = verified(receipt())
     here = ledger.issued(signed, present=True)
     assert here == [
@@ -472,7 +475,7 @@ def test_a_receipt_is_kept_before_it_is_sent_and_sent_again_a_few_times() -> Non
 
 
 def test_only_a_publisher_has_receipts_to_send_to_who_comes() -> None:
-    ledger = Ledger()
+    ledger = CreditAccounts()
     assert ledger.greet(ALICE, NOW) == []
     ledger.begin(JOB, MANIFEST)
     assert ledger.greet(ALICE, NOW) == [ef.SendReceipts(ALICE, TOLD_AT_HELLO)]

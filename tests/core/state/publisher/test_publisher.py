@@ -246,7 +246,7 @@ def test_a_publisher_of_many_shards_looks_for_those_who_have_its_outputs() -> No
     assert bench.state(unit) == "certified"
     told += bench.wait(10_000)
     assert not only(ef.Fetch, told)
-    wants = only(ef.Attend, told)[-1].wants
+    wants = only(ef.SetPeerTargets, told)[-1].wants
     assert {who for want in wants for who in want.whom} == {BOB, CAROL}
     told += bench.wait(REACH_MS - 15_000)
     assert not bench.publisher().lost_units(), "not met yet is not lost"

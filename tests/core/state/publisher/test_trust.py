@@ -14,7 +14,7 @@ from p2pfleet.core.model.ids import JobId, NetworkId, PeerId
 from p2pfleet.core.model.job import Confidence, Trust
 from p2pfleet.core.model.record import MILLI, Record
 from p2pfleet.core.state.node.handlers.trust import SNAPSHOT_EVERY_MS
-from p2pfleet.core.state.peers.reputation import Standing
+from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedManifest
 from tests.core.bench import Bench, arrive, entries, only, publishing, restarted, states, working
@@ -218,8 +218,8 @@ def test_who_asks_with_an_older_snapshot_is_sent_the_newer_one() -> None:
 JOB, OTHER = JobId(bytes(31) + b"1"), JobId(bytes(31) + b"2")
 
 
-def standing(*moves: Move, model_class: str = "any") -> Standing:
-    found = Standing()
+def standing(*moves: Move, model_class: str = "any") -> ReputationTable:
+    found = ReputationTable()
     found.open(JOB, model_class)
     found.move(JOB, list(moves))
     return found

@@ -328,7 +328,7 @@ def test_answers_that_come_together_share_a_commitment_and_the_next_claim_its_fr
     bench.wait(6_000)
     before, units = bench.node.executed, sorted(bench.volunteer().held)
     news = tuple(ev.UnitExecuted(job.job, unit, GOOD, 100, 100) for unit in units)
-    told = bench.tell(ev.Several(job.job, news)) + bench.wait(60)
+    told = bench.tell(ev.EventBatch(job.job, news)) + bench.wait(60)
     (made,) = only(ef.MakeCommitments, told)
     assert [item.unit for item in made.items] == units
     assert bench.node.executed == before + len(units)

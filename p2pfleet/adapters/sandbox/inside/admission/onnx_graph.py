@@ -20,7 +20,7 @@ from .onnx_tensor import (
     unknown,
 )
 from .protobuf import BadMessage, Wire, runs, signed32, signed64
-from .refusal import THE_MODEL, Place, shown
+from .refusal import THE_MODEL, GraphLocation, shown
 
 BOUNDED_SIZE = "bounded size"
 
@@ -91,11 +91,13 @@ class Node:
     outputs: list[Span]
     attributes: dict[bytes, Attribute]
 
-    def place(self, wire: Wire, within: Place) -> Place:
+    def place(self, wire: Wire, within: GraphLocation) -> GraphLocation:
         """For a sentence: its name if it has one, and what it is."""
         start, stop = self.name
         name = wire.copy(start, min(stop, start + 200))
-        return Place(f"node {shown(name) if name else self.index} ({shown(self.op)[1:-1]})", within)
+        return GraphLocation(
+            f"node {shown(name) if name else self.index} ({shown(self.op)[1:-1]})", within
+        )
 
 
 @dataclass
@@ -130,10 +132,10 @@ class Function:
     defaults: list[Attribute]
 
     @property
-    def place(self) -> Place:
+    def place(self) -> GraphLocation:
         """For a sentence."""
         domain, name, _ = self.key
-        return Place(f"function {shown(f'{domain}.{name}')}", THE_MODEL)
+        return GraphLocation(f"function {shown(f'{domain}.{name}')}", THE_MODEL)
 
 
 @dataclass

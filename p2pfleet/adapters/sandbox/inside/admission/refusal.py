@@ -22,11 +22,11 @@ def shown(name: bytes | str) -> str:
     return repr(text if len(text) <= _SHOWN_CHARS else text[: _SHOWN_CHARS - 1] + "…")
 
 
-class Place(NamedTuple):
-    """Where in a model something stands; ``Place("the model", None)`` is the outermost."""
+class GraphLocation(NamedTuple):
+    """Where in a model something stands; ``GraphLocation("the model", None)`` is the outermost."""
 
     who: str
-    within: Place | None
+    within: GraphLocation | None
 
     def __str__(self) -> str:
         parts: list[str] = [self.who]
@@ -43,4 +43,4 @@ class Place(NamedTuple):
         return Refusal(rule, str(self), why)
 
 
-THE_MODEL = Place("the model", None)
+THE_MODEL = GraphLocation("the model", None)

@@ -17,7 +17,7 @@ from .onnx_graph import Attribute, FunctionKey, OnnxModel, normal
 from .onnx_tensor import ELEMENT_TYPES, MAX_AXES, STRING, SparseTensor, Tensor
 from .products import PRODUCTS, overflows
 from .protobuf import Wire
-from .refusal import THE_MODEL, Place, shown
+from .refusal import THE_MODEL, GraphLocation, shown
 from .scope import Site
 
 ONE_FILE = "one file"
@@ -105,7 +105,7 @@ def tensors_in_and_out(model: OnnxModel) -> None:
     """Its inputs and outputs are tensors of numbers or truth values, and of possible sizes."""
     for role, values in (("input", model.graph.inputs), ("output", model.graph.outputs)):
         for value in values:
-            place = Place(f"{role} {shown(value.name)}", None)
+            place = GraphLocation(f"{role} {shown(value.name)}", None)
             if value.kind is None:
                 continue  # an output's may be left to onnxruntime, which finds it out
             if value.kind.dtype not in _TRAVELLING:
@@ -224,13 +224,13 @@ def sound_constant_shape(site: Site) -> None:
 # ---- one tensor ------------------------------------------------------------------------------
 
 
-def one_file(tensor: Tensor, place: Place) -> None:
+def one_file(tensor: Tensor, place: GraphLocation) -> None:
     """Its data are in the model."""
     if tensor.external:
         raise place.refuse(ONE_FILE, f"tensor {shown(tensor.name)} lies in a file of its own")
 
 
-def sound_tensor(tensor: Tensor, place: Place) -> None:
+def sound_tensor(tensor: Tensor, place: GraphLocation) -> None:
     """It holds as many numbers as it declares, and declares a possible number of them."""
     if tensor.dtype == STRING or _STRING_DATA in tensor.counts:
         raise place.refuse(NUMBERS_ONLY, f"tensor {shown(tensor.name)} is text")
@@ -239,7 +239,7 @@ def sound_tensor(tensor: Tensor, place: Place) -> None:
         raise place.refuse(SOUND_SHAPES, f"tensor {shown(tensor.name)} {why}")
 
 
-def sound_sparse_tensor(tensor: SparseTensor, place: Place, wire: Wire) -> None:
+def sound_sparse_tensor(tensor: SparseTensor, place: GraphLocation, wire: Wire) -> None:
     """Its indices lie within its shape, and unfolded it fits into a memory that a job may have."""
     name = shown(tensor.values.name)
     for part in (tensor.values, tensor.indices):

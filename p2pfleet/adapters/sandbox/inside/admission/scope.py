@@ -5,7 +5,7 @@ from __future__ import annotations
 from .onnx_graph import Attribute, Graph, Node, Value, normal
 from .onnx_tensor import Tensor
 from .protobuf import Wire
-from .refusal import THE_MODEL, Place, Refusal
+from .refusal import THE_MODEL, GraphLocation, Refusal
 
 Maker = Tensor | Value | Node | None
 """Where a value comes from; ``None`` if several say so."""
@@ -112,7 +112,7 @@ class Scope:
 class Site:
     """The node that is being looked at, and what the rules may need to judge it."""
 
-    def __init__(self, wire: Wire, scope: Scope, within: Place, node: Node) -> None:
+    def __init__(self, wire: Wire, scope: Scope, within: GraphLocation, node: Node) -> None:
         self.wire = wire
         self.scope = scope
         self.within = within
@@ -129,7 +129,7 @@ class Site:
         return self.wire.copy(*spans[index]) if index < len(spans) else b""
 
     @property
-    def place(self) -> Place:
+    def place(self) -> GraphLocation:
         """For a sentence."""
         return self.node.place(self.wire, self.within)
 

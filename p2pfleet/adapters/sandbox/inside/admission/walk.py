@@ -21,7 +21,7 @@ from .onnx_graph import (
 )
 from .onnx_tensor import SparseTensor, Tensor
 from .protobuf import Wire
-from .refusal import THE_MODEL, Place, shown
+from .refusal import THE_MODEL, GraphLocation, shown
 from .scope import Scope, Site
 
 BOUNDED_LOOPS = "bounded loops"
@@ -59,7 +59,7 @@ class Walk:
         self._functions: dict[FunctionKey, Function] = {}
         self._costs: dict[FunctionKey, Cost | None] = {}
         self._calls: list[tuple[FunctionKey | None, FunctionKey, list[Attribute]]] = []
-        self._types_by_parameter: list[tuple[FunctionKey, bytes, Place]] = []
+        self._types_by_parameter: list[tuple[FunctionKey, bytes, GraphLocation]] = []
 
     def run(self) -> None:
         """Hold the model against every rule."""
@@ -78,7 +78,7 @@ class Walk:
         self._check(cost, THE_MODEL)
         self._check_types_by_parameter()
 
-    def _function(self, function: Function, caller: Place, calls: int) -> Cost:
+    def _function(self, function: Function, caller: GraphLocation, calls: int) -> Cost:
         """What one call of it comes to."""
         key = function.key
         if key in self._costs:
@@ -105,7 +105,12 @@ class Walk:
         return cost
 
     def _graph(
-        self, graph: Graph, outer: Scope | None, within: Place, key: FunctionKey | None, calls: int
+        self,
+        graph: Graph,
+        outer: Scope | None,
+        within: GraphLocation,
+        key: FunctionKey | None,
+        calls: int,
     ) -> Cost:
         for tensor in graph.initializers:
             self._tensor(tensor, within)
@@ -174,25 +179,25 @@ class Walk:
             if given.ref is not None and key is not None and name in rules.TYPE_ATTRIBUTES:
                 self._types_by_parameter.append((key, given.ref, site.place))
             for graph in given.graphs:
-                place = Place(f"attribute {shown(name)}", site.place)
+                place = GraphLocation(f"attribute {shown(name)}", site.place)
                 cost = self._graph(graph, site.scope, place, key, calls)
                 inner.append(cost._replace(nesting=cost.nesting + 1))
         return inner
 
-    def _tensors(self, given: Attribute, place: Place) -> None:
+    def _tensors(self, given: Attribute, place: GraphLocation) -> None:
         for tensor in given.tensors:
             self._tensor(tensor, place)
         for sparse in given.sparse:
             self._sparse(sparse, place)
 
-    def _tensor(self, tensor: Tensor, place: Place) -> None:
+    def _tensor(self, tensor: Tensor, place: GraphLocation) -> None:
         rules.one_file(tensor, place)
         rules.sound_tensor(tensor, place)
 
-    def _sparse(self, sparse: SparseTensor, place: Place) -> None:
+    def _sparse(self, sparse: SparseTensor, place: GraphLocation) -> None:
         rules.sound_sparse_tensor(sparse, place, self._wire)
 
-    def _check(self, cost: Cost, place: Place) -> None:
+    def _check(self, cost: Cost, place: GraphLocation) -> None:
         if cost.nodes > MAX_NODES:
             raise place.refuse(
                 BOUNDED_FUNCTIONS,

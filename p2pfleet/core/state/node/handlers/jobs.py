@@ -23,7 +23,7 @@ from p2pfleet.core.errors import Accept, Ignore, Reject
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules import claims, custody, sortition
 from p2pfleet.core.rules.admission import judge_closure, judge_manifest
-from p2pfleet.core.state.job.anti_entropy import Asking
+from p2pfleet.core.state.job.anti_entropy import FrameSync
 from p2pfleet.core.state.job.job import REMOVED, Job
 from p2pfleet.core.state.job.shards import Shards
 from p2pfleet.core.state.node.handlers import Table
@@ -57,7 +57,7 @@ def new_job(node: Node, sealed: VerifiedManifest, own: bool, now: Millis) -> Job
         settlement=Settlement.create(sealed.job, sealed.manifest, now, judge=own),
         shards=Shards.create(node.me, sealed.manifest, now),
         custody=Custody.create(node.me, node.coin, own and sealed.manifest.shards > 1),
-        asking=Asking(due_at=now, turn=node.turn),  # not all nodes ask the same one
+        asking=FrameSync(due_at=now, turn=node.turn),  # not all nodes ask the same one
         first_seen=now,
     )
     if own:

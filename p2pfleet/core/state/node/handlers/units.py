@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from p2pfleet.core.state.node.node import Node
 
 
-def _several(node: Node, event: ev.Several | ev.UnitNews, now: Millis) -> list[Effect]:
-    news = event.events if isinstance(event, ev.Several) else (event,)
+def _several(node: Node, event: ev.EventBatch | ev.UnitNews, now: Millis) -> list[Effect]:
+    news = event.events if isinstance(event, ev.EventBatch) else (event,)
     job = node.jobs.get(event.job)
     if job is None or job.publisher is None:
         node.executed += sum([type(each) is ev.UnitExecuted for each in news])
@@ -121,7 +121,7 @@ HANDLERS: Table = {
     ev.CommitmentsChecked: _several,
     ev.CommitmentsMade: _commitments_made,
     ev.Compared: _compared,
-    ev.Several: _several,
+    ev.EventBatch: _several,
     ev.UnitExecuted: _several,
     ev.UnitFaulted: _not_executed,
     ev.UnitUnavailable: _not_executed,
