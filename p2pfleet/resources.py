@@ -1,9 +1,7 @@
-"""Where the data that travels with p2pfleet lies: profiles in ``nodes/``, scenarios and jobs in
-``testnet/``.
+"""Locate bundled data: node profiles in ``nodes/``, scenarios and example jobs in ``testnet/``.
 
-The wheel carries both folders under ``p2pfleet/_data/``; an editable install finds them at the top
-of its checkout. Neither is an importable package, because other projects install packages of these
-names.
+The wheel has both under ``p2pfleet/_data/``; an editable install uses its checkout. Neither is an
+importable package, because other projects install packages with these names.
 """
 
 from __future__ import annotations
@@ -18,10 +16,16 @@ _PACKAGE = Path(__file__).resolve().parent
 
 
 def resource_path(*parts: str) -> Path:
-    """The path of a file or folder of the data, for example ``("testnet", "jobs", "digits")``.
+    """Locate a bundled file or folder, as in ``resource_path("testnet", "jobs", "digits")``.
 
-    Each part is one name: parts may come from the command line (a scenario, a profile), and must
-    not lead anywhere else. Raises :class:`P2pfleetError` if there is no such data.
+    Args:
+        *parts: Path components, starting with ``"nodes"`` or ``"testnet"``.
+
+    Returns:
+        The absolute path.
+
+    Raises:
+        P2pfleetError: The path does not exist, or a part is not a plain name (such as ``".."``).
     """
     wanted = "/".join(parts)
     if not parts or parts[0] not in FOLDERS or not all(_is_name(part) for part in parts):

@@ -1,6 +1,6 @@
-"""What researchers import: ``from p2pfleet import Client``.
+"""The public Python API: ``from p2pfleet import Client``.
 
-``Client`` is for everybody, ``open_client`` for programs that run trio.
+Use ``Client`` in scripts, notebooks and asyncio, and ``open_client`` in trio programs.
 """
 
 from concurrent.futures import as_completed

@@ -1,13 +1,11 @@
-"""The client for scripts, notebooks and asyncio: nothing in it has to be awaited.
+"""The synchronous client, for scripts, notebooks and asyncio.
 
     with Client(network="lab.toml") as client:
         future = client.submit("model.onnx", x=array)
         print(future.result()["y"])
 
-A node that publishes runs in a thread of this process from the first use to ``close``, unless one
-runs in the data folder already. A notebook may wait for results although its event loop runs. In
-asyncio, first ``await asyncio.to_thread(client.start)``, since that takes some seconds, and then
-``await asyncio.wrap_future(client.submit(...))``.
+The client uses the node that runs in the data folder. If there is none, it runs a publisher node in
+a background thread from first use until ``close``.
 """
 
 from __future__ import annotations
@@ -43,15 +41,20 @@ AHEAD = 4_096
 
 
 class Client:
-    """Has models computed by the volunteers of a network.
+    """Run ONNX models on a volunteer network.
 
-    ``network`` is the path of a ``network.toml``, ``data_dir`` the folder of the identity that
-    publishes; both default as on the command line. ``patience_s``: how long no volunteer at all may
-    come to a job before it is given up; ``None``: for ever. The other words are :class:`Terms` that
-    hold for every job which says nothing else.
+    All methods are thread-safe and work in a notebook. Leaving a ``with`` block waits for all
+    futures (unless an exception was raised) and closes the client. In asyncio, first ``await
+    asyncio.to_thread(client.start)``, then ``await asyncio.wrap_future(client.submit(...))``.
 
-    Whatever is wrong raises :class:`P2pfleetError`: one sentence on what happened, one on what to
-    do. Every method may be called from any thread.
+    Args:
+        network: Path of a ``network.toml``. The default is the same as on the command line.
+        data_dir: Data folder of the publishing identity, with the command line's default.
+        patience_s: Seconds to wait for a job's first volunteer; ``None`` waits forever.
+        **terms: Default :class:`Terms` for every job.
+
+    Raises:
+        P2pfleetError: The terms are invalid.
     """
 
     def __init__(
@@ -66,11 +69,17 @@ class Client:
 
     @classmethod
     def local(cls, nodes: int = 4, *, liars: int = 0, **terms: Unpack[Terms]) -> Self:
-        """A client with a network of its own, for trying things: ``nodes`` volunteers on this
-        machine, each a process, the last ``liars`` of them told to lie.
+        """Create a client with its own test network, one process per volunteer.
 
-        They start while you go on, which takes some seconds, and end with the client, or with the
-        interpreter, however that ends.
+        The network starts in the background and stops with the client or the interpreter.
+
+        Args:
+            nodes: Number of volunteers.
+            liars: How many of them return wrong results.
+            **terms: Default :class:`Terms` for every job.
+
+        Returns:
+            The client. Errors in starting the network are raised on first use.
         """
         client = cls.__new__(cls)
         client._begin(partial(local_client, nodes, liars), terms)
@@ -92,14 +101,23 @@ class Client:
         self._owed: set[Future[dict[str, Array]]] = set()
 
     def start(self) -> Self:
-        """Start the node now rather than with the first job, and wait until it runs."""
+        """Start the node now instead of on first use, which takes a few seconds.
+
+        Returns:
+            This client.
+
+        Raises:
+            P2pfleetError: The node cannot start, or the client is closed.
+        """
         with _in_python():
             self._background.resource()
         return self
 
     def close(self) -> None:
-        """End the node. What is not computed yet is cancelled, but for jobs of ``publish``: they
-        are on disk, and go on whenever a node runs in the data folder."""
+        """Stop the client's node and cancel pending futures.
+
+        Jobs from ``publish`` stay on disk and continue when a node next runs in the data folder.
+        """
         self._background.stop()
 
     def __enter__(self) -> Self:
@@ -119,8 +137,16 @@ class Client:
             self.close()
 
     def with_terms(self, **terms: Unpack[Terms]) -> Self:
-        """The same client with other terms for its jobs, as in
-        ``client.with_terms(quorum=3).submit(...)``; closing one of the two closes the other.
+        """Override the default terms, as in ``client.with_terms(quorum=3).submit(...)``.
+
+        Args:
+            **terms: The :class:`Terms` to override.
+
+        Returns:
+            A client that shares this client's node. Closing either closes both.
+
+        Raises:
+            P2pfleetError: The terms are invalid.
         """
         other = type(self).__new__(type(self))
         with _in_python():
@@ -135,12 +161,18 @@ class Client:
     # ---- single units ------------------------------------------------------------------------
 
     def submit(self, model: Model, /, **arrays: Array) -> Future[dict[str, Array]]:
-        """Have ``model`` computed for one unit, its inputs given by name; the future's result is
-        the dictionary of its outputs, once they are final.
+        """Submit one unit. Calls made in quick succession are published as one job.
 
-        Names, types and shapes are checked here, before anything is sent, and the arrays are
-        copied. Calls within a moment travel as one job. The future's exception says why there is no
-        answer; ``cancel`` works until there is one. The first call waits for the node to start.
+        Args:
+            model: Path of an ONNX file, its bytes, or an ``onnx.ModelProto``.
+            **arrays: The inputs by name. They are copied before the call returns.
+
+        Returns:
+            A future for the final outputs by name. It can be cancelled until it is done, and raises
+            :class:`UnitFailed` if the unit fails.
+
+        Raises:
+            P2pfleetError: The model is refused, or an input has the wrong name, type or shape.
         """
         with _in_python():
             return self._wish(self._know(model), arrays)
@@ -148,10 +180,18 @@ class Client:
     def map(
         self, model: Model, batches: Iterable[Arrays | Array], **terms: Unpack[Terms]
     ) -> Iterator[Future[dict[str, Array]]]:
-        """A future for each of ``batches``, in their order; each is one unit: a dictionary of
-        arrays, or the array of a model with one input.
+        """Submit one unit per batch, up to 4,096 ahead of the consumer.
 
-        Up to 4,096 of them are submitted ahead of the one that you are at.
+        Args:
+            model: Path of an ONNX file, its bytes, or an ``onnx.ModelProto``.
+            batches: Dictionaries of arrays, or plain arrays if the model has one input.
+            **terms: :class:`Terms` that override the client's defaults.
+
+        Returns:
+            An iterator of futures like those of ``submit``, in input order.
+
+        Raises:
+            P2pfleetError: The model, the terms or a batch is invalid.
         """
         client = self.with_terms(**terms) if terms else self
         with _in_python():
@@ -190,8 +230,17 @@ class Client:
     # ---- whole jobs --------------------------------------------------------------------------
 
     def publish(self, job: Job) -> PublishedJob:
-        """Publish a job of many units. When this returns, everything about it was checked, and it
-        is on disk: it goes on after this program, whenever a node runs in the data folder."""
+        """Validate and publish a job. Concerns about it are issued as :class:`JobWarning`.
+
+        Args:
+            job: The model, inputs and terms.
+
+        Returns:
+            A handle. The job is on disk and progresses whenever a node runs in the data folder.
+
+        Raises:
+            P2pfleetError: The model, inputs or terms are invalid.
+        """
         with _in_python():
             client = self._background.resource()
             published = self._background.call(client.publish, job, self._terms)
@@ -200,13 +249,19 @@ class Client:
         return PublishedJob(self, published)
 
     def estimate(self, job: Job) -> dict[str, Any]:
-        """What a job would take, estimated from its first unit, which runs here, and from who is
-        connected now. Everything is checked as for ``publish``, and nothing is published.
+        """Estimate a job's cost from a local run of its first unit and the connected volunteers.
 
-        ``units``; ``unit_seconds`` on this machine; ``replicas`` of a unit and ``executions`` in
-        all; ``cpu_hours``; ``transfer_bytes`` over the network; ``energy_kwh``; ``seconds`` until
-        the job is over (``None`` if no volunteer is there). ``rests_on`` tells of each what it
-        rests on; ``warnings``, ``notes`` and ``terms`` are those of the job.
+        Args:
+            job: The job. It is validated but not published.
+
+        Returns:
+            A dictionary with ``units``, ``unit_seconds`` (on this machine), ``replicas`` (per
+            unit), ``executions``, ``cpu_hours``, ``transfer_bytes``, ``energy_kwh``, ``seconds``
+            (``None`` without volunteers), ``rests_on`` (the assumptions behind each figure), and
+            the job's ``warnings``, ``notes`` and ``terms``.
+
+        Raises:
+            P2pfleetError: The model, inputs or terms are invalid.
         """
         with _in_python():
             client = self._background.resource()
@@ -231,27 +286,34 @@ class Client:
         name: str = "fit",
         **terms: Unpack[Terms],
     ) -> Fitted:
-        """Train a model: in each round volunteers compute certified gradients over shards of the
-        data, and the optimizer makes one step of them.
+        """Train a model with certified gradients that volunteers compute on shards of the data.
 
-        ``train_step`` is what ``p2pfleet.export.train_step`` makes, or an ONNX model that takes the
-        parameters by name and a batch, and gives ``loss`` (one float32, the mean over the batch)
-        and ``grad.P`` for each parameter P. ``params`` are the float32 arrays to begin with, by
-        name; ``None``: those of the train step. ``dataset`` has an array for each other input, with
-        a row of the data at each place of the first axis; it may be memory-mapped.
+        Each round is one job and one optimizer step. Its job is deleted once the next has started.
 
-        The data are shuffled by ``seed`` and cut into so many ``units``, of which a round takes
-        ``units_a_round`` (default: all). ``aggregate`` is ``"mean"``, over all rows, or
-        ``"median"``, of each element over the units: that bears wrong gradients in less than half
-        of them, and wants units of equal size. Training ends when ``rounds`` are over, in all.
+        Args:
+            train_step: The result of ``export.train_step``, or an ONNX model as described under
+                ``training.Step``.
+            params: Initial float32 parameters by name; ``None`` uses those of the train step.
+            dataset: One array per data input, with rows along axis 0. May be memory-mapped.
+            rounds: Total number of rounds, including those already in the checkpoint.
+            optimizer: The update rule, such as :class:`SGD` or :class:`Adam`.
+            aggregate: ``"mean"`` over all rows, or the element-wise ``"median"`` over units, which
+                tolerates wrong gradients in fewer than half of them and assumes equal unit sizes.
+            units: Number of shards that the shuffled data is split into.
+            units_a_round: Maximum number of shards per round; ``None`` uses all.
+            seed: Seed for shuffling.
+            checkpoint: A safetensors file, replaced after each round. If it exists, training
+                resumes from it; the optimizer's hyperparameters may differ.
+            on_round: Called with a :class:`Round` after each round.
+            name: Prefix of the job names.
+            **terms: :class:`Terms` that override the client's defaults.
 
-        After each round ``on_round`` is called with a :class:`Round`, and the file ``checkpoint``
-        (safetensors) is replaced. If it is there at the beginning, training goes on from it, as if
-        it had never stopped; the optimizer's numbers may be others then.
-        Each round is a job, which goes from the publisher's disk once the next one is under way.
+        Returns:
+            The trained parameters and the loss of each round.
 
-        Floating outputs are compared with a tolerance unless ``terms`` say something else. Raises
-        :class:`P2pfleetError`, a :class:`UnitFailed` if volunteers cannot compute a gradient.
+        Raises:
+            UnitFailed: Volunteers could not compute a gradient.
+            P2pfleetError: An argument or the checkpoint is invalid, or training diverged.
         """
         with _in_python():
             plan = Plan(
@@ -269,13 +331,20 @@ class Client:
                 return fitted
 
     def status(self) -> dict[str, Any]:
-        """What the publishing node says of itself, as ``p2pfleet status --json`` does."""
+        """Return the node's status as a dictionary, like ``p2pfleet status --json``."""
         with _in_python():
             return self._background.call(self._background.resource().status)
 
 
 class PublishedJob:
-    """A job that goes on by itself; ``id`` is what ``p2pfleet job show`` wants."""
+    """Handle to a job, returned by :meth:`Client.publish`.
+
+    Attributes:
+        id: The job id, as accepted by ``p2pfleet job show``.
+        warnings: Reasons why volunteers may disagree on the results.
+        notes: Remarks on the checks made before publishing.
+        terms: The terms in effect.
+    """
 
     def __init__(self, client: Client, job: TrioJob) -> None:
         self._client = client
@@ -290,17 +359,22 @@ class PublishedJob:
         return f"<PublishedJob {self.id[:12]}>"
 
     def progress(self) -> Progress:
-        """How far it is: units by state, volunteers, and why it does not move if it does not."""
+        """Return the job's current :class:`Progress`."""
         with _in_python():
             return self._call(self._job.progress)
 
     def results(self, *, final: bool = False) -> Iterator[UnitResult]:
-        """Each unit as soon as it is certified or has failed, until the job is over; its ``state``
-        says whether that is final.
+        """Iterate over results as they arrive, until the job ends.
 
-        A unit comes once; only if its certified answer turns out to be wrong it comes again, with
-        the right one. With ``final`` nothing comes before it is final. Raises
-        :class:`P2pfleetError` if no volunteer comes.
+        Args:
+            final: Wait until each result is final. Otherwise a unit is yielded once it is
+                certified, and again if that result is overturned.
+
+        Yields:
+            A :class:`UnitResult` for each unit that succeeds or fails.
+
+        Raises:
+            P2pfleetError: No volunteer joined within ``patience_s``, or outputs are missing.
         """
         results = self._job.results(final=final)
 
@@ -320,14 +394,23 @@ class PublishedJob:
 
     @property
     def certificates(self) -> dict[int, dict[str, Any]]:
-        """By unit, the digest of its outputs and pointers to the votes for it, as far as it is
-        certified; ``save`` adds what a stranger needs to check them."""
+        """The output digest and vote references of each certified unit, by unit index."""
         with _in_python():
             return self._call(self._job.certificates)
 
     def wait(self, timeout_s: float | None = None) -> Progress:
-        """Return when the job is over. Raises :class:`P2pfleetError` if no volunteer comes, and
-        ``TimeoutError`` after ``timeout_s`` seconds; the job goes on then."""
+        """Block until the job ends.
+
+        Args:
+            timeout_s: Seconds to wait; ``None`` sets no limit.
+
+        Returns:
+            The final progress.
+
+        Raises:
+            TimeoutError: The timeout expired. The job continues.
+            P2pfleetError: No volunteer joined within ``patience_s``.
+        """
 
         async def waiting() -> Progress:
             with trio.move_on_after(math.inf if timeout_s is None else timeout_s):
@@ -340,29 +423,38 @@ class PublishedJob:
     def save(
         self, to: str | os.PathLike[str], *, format: str | None = None, stack: bool = False
     ) -> Path:
-        """Write what is final so far to ``to``; its path.
+        """Write the results that are final so far.
 
-        A folder (new or empty) gets outputs and certificates; ``p2pfleet verify`` checks them, on
-        any machine. A file gets the outputs alone, in the order of the inputs: ``results.npz``,
-        ``.safetensors`` or ``.parquet``, or any name with its ``format``, as ``"npz"``.
+        A folder gets outputs and certificates, which ``p2pfleet verify`` checks on any machine. A
+        file gets only the outputs, in input order: one array per output ``y``, plus ``y.unit``
+        (``unit`` in Parquet) with each row's unit index. A unit without a result has no rows.
 
-        In a file each output is one array: what the units gave, joined along the first axis, or
-        with ``stack`` one row a unit. Beside ``y`` lies ``y.unit`` (in a parquet file: ``unit``),
-        the unit that each row is of. A unit without an answer has no rows.
+        Args:
+            to: A new or empty folder, or a ``.npz``, ``.safetensors`` or ``.parquet`` file.
+            format: File format, such as ``"npz"``, if the name does not imply one.
+            stack: In a file, store one row per unit instead of concatenating along axis 0.
+
+        Returns:
+            The path written.
+
+        Raises:
+            P2pfleetError: The destination is unusable, or the outputs cannot be combined.
         """
         with _in_python():
             return self._call(partial(self._job.save, to, format=format, stack=stack))
 
     def cancel(self) -> None:
-        """End the job; answers that are certified stay."""
+        """Cancel the job. Certified results are kept."""
         with _in_python():
             self._call(self._job.cancel)
 
     def remove(self) -> None:
-        """Delete the job from the disk, with its inputs and results; what ``save`` wrote stays.
+        """Delete the job's inputs and results from the data folder. Saved copies are kept.
 
-        Without it jobs are kept; when the disk quota (``disk_mb``) is used up, those make room that
-        are over and were saved. Raises :class:`P2pfleetError` while the job goes on.
+        Otherwise a finished job is deleted only if it was saved and the quota ``disk_mb`` is full.
+
+        Raises:
+            P2pfleetError: The job is still active.
         """
         with _in_python():
             self._call(self._job.remove)

@@ -1,4 +1,4 @@
-"""Training on volunteers: each round is a job, whose units are shards of the data."""
+"""Training on volunteers: each round is a job whose units are shards of the data."""
 
 from __future__ import annotations
 
@@ -48,10 +48,21 @@ def step_of(train_step: Model | TrainStep, params: Arrays | None) -> Step:
 def fit_here(
     train_step: Model | TrainStep, params: Arrays | None, dataset: Arrays, **plan: Any
 ) -> Fitted:
-    """What ``Client.fit`` does, in this process and without a network: for trying things, and to
-    hold the volunteers' work against.
+    """Train like :meth:`Client.fit`, but in this process and without a network.
 
-    It runs what they run. On processors that round alike the outcome is the same to the bit.
+    It runs the same model as volunteers do, so processors that round alike give identical results.
+
+    Args:
+        train_step: The result of ``export.train_step``, or an equivalent ONNX model.
+        params: Initial float32 parameters by name; ``None`` uses those of the train step.
+        dataset: One array per data input, with rows along axis 0.
+        **plan: The fields of ``training.Plan``; ``rounds`` is required.
+
+    Returns:
+        The trained parameters and the loss of each round.
+
+    Raises:
+        P2pfleetError: An argument is invalid, a round failed, or training diverged.
     """
     from p2pfleet.jobs.submit.local_model import LocalModel  # imports onnxruntime
 

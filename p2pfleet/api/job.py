@@ -1,4 +1,4 @@
-"""A job that a program published: how far it is, and its results as they come."""
+"""Progress and streamed results of a published job."""
 
 from __future__ import annotations
 
@@ -33,16 +33,25 @@ _FINAL = "sf"
 
 
 class JobWarning(UserWarning):
-    """Why volunteers may not agree on a job that was published all the same."""
+    """Warns that a job was published although volunteers may disagree on its results."""
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """A job at one moment. ``state``: active, completed, cancelled, expired or refused.
+    """A snapshot of a job's progress.
 
-    ``units`` is how many there are: open, certified (enough volunteers agree), settled (final),
-    contested (two answers, being decided) and failed. ``running`` executions are under way at
-    ``volunteers``; ``seconds`` since it was published. ``reason`` says why it does not move.
+    Attributes:
+        state: ``active``, ``completed``, ``cancelled``, ``expired`` or ``refused``.
+        units: Total number of units.
+        open: Units without a result.
+        certified: Units on which enough volunteers agree, but which are not final yet.
+        settled: Units with a final result.
+        contested: Units with conflicting results that are being resolved.
+        failed: Units that ended without a result.
+        running: Executions in progress.
+        volunteers: Volunteers taking part.
+        seconds: Time since publication.
+        reason: Why the job is stalled, if it is.
     """
 
     state: str
@@ -59,12 +68,12 @@ class Progress:
 
     @property
     def over(self) -> bool:
-        """Whether nothing will change any more."""
+        """Whether the job has ended."""
         return self.state != "active"
 
     @classmethod
     def of(cls, view: Mapping[str, Any]) -> Progress:
-        """What the node shows of a job."""
+        """Build a snapshot from ``view``, the node's description of a job."""
         return cls(**{name: view[name] for name in cls.__slots__})
 
     def __str__(self) -> str:
@@ -76,11 +85,13 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class UnitResult:
-    """What became of the unit ``index`` (counted from 0, in the order of the inputs).
+    """The result of one unit.
 
-    ``state``: ``settled`` is final; ``certified`` means that enough volunteers agree, and that the
-    publisher may still find out that they were wrong; ``failed`` has a ``reason`` and no
-    ``outputs``. ``outputs`` are the model's, by name, as the model shapes them.
+    Attributes:
+        index: Position in the input order, from 0.
+        state: ``settled`` (final), ``certified`` (agreed, but may be overturned) or ``failed``.
+        outputs: The model's outputs by name; empty if the unit failed.
+        reason: Why the unit failed.
     """
 
     index: int
@@ -89,7 +100,11 @@ class UnitResult:
     reason: str = ""
 
     def answer(self) -> dict[str, Array]:
-        """The outputs. Raises :class:`UnitFailed` if there are none."""
+        """Return the outputs by name.
+
+        Raises:
+            UnitFailed: The unit has no result.
+        """
         if self.state == "failed":
             raise UnitFailed(
                 f"unit {self.index} failed: {self.reason.rstrip('.')}.",
@@ -99,10 +114,13 @@ class UnitResult:
 
 
 class TrioJob:
-    """A published job, for programs that run trio. It is on disk and goes on without them.
+    """The trio counterpart of :class:`PublishedJob`, returned by :meth:`TrioClient.publish`.
 
-    ``id`` is what ``p2pfleet job show`` wants; ``warnings`` say why volunteers may not agree on it,
-    ``notes`` what was not tested; ``terms`` are what it asks for, in plain words and numbers.
+    Attributes:
+        id: The job id, as accepted by ``p2pfleet job show``.
+        warnings: Reasons why volunteers may disagree on the results.
+        notes: Remarks on the checks made before publishing.
+        terms: The terms in effect.
     """
 
     def __init__(
@@ -117,15 +135,20 @@ class TrioJob:
         self._files = files
 
     async def progress(self) -> Progress:
-        """How far it is."""
+        """Return the job's current :class:`Progress`."""
         return Progress.of(await self._link.call("job", job=self.id))
 
     async def results(self, *, final: bool = False) -> AsyncGenerator[UnitResult]:
-        """Each unit as soon as it has an answer or has failed, until the job is over.
+        """Iterate over results as they arrive, until the job ends.
 
-        A unit comes once; only if its certified answer turns out to be wrong it comes again, so
-        that the last word about an index is right. With ``final`` only what is final comes, which
-        may be later. Raises :class:`P2pfleetError` if no volunteer comes.
+        Args:
+            final: Wait until each result is final; see :meth:`PublishedJob.results`.
+
+        Yields:
+            A :class:`UnitResult` for each unit that succeeds or fails.
+
+        Raises:
+            P2pfleetError: No volunteer joined within ``patience_s``, or outputs are missing.
         """
         seen, told, missing, tries = "", dict[int, str](), set[int](), 0
         while True:
@@ -163,14 +186,17 @@ class TrioJob:
             seen = letters
 
     async def wait(self) -> Progress:
-        """Return when the job is over. Raises :class:`P2pfleetError` if no volunteer comes."""
+        """Wait until the job ends and return its final :class:`Progress`.
+
+        Raises:
+            P2pfleetError: No volunteer joined within ``patience_s``.
+        """
         async for _ in self.results(final=True):
             pass
         return await self.progress()
 
     async def certificates(self) -> dict[int, dict[str, Any]]:
-        """By unit, what proves its answer so far: the digest of the outputs, and pointers to the
-        votes for it. ``save`` writes them with everything that a stranger needs to check them."""
+        """Return the output digest and vote references of each certified unit, by unit index."""
         found = await self._link.call("follow", job=self.id, seen="", wait_s=0)
         units = _all(found["letters"], "cs")
         proofs: dict[int, dict[str, Any]] = {}
@@ -183,8 +209,7 @@ class TrioJob:
     async def save(
         self, to: str | os.PathLike[str], *, format: str | None = None, stack: bool = False
     ) -> Path:
-        """Write what is final so far into a folder with its certificates, or the outputs alone into
-        one file; its path. See :meth:`PublishedJob.save`."""
+        """Write the final results so far. Arguments, result and errors: :meth:`PublishedJob.save`."""
         path, form = destination(to, format)
         if form is None:
             await trio.to_thread.run_sync(check_results_folder, path, self.id)
@@ -200,11 +225,11 @@ class TrioJob:
         return path
 
     async def cancel(self) -> None:
-        """End the job; answers that are certified stay."""
+        """Cancel the job. Certified results are kept."""
         await self._link.call("cancel", job=self.id)
 
     async def remove(self) -> None:
-        """Delete the job, which is over, with its results. See :meth:`PublishedJob.remove`."""
+        """Delete the finished job and its results. See :meth:`PublishedJob.remove`."""
         await self._link.call("remove", jobs=[self.id], unfetched=True)
 
     async def _answers(self, units: Sequence[int]) -> list[Answer]:

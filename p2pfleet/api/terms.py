@@ -1,4 +1,4 @@
-"""The words in which a program says how its units are run and compared: those of ``submit``."""
+"""Job terms: the options of ``p2pfleet submit`` as validated keyword arguments."""
 
 from __future__ import annotations
 
@@ -17,33 +17,39 @@ from p2pfleet.jobs.submit.submission import SubmitRequest, stop_of
 
 
 class Terms(TypedDict, total=False):
-    """What may be asked of a job. ``p2pfleet submit --help`` explains each with its default.
+    """Keyword options for a job. All are optional; ``p2pfleet submit --help`` lists the defaults.
 
-    quorum: so many volunteers have to agree on a unit (default: 2); or
-    confidence: how sure to be of each unit, from 0.5 to below 1, as 0.999;
-    assume_faulty: with it, the share of volunteers taken for faulty (default: 0.1);
-    replicas_max: a unit is given up after so many executions;
-    exact: compare outputs byte for byte (default: floats within a tolerance, integers exactly);
-    tolerance: ``{"output": (absolute, relative)}`` sets the tolerance of these outputs; ``True``
-        is the default, and ``False`` means ``exact=True``;
-    audit: the share of units that the publisher executes again before results are settled
-        (default: 10 % of a small job, falling to 2 % of a large one); 0 turns the sample off;
-    ringers: how many hidden units are executed here beforehand;
-    model_class: the kind of work, by which records of volunteers are kept;
-    memory_mb, cpu_s, output_mb: what one unit may take (MiB, seconds, MiB);
-    lease_s, window_s: how long a volunteer may hold a unit, and waits for others (seconds);
-    shards: in how many parts the units are worked on;
-    expires_h: when volunteers may forget the job (hours);
-    priority: ``"low"``, ``"normal"`` or ``"high"`` among your own jobs;
-    deadline: nobody computes after it: ``"6h"``, or ``"2027-03-01T18:00"``;
-    budget: volunteers execute units so many times at most, over the whole job;
-    strict: refuse what would otherwise be warned of;
-    purpose, subject, licence: what volunteers are told of the job;
-    private: inputs and outputs are encrypted, and only who runs a unit can read it;
-    volunteers: with it, the peer ids of those who may;
-    key_delegate: with it, the peer id of a volunteer that gives out keys while this machine is
-        away, and can read everything;
-    resume: go on with the same job if it was published before and is not finished (``publish``).
+    Attributes:
+        quorum: Volunteers that must agree on a unit (default 2). Excludes ``confidence``.
+        confidence: Required probability that a result is right, from 0.5 to below 1.
+        assume_faulty: With ``confidence``, the assumed share of faulty volunteers (default 0.1).
+        replicas_max: Executions after which a unit without agreement fails.
+        exact: Compare outputs byte for byte. By default floats are compared within a tolerance.
+        tolerance: ``{"output": (absolute, relative)}`` sets tolerances by output. ``True`` is the
+            default; ``False`` means ``exact=True``.
+        audit: Share of units that the publisher re-executes before results settle (default 10 % of
+            a small job, falling to 2 % of a large one). 0 turns the sample off.
+        ringers: Number of units executed here in advance, as hidden tests of volunteers.
+        model_class: Category of work under which volunteers' reputation is recorded.
+        memory_mb: Memory limit per unit, in MiB.
+        cpu_s: CPU time limit per unit, in seconds.
+        output_mb: Output size limit per unit, in MiB.
+        lease_s: Seconds for which a volunteer may hold a unit.
+        window_s: Seconds that a volunteer waits for other commitments before revealing.
+        shards: Number of shards that the units are divided into.
+        expires_h: Hours after which volunteers may drop the job.
+        priority: ``"low"``, ``"normal"`` or ``"high"``, relative to your other jobs.
+        deadline: When computing stops, such as ``"6h"`` or ``"2027-03-01T18:00"``.
+        budget: Maximum number of executions for the whole job.
+        strict: Refuse a job that would otherwise be published with a warning.
+        purpose: One line that tells volunteers what the job is for.
+        subject: Subject area, shown to volunteers.
+        licence: SPDX licence expression, shown to volunteers.
+        private: Encrypt inputs and outputs; a volunteer can read only the units that it runs.
+        volunteers: With ``private``, the peer ids that may run units.
+        key_delegate: With ``private``, the peer id of a volunteer that issues keys while the
+            publisher is offline. It can read all of the job's data.
+        resume: In ``publish``, continue an identical unfinished job instead of starting a new one.
     """
 
     quorum: int
@@ -157,7 +163,7 @@ def _tolerances(asked: Any) -> list[str]:
 
 
 class UnitFailed(P2pfleetError):
-    """A unit has no answer: volunteers could not run it, or did not agree; the message says why."""
+    """A unit has no result because volunteers could not run it or did not agree."""
 
 
 def in_python(error: P2pfleetError) -> P2pfleetError:

@@ -1,4 +1,4 @@
-"""The client for programs that run trio; the one for everybody else is built on it.
+"""The trio client, on which the synchronous ``Client`` is built.
 
 async with open_client(network="lab.toml") as client:
     outputs = await client.compute("model.onnx", x=array)
@@ -38,17 +38,22 @@ Inputs = AnyPath | Iterable[AnyPath] | Arrays | Array | Iterable[Arrays] | Itera
 
 
 class Job:
-    """Work to publish: a model, and the inputs of its units.
+    """A model and its inputs, ready to publish.
 
-    ``inputs`` are files (``.npz``, ``.npy``, ``.safetensors``, ``.parquet``), folders of them or
-    patterns such as ``"scans/*.npy"``; or arrays by the names of the model's inputs. Each file, and
-    all of the arrays, is one unit, unless ``split`` cuts it along an axis (``"0:50"``: units of 50
-    rows). Or they are anything that gives the arrays of one unit after the other, as a generator
-    does; one unit is held in memory at a time. Where the model has one input, an array will do for
-    a dictionary.
-    ``unit_seconds`` cuts files and arrays into units that take about so long, along the axis that
-    ``split`` names (default: 0).
-    ``name`` is what people will call the job. ``terms``: see :class:`Terms`.
+    Args:
+        model: Path of an ONNX file, its bytes, or an ``onnx.ModelProto``.
+        inputs: Files (``.npz``, ``.npy``, ``.safetensors``, ``.parquet``), folders or patterns such
+            as ``"scans/*.npy"``, one unit per file; or a dictionary of arrays, as one unit; or an
+            iterable of dictionaries, read one unit at a time. A plain array can replace a
+            dictionary if the model has one input.
+        split: Split files or arrays along an axis: ``"0:50"`` makes units of 50 rows.
+        unit_seconds: Split into units of about this duration, along the axis that ``split`` names
+            (default 0).
+        name: Display name of the job.
+        **terms: :class:`Terms` that override the client's defaults.
+
+    Raises:
+        P2pfleetError: The terms are invalid.
     """
 
     def __init__(
@@ -85,7 +90,7 @@ class KnownModel:
 
 
 class TrioClient:
-    """Publishes jobs; made by :func:`open_client`."""
+    """The trio counterpart of :class:`Client`, created by :func:`open_client`."""
 
     def __init__(
         self,
@@ -107,9 +112,17 @@ class TrioClient:
     # ---- single units ------------------------------------------------------------------------
 
     async def compute(self, model: Model, /, **arrays: Array) -> Outputs:
-        """The outputs of ``model`` for one unit, by name, once they are final.
+        """Compute one unit. Calls made in quick succession are published as one job.
 
-        Units that are asked for within a moment travel as one job. Raises :class:`P2pfleetError`.
+        Args:
+            model: Path of an ONNX file, its bytes, or an ``onnx.ModelProto``.
+            **arrays: The inputs by name.
+
+        Returns:
+            The final outputs by name.
+
+        Raises:
+            P2pfleetError: The model or an input is invalid, or the unit failed.
         """
         known = await self.know(model, self._terms)
         answer: Answer = Answer()
@@ -123,7 +136,7 @@ class TrioClient:
         return answer.result()
 
     async def know(self, model: Model, terms: Mapping[str, Any]) -> KnownModel:
-        """Have the node load a model, by the same rules as volunteers do, unless it has."""
+        """Load and validate ``model`` for use under ``terms``, and cache it. Used by ``Client``."""
         path = await trio.to_thread.run_sync(self._files.model, model)
         key = self._key(path, terms)
         async with self._looking:
@@ -145,7 +158,7 @@ class TrioClient:
         return known
 
     def known(self, model: Model, terms: Mapping[str, Any]) -> KnownModel | None:
-        """The same if that was done before; from any thread."""
+        """Return the cached result of ``know``, or ``None``. Thread-safe."""
         path = self._files.model(model)
         return self._known.get(self._key(path, terms))
 
@@ -166,12 +179,22 @@ class TrioClient:
     # ---- whole jobs --------------------------------------------------------------------------
 
     async def publish(self, job: Job, terms: Mapping[str, Any] | None = None) -> TrioJob:
-        """Check everything, and publish; when this returns the job is on disk and goes on whatever
-        happens to this program. Raises :class:`P2pfleetError` for whatever is wrong with it."""
+        """Validate and publish a job.
+
+        Args:
+            job: The model, inputs and terms.
+            terms: Defaults to use instead of the client's.
+
+        Returns:
+            A handle. The job is on disk and progresses whenever a node runs in the data folder.
+
+        Raises:
+            P2pfleetError: The model, inputs or terms are invalid.
+        """
         return self._job(await self._ask("submit", job, terms))
 
     async def estimate(self, job: Job, terms: Mapping[str, Any] | None = None) -> dict[str, Any]:
-        """What the job would take; nothing is published. See :meth:`Client.estimate`."""
+        """Return the figures of :meth:`Client.estimate`. Arguments and errors: ``publish``."""
         return await self._ask("estimate", job, terms)
 
     def _job(self, answer: Mapping[str, Any]) -> TrioJob:
@@ -249,11 +272,11 @@ class TrioClient:
         return answer
 
     def folder(self) -> AbstractContextManager[Path]:
-        """An empty folder from which the node can read models and inputs, while the block runs."""
+        """Return a context manager for a temporary folder that the node can read."""
         return self._files.folder()
 
     async def status(self) -> dict[str, Any]:
-        """What the publishing node says of itself, as ``p2pfleet status --json`` does."""
+        """Return the node's status as a dictionary, like ``p2pfleet status --json``."""
         found: dict[str, Any] = await self._link.call("status")
         return found
 
@@ -273,12 +296,19 @@ async def open_client(
     patience_s: float | None = PATIENCE_S,
     **terms: Unpack[Terms],
 ) -> AsyncIterator[TrioClient]:
-    """A client while the block lasts: of the node that runs in ``data_dir``, else with a publisher
-    of its own there.
+    """Open a trio client, using the node in ``data_dir`` or starting a publisher node there.
 
-    ``network`` is a ``network.toml``; both default as on the command line. ``patience_s``: how long
-    no volunteer at all may come to a job; ``None``: for ever. ``terms`` hold for every job that
-    says nothing else. Raises :class:`P2pfleetError`.
+    Args:
+        network: Path of a ``network.toml``. The default is the same as on the command line.
+        data_dir: Data folder of the publishing identity, with the command line's default.
+        patience_s: Seconds to wait for a job's first volunteer; ``None`` waits forever.
+        **terms: Default :class:`Terms` for every job.
+
+    Yields:
+        A :class:`TrioClient`, valid inside the ``async with`` block.
+
+    Raises:
+        P2pfleetError: The terms are invalid, or the node cannot start.
     """
     usual = checked_terms(terms)
     place = DataDir(_path(data_dir), _path(network))

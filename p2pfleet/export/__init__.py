@@ -1,15 +1,11 @@
-"""Models of PyTorch and scikit-learn, as volunteers take them.
-
-    from p2pfleet import Client, export
+"""Export PyTorch and scikit-learn models to ONNX for volunteers.
 
     model = export.sklearn(estimator)                      # or export.torch(module, example)
     with Client.local(4) as client:
         answer = client.submit(model, X=rows).result()["predict"]
 
-Whatever these functions return was run here by the rules and with the options of a volunteer, and
-gave what the framework gives. What does not is refused with :class:`P2pfleetError`: one sentence on
-what is wrong, one on what to do. The frameworks are imported when they are needed; whoever lacks
-one is told how to install it.
+Each exported model is run locally with a volunteer's rules and options, and its outputs are
+compared with the framework's. The frameworks are imported on first use.
 """
 
 from __future__ import annotations
@@ -26,12 +22,12 @@ __all__ = ["TrainStep", "sklearn", "torch", "train_step"]
 
 @dataclass(frozen=True)
 class TrainStep:
-    """What :func:`train_step` makes.
+    """The result of :func:`train_step`.
 
-    ``model`` is an ONNX file. It takes the parameters by their names and a batch, and gives
-    ``loss`` (float32, a mean over the batch) and for each parameter ``grad.<its name>``, of its
-    shape.
-    ``parameters`` are the float32 arrays to begin with.
+    Attributes:
+        model: An ONNX model that takes the parameters by name and a batch, and returns ``loss``
+            (float32, the batch mean) and ``grad.P`` for each parameter ``P``.
+        parameters: The initial float32 parameters by name.
     """
 
     model: bytes
@@ -39,15 +35,20 @@ class TrainStep:
 
 
 def sklearn(estimator: Any, example: Any = None) -> bytes:
-    """A fitted estimator of scikit-learn, or a pipeline, as the bytes of an ONNX file.
+    """Export a fitted scikit-learn estimator or pipeline, in single precision.
 
-    The model takes ``X``, float32 [rows, features], any number of rows. Its outputs are called like
-    the methods of the estimator (``predict``, ``predict_proba``, ``transform``, ...), and are there
-    if they give the same for ``example``: rows like those that are to come, [rows, features], or
-    random numbers without it. Floating numbers are in single precision. Should up to one row in a
-    hundred lie so close to a threshold that it comes out otherwise, a warning says so.
+    Warns if up to 1 % of the test rows differ because they lie close to a decision threshold.
 
-    Classes have to be numbers, since no text travels.
+    Args:
+        estimator: The fitted estimator. Class labels must be numbers.
+        example: Typical rows, ``[rows, features]``, to test with; ``None`` uses random numbers.
+
+    Returns:
+        An ONNX model with the float32 input ``X``, ``[rows, features]``. Its outputs are named
+        after the methods that they reproduce (``predict``, ``predict_proba``, ``transform``, ...).
+
+    Raises:
+        P2pfleetError: A package is missing, the export fails, or its outputs differ.
     """
     need("sklearn")
     from p2pfleet.export.from_sklearn import model_of
@@ -56,14 +57,19 @@ def sklearn(estimator: Any, example: Any = None) -> bytes:
 
 
 def torch(module: Any, example: Any) -> bytes:
-    """A ``torch.nn.Module`` as the bytes of an ONNX file, in evaluation mode (without dropout).
+    """Export a ``torch.nn.Module`` in evaluation mode, and test it on two random batches.
 
-    ``example`` is what the module is called with: a tensor or array, or a tuple of them. Inputs are
-    called as ``forward`` calls them, the output ``output``; several are ``output_0``, ``output_1``,
-    ..., or have the keys of the dictionary that the module returns. If the example has two rows or
-    more, and the module allows it, the model takes any number of them.
+    Args:
+        module: The module, on the CPU.
+        example: Its arguments: a tensor or array, or a tuple of them. With two or more rows, the
+            model accepts any batch size if the module does.
 
-    Compared with torch on two random batches that are like the example.
+    Returns:
+        An ONNX model whose inputs are named after the arguments of ``forward``. Its outputs are
+        ``output``, or ``output_0``, ``output_1``, ..., or the keys of a returned dictionary.
+
+    Raises:
+        P2pfleetError: A package is missing, the export fails, or its outputs differ.
     """
     need("torch")
     from p2pfleet.export.from_torch import model_of
@@ -72,19 +78,23 @@ def torch(module: Any, example: Any) -> bytes:
 
 
 def train_step(module: Any, loss: Callable[[Any, Any], Any], example: Any) -> TrainStep:
-    """One step of training a ``torch.nn.Module``, for volunteers who have no torch.
+    """Export the loss and gradients of a ``torch.nn.Module``, for :meth:`Client.fit`.
 
-    ``example`` is a batch, ``(inputs, target)``, and ``loss(module(inputs), target)`` the mean over
-    its rows, as ``torch.nn.functional.cross_entropy`` gives it. The inputs of the model are called
-    as ``forward`` calls them, and ``target``; with two rows or more in the example, it takes
-    batches of any size.
+    They are compared with torch's on two random batches, because torch's exporter silently gets
+    some derivatives wrong.
 
-    The module is taken in the mode that it is in. One that drops out at random or changes buffers
-    while it trains (batch normalisation) is refused; ``module.eval()`` first keeps both still.
-    Parameters with ``requires_grad=False`` stay as they are.
+    Args:
+        module: The module, in its current mode. Call ``module.eval()`` first if it uses dropout or
+            batch normalisation. Parameters with ``requires_grad=False`` stay fixed.
+        loss: ``loss(module(inputs), target)`` must return the mean over the batch.
+        example: A batch ``(inputs, target)``. With two or more rows, any batch size is accepted.
 
-    Loss and gradients are compared with torch's on two random batches: torch's exporter writes some
-    derivatives wrongly without a word.
+    Returns:
+        The train step. Its data inputs are the arguments of ``forward``, and ``target``.
+
+    Raises:
+        P2pfleetError: A package is missing, the step is random or changes buffers, the export
+            fails, or its gradients differ.
     """
     need("torch")
     from p2pfleet.export.training import step_of

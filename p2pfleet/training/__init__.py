@@ -1,8 +1,7 @@
-"""Training in rounds of gradients that others computed.
+"""Round-based gradient training, independent of where the gradients are computed.
 
-``train_step`` is what volunteers run, ``order`` which data they get, ``aggregation`` makes one
-gradient of many, ``optimizers`` a step of it, ``checkpoint`` keeps where one is, and ``rounds``
-goes from one round to the next. None of them knows who computes.
+``rounds`` runs the loop: it shards the data (``order``), builds the model (``train_step``),
+combines gradients (``aggregation``), applies them (``optimizers``) and saves a ``checkpoint``.
 """
 
 from p2pfleet.training.optimizers import ADAM, SGD, Adam, Optimizer

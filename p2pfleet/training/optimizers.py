@@ -1,4 +1,4 @@
-"""How parameters follow their gradients."""
+"""Optimizers: SGD with momentum, and Adam."""
 
 from __future__ import annotations
 
@@ -14,24 +14,39 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 
 
 class Optimizer(Protocol):
-    """``slots`` names the arrays that are kept for each parameter, in its shape, zero at first."""
+    """The interface of an optimizer.
+
+    Attributes:
+        slots: Names of the state arrays kept per parameter. Each has its shape and starts at zero.
+    """
 
     slots: ClassVar[tuple[str, ...]]
 
     def step(
         self, number: int, value: Array, gradient: Array, kept: Mapping[str, Array]
     ) -> tuple[Array, dict[str, Array]]:
-        """A parameter after step ``number`` (from 1), and its slots. Changes nothing in place."""
+        """Update one parameter without modifying the arguments.
+
+        Args:
+            number: The step number, from 1.
+            value: The current parameter.
+            gradient: Its aggregated gradient.
+            kept: Its state arrays by slot name.
+
+        Returns:
+            The new value and the new state arrays.
+        """
         ...
 
 
 @dataclass(frozen=True)
 class SGD:
-    """Stochastic gradient descent: ``value -= rate * gradient``.
+    """Stochastic gradient descent with momentum (B. Polyak, 1964), as in ``torch.optim.SGD``.
 
-    With ``momentum`` (0 to below 1) the step is ``rate * v``, where
-    ``v = momentum * v + gradient`` (B. Polyak, 1964; as ``torch.optim.SGD`` has it).
-    ``weight_decay`` adds so many times the value to the gradient.
+    Attributes:
+        rate: Learning rate, above 0.
+        momentum: From 0 to below 1. The step is ``rate * v``, with ``v = momentum * v + gradient``.
+        weight_decay: Multiple of the parameter that is added to its gradient.
     """
 
     rate: float = 0.1
@@ -47,19 +62,21 @@ class SGD:
     def step(
         self, number: int, value: Array, gradient: Array, kept: Mapping[str, Array]
     ) -> tuple[Array, dict[str, Array]]:
-        """See :class:`Optimizer`."""
+        """Update one parameter; see :meth:`Optimizer.step`."""
         velocity = self.momentum * kept["velocity"] + (gradient + self.weight_decay * value)
         return value - self.rate * velocity, {"velocity": velocity}
 
 
 @dataclass(frozen=True)
 class Adam:
-    """Adam (D. Kingma and J. Ba, 2015, algorithm 1): steps of about ``rate``, whatever the scale of
-    the gradient.
+    """Adam (D. Kingma and J. Ba, 2015, algorithm 1).
 
-    ``beta1`` and ``beta2`` (0 to below 1) say how long the means of gradients and of their squares
-    remember; ``epsilon`` is added to the root of the latter. ``weight_decay`` shrinks values by
-    ``rate * weight_decay`` beside the step (I. Loshchilov and F. Hutter, 2019: AdamW).
+    Attributes:
+        rate: Learning rate, above 0.
+        beta1: Decay of the mean gradient, from 0 to below 1.
+        beta2: Decay of the mean squared gradient, from 0 to below 1.
+        epsilon: Added to the denominator, above 0.
+        weight_decay: Decoupled weight decay (AdamW; I. Loshchilov and F. Hutter, 2019).
     """
 
     rate: float = 1e-3
@@ -79,7 +96,7 @@ class Adam:
     def step(
         self, number: int, value: Array, gradient: Array, kept: Mapping[str, Array]
     ) -> tuple[Array, dict[str, Array]]:
-        """See :class:`Optimizer`."""
+        """Update one parameter; see :meth:`Optimizer.step`."""
         mean = self.beta1 * kept["mean"] + (1 - self.beta1) * gradient
         square = self.beta2 * kept["square"] + (1 - self.beta2) * gradient * gradient
         root = np.sqrt(square / (1 - self.beta2**number)) + self.epsilon

@@ -1,4 +1,4 @@
-"""From one round to the next: what is to be computed, and what becomes of it."""
+"""The training loop."""
 
 from __future__ import annotations
 
@@ -26,8 +26,14 @@ round to round; the last argument is the number of the round."""
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """A round that is over: its ``number`` from 1, the mean ``loss`` over its data before the step,
-    the ``parameters`` after it, and how many ``seconds`` it took."""
+    """A completed training round.
+
+    Attributes:
+        number: The round number, from 1.
+        loss: The aggregated loss on the round's data, before the update.
+        parameters: The parameters after the update.
+        seconds: Duration of the round.
+    """
 
     number: int
     loss: float
@@ -37,8 +43,12 @@ class Round:
 
 @dataclass(frozen=True, slots=True)
 class Fitted:
-    """What was learned: ``parameters`` by name (float32), and the loss of each round, from the very
-    first."""
+    """The result of training.
+
+    Attributes:
+        parameters: The trained float32 parameters by name.
+        losses: The loss of every round, including those restored from a checkpoint.
+    """
 
     parameters: dict[str, Array]
     losses: tuple[float, ...]
@@ -46,7 +56,18 @@ class Fitted:
 
 @dataclass(frozen=True)
 class Plan:
-    """How to train; ``Client.fit`` explains each word. Raises :class:`P2pfleetError`."""
+    """Training settings; see :meth:`Client.fit`. Invalid values raise :class:`P2pfleetError`.
+
+    Attributes:
+        rounds: Total number of rounds.
+        optimizer: The update rule.
+        aggregate: ``"mean"`` or ``"median"``.
+        units: Number of data shards.
+        units_a_round: Maximum number of shards per round; ``None`` uses all.
+        seed: Seed for shuffling.
+        checkpoint: File to save to and resume from.
+        on_round: Called after each round.
+    """
 
     rounds: int
     optimizer: Optimizer = ADAM
@@ -72,10 +93,19 @@ class Plan:
 
 
 def fit(step: Step, dataset: Arrays, plan: Plan, compute: Compute) -> Fitted:
-    """Train until ``plan.rounds`` rounds are over, from the checkpoint on if there is one.
+    """Run the training loop, resuming from the checkpoint if it exists.
 
-    ``dataset`` has an array for each of ``step.data``, with a row at each place of the first axis.
-    Raises :class:`P2pfleetError`, also for whatever ``compute`` raises.
+    Args:
+        step: The train step and its initial parameters.
+        dataset: One array per input in ``step.data``, with rows along axis 0.
+        plan: The training settings.
+        compute: ``compute(model, units, round_number)`` returns each unit's outputs, in order.
+
+    Returns:
+        The trained parameters and the loss of each round.
+
+    Raises:
+        P2pfleetError: The data or the checkpoint does not fit the step, or training diverged.
     """
     order = _order(step, dataset, plan)
     slots, checkpoint, state = plan.optimizer.slots, None, None

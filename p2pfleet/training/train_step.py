@@ -1,7 +1,7 @@
-"""What volunteers run in a round: a model that holds the parameters of the moment.
+"""Build the model that volunteers run in one round.
 
-Parameters are made constants of the model, so that they travel once a round to each volunteer, and
-not with every unit; volunteers hand models on to each other.
+The current parameters are embedded as constants, so each volunteer downloads them once per round
+instead of once per unit, and can pass them on to other volunteers.
 """
 
 from __future__ import annotations
@@ -23,11 +23,18 @@ _GRAPH, _INITIALIZER, _INPUT, _NAME = 58, 42, 90, 10
 
 
 class Step:
-    """One step of training: an ONNX model that takes parameters and a batch.
+    """A validated train step.
 
-    It gives ``loss`` (float32, the mean over the rows of the batch), and ``grad.P`` in the shape of
-    P for each of the ``parameters`` P (float32). Its other inputs, ``data``, have a row of the
-    batch at each place of their first axis. Raises :class:`P2pfleetError` for whatever is not so.
+    Args:
+        model: An ONNX model that takes parameters and a batch (rows along axis 0), and returns
+            ``loss`` (float32, the batch mean) and ``grad.P`` in the shape of each parameter ``P``.
+        parameters: The initial float32 parameters by name.
+
+    Attributes:
+        data: Specifications of the inputs that are not parameters.
+
+    Raises:
+        P2pfleetError: The model or the parameters do not meet these requirements.
     """
 
     def __init__(self, model: bytes, parameters: Mapping[str, Array]) -> None:
@@ -53,7 +60,7 @@ class Step:
         self._before, self._graph, self._after = _without(model, frozenset(learned))
 
     def holding(self, parameters: Mapping[str, Array]) -> bytes:
-        """The model with these parameters, which takes nothing but data."""
+        """Return the ONNX model with ``parameters`` embedded, so that it takes only data."""
         constants = [initializer(name, parameters[name]) for name in self.parameters]
         return self._before + graph_field(b"".join((self._graph, *constants))) + self._after
 
