@@ -9,7 +9,7 @@ import pytest
 from p2pfleet.core import effects as ef
 from p2pfleet.core.state.job import intake
 from p2pfleet.core.state.voting.settlement import Settlement
-from p2pfleet.sim.adversaries.behaviour import Behaviour
+from p2pfleet.sim.machine import Behaviour
 from p2pfleet.sim.run import Outcome, simulate
 from p2pfleet.sim.story import Story
 from tests.sim.worlds import table, with_adversary, world

@@ -17,10 +17,10 @@ from p2pfleet.core.model.job import Exact, FixedQuorum, Limits
 from p2pfleet.core.state.publisher.credit import CreditAccounts, Dues
 from p2pfleet.core.wire.messages import Manifest, Receipt
 from p2pfleet.core.wire.verified import VerifiedReceipt
-from p2pfleet.sim.adversaries.behaviour import Behaviour
 from p2pfleet.sim.checkers.credit import Credit
 from p2pfleet.sim.cluster import Cluster
 from p2pfleet.sim.disk import Disk
+from p2pfleet.sim.machine import Behaviour
 from p2pfleet.sim.run import Outcome, simulate
 from p2pfleet.sim.signatures import peer_of, seal, unseal
 from tests.sim.worlds import with_adversary, world

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pfleet.core.model.ids import Digest
-from p2pfleet.sim.adversaries.behaviour import Behaviour
+from p2pfleet.sim.machine import Behaviour
 
 
 class Boaster(Behaviour):

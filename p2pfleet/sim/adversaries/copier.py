@@ -11,8 +11,8 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import Digest, JobId
 from p2pfleet.core.wire.messages import Reveal, RevealItem
 from p2pfleet.core.wire.verified import VerifiedFrame
-from p2pfleet.sim.adversaries.behaviour import Behaviour
 from p2pfleet.sim.compute import Answer
+from p2pfleet.sim.machine import Behaviour
 from p2pfleet.sim.signatures import unseal
 
 WAIT_MS = (1, 200)

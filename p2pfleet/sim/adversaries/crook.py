@@ -18,8 +18,8 @@ from p2pfleet.core.wire.messages import (
     Wanted,
 )
 from p2pfleet.core.wire.verified import VerifiedClosure, VerifiedSnapshot
-from p2pfleet.sim.adversaries.behaviour import Behaviour
 from p2pfleet.sim.compute import Answer
+from p2pfleet.sim.machine import Behaviour
 from p2pfleet.sim.signatures import seal, unseal
 
 WANTED_MS = 500

@@ -9,7 +9,7 @@ import msgspec
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.wire.messages import Deliver, Message, Reveal, RevealItem
 from p2pfleet.core.wire.verified import VerifiedFrame
-from p2pfleet.sim.adversaries.behaviour import Behaviour
+from p2pfleet.sim.machine import Behaviour
 from p2pfleet.sim.signatures import seal, unseal
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from p2pfleet.core.model.ids import Digest
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.wire.messages import CUSTODY_ITEMS_MAX, Deliver, Frame, Keep
-from p2pfleet.sim.adversaries.behaviour import Behaviour
+from p2pfleet.sim.machine import Behaviour
 from p2pfleet.sim.signatures import peer_of, seal
 
 RENEW_MS = 20_000

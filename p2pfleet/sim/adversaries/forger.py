@@ -19,8 +19,8 @@ from p2pfleet.core.rules.commitment import commitment, seed_hash
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedRecord
-from p2pfleet.sim.adversaries.behaviour import Behaviour
 from p2pfleet.sim.compute import NETWORK, OUTPUT_BYTES, output_of
+from p2pfleet.sim.machine import Behaviour
 from p2pfleet.sim.signatures import peer_of, seal, unseal
 
 TURN_MS = 250

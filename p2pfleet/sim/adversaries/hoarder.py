@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from p2pfleet.core.model.ids import JobId
-from p2pfleet.sim.adversaries.behaviour import Behaviour
 from p2pfleet.sim.compute import Answer
+from p2pfleet.sim.machine import Behaviour
 
 
 class Hoarder(Behaviour):

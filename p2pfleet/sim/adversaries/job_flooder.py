@@ -6,8 +6,8 @@ from p2pfleet.core.model.ids import cid_of
 from p2pfleet.core.model.job import Exact, FixedQuorum, Limits
 from p2pfleet.core.state.node.job_registry import JOBS_MAX
 from p2pfleet.core.wire.messages import Deliver, Manifest
-from p2pfleet.sim.adversaries.behaviour import Behaviour
 from p2pfleet.sim.compute import NETWORK
+from p2pfleet.sim.machine import Behaviour
 from p2pfleet.sim.signatures import peer_of, seal
 
 HOUR_MS = 3_600_000

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pfleet.sim.adversaries.behaviour import Behaviour
+from p2pfleet.sim.machine import Behaviour
 
 
 class Leaver(Behaviour):

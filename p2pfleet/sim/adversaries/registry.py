@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from p2pfleet.sim.adversaries.ambusher import Ambusher
-from p2pfleet.sim.adversaries.behaviour import Behaviour
 from p2pfleet.sim.adversaries.boaster import Boaster
 from p2pfleet.sim.adversaries.colluder import Colluder
 from p2pfleet.sim.adversaries.copier import Copier
@@ -21,6 +20,7 @@ from p2pfleet.sim.adversaries.secretive import Secretive
 from p2pfleet.sim.adversaries.spammer import Spammer
 from p2pfleet.sim.adversaries.sybil import Sybil
 from p2pfleet.sim.adversaries.withholder import Withholder
+from p2pfleet.sim.machine import Behaviour
 
 ADVERSARIES: dict[str, type[Behaviour]] = {
     "": Behaviour,

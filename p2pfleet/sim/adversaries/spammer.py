@@ -20,8 +20,8 @@ from p2pfleet.core.wire.messages import (
     Reveal,
     RevealItem,
 )
-from p2pfleet.sim.adversaries.behaviour import Behaviour
 from p2pfleet.sim.compute import OUTPUT_BYTES, Answer
+from p2pfleet.sim.machine import Behaviour
 from p2pfleet.sim.signatures import seal
 
 FRAMES_A_SECOND = 20

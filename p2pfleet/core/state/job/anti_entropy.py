@@ -6,19 +6,19 @@ Frames are sent by who wrote them; this repairs what was lost, and brings up to 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgspec
 
 from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules.shards import keepers
-from p2pfleet.core.state.job.frames import REPLY_FRAMES_MAX
-from p2pfleet.core.wire.messages import DIRECT_MAX
+from p2pfleet.core.state.job.frames import REPLY_FRAMES_MAX, FrameLog
+from p2pfleet.core.state.job.shards import Shards
+from p2pfleet.core.state.publisher.publisher import Publisher
+from p2pfleet.core.state.voting.settlement import Settlement
+from p2pfleet.core.wire.messages import DIRECT_MAX, FramesSummary, Manifest
 from p2pfleet.core.wire.verified import VerifiedFrame
-
-if TYPE_CHECKING:
-    from p2pfleet.core.state.job.job import Job
 
 SUMMARY_MS = 2_500
 DONE_SUMMARY_MS = 10_000
@@ -30,6 +30,25 @@ PATIENCE_MAX = 16
 REPEATED_FREE = 16  # beside half of what is new: votes are handed on in a ring
 SHARDS_A_TURN = 8
 HELD_TOLD = 64
+
+
+class JobView(Protocol):
+    """The part of a ``Job`` that :class:`FrameSync` reads."""
+
+    settlement: Settlement
+    shards: Shards
+    logs: dict[int, FrameLog]
+    participants: dict[PeerId, bool]
+    publisher: Publisher | None
+
+    @property
+    def manifest(self) -> Manifest: ...
+    def log(self, shard: int) -> FrameLog: ...
+    def takes(self, shard: int) -> bool: ...
+    def mates(self, shard: int, here: Sequence[PeerId]) -> tuple[PeerId, ...]: ...
+    def summary(
+        self, shard: int, whole: bool = ..., direct: tuple[PeerId, ...] = ...
+    ) -> FramesSummary: ...
 
 
 class FrameSync(msgspec.Struct):
@@ -58,7 +77,7 @@ class FrameSync(msgspec.Struct):
     repeated: int = 0
     patience: int = 1
 
-    def introduce(self, job: Job, peers: tuple[PeerId, ...], now: Millis) -> list[Effect]:
+    def introduce(self, job: JobView, peers: tuple[PeerId, ...], now: Millis) -> list[Effect]:
         """Tell peers that are new here which shards this node serves. The publisher waits to be
         told what a peer has; and it is told of all that is kept here."""
         if not peers or (job.publisher is not None and job.manifest.shards > 1):
@@ -73,7 +92,9 @@ class FrameSync(msgspec.Struct):
                 effects.append(Send((publisher,), job.summary(shard, whole=False)))
         return effects
 
-    def arrive(self, job: Job, shard: int, here: tuple[PeerId, ...], now: Millis) -> list[Effect]:
+    def arrive(
+        self, job: JobView, shard: int, here: tuple[PeerId, ...], now: Millis
+    ) -> list[Effect]:
         """Begin to serve a shard: ask those who do for what they wrote, and one of them for the
         rest, which all of them have. The publisher hears of it soon."""
         self.untold[shard] = True
@@ -85,7 +106,7 @@ class FrameSync(msgspec.Struct):
         self.asked_at.pop(shard, None)
         return self._ask(job, shard, peers, now)
 
-    def in_turn(self, job: Job, here: Sequence[PeerId], now: Millis) -> list[Effect]:
+    def in_turn(self, job: JobView, here: Sequence[PeerId], now: Millis) -> list[Effect]:
         """Now and then, tell one of the others of each shard what is here, in turn, so that nothing
         stays lost; the publisher tells one of each shard that somebody here has."""
         effects = self._ask_for_more(job, here, now)
@@ -120,7 +141,7 @@ class FrameSync(msgspec.Struct):
         return effects
 
     def tell(
-        self, job: Job, peer: PeerId, shard: int, now: Millis, whole: bool = True
+        self, job: JobView, peer: PeerId, shard: int, now: Millis, whole: bool = True
     ) -> list[Effect]:
         """Tell a peer what is here of a shard, unless that was done a moment ago."""
         pause = ASK_BACK_MS * self.patience
@@ -131,7 +152,9 @@ class FrameSync(msgspec.Struct):
             return self._ask(job, shard, (peer,), now)
         return self._ask_for_all(job, shard, peer, now)
 
-    def ask_back(self, job: Job, source: PeerId, frame: VerifiedFrame, now: Millis) -> list[Effect]:
+    def ask_back(
+        self, job: JobView, source: PeerId, frame: VerifiedFrame, now: Millis
+    ) -> list[Effect]:
         """Something of the frame's author was lost on the way: ask whoever sent it, at once.
 
         Claims and votes that come seconds late cost everybody executions.
@@ -166,7 +189,9 @@ class FrameSync(msgspec.Struct):
         """``peer`` is not here any more."""
         self.told_at = {key: at for key, at in self.told_at.items() if key[0] != peer}
 
-    def _ask(self, job: Job, shard: int, peers: tuple[PeerId, ...], now: Millis) -> list[Effect]:
+    def _ask(
+        self, job: JobView, shard: int, peers: tuple[PeerId, ...], now: Millis
+    ) -> list[Effect]:
         """Tell peers what is here of a shard; one of them that has its frames is asked for all that
         are lacking, unless another was a moment ago: all would send the same."""
         effects: list[Effect] = []
@@ -181,7 +206,7 @@ class FrameSync(msgspec.Struct):
             effects.append(Send(peers, job.summary(shard, whole=False)))
         return effects
 
-    def _ask_for_all(self, job: Job, shard: int, peer: PeerId, now: Millis) -> list[Effect]:
+    def _ask_for_all(self, job: JobView, shard: int, peer: PeerId, now: Millis) -> list[Effect]:
         """But for what those who are here wrote: they send it themselves, and what seems to be
         lacking of it is on its way. Some may be lost: now and then the question is complete."""
         self.asked_at[shard] = now
@@ -194,7 +219,7 @@ class FrameSync(msgspec.Struct):
             direct = tuple(sorted([other for other in near if other != peer]))[:DIRECT_MAX]
         return [Send((peer,), job.summary(shard, True, direct))]
 
-    def _ask_for_more(self, job: Job, here: Sequence[PeerId], now: Millis) -> list[Effect]:
+    def _ask_for_more(self, job: JobView, here: Sequence[PeerId], now: Millis) -> list[Effect]:
         effects: list[Effect] = []
         for shard, peer in self.more.items():
             if peer in here and job.takes(shard):

@@ -303,7 +303,7 @@ class Job(msgspec.Struct):
 
     def write(self, entries: list[Entry], now: Millis) -> None:
         """Put entries into the next frame of their shard, which leaves after FLUSH_MS, or when the
-        node's :class:`~p2pfleet.core.state.node.send_pacing.Pace` allows."""
+        node's :class:`~p2pfleet.core.state.node.send_pacing.SendPacer` allows."""
         if not entries:
             return
         if self.manifest.shards == 1:

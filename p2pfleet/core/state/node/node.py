@@ -8,28 +8,22 @@ from __future__ import annotations
 
 from typing import get_args
 
-import msgspec
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import (
     Effect,
     Gossip,
-    PeerTarget,
     Report,
     Send,
     SetPaused,
     SetPeerTargets,
-    Sign,
     Watch,
     Withdraw,
 )
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.events import Event
-from p2pfleet.core.model.ids import Cid, Digest, JobId, Millis, NetworkId, PeerId, cid_sha256
+from p2pfleet.core.model.ids import Cid, Digest, Millis, NetworkId, PeerId, cid_sha256
 from p2pfleet.core.model.network import CLOCK_SKEW_MS, NetworkTerms
-from p2pfleet.core.model.permission import FREE, Permission
-from p2pfleet.core.state.job.job import Ended, Job
-from p2pfleet.core.state.node.claim_quota import ClaimQuota
+from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.directory import Directory
 from p2pfleet.core.state.node.handlers import (
@@ -40,95 +34,33 @@ from p2pfleet.core.state.node.handlers import (
     directory,
     frames,
     jobs,
-    models,
     peers,
     private,
     restart,
     trust,
     units,
 )
+from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.job_registry import JobRegistry, worked_for
-from p2pfleet.core.state.node.open_queue import OpenQueue
 from p2pfleet.core.state.node.repair import Repair
 from p2pfleet.core.state.node.rounds import (
-    RoundContext,
     counts,
-    last_lot,
     neighbours,
-    publisher_round,
-    volunteer_round,
 )
-from p2pfleet.core.state.node.send_pacing import SendPacer
-from p2pfleet.core.state.peers.clock_skew import ClockSkew
+from p2pfleet.core.state.node.state import CUSTODY_BYTES, MODEL_BYTES, NodeState
 from p2pfleet.core.state.peers.membership import Membership
-from p2pfleet.core.state.peers.publisher_liveness import SIGN_MS
 from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.state.peers.roster import Roster, stranger
-from p2pfleet.core.state.publisher.credit import CreditAccounts
-from p2pfleet.core.wire.messages import PeerRecord, Proof
+from p2pfleet.core.wire.messages import Proof
 from p2pfleet.core.wire.verified import VerifiedSnapshot
 
-JOBS_SUMMARY_MS = 10_000
-ANNOUNCE_MS = 150_000  # gossip swallows the same bytes for two minutes
-RECORD_LIFE_MS = 3600 * 1000
-CUSTODY_BYTES = 2**31
-MODEL_BYTES = 5 * 2**30
 WATCH_MS = 1_000
 ATTEND_MS = 5_000
 WANTS_MAX = 64
 
 
-class Node(msgspec.Struct):
-    """State of one node: open jobs, and what is remembered of ended ones.
-
-    ``slots`` is how many units it runs at once (0: it volunteers for nothing); ``roles`` is what
-    it says of itself; ``consent`` decides whose work it runs. ``custody_bytes`` are kept for others
-    at most, and ``model_bytes`` of their models and tables. ``frames_grown`` is how much memory
-    frames have taken since the last check, which found the ``rationed`` jobs too large.
-    """
-
-    me: PeerId
-    network: NetworkId
-    slots: int
-    roles: tuple[str, ...]
-    consent: Consent
-    membership: Membership
-    standing: ReputationTable
-    book: JobRegistry
-    repair: Repair
-    roster: Roster
-    directory: Directory
-    ledger: CreditAccounts = msgspec.field(default_factory=CreditAccounts)
-    skew: ClockSkew = msgspec.field(default_factory=ClockSkew)
-    openings: OpenQueue = msgspec.field(default_factory=OpenQueue)
-    pace: SendPacer = msgspec.field(default_factory=SendPacer)
-    portions: ClaimQuota = msgspec.field(default_factory=ClaimQuota)
-    custody_bytes: int = CUSTODY_BYTES
-    model_bytes: int = MODEL_BYTES
-    frames_grown: int = 0
-    rationed: dict[JobId, bool] = {}
-    coin: bytes = bytes(32)
-    snapshots: dict[str, VerifiedSnapshot] = {}
-    snapshot_at: dict[str, Millis] = {}
-    refused: dict[PeerId, Millis] = {}
-    proofs: dict[PeerId, Proof] = {}
-    executed: int = 0
-    incarnation: int = 0
-    software: str = ""
-    addresses: tuple[str, ...] = ()
-    wall_offset: int = 0
-    restored: bool = False
-    permission: Permission = FREE
-    hindered: str = ""
-    stopping: bool = False
-    jobs_summary_at: Millis | None = None
-    announce_at: Millis | None = None
-    record_at: Millis | None = None
-    turn: int = 0
-    watched: tuple[PeerId, ...] = ()
-    watch_at: Millis = Millis(0)
-    attending: tuple[PeerTarget, ...] = ()
-    attend_at: Millis = Millis(0)
+class Node(NodeState):
+    """The state machine of one node. Its fields are those of :class:`NodeState`."""
 
     @classmethod
     def create(
@@ -164,16 +96,6 @@ class Node(msgspec.Struct):
             custody_bytes=custody_bytes,
             model_bytes=model_bytes,
         )
-
-    @property
-    def jobs(self) -> dict[JobId, Job]:
-        """Open jobs, in the order of first sight."""
-        return self.book.open
-
-    @property
-    def ended(self) -> dict[JobId, Ended]:
-        """The last jobs that ended, in the order of their end."""
-        return self.book.ended
 
     # ---- in ----------------------------------------------------------------------------------
 
@@ -217,33 +139,6 @@ class Node(msgspec.Struct):
         self.skew.moved(by_ms)
         return [self.sign_record(now)] if self.restored else []
 
-    def wall_ms(self, now: Millis) -> int:
-        """The wall clock at ``now``."""
-        return now + self.wall_offset
-
-    def sign_record(self, now: Millis) -> Sign:
-        """Say anew what this node is."""
-        # Milliseconds would tell one machine's clock from another's, and help nobody.
-        wall = self.wall_ms(now) // 1000 * 1000
-        own = self.membership.own  # a clock that was set back must not make it look outdated
-        sequence = wall if own is None else max(wall, own.record.sequence + 1)
-        many = any(job.own and job.manifest.shards > 1 for job in self.jobs.values())
-        self.record_at = Millis(now + (SIGN_MS if many else RECORD_LIFE_MS // 2))
-        return Sign(
-            PeerRecord(
-                network=self.network,
-                peer=self.me,
-                sequence=sequence,
-                issued_ms=wall,
-                expires_ms=wall + RECORD_LIFE_MS,
-                software=self.software,
-                roles=self.roles,
-                slots=self.slots,
-                addresses=self.addresses[:8],
-                capability=self.consent.capability,
-            )
-        )
-
     def _permitted(self, event: ev.PermissionChanged, now: Millis) -> list[Effect]:
         before, self.permission = self.still, event.permission
         if event.permission.action != "leave":
@@ -270,16 +165,6 @@ class Node(msgspec.Struct):
         effects = self._give_back(now) if event.reason else []
         return effects + self._stood(before, now)
 
-    @property
-    def still(self) -> bool:
-        """Whether nothing is executed: the owner wants it so, or the disk does not take outputs."""
-        return self.permission.action != "run" or bool(self.hindered)
-
-    @property
-    def under_way(self) -> int:
-        """How many units are claimed here, and not done yet."""
-        return sum(len(job.volunteer.held) for job in self.jobs.values() if job.volunteer)
-
     def _give_back(self, now: Millis) -> list[Effect]:
         """Every claim, with whatever was done for it."""
         effects: list[Effect] = []
@@ -294,127 +179,18 @@ class Node(msgspec.Struct):
     def _stood(self, before: bool, now: Millis) -> list[Effect]:
         effects: list[Effect] = [] if self.still == before else [SetPaused(self.still)]
         for job in self.jobs.values():
-            effects.extend(self.advance(job, now))
+            effects.extend(advance(self, job, now))
         return effects
-
-    # ---- what follows for a job --------------------------------------------------------------
-
-    def advance(self, job: Job, now: Millis) -> list[Effect]:
-        """Let the job's own machine decide what comes next."""
-        if not self.restored or self.stopping or job.id not in self.book.open:
-            return []
-        around = self._around(job)
-        if job.publisher is not None:
-            effects = publisher_round(job, around, now)
-            judge, kinds = job.publisher.judge, self.standing.moves[job.id]
-            wall_ms = self.wall_ms(now)
-            effects.extend(self.ledger.settled(job.settlement, judge, kinds, effects, now, wall_ms))
-            effects.extend(trust.snapshot_due(self, job, now))
-            waits = job.private is not None and job.private.delegation.awaited
-            if job.publisher.complete(job.settlement) and not (waits and waits(now)):
-                effects.extend(job.flush(self.me, self.incarnation))
-                effects.extend(jobs.close(self, job, completed=True, now=now))
-            return effects
-        volunteer = job.volunteer
-        if volunteer is None:
-            return []
-        if not volunteer.open:
-            # What it had committed to before a restart it owes all the same.
-            counting = counts(job, self.standing)
-            job.write(volunteer.answers.reveal(job.settlement, now, counting), now)
-            begins = self.permission.takes_units and not self.still
-            # Who gives out its keys hears of claims on it, whatever the owner does meanwhile.
-            delegated = job.private is not None and bool(job.private.delegation.box)
-            if not (begins or delegated) or (volunteer.open_at or 0) > now:
-                return []
-            if volunteer.opening:
-                return []
-            publisher = job.manifest.publisher
-            if self.openings.wait(publisher, job.id, now, self._waits_to_open):
-                volunteer.open_at = None
-                return []
-            postponed = models.postpone(self, job, now)
-            if postponed is not None:
-                return postponed
-            begun = volunteer.start_opening(job.settlement, self.sources(job))
-            if begun:
-                self.openings.begin(publisher, job.id)
-            else:
-                self.openings.end(publisher, job.id)
-            return begun
-        return volunteer_round(job, around, now)
-
-    def settle_last_lot(self, job: Job, now: Millis) -> list[Effect]:
-        """Settle and credit what has passed its audits in an own job that is ending."""
-        if job.publisher is None:
-            return []
-        effects = last_lot(job, self._around(job), now)
-        self.ledger.open[job.id].note(effects)
-        return effects
-
-    def _waits_to_open(self, job_id: JobId) -> bool:
-        job = self.jobs.get(job_id)
-        return job is not None and job.waits_to_open
-
-    def sources(self, job: Job) -> tuple[PeerId, ...]:
-        """Who may have the job's blobs: its publisher, then its keepers, then all others here."""
-        publisher = job.manifest.publisher
-        return job.custody.input_sources(self.membership.present_after(publisher), publisher)
-
-    def _around(self, job: Job) -> RoundContext:
-        return RoundContext(
-            self.standing,
-            self.membership.here,
-            self.membership.numeric_class,
-            lambda: self.sources(job),
-            lambda: job.sharing(self.membership.volunteers(), self.me),
-            self.still,
-            self.permission,
-            self.membership.volunteers(),
-            lambda length: self._has_room(job.manifest.publisher, length),
-            lambda now: self.portions.of(
-                job.id, self.jobs, self.consent.weights, now, self.wall_ms(now)
-            ),
-            self._deadline_at(job),
-        )
-
-    def _deadline_at(self, job: Job) -> Millis | None:
-        """From when on nobody wants answers to a job any more, by the monotonic clock."""
-        deadline_ms = job.manifest.effort.deadline_ms
-        return None if deadline_ms is None else Millis(deadline_ms - self.wall_offset)
-
-    def _has_room(self, publisher: PeerId, length: int) -> bool:
-        """Return whether ``length`` more bytes may be kept for a publisher.
-
-        A stranger may hold as much as it leaves free. If the owner named publishers, a quarter of
-        the quota is reserved for them; each may hold up to half of the quota.
-        """
-        jobs = [job for job in self.jobs.values() if job.manifest.publisher == publisher]
-        theirs = length + sum(job.custody.used for job in jobs)
-        free = self.custody_bytes - self.kept_bytes - length
-        if self.consent.names(publisher):
-            return free >= 0 and theirs <= self.custody_bytes // 2
-        named = self.consent.trusted or self.consent.choice.allow
-        return free >= max(theirs, self.custody_bytes // 4 if named else 0)
-
-    def prefers(self, publisher: PeerId) -> bool:
-        """Return whether a publisher is more than a key: connected, or named by the owner."""
-        return self.membership.here(publisher) or self.consent.names(publisher)
 
     # ---- asked from outside ------------------------------------------------------------------
 
-    @property
-    def kept_bytes(self) -> int:
-        """What this node keeps for others, or is fetching to keep."""
-        return sum(job.custody.used for job in self.jobs.values())
-
     def kept(self, job: Job, now: Millis) -> dict[Digest, int]:
         """Of the inputs of a job, how many keepers each has; empty while they are unknown."""
-        return job.custody.kept(job.settlement, neighbours(job, self._around(job), now), now)
+        return job.custody.kept(job.settlement, neighbours(job, self.round_context(job), now), now)
 
     def kept_outputs(self, job: Job, now: Millis) -> tuple[int, int]:
         """How many different outputs of a job are certified, and how many have their copies."""
-        near = neighbours(job, self._around(job), now)
+        near = neighbours(job, self.round_context(job), now)
         return job.custody.kept_outputs(job.settlement, near, now)
 
     def may_fetch(self, peer: PeerId, cid: Cid) -> bool:
@@ -431,14 +207,6 @@ class Node(msgspec.Struct):
         return self.snapshots.get(model_class)
 
     # ---- time --------------------------------------------------------------------------------
-
-    def announce_later(self, now: Millis) -> None:
-        """Own jobs were announced a moment ago, and are again in a while."""
-        self.announce_at = Millis(now + ANNOUNCE_MS)
-
-    def tell_jobs_later(self, now: Millis) -> None:
-        """The next peer in turn is told in a while which jobs are known here."""
-        self.jobs_summary_at = Millis(now + JOBS_SUMMARY_MS)
 
     def _tick(self, event: ev.Tick, now: Millis) -> list[Effect]:
         if not self.restored:
@@ -489,7 +257,7 @@ class Node(msgspec.Struct):
                 effects.extend(job.asking.in_turn(job, here, now))
             if job.joined and job.shards.look_at is not None and job.shards.look_at <= now:
                 effects.extend(self._look(job, now))
-            effects.extend(self.advance(job, now))
+            effects.extend(advance(self, job, now))
         return effects
 
     def _look(self, job: Job, now: Millis) -> list[Effect]:
@@ -507,7 +275,7 @@ class Node(msgspec.Struct):
                 effects.append(Send(mates, job.summary(shard)))
         for shard in joined:
             effects.extend(job.asking.arrive(job, shard, here, now))
-        return [*effects, *(self.advance(job, now) if joined or left else [])]
+        return [*effects, *(advance(self, job, now) if joined or left else [])]
 
     def _proof_in_turn(self, peers: int) -> Proof:
         """Another one after each round of the peers, so that everybody hears of all."""

@@ -16,8 +16,9 @@ from p2pfleet.core.model.ids import NetworkId, PeerId, peer_text
 from p2pfleet.core.rules.consent import judge_requirement, refused, unwanted, version_at_least
 from p2pfleet.core.state.job.anti_entropy import SUMMARY_MS
 from p2pfleet.core.state.node.consent import Consent
-from p2pfleet.core.state.node.node import JOBS_SUMMARY_MS, Node
+from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.node.open_queue import AT_ONCE
+from p2pfleet.core.state.node.state import JOBS_SUMMARY_MS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.runtime.views import idle_reason
 from tests.core.bench import (

@@ -6,7 +6,7 @@ from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Ignore, Reject
 from p2pfleet.core.model.ids import NetworkId, PeerId
-from p2pfleet.core.state.node.node import JOBS_SUMMARY_MS
+from p2pfleet.core.state.node.state import JOBS_SUMMARY_MS
 from p2pfleet.core.wire import messages as ms
 from tests.core.bench import Bench, entries, only, publishing, working
 from tests.core.samples import (

@@ -29,7 +29,8 @@ from p2pfleet.core.rules import credit as rule
 from p2pfleet.core.state.job import intake
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.job_registry import ENDED_MAX
-from p2pfleet.core.state.node.node import JOBS_SUMMARY_MS, Node
+from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.state.node.state import JOBS_SUMMARY_MS
 from p2pfleet.core.state.publisher.credit import (
     BACKLOG_MS,
     ISSUE_EVERY_MS,

@@ -13,7 +13,7 @@ from p2pfleet.core.errors import Reject
 from p2pfleet.core.model.ids import JobId, NetworkId, PeerId
 from p2pfleet.core.model.job import Confidence, Trust
 from p2pfleet.core.model.record import MILLI, Record
-from p2pfleet.core.state.node.handlers.trust import SNAPSHOT_EVERY_MS
+from p2pfleet.core.state.node.handlers.advance import SNAPSHOT_EVERY_MS
 from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedManifest

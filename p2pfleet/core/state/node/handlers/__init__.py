@@ -7,13 +7,11 @@ tables together. What a module offers to others has a public name.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from p2pfleet.core.effects import Effect
 from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.state.node.state import NodeState
 
-if TYPE_CHECKING:
-    from p2pfleet.core.state.node.node import Node
-
-Table = dict[type, Callable[["Node", Any, Millis], list[Effect]]]
+Table = dict[type, Callable[[NodeState, Any, Millis], list[Effect]]]
 """The handlers of some types of events; each is only given events of its own type."""

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect
 from p2pfleet.core.model.ids import Digest, Millis
 from p2pfleet.core.state.job.private import Private
 from p2pfleet.core.state.node.handlers import Table, models
+from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.handlers.jobs import end
-
-if TYPE_CHECKING:
-    from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.state.node.state import NodeState
 
 
-def _opened(node: Node, event: ev.JobOpened, now: Millis) -> list[Effect]:
+def _opened(node: NodeState, event: ev.JobOpened, now: Millis) -> list[Effect]:
     job_id = event.job
     job = node.jobs.get(job_id)
     if job is not None and job.publisher is not None:
         job.publisher.judge.job_opened()
-        return node.advance(job, now)
+        return advance(node, job, now)
     if job is not None:
         node.openings.end(job.manifest.publisher, job_id)
     if job is None or job.volunteer is None:
@@ -33,18 +30,18 @@ def _opened(node: Node, event: ev.JobOpened, now: Millis) -> list[Effect]:
         job.look(now)
         node.attend_at = now
     effects.extend(job.asking.introduce(job, node.membership.present(), now))
-    effects.extend(node.advance(job, now))
+    effects.extend(advance(node, job, now))
     node.openings.forgive(job.manifest.publisher)
     for other in list(node.jobs.values()):  # they may have waited for this one
         if other.manifest.publisher == job.manifest.publisher and other.waits_to_open:
-            effects.extend(node.advance(other, now))
+            effects.extend(advance(node, other, now))
     return effects
 
 
-def _unavailable(node: Node, event: ev.JobUnavailable, now: Millis) -> list[Effect]:
+def _unavailable(node: NodeState, event: ev.JobUnavailable, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is not None and job.publisher is not None:
-        return job.publisher.judge.not_opened(job.settlement) + node.advance(job, now)
+        return job.publisher.judge.not_opened(job.settlement) + advance(node, job, now)
     if job is not None:
         node.openings.end(job.manifest.publisher, job.id)
         node.openings.fail(job.manifest.publisher, now)
@@ -57,7 +54,7 @@ def _unavailable(node: Node, event: ev.JobUnavailable, now: Millis) -> list[Effe
     return [models.unpin(job)]  # else what did arrive would stay pinned, outside every share
 
 
-def _inputs_known(node: Node, event: ev.InputsKnown, now: Millis) -> list[Effect]:
+def _inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None:
         return []
@@ -65,24 +62,24 @@ def _inputs_known(node: Node, event: ev.InputsKnown, now: Millis) -> list[Effect
         job.private = job.private or Private()
         job.private.opened(event.chosen, event.delegate, own=job.publisher is not None)
     job.custody.inputs_known(job.manifest, event.packs, now)
-    return node.advance(job, now)
+    return advance(node, job, now)
 
 
-def _ringers_known(node: Node, event: ev.RingersKnown, now: Millis) -> list[Effect]:
+def _ringers_known(node: NodeState, event: ev.RingersKnown, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is not None and job.publisher is not None:
         job.publisher.judge.know(event.secret, event.ringers)
     return []
 
 
-def _challenge_answered(node: Node, event: ev.ChallengeAnswered, now: Millis) -> list[Effect]:
+def _challenge_answered(node: NodeState, event: ev.ChallengeAnswered, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is not None:
         job.custody.challenged(event.digest, event.peer, event.verdict, now, job.own)
     return []
 
 
-def _blob_failed(node: Node, event: ev.BlobFailed, now: Millis) -> list[Effect]:
+def _blob_failed(node: NodeState, event: ev.BlobFailed, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None:
         return []

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import (
     DropAcceptance,
@@ -20,13 +18,11 @@ from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.state.node.handlers import Table
 from p2pfleet.core.state.node.handlers.consent import look_again
 from p2pfleet.core.state.node.handlers.peers import gone
+from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.wire.messages import Deliver, Sealed
 
-if TYPE_CHECKING:
-    from p2pfleet.core.state.node.node import Node
 
-
-def _members(node: Node, event: ev.MembersReceived, now: Millis) -> list[Effect]:
+def _members(node: NodeState, event: ev.MembersReceived, now: Millis) -> list[Effect]:
     """A newer page of the owner's list: keep it, hand it on, part from whom it removes."""
     page = event.members
     verdict = node.roster.take_page(page)
@@ -36,7 +32,7 @@ def _members(node: Node, event: ev.MembersReceived, now: Millis) -> list[Effect]
     return effects + _belonging(node, event.source, page.sealed, now)
 
 
-def _shown(node: Node, event: ev.AdmissionShown, now: Millis) -> list[Effect]:
+def _shown(node: NodeState, event: ev.AdmissionShown, now: Millis) -> list[Effect]:
     """Somebody was invited: witness it, unless it is no news or comes too late."""
     if node.roster.member(event.peer):
         return []
@@ -47,7 +43,7 @@ def _shown(node: Node, event: ev.AdmissionShown, now: Millis) -> list[Effect]:
     return [Sign(node.roster.witness(event.admission, node.me, wall_ms))]
 
 
-def _acceptance(node: Node, event: ev.AcceptanceReceived, now: Millis) -> list[Effect]:
+def _acceptance(node: NodeState, event: ev.AcceptanceReceived, now: Millis) -> list[Effect]:
     """A member's word on somebody invited, or this node's own."""
     heard = event.acceptance
     before = dict(node.roster.acceptances)
@@ -63,14 +59,14 @@ def _acceptance(node: Node, event: ev.AcceptanceReceived, now: Millis) -> list[E
     return effects + _belonging(node, event.source, heard.sealed, now)
 
 
-def _roster_summary(node: Node, event: ev.RosterSummaryReceived, now: Millis) -> list[Effect]:
+def _roster_summary(node: NodeState, event: ev.RosterSummaryReceived, now: Millis) -> list[Effect]:
     if not node.membership.here(event.peer):
         return []
     lacking = node.roster.missing(event.peer, event.summary, now)
     return [Send((event.peer,), Deliver(sealed)) for sealed in lacking]
 
 
-def _belonging(node: Node, source: PeerId, sealed: Sealed, now: Millis) -> list[Effect]:
+def _belonging(node: NodeState, source: PeerId, sealed: Sealed, now: Millis) -> list[Effect]:
     """Who belongs to the network has changed by this body of ``source``."""
     effects: list[Effect] = []
     if source != node.me:

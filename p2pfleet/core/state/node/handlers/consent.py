@@ -2,52 +2,34 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Report, SaveRequirement
 from p2pfleet.core.errors import Accept
 from p2pfleet.core.model.ids import Millis
-from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.handlers import Table
-from p2pfleet.core.state.volunteer.volunteer import Volunteer
-
-if TYPE_CHECKING:
-    from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.state.node.handlers.advance import advance
+from p2pfleet.core.state.node.state import NodeState
 
 
-def consents(node: Node, job: Job) -> bool:
-    """Whether a job may be run here; a stranger's gets its volunteer, or the reason why not."""
-    if node.slots == 0 or job.manifest.publisher == node.me:
-        return True
-    job.reason = node.consent.to(job.manifest)
-    if not node.roster.member(job.manifest.publisher):
-        job.reason = "its publisher does not belong to this closed network any more"
-    if not job.reason and job.volunteer is None:
-        job.volunteer = job.retired or Volunteer.create(node.me, node.slots)
-        job.retired = None
-    return not job.reason
-
-
-def look_again(node: Node, now: Millis) -> list[Effect]:
+def look_again(node: NodeState, now: Millis) -> list[Effect]:
     """What may be run here has changed: go on with some jobs, and leave others."""
     effects: list[Effect] = []
     for job in node.jobs.values():
-        if consents(node, job):
-            effects.extend(node.advance(job, now))
+        if node.consents(job):
+            effects.extend(advance(node, job, now))
         else:
             effects.extend(job.leave(node.me, node.incarnation, now))
             node.openings.end(job.manifest.publisher, job.id)
     return effects
 
 
-def _chosen(node: Node, event: ev.ChoiceMade, now: Millis) -> list[Effect]:
+def _chosen(node: NodeState, event: ev.ChoiceMade, now: Millis) -> list[Effect]:
     """The owner wants other work done: claims on what he does not want are given back at once."""
     node.consent.choice = event.choice
     return look_again(node, now)
 
 
-def _requirement(node: Node, event: ev.RequirementReceived, now: Millis) -> list[Effect]:
+def _requirement(node: NodeState, event: ev.RequirementReceived, now: Millis) -> list[Effect]:
     """The network's owner asks for something new: keep it, hand it on, live by it."""
     own = event.source == node.me
     verdict = node.consent.take(event.requirement, node.network)

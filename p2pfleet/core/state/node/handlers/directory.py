@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
 
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.state.node.handlers import Table
-
-if TYPE_CHECKING:
-    from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.state.node.state import NodeState
 
 
-def _jobs_record(node: Node, event: ev.JobsRecordReceived, now: Millis) -> list[Effect]:
+def _jobs_record(node: NodeState, event: ev.JobsRecordReceived, now: Millis) -> list[Effect]:
     """A publisher's record of its jobs; this node's own may name some that are unknown here."""
     publisher = event.record.record.publisher
     if not node.restored:
@@ -36,22 +33,22 @@ def _jobs_record(node: Node, event: ev.JobsRecordReceived, now: Millis) -> list[
     return effects
 
 
-def _jobs_wanted(node: Node, event: ev.JobsWanted, now: Millis) -> list[Effect]:
+def _jobs_wanted(node: NodeState, event: ev.JobsWanted, now: Millis) -> list[Effect]:
     node.directory.wanted = True
     here = node.membership.present()
     return [Send(here, node.repair.known_jobs(node.book))] if here else []
 
 
-def _open_of(node: Node, publisher: PeerId) -> bool:
+def _open_of(node: NodeState, publisher: PeerId) -> bool:
     return any(job.manifest.publisher == publisher for job in node.jobs.values())
 
 
-def _keeps_for(node: Node, publisher: PeerId) -> bool:
+def _keeps_for(node: NodeState, publisher: PeerId) -> bool:
     theirs = (job for job in node.jobs.values() if job.manifest.publisher == publisher)
     return any(job.custody.mine for job in theirs)
 
 
-def due(node: Node, now: Millis) -> list[Effect]:
+def due(node: NodeState, now: Millis) -> list[Effect]:
     """Sign the own record anew and put records again, as far as it is time to."""
     own = [(job.id, job.manifest) for job in node.jobs.values() if job.own]
     wall_ms, terms = node.wall_ms(now), node.membership.terms

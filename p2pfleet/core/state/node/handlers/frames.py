@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Prove, Report, SaveFrame, Send
 from p2pfleet.core.errors import Accept
@@ -12,14 +10,13 @@ from p2pfleet.core.rules.admission import judge_frame, weight
 from p2pfleet.core.state.job import intake
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.handlers import Table
+from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.handlers.jobs import end
 from p2pfleet.core.state.node.rounds import counts, rows
+from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.voting.settlement import Corner
 from p2pfleet.core.wire.messages import Deliver, Endorse, Reveal
 from p2pfleet.core.wire.verified import VerifiedFrame
-
-if TYPE_CHECKING:
-    from p2pfleet.core.state.node.node import Node
 
 RETELL_ONE_IN = 4
 UNIT_BYTES = 1_500
@@ -31,7 +28,7 @@ RATION_TIMES_OWN = 4
 _VOTES = (Reveal, Endorse)
 
 
-def _frame(node: Node, event: ev.FrameReceived, now: Millis) -> list[Effect]:
+def _frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effect]:
     source, frame = event.source, event.frame
     job = node.book.open.get(frame.frame.job)
     told = source != node.me
@@ -100,7 +97,7 @@ def _frame(node: Node, event: ev.FrameReceived, now: Millis) -> list[Effect]:
     for one in () if own else outcome.faults:
         place = (one.place.incarnation, one.place.sequence)
         effects.append(Prove(job.id, one.author, *place, frame.sealed, one.place.shard))
-    effects.extend(node.advance(job, now))
+    effects.extend(advance(node, job, now))
     if not job.own:
         node.frames_grown += room_taken(job) - before
         if node.frames_grown >= STEP_BYTES:
@@ -108,7 +105,7 @@ def _frame(node: Node, event: ev.FrameReceived, now: Millis) -> list[Effect]:
     return effects
 
 
-def _within_ration(node: Node, job: Job, frame: VerifiedFrame, connected: bool) -> bool:
+def _within_ration(node: NodeState, job: Job, frame: VerifiedFrame, connected: bool) -> bool:
     """Return whether to take a frame while memory is short: only from the publisher, and from
     connected authors that have not written far more than this node has."""
     if frame.author == job.manifest.publisher:
@@ -124,7 +121,7 @@ def room_taken(job: Job) -> int:
     return UNIT_BYTES * len(job.settlement.units) + ENTRY_BYTES * written
 
 
-def make_room(node: Node, now: Millis) -> list[Effect]:
+def make_room(node: NodeState, now: Millis) -> list[Effect]:
     """Bound the memory for frames of others' jobs: a few megabytes of frames about a million units
     are a gigabyte here, whoever wrote them.
 
@@ -147,7 +144,7 @@ def make_room(node: Node, now: Millis) -> list[Effect]:
     return [*end(node, largest, "refused", None, now), *make_room(node, now)]
 
 
-def outlive(node: Node, frame: VerifiedFrame) -> None:
+def outlive(node: NodeState, frame: VerifiedFrame) -> None:
     """An own frame that was lost here: whatever is written from now on is of a later life.
 
     Else, where a clock was put back as well, two frames of one life could contradict each
@@ -159,11 +156,11 @@ def outlive(node: Node, frame: VerifiedFrame) -> None:
             job.sequences.clear()
 
 
-def _corner(node: Node) -> Corner | None:
+def _corner(node: NodeState) -> Corner | None:
     return node.membership.corner if node.membership.terms.votes_a_subnet else None
 
 
-def _retell(node: Node, job: Job, frame: VerifiedFrame) -> list[Effect]:
+def _retell(node: NodeState, job: Job, frame: VerifiedFrame) -> list[Effect]:
     """Hand votes on to the next peer in a ring, now and then, by a private coin.
 
     Else an author that tells some peers one thing and others another is found out by nobody:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import msgspec
 
 from p2pfleet.core import events as ev
@@ -17,7 +15,6 @@ from p2pfleet.core.effects import (
     SaveRecords,
     Send,
     ShutJob,
-    Sign,
 )
 from p2pfleet.core.errors import Accept, Ignore, Reject
 from p2pfleet.core.model.ids import Millis, PeerId
@@ -27,20 +24,18 @@ from p2pfleet.core.state.job.anti_entropy import FrameSync
 from p2pfleet.core.state.job.job import REMOVED, Job
 from p2pfleet.core.state.job.shards import Shards
 from p2pfleet.core.state.node.handlers import Table
-from p2pfleet.core.state.node.handlers.consent import consents
-from p2pfleet.core.state.node.handlers.trust import sign_snapshot, weigh
+from p2pfleet.core.state.node.handlers.advance import advance, close, sign_snapshot
+from p2pfleet.core.state.node.handlers.trust import weigh
 from p2pfleet.core.state.node.job_registry import worked_for
 from p2pfleet.core.state.node.rounds import counts, rows
+from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.publisher.judge import Judge
 from p2pfleet.core.state.publisher.publisher import REACH_MS, Publisher
 from p2pfleet.core.state.replication.custody import Custody
 from p2pfleet.core.state.voting import decision
 from p2pfleet.core.state.voting.settlement import Settlement
-from p2pfleet.core.wire.messages import Closure, Deliver, Sealed
+from p2pfleet.core.wire.messages import Deliver, Sealed
 from p2pfleet.core.wire.verified import VerifiedManifest
-
-if TYPE_CHECKING:
-    from p2pfleet.core.state.node.node import Node
 
 REFUSED_MAX = 1_024
 EXCLUDED_KEPT = 4_096
@@ -48,7 +43,7 @@ EXCLUDED_KEPT = 4_096
 _WORKED_OUT = (sortition.eligible_after_ms, claims.rank, custody.rank)
 
 
-def new_job(node: Node, sealed: VerifiedManifest, own: bool, now: Millis) -> Job:
+def new_job(node: NodeState, sealed: VerifiedManifest, own: bool, now: Millis) -> Job:
     """Begin to take part in a job, as its publisher or as one of its volunteers."""
     job = Job(
         id=sealed.job,
@@ -68,12 +63,12 @@ def new_job(node: Node, sealed: VerifiedManifest, own: bool, now: Millis) -> Job
         node.standing.open(job.id, sealed.manifest.trust.model_class)
         node.ledger.begin(job.id, sealed.manifest)
     else:
-        consents(node, job)
+        node.consents(job)
     node.jobs[sealed.job] = job
     return job
 
 
-def _manifest(node: Node, event: ev.ManifestReceived, now: Millis) -> list[Effect]:
+def _manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> list[Effect]:
     source, sealed = event.source, event.manifest
     own = source == node.me
     recalled = sealed.manifest.publisher == node.me and not own
@@ -123,10 +118,10 @@ def _manifest(node: Node, event: ev.ManifestReceived, now: Millis) -> list[Effec
         effects.append(Report(source, Accept()))
         if node.membership.here(source):
             job.join(source)
-    return effects + node.advance(job, now)
+    return effects + advance(node, job, now)
 
 
-def _recall(node: Node, source: PeerId, sealed: VerifiedManifest, now: Millis) -> list[Effect]:
+def _recall(node: NodeState, source: PeerId, sealed: VerifiedManifest, now: Millis) -> list[Effect]:
     """Take a job of this node's own up again that only others remember."""
     job = new_job(node, sealed, own=True, now=now)
     job.settlement.since = Millis(now - max(0, node.wall_ms(now) - sealed.manifest.issued_ms))
@@ -135,10 +130,10 @@ def _recall(node: Node, source: PeerId, sealed: VerifiedManifest, now: Millis) -
         job.join(source)
     effects: list[Effect] = [SaveJob(job.id, sealed.sealed, True), Report(source, Accept())]
     effects.extend(job.asking.introduce(job, node.membership.present(), now))
-    return effects + node.advance(job, now)
+    return effects + advance(node, job, now)
 
 
-def _refused(node: Node, event: ev.PeerRefused, now: Millis) -> list[Effect]:
+def _refused(node: NodeState, event: ev.PeerRefused, now: Millis) -> list[Effect]:
     """Whom this node refuses it does nothing for: jobs of such a publisher end here."""
     peer, for_ms = event.peer, event.for_ms
     node.refused = {one: until for one, until in node.refused.items() if until > now}
@@ -155,7 +150,7 @@ def _refused(node: Node, event: ev.PeerRefused, now: Millis) -> list[Effect]:
     return effects
 
 
-def _wanted(node: Node, event: ev.WantedReceived, now: Millis) -> list[Effect]:
+def _wanted(node: NodeState, event: ev.WantedReceived, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or job.volunteer is None:
         return []
@@ -168,10 +163,10 @@ def _wanted(node: Node, event: ev.WantedReceived, now: Millis) -> list[Effect]:
             job, decision.again(job.settlement, wanted, now, counts(job, node.standing))
         )
     job.volunteer.wanted(job.settlement, wanted)
-    return [*reopened, *node.advance(job, now)]
+    return [*reopened, *advance(node, job, now)]
 
 
-def _excluded(node: Node, event: ev.ExcludedReceived, now: Millis) -> list[Effect]:
+def _excluded(node: NodeState, event: ev.ExcludedReceived, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None:
         return []
@@ -183,17 +178,17 @@ def _excluded(node: Node, event: ev.ExcludedReceived, now: Millis) -> list[Effec
     job.volunteer.rescan_at = None
     if node.me in event.peers:
         job.reason = "its publisher excluded this node: its answers differed from the publisher's"
-    return [*rows(job, outcome), *node.advance(job, now)]
+    return [*rows(job, outcome), *advance(node, job, now)]
 
 
-def _cancel(node: Node, event: ev.CancelRequested, now: Millis) -> list[Effect]:
+def _cancel(node: NodeState, event: ev.CancelRequested, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or job.publisher is None:
         return []
     return close(node, job, completed=False, now=now)
 
 
-def _remove(node: Node, event: ev.RemovalRequested, now: Millis) -> list[Effect]:
+def _remove(node: NodeState, event: ev.RemovalRequested, now: Millis) -> list[Effect]:
     """Its end is remembered: others may not have heard of it yet."""
     ended = node.ended.get(event.job)
     if event.job in node.jobs or (ended is not None and not ended.own):
@@ -203,16 +198,7 @@ def _remove(node: Node, event: ev.RemovalRequested, now: Millis) -> list[Effect]
     return [ForgetJob(event.job)]
 
 
-def close(node: Node, job: Job, completed: bool, now: Millis) -> list[Effect]:
-    """Sign the closure of an own job, once."""
-    assert job.publisher is not None
-    if job.publisher.closing:
-        return []
-    job.publisher.closing = True
-    return [Sign(Closure(node.network, job.id, node.me, completed, node.wall_ms(now)))]
-
-
-def _closure(node: Node, event: ev.ClosureReceived, now: Millis) -> list[Effect]:
+def _closure(node: NodeState, event: ev.ClosureReceived, now: Millis) -> list[Effect]:
     closure = event.closure.closure
     own = event.source == node.me
     job = node.jobs.get(closure.job)
@@ -235,7 +221,7 @@ def _closure(node: Node, event: ev.ClosureReceived, now: Millis) -> list[Effect]
     return effects
 
 
-def end(node: Node, job: Job, state: str, closure: Sealed | None, now: Millis) -> list[Effect]:
+def end(node: NodeState, job: Job, state: str, closure: Sealed | None, now: Millis) -> list[Effect]:
     """Stop work on a job; a stranger's is forgotten but for a tombstone."""
     effects = node.settle_last_lot(job, now)
     node.ledger.forget(node.book.end(job.ended(state, closure, now)))

@@ -8,15 +8,11 @@ in custody, so a flood of jobs can delay a job but cannot delete its results.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from p2pfleet.core.effects import Effect, ShutJob
 from p2pfleet.core.model.ids import Cid, Digest, Millis, PeerId, cid_sha256
 from p2pfleet.core.state.job.job import Job
-from p2pfleet.core.state.node.handlers.consent import consents
-
-if TYPE_CHECKING:
-    from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.state.node.state import NodeState
 
 IDLE_MS = 60_000
 REST_MS = 600_000
@@ -37,13 +33,13 @@ def _bytes(jobs: Iterable[Job]) -> int:
     return sum(_blobs(jobs).values())
 
 
-def _idle(node: Node, job: Job, now: Millis) -> bool:
+def _idle(node: NodeState, job: Job, now: Millis) -> bool:
     if job.volunteer is not None and job.volunteer.held:
         return False
     return now - node.openings.active_at.get(job.id, now) >= IDLE_MS
 
 
-def _displaced(node: Node, new: Job, now: Millis) -> list[Job]:
+def _displaced(node: NodeState, new: Job, now: Millis) -> list[Job]:
     """Return the jobs to suspend if ``new`` is open; ``[new]`` if it has to wait itself.
 
     Idle jobs go first, then the newest job of the publisher that holds the most. Publishers whom
@@ -78,7 +74,7 @@ def unpin(job: Job) -> ShutJob:
     return ShutJob(job.id, keep=True, unpin=tuple(cids))
 
 
-def postpone(node: Node, job: Job, now: Millis) -> list[Effect] | None:
+def postpone(node: NodeState, job: Job, now: Millis) -> list[Effect] | None:
     """Make a job wait if its model has no room; return ``None`` if it may be opened."""
     assert job.volunteer is not None
     if not any(other is job for other in _displaced(node, job, now)):
@@ -89,7 +85,7 @@ def postpone(node: Node, job: Job, now: Millis) -> list[Effect] | None:
     return [unpin(job)] if first else []  # it may be pinned from before a restart
 
 
-def make_room(node: Node, new: Job, now: Millis) -> list[Effect]:
+def make_room(node: NodeState, new: Job, now: Millis) -> list[Effect]:
     """Suspend jobs for one that has just opened. Not earlier: a manifest alone displaces nobody."""
     effects: list[Effect] = []
     node.openings.active_at[new.id] = now
@@ -100,7 +96,7 @@ def make_room(node: Node, new: Job, now: Millis) -> list[Effect]:
             node.openings.rest_until[job.id] = Millis(now + REST_MS)
         left = job.leave(node.me, node.incarnation, now)
         effects.extend(unpin(job) if isinstance(one, ShutJob) else one for one in left)
-        if consents(node, job) and job.volunteer is not None:
+        if node.consents(job) and job.volunteer is not None:
             job.volunteer.open_at = Millis(now + RETRY_MS)
             job.reason = NO_ROOM
     return effects

@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Leave, Report, Send
 from p2pfleet.core.errors import Accept
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules.admission import judge_record
 from p2pfleet.core.state.node.handlers import Table
+from p2pfleet.core.state.node.handlers.advance import advance
+from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.peers.clock_skew import FRESH_MS
 from p2pfleet.core.state.voting.leases import GRACE_MS
 from p2pfleet.core.wire.messages import Deliver
 from p2pfleet.core.wire.versions import goodbye
 
-if TYPE_CHECKING:
-    from p2pfleet.core.state.node.node import Node
-
 PROOFS_TOLD = 8
 
 
-def _connected(node: Node, event: ev.PeerConnected, now: Millis) -> list[Effect]:
+def _connected(node: NodeState, event: ev.PeerConnected, now: Millis) -> list[Effect]:
     """Somebody is met: with a record that is fresh, so that it tells this machine's clock."""
     hello: list[Effect] = [*node.membership.connect(event.peer, event.address)]
     own = node.membership.own
@@ -30,12 +27,12 @@ def _connected(node: Node, event: ev.PeerConnected, now: Millis) -> list[Effect]
     return [node.sign_record(now)]
 
 
-def _disconnected(node: Node, event: ev.PeerDisconnected, now: Millis) -> list[Effect]:
+def _disconnected(node: NodeState, event: ev.PeerDisconnected, now: Millis) -> list[Effect]:
     gone(node, event.peer, now)
     return []
 
 
-def gone(node: Node, peer: PeerId, now: Millis) -> None:
+def gone(node: NodeState, peer: PeerId, now: Millis) -> None:
     """A peer is not here any more; what it holds is waited for a while."""
     node.membership.disconnect(peer)
     node.repair.forget(peer)
@@ -45,7 +42,7 @@ def gone(node: Node, peer: PeerId, now: Millis) -> None:
         known.settlement.leases.vanished(peer, Millis(now + GRACE_MS))
 
 
-def _hello(node: Node, event: ev.HelloReceived, now: Millis) -> list[Effect]:
+def _hello(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect]:
     record = event.record.record
     if record.network == node.network and event.peer in node.membership.connected:
         node.skew.take(event.peer, record.issued_ms, node.wall_ms(now))
@@ -77,11 +74,11 @@ def _hello(node: Node, event: ev.HelloReceived, now: Millis) -> list[Effect]:
             job.publisher.peer_came(job.has_of(event.peer))
         elif job.volunteer is not None and job.volunteer.open_at is not None:
             job.volunteer.open_at = now
-        effects.extend(node.advance(job, now))
+        effects.extend(advance(node, job, now))
     return effects
 
 
-def _record(node: Node, event: ev.RecordReceived, now: Millis) -> list[Effect]:
+def _record(node: NodeState, event: ev.RecordReceived, now: Millis) -> list[Effect]:
     """Somebody hands on what another says of itself: a publisher that is there, says so."""
     verdict = judge_record(event.record.record, node.membership.terms, node.wall_ms(now))
     if not isinstance(verdict, Accept):
@@ -92,24 +89,24 @@ def _record(node: Node, event: ev.RecordReceived, now: Millis) -> list[Effect]:
     return []
 
 
-def _record_signed(node: Node, event: ev.RecordSigned, now: Millis) -> list[Effect]:
+def _record_signed(node: NodeState, event: ev.RecordSigned, now: Millis) -> list[Effect]:
     node.membership.own = event.record
     return [send for peer in node.membership.connected for send in node.membership.hello(peer)]
 
 
-def _versions_differ(node: Node, event: ev.VersionsDiffer, now: Millis) -> list[Effect]:
+def _versions_differ(node: NodeState, event: ev.VersionsDiffer, now: Millis) -> list[Effect]:
     node.membership.differ(event.peer, event.oldest)
     bye = [] if event.told else [Send((event.peer,), goodbye(node.software))]
     return [*bye, Leave(event.peer)]
 
 
-def _jobs_summary(node: Node, event: ev.JobsSummaryReceived, now: Millis) -> list[Effect]:
+def _jobs_summary(node: NodeState, event: ev.JobsSummaryReceived, now: Millis) -> list[Effect]:
     if not node.membership.here(event.peer):
         return []
     return node.repair.answer_jobs(node.book, event.peer, event.open, event.closed, now)
 
 
-def _frames_summary(node: Node, event: ev.FramesSummaryReceived, now: Millis) -> list[Effect]:
+def _frames_summary(node: NodeState, event: ev.FramesSummaryReceived, now: Millis) -> list[Effect]:
     if not node.membership.here(event.peer):
         return []
     return node.repair.answer_frames(
@@ -126,7 +123,7 @@ def _frames_summary(node: Node, event: ev.FramesSummaryReceived, now: Millis) ->
     )
 
 
-def _shards_summary(node: Node, event: ev.ShardsSummaryReceived, now: Millis) -> list[Effect]:
+def _shards_summary(node: NodeState, event: ev.ShardsSummaryReceived, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or not node.membership.here(event.peer):
         return []

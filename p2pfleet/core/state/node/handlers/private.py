@@ -5,7 +5,7 @@ A request is answered at once or not at all; who is refused asks again while it 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Report, SaveDelegation, Send
@@ -15,14 +15,13 @@ from p2pfleet.core.state.job.delegation import DELEGATED_MAX
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.job.private import READERS_A_REPLICA
 from p2pfleet.core.state.node.handlers import Table
+from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.rounds import counts
+from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.wire.messages import Entrusted
 
-if TYPE_CHECKING:
-    from p2pfleet.core.state.node.node import Node
 
-
-def _requested(node: Node, event: ev.KeysRequested, now: Millis) -> list[Effect]:
+def _requested(node: NodeState, event: ev.KeysRequested, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or not (event.peer == node.me or node.membership.here(event.peer)):
         return []
@@ -37,10 +36,10 @@ def _requested(node: Node, event: ev.KeysRequested, now: Millis) -> list[Effect]
     effects = job.private.give(
         job.settlement, event.peer, event.recipient, event.units, now, counting
     )
-    return effects + node.advance(job, now)
+    return effects + advance(node, job, now)
 
 
-def _delegated(node: Node, job: Job, event: ev.KeysRequested, now: Millis) -> list[Effect]:
+def _delegated(node: NodeState, job: Job, event: ev.KeysRequested, now: Millis) -> list[Effect]:
     """The same at the publisher's delegate, while the publisher is away."""
     private = job.private
     if private is None or private.chosen is None or not private.delegation.box:
@@ -54,7 +53,7 @@ def _delegated(node: Node, job: Job, event: ev.KeysRequested, now: Millis) -> li
     return private.give(job.settlement, event.peer, event.recipient, event.units, now, counting)
 
 
-def _received(node: Node, event: ev.KeysReceived, now: Millis) -> list[Effect]:
+def _received(node: NodeState, event: ev.KeysReceived, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or job.private is None or job.volunteer is None:
         return []
@@ -63,7 +62,7 @@ def _received(node: Node, event: ev.KeysReceived, now: Millis) -> list[Effect]:
     return job.private.received(job.settlement, event.units, event.box)
 
 
-def _entrusted(node: Node, event: ev.SecretReceived, now: Millis) -> list[Effect]:
+def _entrusted(node: NodeState, event: ev.SecretReceived, now: Millis) -> list[Effect]:
     """A publisher wants this node to give out the keys of its job while it is away."""
     job = node.jobs.get(event.job)
     if job is None or job.own or not node.membership.here(event.peer):
@@ -84,7 +83,7 @@ def _entrusted(node: Node, event: ev.SecretReceived, now: Millis) -> list[Effect
     return [*effects, Send((event.peer,), private.delegation.told(job.id, event.rows))]
 
 
-def _unwilling(node: Node, job: Job) -> Literal["stranger", "full", "unable"] | None:
+def _unwilling(node: NodeState, job: Job) -> Literal["stranger", "full", "unable"] | None:
     """Why this node gives out no keys of a job, if it does not."""
     if not node.consent.names(job.manifest.publisher):
         return "stranger"
@@ -94,7 +93,7 @@ def _unwilling(node: Node, job: Job) -> Literal["stranger", "full", "unable"] | 
     return "full" if len(served) >= DELEGATED_MAX else None
 
 
-def _answered(node: Node, event: ev.DelegateAnswered, now: Millis) -> list[Effect]:
+def _answered(node: NodeState, event: ev.DelegateAnswered, now: Millis) -> list[Effect]:
     told = event.answer
     job = node.jobs.get(told.job)
     if job is None or job.publisher is None or job.private is None:
@@ -105,7 +104,7 @@ def _answered(node: Node, event: ev.DelegateAnswered, now: Millis) -> list[Effec
     if told.total > terms.units * READERS_A_REPLICA * terms.stop.replicas_max:
         return [Report(event.peer, Reject("it gave more keys than it may"))]
     effects = job.private.delegation.answered(told, job.private.given, terms, now)
-    return effects + node.advance(job, now)
+    return effects + advance(node, job, now)
 
 
 HANDLERS: Table = {

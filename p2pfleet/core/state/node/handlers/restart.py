@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect
 from p2pfleet.core.model.ids import Millis
@@ -11,29 +9,28 @@ from p2pfleet.core.model.network import CLOCK_SKEW_MS
 from p2pfleet.core.state.job import intake
 from p2pfleet.core.state.job.private import Private
 from p2pfleet.core.state.node.handlers import Table
+from p2pfleet.core.state.node.handlers.advance import advance, sign_snapshot
 from p2pfleet.core.state.node.handlers.frames import outlive
 from p2pfleet.core.state.node.handlers.jobs import new_job
-from p2pfleet.core.state.node.handlers.trust import proved, sign_snapshot
+from p2pfleet.core.state.node.handlers.trust import proved
 from p2pfleet.core.state.node.rounds import counts, rows
+from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.voting import decision
 from p2pfleet.core.state.voting.leases import HEARSAY_MS
 
-if TYPE_CHECKING:
-    from p2pfleet.core.state.node.node import Node
 
-
-def _records_restored(node: Node, event: ev.RecordsRestored, now: Millis) -> list[Effect]:
+def _records_restored(node: NodeState, event: ev.RecordsRestored, now: Millis) -> list[Effect]:
     for row in event.rows:
         node.standing.restore(row)
     return []
 
 
-def _proof_restored(node: Node, event: ev.ProofRestored, now: Millis) -> list[Effect]:
+def _proof_restored(node: NodeState, event: ev.ProofRestored, now: Millis) -> list[Effect]:
     proved(node, event.first, event.second)
     return []
 
 
-def _job_restored(node: Node, event: ev.JobRestored, now: Millis) -> list[Effect]:
+def _job_restored(node: NodeState, event: ev.JobRestored, now: Millis) -> list[Effect]:
     job = new_job(node, event.manifest, event.own, now)
     lasted = node.wall_ms(now) - event.manifest.manifest.issued_ms
     lasted -= 0 if event.own else CLOCK_SKEW_MS
@@ -66,7 +63,7 @@ def _job_restored(node: Node, event: ev.JobRestored, now: Millis) -> list[Effect
     return []
 
 
-def _frame_restored(node: Node, event: ev.FrameRestored, now: Millis) -> list[Effect]:
+def _frame_restored(node: NodeState, event: ev.FrameRestored, now: Millis) -> list[Effect]:
     frame = event.frame
     job = node.jobs.get(frame.frame.job)
     if job is None or job.admit(frame, node.wall_ms(now), bounded=False) is not None:
@@ -81,7 +78,7 @@ def _frame_restored(node: Node, event: ev.FrameRestored, now: Millis) -> list[Ef
     return []
 
 
-def _restore_finished(node: Node, event: ev.RestoreFinished, now: Millis) -> list[Effect]:
+def _restore_finished(node: NodeState, event: ev.RestoreFinished, now: Millis) -> list[Effect]:
     node.restored = True
     effects: list[Effect] = [node.sign_record(now)]
     node.tell_jobs_later(now)
@@ -97,7 +94,7 @@ def _restore_finished(node: Node, event: ev.RestoreFinished, now: Millis) -> lis
         if job.publisher is not None:
             node.announce_later(now)
         effects.extend(rows(job, decision.restored(job.settlement, now, counting)))
-        effects.extend(node.advance(job, now))
+        effects.extend(advance(node, job, now))
     return effects
 
 

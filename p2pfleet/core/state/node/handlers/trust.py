@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import (
     Effect,
@@ -12,7 +10,6 @@ from p2pfleet.core.effects import (
     SaveSnapshot,
     SaveSpent,
     Send,
-    Sign,
 )
 from p2pfleet.core.errors import Accept, Ignore, Proven, Reject
 from p2pfleet.core.model.ids import Millis
@@ -23,45 +20,20 @@ from p2pfleet.core.rules.evidence import fault
 from p2pfleet.core.rules.spending import judge_spent
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.handlers import Table
+from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.rounds import counts, rows
+from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.voting import decision
-from p2pfleet.core.wire.messages import Deliver, Proof, Snapshot
+from p2pfleet.core.wire.messages import Deliver, Proof
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedSnapshot
 
-if TYPE_CHECKING:
-    from p2pfleet.core.state.node.node import Node
-
-SNAPSHOT_EVERY_MS = 2_000
 PROOFS_KEPT = 256
 PROOFS_MAX = 65_536
 STRANGERS_PROVED_MAX = 4_096
 STRANGERS_PROOF_BYTES = 8 * 1024
 
 
-def sign_snapshot(node: Node, model_class: str, now: Millis) -> list[Effect]:
-    """Sign what this node knows of its volunteers, unless nothing has changed."""
-    known = node.snapshots.get(model_class)
-    records = node.standing.snapshot(model_class)
-    node.snapshot_at.pop(model_class, None)
-    if records == (() if known is None else known.snapshot.records):
-        return []
-    wall = node.wall_ms(now)
-    number = wall if known is None else max(wall, known.snapshot.number + 1)
-    return [Sign(Snapshot(node.network, node.me, model_class, number, wall, records))]
-
-
-def snapshot_due(node: Node, job: Job, now: Millis) -> list[Effect]:
-    """While a job runs that weighs votes, new records come into force every few seconds."""
-    name = job.manifest.trust.model_class
-    at = node.snapshot_at.get(name)
-    if at is not None and at <= now:
-        return sign_snapshot(node, name, now)
-    if at is None and isinstance(job.manifest.stop, Confidence) and job.settlement.begun:
-        node.snapshot_at[name] = Millis(now + SNAPSHOT_EVERY_MS)
-    return []
-
-
-def _snapshot(node: Node, event: ev.SnapshotReceived, now: Millis) -> list[Effect]:
+def _snapshot(node: NodeState, event: ev.SnapshotReceived, now: Millis) -> list[Effect]:
     """A trust snapshot, this node's own or that of a job's publisher."""
     source, snapshot = event.source, event.snapshot
     own = source == node.me
@@ -77,7 +49,7 @@ def _snapshot(node: Node, event: ev.SnapshotReceived, now: Millis) -> list[Effec
     return effects
 
 
-def weigh(node: Node, job: Job, snapshot: VerifiedSnapshot, now: Millis) -> list[Effect]:
+def weigh(node: NodeState, job: Job, snapshot: VerifiedSnapshot, now: Millis) -> list[Effect]:
     if not job.weigh(snapshot):
         return []
     effects: list[Effect] = [SaveSnapshot(job.id, snapshot.sealed)]
@@ -85,10 +57,10 @@ def weigh(node: Node, job: Job, snapshot: VerifiedSnapshot, now: Millis) -> list
     if job.publisher is not None and others:
         effects.append(Send(others, Deliver(snapshot.sealed)))
     outcome = decision.weighed(job.settlement, now, counts(job, node.standing))
-    return [*effects, *rows(job, outcome), *node.advance(job, now)]
+    return [*effects, *rows(job, outcome), *advance(node, job, now)]
 
 
-def proved(node: Node, first: VerifiedFrame, second: VerifiedFrame) -> bool:
+def proved(node: NodeState, first: VerifiedFrame, second: VerifiedFrame) -> bool:
     """Take a proof in; whether it says something new of its author."""
     why = fault(first, second)
     if not why or not node.standing.prove(first.author, why):
@@ -99,7 +71,7 @@ def proved(node: Node, first: VerifiedFrame, second: VerifiedFrame) -> bool:
     return True
 
 
-def _costs_too_much(node: Node, first: VerifiedFrame, second: VerifiedFrame) -> bool:
+def _costs_too_much(node: NodeState, first: VerifiedFrame, second: VerifiedFrame) -> bool:
     """Whether a proof would fill the store for nothing: against keys made to be proved guilty,
     that nobody here heard of and whose votes count nowhere."""
     author = first.author
@@ -111,7 +83,7 @@ def _costs_too_much(node: Node, first: VerifiedFrame, second: VerifiedFrame) -> 
     return size > STRANGERS_PROOF_BYTES or len(node.standing.proved) >= STRANGERS_PROVED_MAX
 
 
-def _proof(node: Node, event: ev.ProofReceived, now: Millis) -> list[Effect]:
+def _proof(node: NodeState, event: ev.ProofReceived, now: Millis) -> list[Effect]:
     """Two frames that prove a fault cost their author everything, here and elsewhere."""
     first, second = event.first, event.second
     own = event.source == node.me
@@ -139,11 +111,11 @@ def _proof(node: Node, event: ev.ProofReceived, now: Millis) -> list[Effect]:
         numbers = sorted(job.settlement.answered.get(author, {}))
         outcome = decision.again(job.settlement, numbers, now, counts(job, node.standing))
         effects.extend(rows(job, outcome))
-        effects.extend(node.advance(job, now))
+        effects.extend(advance(node, job, now))
     return effects
 
 
-def _receipt(node: Node, event: ev.ReceiptReceived, now: Millis) -> list[Effect]:
+def _receipt(node: NodeState, event: ev.ReceiptReceived, now: Millis) -> list[Effect]:
     """A receipt: signed here for somebody's work, or for the work of this node."""
     body = event.receipt.receipt
     if event.source == node.me:
@@ -157,7 +129,7 @@ def _receipt(node: Node, event: ev.ReceiptReceived, now: Millis) -> list[Effect]
     return effects
 
 
-def _spent(node: Node, event: ev.SpentReceived, now: Millis) -> list[Effect]:
+def _spent(node: NodeState, event: ev.SpentReceived, now: Millis) -> list[Effect]:
     """What a job took, from one of its volunteers."""
     known = node.jobs.get(event.job) or node.ended.get(event.job)
     manifest = None if known is None else known.manifest

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect
 from p2pfleet.core.model.ids import Digest, Millis
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.handlers import Table
+from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.rounds import counts, rows
+from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.voting import decision
 
-if TYPE_CHECKING:
-    from p2pfleet.core.state.node.node import Node
 
-
-def _several(node: Node, event: ev.EventBatch | ev.UnitNews, now: Millis) -> list[Effect]:
+def _several(node: NodeState, event: ev.EventBatch | ev.UnitNews, now: Millis) -> list[Effect]:
     news = event.events if isinstance(event, ev.EventBatch) else (event,)
     job = node.jobs.get(event.job)
     if job is None or job.publisher is None:
@@ -31,7 +28,7 @@ def _several(node: Node, event: ev.EventBatch | ev.UnitNews, now: Millis) -> lis
             _executed(job, each)
         else:
             _arrived(job, each)
-    return effects + node.advance(job, now)
+    return effects + advance(node, job, now)
 
 
 def _executed(job: Job, event: ev.UnitExecuted) -> None:
@@ -50,14 +47,14 @@ def _arrived(job: Job, event: ev.BlobArrived) -> None:
 
 
 def _not_executed(
-    node: Node, event: ev.UnitFaulted | ev.UnitUnavailable, now: Millis
+    node: NodeState, event: ev.UnitFaulted | ev.UnitUnavailable, now: Millis
 ) -> list[Effect]:
     """A unit failed in the sandbox, or did not get there."""
     job, unit = node.jobs.get(event.job), event.unit
     if job is not None and job.publisher is not None:
         kind = event.kind if isinstance(event, ev.UnitFaulted) else "unavailable"
         effects = job.publisher.judge.faulted(job.settlement, unit, kind, event.reason)
-        return effects + node.advance(job, now)
+        return effects + advance(node, job, now)
     if job is None or job.volunteer is None:
         return []
     if isinstance(event, ev.UnitFaulted):
@@ -65,10 +62,10 @@ def _not_executed(
     else:
         entries = job.volunteer.unavailable_unit(unit, now)
     job.write(entries, now)
-    return node.advance(job, now)
+    return advance(node, job, now)
 
 
-def _commitments_made(node: Node, event: ev.CommitmentsMade, now: Millis) -> list[Effect]:
+def _commitments_made(node: NodeState, event: ev.CommitmentsMade, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or job.volunteer is None:
         return []
@@ -76,10 +73,10 @@ def _commitments_made(node: Node, event: ev.CommitmentsMade, now: Millis) -> lis
         job.settlement, event.seed, event.items, event.commitments
     )
     job.write(entries, now)
-    return effects + node.advance(job, now)
+    return effects + advance(node, job, now)
 
 
-def _checked(node: Node, job: Job, event: ev.CommitmentsChecked, now: Millis) -> list[Effect]:
+def _checked(node: NodeState, job: Job, event: ev.CommitmentsChecked, now: Millis) -> list[Effect]:
     """Somebody's commitments were held against bytes that are here."""
     if job.publisher is not None:
         job.publisher.judge.commitments_checked(job.settlement, event.good, event.bad)
@@ -100,7 +97,7 @@ def _checked(node: Node, job: Job, event: ev.CommitmentsChecked, now: Millis) ->
     return rows(job, decision.again(job.settlement, bad, now, counts(job, node.standing)))
 
 
-def _compared(node: Node, event: ev.Compared, now: Millis) -> list[Effect]:
+def _compared(node: NodeState, event: ev.Compared, now: Millis) -> list[Effect]:
     """Another's output was compared with one that is here."""
     job = node.jobs.get(event.job)
     if job is None:
@@ -113,7 +110,7 @@ def _compared(node: Node, event: ev.Compared, now: Millis) -> list[Effect]:
         )
         job.write(entries, now)
     job.settlement.touched[event.unit] = True
-    return node.advance(job, now)
+    return advance(node, job, now)
 
 
 HANDLERS: Table = {

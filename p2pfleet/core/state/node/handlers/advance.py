@@ -1,0 +1,92 @@
+"""The step that follows every change to a job, and the snapshots and closures that it signs."""
+
+from __future__ import annotations
+
+from p2pfleet.core.effects import Effect, Sign
+from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.model.job import Confidence
+from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.node.handlers import models
+from p2pfleet.core.state.node.rounds import counts, publisher_round, volunteer_round
+from p2pfleet.core.state.node.state import NodeState
+from p2pfleet.core.wire.messages import Closure, Snapshot
+
+SNAPSHOT_EVERY_MS = 2_000
+
+
+def advance(node: NodeState, job: Job, now: Millis) -> list[Effect]:
+    """Run the publisher's or the volunteer's round of a job, or start opening the job."""
+    if not node.restored or node.stopping or job.id not in node.book.open:
+        return []
+    around = node.round_context(job)
+    if job.publisher is not None:
+        effects = publisher_round(job, around, now)
+        judge, kinds = job.publisher.judge, node.standing.moves[job.id]
+        wall_ms = node.wall_ms(now)
+        effects.extend(node.ledger.settled(job.settlement, judge, kinds, effects, now, wall_ms))
+        effects.extend(snapshot_due(node, job, now))
+        waits = job.private is not None and job.private.delegation.awaited
+        if job.publisher.complete(job.settlement) and not (waits and waits(now)):
+            effects.extend(job.flush(node.me, node.incarnation))
+            effects.extend(close(node, job, completed=True, now=now))
+        return effects
+    volunteer = job.volunteer
+    if volunteer is None:
+        return []
+    if not volunteer.open:
+        # What it had committed to before a restart it owes all the same.
+        counting = counts(job, node.standing)
+        job.write(volunteer.answers.reveal(job.settlement, now, counting), now)
+        begins = node.permission.takes_units and not node.still
+        # Who gives out its keys hears of claims on it, whatever the owner does meanwhile.
+        delegated = job.private is not None and bool(job.private.delegation.box)
+        if not (begins or delegated) or (volunteer.open_at or 0) > now:
+            return []
+        if volunteer.opening:
+            return []
+        publisher = job.manifest.publisher
+        if node.openings.wait(publisher, job.id, now, node.waits_to_open):
+            volunteer.open_at = None
+            return []
+        postponed = models.postpone(node, job, now)
+        if postponed is not None:
+            return postponed
+        begun = volunteer.start_opening(job.settlement, node.sources(job))
+        if begun:
+            node.openings.begin(publisher, job.id)
+        else:
+            node.openings.end(publisher, job.id)
+        return begun
+    return volunteer_round(job, around, now)
+
+
+def close(node: NodeState, job: Job, completed: bool, now: Millis) -> list[Effect]:
+    """Sign the closure of an own job, once."""
+    assert job.publisher is not None
+    if job.publisher.closing:
+        return []
+    job.publisher.closing = True
+    return [Sign(Closure(node.network, job.id, node.me, completed, node.wall_ms(now)))]
+
+
+def sign_snapshot(node: NodeState, model_class: str, now: Millis) -> list[Effect]:
+    """Sign what this node knows of its volunteers, unless nothing has changed."""
+    known = node.snapshots.get(model_class)
+    records = node.standing.snapshot(model_class)
+    node.snapshot_at.pop(model_class, None)
+    if records == (() if known is None else known.snapshot.records):
+        return []
+    wall = node.wall_ms(now)
+    number = wall if known is None else max(wall, known.snapshot.number + 1)
+    return [Sign(Snapshot(node.network, node.me, model_class, number, wall, records))]
+
+
+def snapshot_due(node: NodeState, job: Job, now: Millis) -> list[Effect]:
+    """While a job runs that weighs votes, new records come into force every few seconds."""
+    name = job.manifest.trust.model_class
+    at = node.snapshot_at.get(name)
+    if at is not None and at <= now:
+        return sign_snapshot(node, name, now)
+    if at is None and isinstance(job.manifest.stop, Confidence) and job.settlement.begun:
+        node.snapshot_at[name] = Millis(now + SNAPSHOT_EVERY_MS)
+    return []

@@ -1,0 +1,224 @@
+"""The fields of a node, and the queries on them that the event handlers share."""
+
+from __future__ import annotations
+
+import msgspec
+
+from p2pfleet.core.effects import (
+    Effect,
+    PeerTarget,
+    Sign,
+)
+from p2pfleet.core.model.ids import JobId, Millis, NetworkId, PeerId
+from p2pfleet.core.model.permission import FREE, Permission
+from p2pfleet.core.state.job.job import Ended, Job
+from p2pfleet.core.state.node.claim_quota import ClaimQuota
+from p2pfleet.core.state.node.consent import Consent
+from p2pfleet.core.state.node.directory import Directory
+from p2pfleet.core.state.node.job_registry import JobRegistry
+from p2pfleet.core.state.node.open_queue import OpenQueue
+from p2pfleet.core.state.node.repair import Repair
+from p2pfleet.core.state.node.rounds import (
+    RoundContext,
+    last_lot,
+)
+from p2pfleet.core.state.node.send_pacing import SendPacer
+from p2pfleet.core.state.peers.clock_skew import ClockSkew
+from p2pfleet.core.state.peers.membership import Membership
+from p2pfleet.core.state.peers.publisher_liveness import SIGN_MS
+from p2pfleet.core.state.peers.reputation import ReputationTable
+from p2pfleet.core.state.peers.roster import Roster
+from p2pfleet.core.state.publisher.credit import CreditAccounts
+from p2pfleet.core.state.volunteer.volunteer import Volunteer
+from p2pfleet.core.wire.messages import PeerRecord, Proof
+from p2pfleet.core.wire.verified import VerifiedSnapshot
+
+JOBS_SUMMARY_MS = 10_000
+ANNOUNCE_MS = 150_000  # gossip swallows the same bytes for two minutes
+RECORD_LIFE_MS = 3600 * 1000
+CUSTODY_BYTES = 2**31
+MODEL_BYTES = 5 * 2**30
+
+
+class NodeState(msgspec.Struct):
+    """The state of one node: its peers, its open jobs, and what it remembers of ended ones.
+
+    ``slots`` is the number of units it runs at once (0: it does not volunteer), ``roles`` what it
+    announces, and ``consent`` decides whose work it runs. It stores at most ``custody_bytes`` for
+    others, and ``model_bytes`` of their models and tables. ``frames_grown`` is how much memory
+    frames have taken since the last check, which found the ``rationed`` jobs too large.
+    """
+
+    me: PeerId
+    network: NetworkId
+    slots: int
+    roles: tuple[str, ...]
+    consent: Consent
+    membership: Membership
+    standing: ReputationTable
+    book: JobRegistry
+    repair: Repair
+    roster: Roster
+    directory: Directory
+    ledger: CreditAccounts = msgspec.field(default_factory=CreditAccounts)
+    skew: ClockSkew = msgspec.field(default_factory=ClockSkew)
+    openings: OpenQueue = msgspec.field(default_factory=OpenQueue)
+    pace: SendPacer = msgspec.field(default_factory=SendPacer)
+    portions: ClaimQuota = msgspec.field(default_factory=ClaimQuota)
+    custody_bytes: int = CUSTODY_BYTES
+    model_bytes: int = MODEL_BYTES
+    frames_grown: int = 0
+    rationed: dict[JobId, bool] = {}
+    coin: bytes = bytes(32)
+    snapshots: dict[str, VerifiedSnapshot] = {}
+    snapshot_at: dict[str, Millis] = {}
+    refused: dict[PeerId, Millis] = {}
+    proofs: dict[PeerId, Proof] = {}
+    executed: int = 0
+    incarnation: int = 0
+    software: str = ""
+    addresses: tuple[str, ...] = ()
+    wall_offset: int = 0
+    restored: bool = False
+    permission: Permission = FREE
+    hindered: str = ""
+    stopping: bool = False
+    jobs_summary_at: Millis | None = None
+    announce_at: Millis | None = None
+    record_at: Millis | None = None
+    turn: int = 0
+    watched: tuple[PeerId, ...] = ()
+    watch_at: Millis = Millis(0)
+    attending: tuple[PeerTarget, ...] = ()
+    attend_at: Millis = Millis(0)
+
+    @property
+    def jobs(self) -> dict[JobId, Job]:
+        """Open jobs, in the order of first sight."""
+        return self.book.open
+
+    @property
+    def ended(self) -> dict[JobId, Ended]:
+        """The last jobs that ended, in the order of their end."""
+        return self.book.ended
+
+    @property
+    def still(self) -> bool:
+        """Whether nothing is executed: the owner wants it so, or the disk does not take outputs."""
+        return self.permission.action != "run" or bool(self.hindered)
+
+    @property
+    def under_way(self) -> int:
+        """How many units are claimed here, and not done yet."""
+        return sum(len(job.volunteer.held) for job in self.jobs.values() if job.volunteer)
+
+    @property
+    def kept_bytes(self) -> int:
+        """What this node keeps for others, or is fetching to keep."""
+        return sum(job.custody.used for job in self.jobs.values())
+
+    def wall_ms(self, now: Millis) -> int:
+        """The wall clock at ``now``."""
+        return now + self.wall_offset
+
+    def sign_record(self, now: Millis) -> Sign:
+        """Say anew what this node is."""
+        # Milliseconds would tell one machine's clock from another's, and help nobody.
+        wall = self.wall_ms(now) // 1000 * 1000
+        own = self.membership.own  # a clock that was set back must not make it look outdated
+        sequence = wall if own is None else max(wall, own.record.sequence + 1)
+        many = any(job.own and job.manifest.shards > 1 for job in self.jobs.values())
+        self.record_at = Millis(now + (SIGN_MS if many else RECORD_LIFE_MS // 2))
+        return Sign(
+            PeerRecord(
+                network=self.network,
+                peer=self.me,
+                sequence=sequence,
+                issued_ms=wall,
+                expires_ms=wall + RECORD_LIFE_MS,
+                software=self.software,
+                roles=self.roles,
+                slots=self.slots,
+                addresses=self.addresses[:8],
+                capability=self.consent.capability,
+            )
+        )
+
+    def announce_later(self, now: Millis) -> None:
+        """Own jobs were announced a moment ago, and are again in a while."""
+        self.announce_at = Millis(now + ANNOUNCE_MS)
+
+    def tell_jobs_later(self, now: Millis) -> None:
+        """The next peer in turn is told in a while which jobs are known here."""
+        self.jobs_summary_at = Millis(now + JOBS_SUMMARY_MS)
+
+    def consents(self, job: Job) -> bool:
+        """Return whether a job may run here; give it a volunteer, or else a reason."""
+        if self.slots == 0 or job.manifest.publisher == self.me:
+            return True
+        job.reason = self.consent.to(job.manifest)
+        if not self.roster.member(job.manifest.publisher):
+            job.reason = "its publisher does not belong to this closed network any more"
+        if not job.reason and job.volunteer is None:
+            job.volunteer = job.retired or Volunteer.create(self.me, self.slots)
+            job.retired = None
+        return not job.reason
+
+    def prefers(self, publisher: PeerId) -> bool:
+        """Return whether a publisher is more than a key: connected, or named by the owner."""
+        return self.membership.here(publisher) or self.consent.names(publisher)
+
+    def sources(self, job: Job) -> tuple[PeerId, ...]:
+        """Who may have the job's blobs: its publisher, then its keepers, then all others here."""
+        publisher = job.manifest.publisher
+        return job.custody.input_sources(self.membership.present_after(publisher), publisher)
+
+    def settle_last_lot(self, job: Job, now: Millis) -> list[Effect]:
+        """Settle and credit what has passed its audits in an own job that is ending."""
+        if job.publisher is None:
+            return []
+        effects = last_lot(job, self.round_context(job), now)
+        self.ledger.open[job.id].note(effects)
+        return effects
+
+    def waits_to_open(self, job_id: JobId) -> bool:
+        """Return whether a job is known and has yet to fetch its model and table."""
+        job = self.jobs.get(job_id)
+        return job is not None and job.waits_to_open
+
+    def round_context(self, job: Job) -> RoundContext:
+        """Return what a round of ``job`` needs to know about this node."""
+        return RoundContext(
+            self.standing,
+            self.membership.here,
+            self.membership.numeric_class,
+            lambda: self.sources(job),
+            lambda: job.sharing(self.membership.volunteers(), self.me),
+            self.still,
+            self.permission,
+            self.membership.volunteers(),
+            lambda length: self._has_room(job.manifest.publisher, length),
+            lambda now: self.portions.of(
+                job.id, self.jobs, self.consent.weights, now, self.wall_ms(now)
+            ),
+            self._deadline_at(job),
+        )
+
+    def _deadline_at(self, job: Job) -> Millis | None:
+        """From when on nobody wants answers to a job any more, by the monotonic clock."""
+        deadline_ms = job.manifest.effort.deadline_ms
+        return None if deadline_ms is None else Millis(deadline_ms - self.wall_offset)
+
+    def _has_room(self, publisher: PeerId, length: int) -> bool:
+        """Return whether ``length`` more bytes may be kept for a publisher.
+
+        A stranger may hold as much as it leaves free. If the owner named publishers, a quarter of
+        the quota is reserved for them; each may hold up to half of the quota.
+        """
+        jobs = [job for job in self.jobs.values() if job.manifest.publisher == publisher]
+        theirs = length + sum(job.custody.used for job in jobs)
+        free = self.custody_bytes - self.kept_bytes - length
+        if self.consent.names(publisher):
+            return free >= 0 and theirs <= self.custody_bytes // 2
+        named = self.consent.trusted or self.consent.choice.allow
+        return free >= max(theirs, self.custody_bytes // 4 if named else 0)
