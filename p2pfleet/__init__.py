@@ -1,16 +1,17 @@
-"""p2pfleet: a volunteer computer without a server.
+"""p2pfleet: serverless volunteer computing for ONNX models.
 
-Parked cars and idle machines find each other over libp2p, run researchers' ONNX work units in
-sandboxed children, and certify the results by quorum signatures.
+Parked cars and idle machines find each other over libp2p, run researchers' work units in sandboxed
+processes, and certify the results with quorum signatures. Start with :class:`Client`; docs/api.md
+is the reference.
 """
 
 import os as _os
 
-# Both have to stand in the environment before the libraries that read them are imported: recent
-# onnxruntime wheels send telemetry (and start threads) by default, and yamux's default window
-# handling costs a third of the throughput.
+from p2pfleet import _compat
+
+# onnxruntime reads this on import; by default recent wheels send telemetry and start threads.
 _os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
-_os.environ.setdefault("PY_YAMUX_RELEASE_ON_READ", "0")
+_compat.install()
 
 __version__ = "0.1.0"
 
@@ -22,15 +23,16 @@ _API = (
 
 
 def __getattr__(name: str) -> object:
-    """The Python API, when it is asked for: most commands, and every child, do without it.
+    """Import the API on first use: most commands and all sandbox processes do not need it.
 
-    By its name, since nothing below the API may import it. ``__init__.pyi`` has the types.
+    The import is by name because no lower layer may import ``api``. ``__init__.pyi`` has the types.
     """
     if name not in _API:
         raise AttributeError(f"module 'p2pfleet' has no attribute {name!r}")
     import importlib
 
-    return getattr(importlib.import_module("p2pfleet.api"), name)
+    module = "p2pfleet.core.errors" if name == "P2pfleetError" else "p2pfleet.api"
+    return getattr(importlib.import_module(module), name)
 
 
 def __dir__() -> list[str]:
