@@ -1,10 +1,9 @@
-# Two commands on a fresh machine with Python 3.11 to 3.13 (with venv) and make: `make demo`, `make test`.
-# Set-up lands in .venv and downloads from the package index that pip and uv are configured for;
-# it needs no compiler.
+# `make install`, `make demo` and `make test` need Python 3.11 to 3.13 (with venv) and make, but no
+# compiler. They download from the package index that pip and uv are configured for.
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup demo test lint format long soak sim conformance fuzz bench profile peers bench-sandbox bench-attack lock release clean
+.PHONY: help setup install uninstall demo test test-rest test-all lint format long soak sim conformance fuzz bench profile peers bench-sandbox bench-attack lock release clean
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -16,31 +15,35 @@ ARGS :=
 
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export UV_PYTHON_DOWNLOADS := never
+# Container images often set this. Without cached bytecode every node process compiles libp2p again,
+# which takes several times as long as the rest of its start.
+unexport PYTHONDONTWRITEBYTECODE
 
 # Wheels only. These two, which libp2p needs, are published as sources only; both are pure Python
 # and are built with the pinned setuptools.
 ONLY_WHEELS := --only-binary :all: --no-binary varint --no-binary python-baseconv
 
 help:
-	@echo 'make demo     the main job, end to end, on a local network of real processes'
-	@echo 'make test     everything that CI runs: lint, types, layers, tests (25 minutes)'
-	@echo 'make lint     the quick part of it: ruff, mypy, import-linter'
-	@echo 'make format   let ruff rewrite what it can'
-	@echo 'make long     the tests that take over a minute each'
-	@echo 'make soak     half an hour of 8 nodes under load'
-	@echo 'make sim      all scenarios in the simulator, 20 seeds each, twice (make sim SEEDS=100)'
-	@echo 'make conformance, make fuzz, make bench-sandbox'
-	@echo '              the sandbox against all of ONNX'"'"'s own tests, against mutated models'
-	@echo '              (make fuzz SEED=7 SECONDS=600), and against the clock'
-	@echo 'make bench    p2pfleet against its targets, plain processes, and what people would use instead'
-	@echo '              (half an hour or more; make bench ARGS="--only tiny,idle" runs two parts of it)'
-	@echo 'make profile  where a volunteer and a publisher spend their time'
-	@echo 'make bench-attack'
-	@echo '              what hostile peers cost honest nodes, against a silent control'
-	@echo 'make lock     write the pins in requirements/ anew (make lock UPGRADE=1: newest versions)'
-	@echo 'make release  dist/: the wheel, and the requirements to install before it'
-	@echo 'make setup    only the virtual environment in .venv'
-	@echo 'make clean    remove everything that the others made'
+	@echo 'make install       install p2pfleet into PREFIX (default: ~/.local)'
+	@echo 'make uninstall     remove it; data folders are kept'
+	@echo 'make demo          run a job on a local network of real processes'
+	@echo 'make test          lint, types and the quick tests'
+	@echo 'make test-all      everything that CI runs (make test, then make test-rest)'
+	@echo 'make lint          ruff, mypy and import-linter only'
+	@echo 'make format        apply the fixes and the format of ruff'
+	@echo 'make long          tests that take over a minute each'
+	@echo 'make soak          8 nodes under load for half an hour'
+	@echo 'make sim           all simulator scenarios, twice (SEEDS=20)'
+	@echo 'make conformance   the ONNX operator tests, through the sandbox'
+	@echo 'make fuzz          mutated models, through the sandbox (SEED=0 SECONDS=60)'
+	@echo 'make bench         benchmarks; half an hour or more (ARGS="--only tiny,idle")'
+	@echo 'make bench-sandbox sandbox overhead'
+	@echo 'make bench-attack  the cost of hostile peers to honest nodes'
+	@echo 'make profile       profile a volunteer and a publisher'
+	@echo 'make lock          regenerate the pins in requirements/ (UPGRADE=1: newest versions)'
+	@echo 'make release       build the wheel and copy its requirements to dist/'
+	@echo 'make setup         create the development environment in .venv'
+	@echo 'make clean         remove .venv, caches and build output'
 
 # ---- set-up ----------------------------------------------------------------------------------
 
@@ -77,6 +80,16 @@ $(VENV)/.stamp: $(VENV)/.tools requirements/dev.txt pyproject.toml
 	$(UV) pip install --quiet --python $(BIN)/python --no-deps --no-build-isolation --editable .
 	@touch $@
 
+# ---- install ---------------------------------------------------------------------------------
+
+export PREFIX ?= $(HOME)/.local
+
+install: $(VENV)/.tools
+	@sh requirements/install.sh install $(BIN) $(ONLY_WHEELS)
+
+uninstall:
+	@sh requirements/install.sh uninstall
+
 # ---- work ------------------------------------------------------------------------------------
 
 demo: $(VENV)/.stamp
@@ -92,14 +105,28 @@ format: $(VENV)/.stamp
 	$(BIN)/ruff check --fix
 	$(BIN)/ruff format
 
-# First what only computes, as many at a time as there are cores; then what starts processes, listens
-# and waits, two files at a time. tests/conftest.py puts the quick folders first. pytest exits with 5
-# when ARGS choose no test of a half.
-PURE := $(addprefix tests/,core properties spec conformance sim)
+# Tests that only compute share out one by one. Tests that start processes go file by file, so that
+# a file's network is started once. pytest exits with 5 when ARGS select none of a group's tests.
+PURE := $(addprefix tests/,core properties spec)
+QUICK := $(addprefix tests/,e2e/test_main_job.py api cli config docs jobs node runtime testnet training \
+    adapters/inputs adapters/meter adapters/store adapters/telemetry)
+SIMULATED := $(addprefix tests/,sim conformance)
+WAITING := $(addprefix tests/,e2e adapters/network interop)
+PYTEST = $(BIN)/python -m pytest -m 'not long and not soak'
+ignoring = $(addprefix --ignore=,$(1))
+
 test: lint
-	@$(BIN)/python -m pytest -n auto --dist worksteal $(PURE) $(ARGS) || [ $$? -eq 5 ]
-	$(BIN)/python -m pytest -n 2 --dist loadfile -m 'not long and not soak' \
-	    $(addprefix --ignore=,$(PURE)) $(ARGS)
+	$(PYTEST) -n auto --dist worksteal $(PURE) $(ARGS) || [ $$? -eq 5 ]
+	$(PYTEST) -n 2 --dist loadfile $(QUICK) $(ARGS) || [ $$? -eq 5 ]
+
+# Sandboxes run at idle priority, so the tests with real nodes must not run beside CPU-bound ones.
+test-rest: $(VENV)/.stamp
+	$(PYTEST) -n auto --dist worksteal $(SIMULATED) $(ARGS) || [ $$? -eq 5 ]
+	$(PYTEST) -n 2 --dist loadfile $(call ignoring,$(PURE) $(QUICK) $(SIMULATED) $(WAITING)) \
+	    $(ARGS) || [ $$? -eq 5 ]
+	$(PYTEST) -n 3 --dist loadfile $(WAITING) $(call ignoring,$(QUICK)) $(ARGS) || [ $$? -eq 5 ]
+
+test-all: test test-rest
 
 # pytest exits with 5 when no test carries the mark.
 long soak: $(VENV)/.stamp
@@ -189,12 +216,13 @@ lock: $(VENV)/.tools
 	    -o requirements/dev.txt
 	$(COMPILE) pyproject.toml --extra peers -c requirements/dev.txt -o requirements/peers.txt
 
-# A wheel cannot carry uv's override of fastecdsa, so the pins travel beside it.
+# A wheel cannot override a dependency's pin, so the override and the pins are shipped beside it.
 release: $(VENV)/.stamp
 	rm -rf dist
 	$(BIN)/python -m hatchling build --target wheel
 	cp requirements/release.txt dist/requirements.txt
-	@echo 'To install: pip install --no-deps -r requirements.txt && pip install --no-deps p2pfleet-*.whl'
+	cp requirements/overrides.txt dist/
+	@echo 'To install: uv pip install --overrides dist/overrides.txt dist/p2pfleet-*.whl'
 
 clean:
 	rm -rf $(VENV) dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache \

@@ -1,4 +1,4 @@
-"""What holds for every test: the order of the folders, and no skips in CI."""
+"""Settings for all tests: the order of the folders, and no skips in CI."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-# Sets the environment that onnxruntime and yamux read when they are imported.
+# Sets the environment that onnxruntime reads when it is imported.
 import p2pfleet
 
 assert p2pfleet.__version__

@@ -1,4 +1,4 @@
-"""The rules of the house catch who breaks them: each is broken in a copy, and each complains."""
+"""Layout and import rules. Each import rule is broken in a copy of the package and must fail."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -50,6 +51,11 @@ PLANTED = {
         "def f() -> None:\n    import p2pfleet.resources",
         "Adapters are told what to do",
     ),
+    "node/planted.py": (
+        "def f() -> None:\n    import p2pfleet.node.planted_too",
+        "No import cycles",
+    ),
+    "node/planted_too.py": ("import p2pfleet.node.planted", None),
     "core/model/planted.py": ("def f() -> None:\n    import time", "The core is pure"),
     "core/state/voting/planted.py": ("import random", "The core is pure"),
     "adapters/sandbox/planted.py": ("import nacl.signing", "The sandbox knows neither"),
@@ -68,9 +74,18 @@ def test_an_import_that_runs_the_wrong_way_breaks_its_contract(copy: Path) -> No
         if contract is None:
             continue
         module = name.removesuffix(".py").replace("/", ".").removeprefix("core.")
+        module = module.removeprefix("node")  # a cycle is reported relative to its package
         assert re.search(rf"^{contract}.* BROKEN( \(.*\))?$", summary, re.MULTILINE), contract
         start = details.index(f"\n{contract}")
         assert module in details[start:].split("\n\n\n\n")[0], f"{contract} does not name {name}"
+
+
+def test_no_folder_of_the_package_is_crowded() -> None:
+    package = CHECKOUT / "p2pfleet"
+    modules = Counter(path.parent for path in package.rglob("*.py"))
+
+    assert 0 < modules[package] <= 6
+    assert {folder: count for folder, count in modules.items() if count > 25} == {}
 
 
 def test_the_core_may_not_open_print_or_ask_for_the_time(copy: Path) -> None:

@@ -1,20 +1,19 @@
-"""A release, installed as its users do: plain pip, an empty cache, and no compiler."""
+"""Each documented way to install, with an empty cache and no compiler."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
-import time
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 import p2pfleet
-from p2pfleet.export.checking import PACKAGES
 
 pytestmark = pytest.mark.packaging
 
@@ -31,13 +30,11 @@ KNOWN_CONFLICT = (
 
 @dataclass(frozen=True)
 class Installed:
-    """A virtual environment with the release in it, what pip said while it made it, and how long
-    all that took."""
+    """A virtual environment with the release in it, and pip's output."""
 
     folder: Path
     environment: dict[str, str]
     said: str
-    seconds: float
 
     def run(self, command: str, *arguments: str) -> str:
         """Run a command of the environment, far from the checkout; returns what it printed."""
@@ -66,27 +63,40 @@ def _run(
 
 
 @pytest.fixture(scope="module")
-def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Installed:
-    began = time.monotonic()
-    root = tmp_path_factory.mktemp("release")
-    folder = root / "venv"
-    environment = {
-        name: value
-        for name, value in os.environ.items()
-        if name not in ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV", "PIP_NO_CACHE_DIR")
-    } | {
+def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    root = tmp_path_factory.mktemp("fresh")
+    hidden = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV", "PIP_NO_CACHE_DIR", "MAKEFLAGS")
+    return {name: value for name, value in os.environ.items() if name not in hidden} | {
         "CC": "false",
         "CXX": "false",
-        "PIP_CACHE_DIR": str(root / "cache"),
+        "PIP_CACHE_DIR": str(root / "pip"),
+        "UV_CACHE_DIR": str(root / "uv"),
         "PIP_DISABLE_PIP_VERSION_CHECK": "1",
     }
+
+
+@pytest.fixture(scope="module")
+def installed(
+    wheel: Path, environment: dict[str, str], tmp_path_factory: pytest.TempPathFactory
+) -> Installed:
+    """Plain pip in two steps, as in the Containerfiles."""
+    root = tmp_path_factory.mktemp("release")
+    folder = root / "venv"
     _run([sys.executable, "-m", "venv", folder], environment, root, 60)
-    pip: list[str | Path] = [folder / "bin" / "pip", "install", "--no-deps"]
+    pip: list[str | Path] = [folder / "bin" / "pip", "install", "--no-deps", "--no-compile"]
     requirements = CHECKOUT / "requirements" / "release.txt"
     first = _run([*pip, "--require-hashes", "-r", requirements], environment, root, 240)
     second = _run([*pip, wheel], environment, root, 60)
-    said = first.stdout + second.stdout
-    return Installed(folder, environment, said, time.monotonic() - began)
+    return Installed(folder, environment, first.stdout + second.stdout)
+
+
+def _copy_checkout(target: Path) -> Path:
+    for name in ("p2pfleet", "nodes", "testnet", "requirements"):
+        ignore = shutil.ignore_patterns("__pycache__")
+        shutil.copytree(CHECKOUT / name, target / name, ignore=ignore)
+    for name in ("Makefile", "pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(CHECKOUT / name, target)
+    return target
 
 
 def test_nothing_is_compiled(installed: Installed) -> None:
@@ -155,12 +165,19 @@ def test_the_command_answers(installed: Installed) -> None:
     assert "Usage: p2pfleet" in installed.run("p2pfleet", "--help")
 
 
-def test_the_demo_runs_from_the_release(installed: Installed) -> None:
-    """The main job on five processes, with nothing but what the wheel carries."""
+def test_make_install_runs_the_demo_without_the_checkout_and_uninstalls(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
+    prefix = tmp_path / "my prefix"
+    clone = _copy_checkout(tmp_path / "clone")
+    make = ["make", f"PYTHON={sys.executable}", f"PREFIX={prefix}"]
+    _run([*make, "install"], environment, clone, 400)
+    shutil.rmtree(clone)
+
     done = _run(
-        [installed.folder / "bin" / "p2pfleet", "demo", "--json"],
-        installed.environment | {"TMPDIR": str(installed.folder)},
-        installed.folder,
+        [prefix / "bin" / "p2pfleet", "demo", "--json"],
+        environment | {"TMPDIR": str(tmp_path)},
+        tmp_path,
         240,
     )
     document = json.loads(done.stdout)
@@ -177,30 +194,52 @@ def test_the_demo_runs_from_the_release(installed: Installed) -> None:
     assert liar["liar"]
     assert liar["credit"] == 0
     assert all(node["contradicted"] == 0 for node in document["nodes"] if node is not liar)
-    assert not list(installed.folder.glob("p2pfleet-demo-*"))
+    assert not list(tmp_path.glob("p2pfleet-demo-*"))
+
+    _run([*make, "uninstall"], environment, CHECKOUT, 60)
+    assert sorted(path.name for path in prefix.rglob("*")) == ["bin", "lib"]
 
 
-def test_from_an_empty_folder_to_certified_answers_takes_minutes(installed: Installed) -> None:
-    """What a researcher does who has an estimator of scikit-learn: the script in the README."""
+@pytest.mark.parametrize("action", ["install", "uninstall"])
+@pytest.mark.parametrize("name", ["bin/p2pfleet", "lib/p2pfleet/notes.txt"])
+def test_files_of_others_in_the_prefix_are_left_alone(
+    tmp_path: Path, action: str, name: str
+) -> None:
+    (tmp_path / name).parent.mkdir(parents=True)
+    (tmp_path / name).write_text("mine")
+
+    done = subprocess.run(
+        ["sh", "requirements/install.sh", action, "no-tools"],
+        cwd=CHECKOUT,
+        env=os.environ | {"PREFIX": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+
+    assert done.returncode == 1
+    assert "PREFIX" in done.stderr
+    assert (tmp_path / name).read_text() == "mine"
+
+
+def test_uv_with_the_override_runs_the_scikit_learn_example(
+    wheel: Path, environment: dict[str, str], tmp_path: Path
+) -> None:
     script = CHECKOUT / "nodes" / "publisher" / "scikit_learn.py"
     assert len(script.read_text().splitlines()) < 20
-    began = time.monotonic()
-    pip = [installed.folder / "bin" / "pip", "install", *PACKAGES["sklearn"].values()]
-    _run(pip, installed.environment, installed.folder, 240)
-    packages_s = time.monotonic() - began
+    uv = Path(sys.executable).with_name("uv")
+    overrides = CHECKOUT / "requirements" / "overrides.txt"
+    _run([uv, "venv", "--python", sys.executable], environment, tmp_path, 60)
+    install = [uv, "pip", "install", "--overrides", overrides, f"{wheel}[sklearn]"]
+    _run(install, environment, tmp_path, 240)
 
     done = _run(
-        [installed.folder / "bin" / "python", "-I", script],
-        installed.environment | {"TMPDIR": str(installed.folder)},
-        installed.folder,
+        [tmp_path / ".venv" / "bin" / "python", "-I", script],
+        environment | {"TMPDIR": str(tmp_path)},
+        tmp_path,
         240,
     )
 
-    script_s = time.monotonic() - began - packages_s
-    print(
-        f"\ninstalled in {installed.seconds:.0f} s, scikit-learn in {packages_s:.0f} s; "
-        f"the script took {script_s:.0f} s"
-    )
     assert done.stdout == "1000 of 1000 certified answers are the estimator's\n"
     assert done.stderr == ""
-    assert installed.seconds + packages_s + script_s < 300

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import ast
+import importlib.metadata
 import re
+import sys
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path
@@ -127,7 +130,40 @@ def test_developers_run_what_a_release_ships(name: str) -> None:
 def test_people_are_told_to_install_what_the_extras_name() -> None:
     extras = PYPROJECT["project"]["optional-dependencies"]
     for extra, packages in PACKAGES.items():
-        assert {Requirement(one).name for one in extras[extra]} == set(packages.values())
+        names = {Requirement(one).name for one in extras[extra]}
+        assert names - {"protobuf"} == set(packages.values())  # onnx installs protobuf
+
+
+def test_the_override_file_matches_pyproject() -> None:
+    lines = (CHECKOUT / "requirements" / "overrides.txt").read_text().splitlines()
+
+    assert [line for line in lines if not line.startswith("#")] == (
+        PYPROJECT["tool"]["uv"]["override-dependencies"]
+    )
+
+
+def test_every_imported_package_is_declared() -> None:
+    project = PYPROJECT["project"]
+    extras = [one for name in PACKAGES for one in project["optional-dependencies"][name]]
+    wanted = project["dependencies"] + project["optional-dependencies"]["data"] + extras
+    declared = {canonicalize_name(Requirement(one).name) for one in wanted}
+    imported = set()
+    for path in (CHECKOUT / "p2pfleet").rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.Import):
+                imported |= {alias.name.partition(".")[0] for alias in node.names}
+            elif isinstance(node, ast.ImportFrom) and not node.level:
+                imported.add(node.module.partition(".")[0])
+    providers = importlib.metadata.packages_distributions()
+
+    undeclared = {
+        module
+        for module in imported - sys.stdlib_module_names - {"p2pfleet"}
+        if declared.isdisjoint(map(canonicalize_name, providers.get(module, [module])))
+    }
+
+    assert "trio" in imported
+    assert undeclared == set()
 
 
 def test_the_package_and_its_metadata_agree_on_the_version() -> None:
