@@ -1,0 +1,130 @@
+"""The documentation is current, short, and refers only to what exists."""
+
+from __future__ import annotations
+
+import functools
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.docs.reference import DOCS, PAGES, markdown
+
+ROOT = DOCS.parent
+FOLDERS = ("docs", "nodes", "p2pfleet", "protocol", "requirements", "testnet", "tests")
+FILES = sorted(
+    path
+    for path in [*ROOT.glob("*.md"), *(p for name in FOLDERS for p in (ROOT / name).rglob("*.md"))]
+    if "node_modules" not in path.parts
+)
+
+
+def prose(page: Path) -> str:
+    return re.sub(r"(?ms)^```.*?^```$", "", page.read_text("utf-8"))
+
+
+def anchors(page: Path) -> set[str]:
+    titles = re.findall(r"(?m)^#+ (.+)$", prose(page))
+    return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
+
+
+def broken_links(page: Path) -> list[str]:
+    broken = []
+    for link in re.findall(r"\]\(([^)\s:]+)\)", re.sub(r"`[^`]*`", "", prose(page))):
+        file, _, anchor = link.partition("#")
+        target = page.parent / file if file else page
+        if not target.exists() or (anchor and anchor not in anchors(target)):
+            broken.append(link)
+    return broken
+
+
+@functools.cache
+def known_paths() -> frozenset[str]:
+    """Every path in the repository and each of its tails, since pages abbreviate paths."""
+    paths = (path.relative_to(ROOT) for name in FOLDERS for path in (ROOT / name).rglob("*"))
+    return frozenset(
+        "/".join(path.parts[start:])
+        for path in paths
+        if "__pycache__" not in path.parts and not is_leftover(ROOT / path)
+        for start in range(len(path.parts))
+    )
+
+
+def is_leftover(path: Path) -> bool:
+    return path.is_dir() and all(child.name == "__pycache__" for child in path.iterdir())
+
+
+def missing_paths(page: Path) -> list[str]:
+    """Paths in backticks that begin with a folder of the repository or package, or end in .py."""
+    starts = {*FOLDERS, *(path.name for path in (ROOT / "p2pfleet").iterdir())}
+    words = (word for span in re.findall(r"`([^`]+)`", prose(page)) for word in span.split())
+    paths = (word.partition("::")[0] for word in words)
+    return [
+        path
+        for path in paths
+        if re.fullmatch(r"[\w-]+(/[\w.-]+)+/?", path)
+        and (path.partition("/")[0] in starts or path.endswith(".py"))
+        and not re.search(r"/\d", path)  # a protocol name or version, such as p2pfleet/1
+        and path.rstrip("/") not in known_paths()
+    ]
+
+
+def installs_by_name(page: Path) -> list[str]:
+    command = r"\b(?:pip3?|pipx|uv|tool|poetry) +(?:install|add|run)\b|\buvx\b"
+    return re.findall(
+        rf"""(?:{command})[^\n`#]*? ["']?p2pfleet(?![\w/@-]| @|\.\w)""", page.read_text("utf-8")
+    )
+
+
+@pytest.mark.parametrize("file", PAGES)
+def test_the_reference_is_current(file: str) -> None:
+    assert (DOCS / file).read_text("utf-8") == PAGES[file](), "python -m tests.docs.reference"
+
+
+def test_docstring_sections_become_lists() -> None:
+    text = "Run ``x`` on *.npy.\n\nArgs:\n    x: A :class:`Job`,\n        wrapped.\n    **y: More."
+    assert markdown("\n" + text) == (
+        "Run `x` on \\*.npy.\n\n**Args:**\n\n- `x`: A `Job`, wrapped.\n- `**y`: More."
+    )
+
+
+def test_the_readme_has_at_most_1200_words() -> None:
+    assert len((ROOT / "README.md").read_text("utf-8").split()) <= 1200
+
+
+def test_the_index_links_every_page() -> None:
+    index = (DOCS / "README.md").read_text("utf-8")
+    pages = {page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")} - {"README.md"}
+    assert [page for page in sorted(pages) if f"]({page})" not in index] == []
+
+
+def test_the_scikit_learn_example_is_the_script_that_the_release_test_runs() -> None:
+    script = (ROOT / "nodes" / "publisher" / "scikit_learn.py").read_text("utf-8")
+    assert f"```python\n{script}```" in (DOCS / "publishing.md").read_text("utf-8")
+
+
+def test_every_relative_link_has_a_target() -> None:
+    assert [f"{page.relative_to(ROOT)}: {x}" for page in FILES for x in broken_links(page)] == []
+
+
+def test_every_repository_path_exists() -> None:
+    # A recorded profile names the files of the commit that it measured.
+    pages = [page for page in FILES if page.parent != ROOT / "tests" / "bench" / "results"]
+    assert [f"{page.relative_to(ROOT)}: {x}" for page in pages for x in missing_paths(page)] == []
+
+
+def test_no_page_installs_p2pfleet_by_name() -> None:
+    """The project is not on PyPI, so a package of that name would be a stranger's."""
+    assert [page for page in FILES if installs_by_name(page)] == []
+
+
+def test_the_checks_find_mistakes(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text(
+        "# A `title`\n[a](#a-title) [b](#other) [c](page.md) [d](gone.md) [e](https://a.example)\n"
+        "`core/errors.py` `core/gone.py` `pytest tests/gone` `gone/errors.py` `v/b/soc`\n"
+        "`pip install p2pfleet-*.whl` `pip install ./p2pfleet` `uv tool install -q p2pfleet[a]`\n"
+    )
+    assert broken_links(page) == ["#other", "gone.md"]
+    assert missing_paths(page) == ["core/gone.py", "tests/gone", "gone/errors.py"]
+    assert installs_by_name(page) == ["tool install -q p2pfleet"]
