@@ -1,6 +1,6 @@
-"""The pure core: no input or output, no clock, no randomness of its own, no trio, no libp2p.
+"""The pure core: no I/O, clock or randomness of its own, and no trio or libp2p.
 
-A machine takes ``(event, now)``, changes itself, and returns effects; the runtime carries them out
-and feeds what happens back as events. The same code therefore runs on real nodes, in replays of
-recordings, and in simulation.
+A state machine takes ``(event, now)``, updates itself and returns effects. The runtime performs
+them and reports the outcomes as events. The same code therefore runs on real nodes, in replays of
+recordings and in the simulator.
 """

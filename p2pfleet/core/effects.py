@@ -1,7 +1,7 @@
-"""What a machine asks the runtime to do, in the order in which it must happen.
+"""Effects: the actions that the core asks the runtime to perform, in order.
 
-A :class:`Write` is durable before any later effect of the same or a later event is carried out:
-durable before announced.
+A :class:`Write` is durable before any later effect of the same or a later event is performed, so
+nothing is announced before it is stored.
 """
 
 from __future__ import annotations

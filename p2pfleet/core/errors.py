@@ -1,9 +1,9 @@
-"""What can go wrong, by the party at fault.
+"""Errors, classified by the party at fault.
 
-* our own mistake: an ``assert``;
-* something a person can mend: :class:`P2pfleetError` (what happened, and what to do next);
-* a peer's bytes: a :class:`Verdict`, never an exception that leaves the place that found it;
-  inside a decoder it is :class:`Malformed`, which the caller turns into ``Reject``.
+* A bug in p2pfleet is an ``assert``.
+* A problem that the user can fix is a :class:`P2pfleetError`, with a message and advice.
+* Bad bytes from a peer yield a :class:`Verdict`, not an exception. Decoders raise
+  :class:`Malformed`, which their caller turns into ``Reject``.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import msgspec
 
 
 class ExitCode(enum.IntEnum):
-    """Documented exit codes of the command line (README, section "Exit codes")."""
+    """Exit codes of the command line (``docs/cli.md``)."""
 
     OK = 0
     FAILED = 1
@@ -28,7 +28,13 @@ class ExitCode(enum.IntEnum):
 
 
 class P2pfleetError(Exception):
-    """An error for a person: one sentence on what happened, one on what to do next."""
+    """An error that the user can act on.
+
+    Args:
+        message: What happened, in one sentence.
+        advice: What to do next; may be empty.
+        code: The exit code that the command line uses for this error.
+    """
 
     def __init__(self, message: str, advice: str = "", code: ExitCode = ExitCode.FAILED) -> None:
         super().__init__(message)
@@ -41,9 +47,9 @@ class P2pfleetError(Exception):
 
 
 class DiskTrouble(P2pfleetError):
-    """The disk takes no writes for now: full, read-only, or failing. Another attempt may succeed.
+    """The disk is full, read-only or failing. A later attempt may succeed.
 
-    ``reason`` is what a node that waits for it says, in one clause.
+    ``reason`` is the status text of a node that waits for the disk.
     """
 
     def __init__(

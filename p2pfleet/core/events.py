@@ -1,4 +1,4 @@
-"""What happened, as the core hears of it. Every event is a fact that the runtime has checked."""
+"""Events: the inputs of the core. The runtime has validated each of them."""
 
 from __future__ import annotations
 

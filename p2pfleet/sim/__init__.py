@@ -1,1 +1,1 @@
-"""The simulator: the core of real nodes in a world made of one heap and one seed."""
+"""The deterministic simulator: real node cores, driven by one event queue and one seed."""

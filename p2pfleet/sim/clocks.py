@@ -1,4 +1,4 @@
-"""A machine's clocks: a monotonic one that starts anywhere, a wall clock that is off, and drift."""
+"""Simulated clocks: a monotonic clock with an arbitrary origin, wall-clock skew, and drift."""
 
 from __future__ import annotations
 

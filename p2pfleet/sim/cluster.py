@@ -1,4 +1,4 @@
-"""All machines of a scenario, the network between them, their jobs, and what goes wrong."""
+"""Build a scenario's machines and network, and schedule its jobs and faults."""
 
 from __future__ import annotations
 

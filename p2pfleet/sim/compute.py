@@ -1,7 +1,7 @@
-"""A machine's sandbox and its blobs: units take time, may fail, and need inputs from somebody.
+"""A simulated sandbox and blob transfer: units take time, may fail, and need their inputs.
 
-An output is known by its digest alone; :func:`output_of` stands for its bytes where a commitment
-needs them. Who does not have it on disk can neither commit to it nor open commitments to it.
+An output is represented by its digest; :func:`output_of` supplies stand-in bytes for commitments. A
+machine without the output on disk can neither commit to it nor check commitments to it.
 """
 
 from __future__ import annotations

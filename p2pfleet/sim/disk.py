@@ -1,6 +1,6 @@
-"""A machine's disk: what was written is lost in a crash unless it was synced.
+"""A simulated disk, which loses unsynced writes in a crash.
 
-One batch of writes is one transaction, as in the real store: a crash keeps all of it or nothing.
+As in the real store, a batch of writes is one atomic transaction.
 """
 
 from __future__ import annotations

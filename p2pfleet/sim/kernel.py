@@ -1,8 +1,8 @@
-"""Simulated time: one heap of things to come, one seed, and nothing else that decides an order.
+"""The discrete-event kernel: one event queue and one seed determine every ordering.
 
-True time is whole milliseconds from 0. Things of the same millisecond happen in the order in which
-they were planned. Nothing here or above reads a clock, the global random state, or the order of a
-set.
+Time is whole milliseconds from 0. Events of the same millisecond run in the order in which they
+were scheduled. The simulation never depends on a real clock, the global random state or the
+iteration order of a set.
 """
 
 from __future__ import annotations

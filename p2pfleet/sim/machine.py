@@ -1,7 +1,7 @@
-"""One computer: a core while it is on, and around it what the runtime's driver does for real.
+"""A simulated computer: a core, a model of the runtime's driver, and hooks for adversaries.
 
-Whatever events wait are taken as one batch; all its writes become durable in one transaction;
-only then its acts are carried out. A crash in between loses the writes and the acts alike.
+Pending events are handled as one batch. Its writes become durable in one transaction, and only then
+are its other effects performed. A crash in between loses both.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Links between machines: delay, loss, reordering, duplication, partitions, and gossip over them.
+"""Simulated links and gossip, with delay, loss, reordering, duplication and partitions.
 
-A link carries messages in order, as a stream does. ``reorder`` is the share of messages that are
-exempt from it, and ``loss`` the share that vanishes; both stand for what a broken and renewed
-connection does. When a link breaks, whatever is under way on it is lost. The first messages of a
-connection, the hellos, are lost with it only.
+A link delivers in order, like a stream. To model reconnections, a share ``reorder`` of the messages
+is exempt from that order and a share ``loss`` is dropped. Messages in flight are lost when a link
+breaks; greetings are lost only in that case.
 """
 
 from __future__ import annotations

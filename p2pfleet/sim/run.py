@@ -1,4 +1,4 @@
-"""One scenario under one seed: run it, have it checked, and say what happened."""
+"""Run one scenario with one seed, apply the checkers, and return the outcome."""
 
 from __future__ import annotations
 

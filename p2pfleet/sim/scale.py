@@ -1,10 +1,9 @@
-"""What a unit costs in networks of different sizes: the same job, so many times as large.
+"""Measure the cost per unit at several network sizes (``p2pfleet sim --scale``).
 
-Units and shards grow with the network, and nothing goes wrong. What is counted is what cores take
-in and send; processor time is that of the cores alone, as real nodes run them, without sandbox,
-store and cryptography. A network is sparse: a few random neighbours, whom nodes attend to beside
-them, and 50 connections at most. A job may be cut off after a while: what counts are the units that
-are certified among those who serve their shards.
+Units and shards grow with the network, and there are no faults. The counts cover what the cores
+receive and send. CPU time covers the cores alone, without sandbox, store or cryptography. The
+network is sparse: each node has a few random neighbours plus the peers its jobs need, and at most
+50 connections. A run may be cut short, so costs are per unit certified within its shard.
 """
 
 from __future__ import annotations
@@ -205,8 +204,9 @@ def measure(
         if not kernel.now % TELL_MS:
             spent = time.process_time() - began
             tell(
-                f"{nodes} nodes: {_settled(cluster)} of {scenario.jobs[0].units} units settled "
-                f"after {kernel.now / 1000:.0f} simulated seconds and {spent:.0f} s of processor"
+                f"{nodes} nodes: {_settled(cluster)} of {scenario.jobs[0].units} units "
+                f"settled after {kernel.now / 1000:.0f} simulated seconds and {spent:.0f} s "
+                "of CPU time"
             )
         kernel.later(LOOK_MS, look)
 
@@ -320,9 +320,9 @@ def row(cost: Cost) -> tuple[Any, ...]:
 def legend() -> list[str]:
     """What the columns mean."""
     return [
-        f"One job of {CROWD} volunteers a shard. By unit that is decided in its shard: executions, "
-        "messages and KiB in the whole network, frames that were there already, events into cores. "
-        "By node and decided unit of a shard: messages and core microseconds of the median and the "
-        "worst volunteer. The publisher's are by unit of the job. conns: most connections of a "
-        "node.",
+        f"One job with {CROWD} volunteers per shard. Per unit decided in its shard, over "
+        "the whole network: executions, messages, KiB, duplicate frames and core events. "
+        "Per node and decided unit of a shard: messages and core microseconds of the "
+        "median and the worst volunteer. The publisher's figures are per unit of the job. "
+        "conns: the most connections of any node.",
     ]

@@ -1,7 +1,7 @@
-"""A scenario: which machines, jobs, network and faults there are, and what must hold.
+"""Scenario files: machines, jobs, network, faults and expectations.
 
-Read from TOML, strictly: every mistake is reported at once, unknown keys are mistakes, and sizes
-are limited, so that a scenario cannot take more of the machine than a simulation should.
+The TOML is parsed strictly, and all errors are reported at once. Unknown keys are errors, and sizes
+are limited to bound a run's resources.
 """
 
 from __future__ import annotations
@@ -60,9 +60,9 @@ class ScenarioError(P2pfleetError):
 
     def __init__(self, what: str, mistakes: Sequence[str]) -> None:
         lines = "".join(f"\n  - {mistake}" for mistake in mistakes)
-        count = "a mistake" if len(mistakes) == 1 else f"{len(mistakes)} mistakes"
+        count = "1 error" if len(mistakes) == 1 else f"{len(mistakes)} errors"
         super().__init__(
-            f"{what} has {count}:{lines}\n", "Mend the scenario and try again.", ExitCode.USAGE
+            f"{what} has {count}:{lines}\n", "Fix the scenario and try again.", ExitCode.USAGE
         )
         self.mistakes = tuple(mistakes)
 
@@ -237,7 +237,7 @@ def read_table(path: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(data.decode())
     except (tomllib.TOMLDecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ScenarioError(str(path), [f"it is no TOML: {error}"]) from error
+        raise ScenarioError(str(path), [f"it is not valid TOML: {error}"]) from error
 
 
 def _read(path: Path) -> bytes:
@@ -257,7 +257,7 @@ def parse_scenario(table: Mapping[str, Any], name: str, what: str = "the scenari
     """A scenario from a decoded TOML table. Raises :class:`ScenarioError`."""
     mistakes: list[str] = []
     known = ("about", "network", "disk", "clocks", "machines", "jobs", "faults", "expect")
-    mistakes += [f"{key}: there is no such key" for key in sorted(set(table) - set(known))]
+    mistakes += [f"{key}: unknown key" for key in sorted(set(table) - set(known))]
     about = _value(str, table.get("about", ""), "about", mistakes)
     scenario = Scenario(
         name=name,
@@ -285,7 +285,7 @@ def _value(kind: Any, value: Any, where: str, mistakes: list[str]) -> Any:
         return None
     low_high = value if isinstance(value, tuple) and len(value) == 2 else (0, 0)
     if low_high[0] > low_high[1]:
-        mistakes.append(f"{where}: from {low_high[0]} to {low_high[1]} is nothing")
+        mistakes.append(f"{where}: the range from {low_high[0]} to {low_high[1]} is empty")
         return None
     return value
 
@@ -299,7 +299,7 @@ def _sections(
 ) -> tuple[Any, ...]:
     listed = table.get(name, [])
     if not isinstance(listed, list) or len(listed) > MACHINES_MAX:
-        mistakes.append(f"{name}: write each of them under [[{name}]], {MACHINES_MAX} at most")
+        mistakes.append(f"{name}: expected at most {MACHINES_MAX} [[{name}]] tables")
         return ()
     made = [_checked(kind, t, f"{name}[{n}]", mistakes) for n, t in enumerate(listed)]
     return tuple(item for item in made if item is not None)
@@ -308,7 +308,7 @@ def _sections(
 def _checked(kind: type[Any], table: Any, where: str, mistakes: list[str]) -> Any:
     """A struct from a table, each key judged on its own so that one mistake hides no other."""
     if not isinstance(table, dict):
-        mistakes.append(f"{where}: a table is wanted here")
+        mistakes.append(f"{where}: must be a table")
         return None
     before = len(mistakes)
     fields = {field.name: field for field in msgspec.structs.fields(kind)}
@@ -317,7 +317,7 @@ def _checked(kind: type[Any], table: Any, where: str, mistakes: list[str]) -> An
         if key in fields:
             values[key] = _value(fields[key].type, value, f"{where}.{key}", mistakes)
         else:
-            mistakes.append(f"{where}.{key}: there is no such key")
+            mistakes.append(f"{where}.{key}: unknown key")
     for name, field in fields.items():
         if field.required and name not in table:
             mistakes.append(f"{where}.{name}: is missing")
@@ -334,7 +334,7 @@ def _contradictions(scenario: Scenario) -> list[str]:
     if sum(kind.count for kind in scenario.machines) > MACHINES_MAX:
         mistakes.append(f"machines: more than {MACHINES_MAX} in all")
     if not scenario.jobs:
-        mistakes.append("jobs: there is none")
+        mistakes.append("jobs: at least one is required")
     if sum(job.units for job in scenario.jobs) > UNITS_MAX:
         mistakes.append(f"jobs: more than {UNITS_MAX} units in all")
     for number, job in enumerate(scenario.jobs):
@@ -348,5 +348,5 @@ def _contradictions(scenario: Scenario) -> list[str]:
         if fault.until_ms < fault.from_ms:
             mistakes.append(f"faults[{number}].until_ms: is before from_ms")
         if fault.every_ms[0] < 1:
-            mistakes.append(f"faults[{number}].every_ms: is at least 1")
+            mistakes.append(f"faults[{number}].every_ms: must be at least 1")
     return mistakes

@@ -1,8 +1,7 @@
-"""Signing without keys: a signature here is 64 bytes that follow from the signer's id.
+"""Fake signatures: 64 bytes derived from the signer's id.
 
-Whoever knows an id could sign for it; no adversary of the simulator does. What a receiver checks
-beside the signature (canonical bytes, the signer that the body names) is checked as it is by a real
-node.
+Anyone could forge them, but no simulated adversary does. The other checks (canonical bytes, the
+signer named in the body) are the same as on a real node.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The story of one unit: every entry, decision and judgement that touched it, on every machine."""
+"""The event log of one unit across all machines (``p2pfleet sim --story``)."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Story:
                 way = "writes" if source == author else f"(by {self._name(source)}) writes"
                 number = frame.frame.sequence
                 return [
-                    f"hears: {self._name(author)} {way} in frame {number}: {text}"
+                    f"received: {self._name(author)} {way} in frame {number}: {text}"
                     for text in self._entries(frame.frame.entries)
                 ]
             case ev.UnitExecuted(job=job, unit=unit, digest=digest):
@@ -52,7 +52,7 @@ class Story:
                     return [f"could not run it: {event.reason}"]
             case ev.WantedReceived(job=job, units=units):
                 if job == self.job and self.unit in units:
-                    return ["hears that the publisher wants one more replica"]
+                    return ["learns that the publisher wants one more replica"]
         return []
 
     def _entries(self, entries: tuple[ms.Entry, ...]) -> list[str]:
@@ -78,7 +78,7 @@ class Story:
                 case ms.Endorse(unit=self.unit):
                     lines.append(f"endorsement of {entry.digest.hex()[:8]}")
                 case ms.Audit(unit=self.unit):
-                    lines.append(f"the publisher's word for {entry.digest.hex()[:8]}")
+                    lines.append(f"the publisher's audit result {entry.digest.hex()[:8]}")
                 case ms.Failure(unit=self.unit):
                     lines.append(f"failure: {entry.reason}")
         return lines
@@ -99,7 +99,7 @@ class Story:
                     if move.unit == self.unit
                 ]
             case ef.Execute(job=self.job, unit=self.unit):
-                return ["is to run it"]
+                return ["schedules it"]
             case ef.Withdraw(job=self.job, units=units) if self.unit in units:
-                return ["need not run it any more"]
+                return ["withdraws it"]
         return []

@@ -1,7 +1,7 @@
-"""The credibility table: settled error and cost, beside the rivals under the same attacks.
+"""The credibility table: settled error and cost, compared with baselines under the same attacks.
 
-``p2pfleet sim --table credibility`` prints it; ``protocol/credibility.md`` summarises it. The model
-behind it is ``table_job``.
+``p2pfleet sim --table credibility`` prints it, and ``protocol/credibility.md`` summarises it. The
+underlying model is ``table_job``.
 """
 
 from __future__ import annotations
@@ -287,7 +287,7 @@ def lines(made: Table) -> list[str]:
     units, terms = QUICK_UNITS if made.quick else JOB_UNITS, Terms(FAULTY_PPM[0], ERROR_PPB[0])
     text = [
         f"Credibility, seed {made.seed}"
-        + (" (quick: intervals mean little)" if made.quick else ""),
+        + (" (quick: the intervals are unreliable)" if made.quick else ""),
         f"{QUICK_PEERS if made.quick else PEERS} peers, jobs of "
         f"{units} units; faulty peers "
         "collude: they lie on the same units and agree on the answer; those caught come back as "
@@ -295,8 +295,8 @@ def lines(made: Table) -> list[str]:
         f"Default terms: {terms.ringers(units)} ringers; the publisher audits "
         f"{terms.audit_ppm(units) / 1e6:.0%} of the results, more after a finding, executes "
         "disputed units, and settles in lots.",
-        "cost = executions a unit, audits and ringers counted, the dearest of the sabotage rates "
-        "s; errors: the worst of "
+        "cost = executions per unit, audits and ringers included, at the costliest "
+        "sabotage rate s; errors: the worst of "
         + ", ".join(f"{rate:g}" for rate in SABOTAGE)
         + "; in brackets the 95 % interval (Wilson).",
         "majority: m matching of 2m - 1, exact formula, s = 1. adaptive: adaptive replication "

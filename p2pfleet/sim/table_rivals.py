@@ -1,4 +1,4 @@
-"""What the credibility rule is measured against: majority voting and adaptive replication."""
+"""Baselines for the credibility table: majority voting and adaptive replication."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The credibility rule at the speed of a table: floating point, with the exact rule on the edge.
+"""A fast floating-point form of the credibility rule, for the credibility table.
 
-The verdicts are those of ``p2pfleet.core.rules.credibility``: odds come from it once per record,
-and wherever rounding could matter the question is put to it.
+Its verdicts equal those of ``p2pfleet.core.rules.credibility``, which supplies the odds of each
+record and decides whenever rounding could matter.
 """
 
 from __future__ import annotations

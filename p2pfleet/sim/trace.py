@@ -1,4 +1,4 @@
-"""What happened, as one hash: equal seed, scenario and code give an equal trace."""
+"""The trace hash of a run: the same seed, scenario and code give the same hash."""
 
 from __future__ import annotations
 

@@ -50,7 +50,7 @@ def test_a_frame_that_leaves_before_it_is_on_disk_is_seen(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(Behaviour, "decide", forget)
     outcome = simulate(world(), 1)
-    assert any(v.text == "announced what is not durable" for v in outcome.violations)
+    assert any(v.text == "announced data that is not durable" for v in outcome.violations)
 
 
 def test_a_count_that_is_no_sum_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -49,7 +49,7 @@ def test_every_mistake_in_a_scenario_is_reported_at_once() -> None:
 @pytest.mark.parametrize(
     ("changes", "part"),
     [
-        ({"jobs": []}, "there is none"),
+        ({"jobs": []}, "at least one is required"),
         ({"jobs": [{"publisher": "nobody", "units": 1}]}, "no machine is called 'nobody'"),
         (
             {"jobs": [{"publisher": "paula-0", "units": 1, "quorum": 9, "replicas_max": 8}]},
@@ -62,7 +62,7 @@ def test_every_mistake_in_a_scenario_is_reported_at_once() -> None:
         ({"faults": [{"kind": "crash", "machines": "w"}]}, "no kind is called 'w'"),
         ({"faults": [{"kind": "flood"}]}, "faults[0].kind"),
         ({"machines": {"name": "v"}}, "[[machines]]"),
-        ({"network": 7}, "a table is wanted"),
+        ({"network": 7}, "must be a table"),
     ],
 )
 def test_a_scenario_that_contradicts_itself_is_refused(
@@ -78,7 +78,7 @@ def test_a_file_that_is_no_scenario_is_refused_with_a_sentence(tmp_path: Path) -
     with pytest.raises(P2pfleetError, match="cannot be read"):
         load_scenario(path)
     path.write_bytes(b"\xff")
-    with pytest.raises(ScenarioError, match="no TOML"):
+    with pytest.raises(ScenarioError, match="not valid TOML"):
         load_scenario(path)
     path.write_bytes(b"#" * (MAX_FILE_BYTES + 1))
     with pytest.raises(ScenarioError, match="longer than"):
@@ -103,9 +103,9 @@ def test_a_seed_that_fails_prints_how_to_run_it_again_and_the_story(
     assert run("sim", str(path), "--seed", "5") == 1
     said = capsys.readouterr().out
     assert "3 units are undecided at the end; this one is open" in said
-    assert f"again: p2pfleet sim {path} --seed 5 --story 0" in said
-    assert "the story of unit 0 of job 0, seed 5:" in said
-    assert "NOT everything that must hold held." in said
+    assert f"reproduce with: p2pfleet sim {path} --seed 5 --story 0" in said
+    assert "events of unit 0 of job 0, seed 5:" in said
+    assert "Some checks FAILED" in said
 
 
 def test_a_story_of_many_seeds_or_of_no_unit_is_refused() -> None:

@@ -161,7 +161,7 @@ def nobody(rows: list[ef.Earning]) -> list[ef.Earning]:
 @pytest.mark.parametrize(
     ("change", "text"),
     [
-        (twice, "where it is worth"),
+        (twice, "instead of"),
         (one_less, "gave credit not to v-"),
         (nobody, "no credit to v-"),
     ],
@@ -188,7 +188,7 @@ def test_credit_for_somebody_who_did_not_vote_is_seen(monkeypatch: pytest.Monkey
         return [*rows, ef.Earning(rows[0].unit, self.manifest.publisher, rows[0].credit)]
 
     monkeypatch.setattr(Dues, "_unit", changed)
-    assert any("for nothing to paula-0" in each for each in found(simulate(world(), 1)))
+    assert any("wrongly to paula-0" in each for each in found(simulate(world(), 1)))
 
 
 def test_a_receipt_that_is_not_the_sum_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -211,7 +211,7 @@ def test_a_receipt_that_leaves_before_it_is_durable_is_seen(
 
     monkeypatch.setattr(Behaviour, "decide", forget)
     outcome = simulate(world(), 1)
-    assert any(v.text == "announced what is not durable" for v in outcome.violations)
+    assert any(v.text == "announced data that is not durable" for v in outcome.violations)
 
 
 def test_a_receipt_kept_twice_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:

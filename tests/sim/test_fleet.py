@@ -369,7 +369,7 @@ def test_what_is_no_table_is_refused_with_a_sentence(tmp_path: Path) -> None:
     path = tmp_path / "f.toml"
     path.write_bytes(b"kind = ")
     assert not is_fleet(path)
-    with pytest.raises(ScenarioError, match="no TOML"):
+    with pytest.raises(ScenarioError, match="not valid TOML"):
         load_fleet(path)
 
 
@@ -461,6 +461,6 @@ def test_all_scenarios_leave_fleets_out(capsys: pytest.CaptureFixture[str]) -> N
     names = [name for name, _ in _scenarios("all", Output())]
     assert "honest" in names
     assert "fleet" not in names
-    assert "fleets on paper, and left out: fleet.toml" in capsys.readouterr().err
-    with pytest.raises(P2pfleetError, match="a fleet on paper"):
+    assert "skipped fleet models: fleet.toml" in capsys.readouterr().err
+    with pytest.raises(P2pfleetError, match="describes a fleet"):
         load_network_scenario(PATH)

@@ -1,4 +1,4 @@
-"""``sim``: run a scenario in the simulator, under one seed or many."""
+"""``p2pfleet sim``: run scenarios in the deterministic simulator."""
 
 from __future__ import annotations
 
@@ -31,27 +31,27 @@ ALL = "all"
     "--table",
     "table_name",
     type=click.Choice(["credibility"]),
-    help="Print a table of the validation rule instead: settled errors and costs under attack.",
+    help="Print the error rates and costs of the validation rule under attack.",
 )
-@click.option("--quick", is_flag=True, help="A rough --table in seconds.")
-@click.option("--check", is_flag=True, help="Cells of the --table in the full simulator instead.")
+@click.option("--quick", is_flag=True, help="Compute a rough --table in seconds.")
+@click.option("--check", is_flag=True, help="Check cells of the --table in the full simulator.")
 @click.option(
     "--scale",
     "sizes",
     metavar="NODES,...",
-    help="What a unit costs in networks of these sizes instead, such as 32,128,512.",
+    help="Measure the cost per unit at these network sizes, such as 32,128,512.",
 )
 @click.option(
     "--units",
     type=click.IntRange(1, 1_000),
     metavar="N",
-    help="So many units a node with --scale; 2 unless said.",
+    help="Units per node with --scale (default: 2).",
 )
 @click.option(
     "--seconds",
     type=click.IntRange(1, 3_600),
     metavar="S",
-    help="Cut each size of --scale off after S simulated seconds.",
+    help="Stop each --scale run after S simulated seconds.",
 )
 @click.option(
     "--seed",
@@ -67,32 +67,32 @@ ALL = "all"
     default=1,
     show_default=True,
     metavar="N",
-    help="How many seeds, from the first one on.",
+    help="Number of consecutive seeds to run.",
 )
 @click.option(
     "--vehicles",
     type=click.IntRange(1, VEHICLES_MAX),
     metavar="N",
-    help="So many vehicles in a fleet on paper, such as fleet; what its file says unless said.",
+    help="Number of vehicles in a fleet model (default: from its file).",
 )
 @click.option(
     "--story",
     type=click.IntRange(0),
     metavar="UNIT",
-    help="Tell everything that touched this unit; only with one seed.",
+    help="Print every event that touched this unit (one seed only).",
 )
 @click.option(
     "--job",
     type=click.IntRange(0),
     default=0,
     metavar="NUMBER",
-    help="The job whose unit --story means, as the scenario counts them, from 0.",
+    help="The job that --story refers to: its position in the scenario, from 0.",
 )
 @click.option(
     "--traces",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
-    help="Write scenario, seed and trace hash of every run there, one a line.",
+    help="Write the scenario, seed and trace hash of each run to FILE, one per line.",
 )
 @common
 @click.pass_obj
@@ -101,19 +101,19 @@ def sim(
     sizes: str | None, units: int | None, seconds: int | None, seed: int, seeds: int,
     vehicles: int | None, story: int | None, job: int, traces: Path | None,
 ) -> None:  # fmt: skip
-    """Run SCENARIO in the simulator: the core of real nodes in a world made of one seed.
+    """Run a scenario in the deterministic simulator.
 
-    SCENARIO is a file, or the name of one of those in testnet/scenarios, or 'all'. The same
-    scenario and seed give the same run, told by its trace hash. Exits with 1 if anything that must
-    hold did not; then the seed's story is printed, and how to run it again. A bound on the
-    mean share of wrong results passes only with as many --seeds as the scenario asks for.
+    SCENARIO is a file, the name of one in testnet/scenarios, or 'all'. The same scenario and seed
+    give the same run and trace hash. If a check fails, the command prints the events that led to
+    it and how to reproduce them, and exits with 1. A bound on the mean share of wrong results
+    passes only with as many --seeds as the scenario requires.
 
-    A SCENARIO of the kind "fleet" is a fleet of parked cars on paper: statistics, no simulator.
+    A scenario of kind "fleet" runs a statistical model of parked cars instead of the simulator.
     """
     if check and table_name is None:
-        raise click.UsageError("--check is about a --table.")
+        raise click.UsageError("--check needs --table.")
     if vehicles is not None and (table_name is not None or sizes is not None):
-        raise click.UsageError("--vehicles is about a fleet on paper, such as: sim fleet.")
+        raise click.UsageError("--vehicles needs a fleet model, such as: sim fleet.")
     if table_name is not None:
         (_cross_check if check else _credibility)(output, seed, quick)
         return
@@ -121,17 +121,17 @@ def sim(
         _scale(output, sizes, seed, units, seconds)
         return
     if units is not None or seconds is not None:
-        raise click.UsageError("--units and --seconds are about --scale.")
+        raise click.UsageError("--units and --seconds need --scale.")
     if scenario is None:
         raise click.UsageError("name a SCENARIO, 'all', --table credibility, or --scale.")
     fleet = _fleet_path(scenario)
     if fleet is not None:
         if seeds != 1 or story is not None or traces is not None:
-            raise click.UsageError("a fleet on paper has one --seed, no --story and no --traces.")
+            raise click.UsageError("a fleet model does not take --seeds, --story or --traces.")
         _fleet(output, fleet, vehicles, seed)
         return
     if vehicles is not None:
-        raise click.UsageError("--vehicles is about a fleet on paper, such as: sim fleet.")
+        raise click.UsageError("--vehicles needs a fleet model, such as: sim fleet.")
     import msgspec
 
     from p2pfleet.sim.rates import wrong_rate
@@ -141,7 +141,7 @@ def sim(
     # its time.
     gc.set_threshold(100_000, 20, 100)
     if story is not None and (seeds != 1 or scenario == ALL):
-        raise click.UsageError("--story is about one scenario and one seed.")
+        raise click.UsageError("--story needs one scenario and one seed.")
     runs: list[dict[str, Any]] = []
     lines: list[str] = []
     hashes: list[str] = []
@@ -155,7 +155,7 @@ def sim(
             left = passed / count * (len(plans) - count)
             output.note(f"{count} of {len(plans)} scenarios are done, about {duration(left)} left")
         if story is not None:
-            lines += _told(plan, seed, story, job)
+            lines += _story_lines(plan, seed, story, job)
         outcomes = []
         for number in range(seed, seed + seeds):
             before = time.process_time()
@@ -167,7 +167,7 @@ def sim(
             runs.append(_document(outcome))
             outcomes.append(outcome)
             if not outcome.held:
-                output.note(f"{plan.name}, seed {number}: something that must hold did not")
+                output.note(f"{plan.name}, seed {number}: a check failed")
                 lines += _failure(plan, path, outcome)
         lines += ["", f"{plan.name}: {plan.about}", *table(_HEADINGS, [*map(_row, outcomes)])]
         if (wrong := wrong_rate(plan, outcomes)) is not None:
@@ -179,9 +179,9 @@ def sim(
     held = all(run["held"] for run in runs) and all(each.held is not False for each in rates)
     lines += [
         "",
-        f"{len(runs)} runs, {events} simulated events ({core_events} of them into a core) "
-        f"in {spent:.1f} s of one processor: {rate:.0f} a second.",
-        "Everything that must hold held." if held else "NOT everything that must hold held.",
+        f"{len(runs)} runs, {events} simulated events ({core_events} core events) in "
+        f"{spent:.1f} s of CPU time: {rate:.0f} per second.",
+        "All checks passed." if held else "Some checks FAILED.",
     ]
     document = {"held": held, "runs": runs, "events": events, "events_a_second": round(rate)}
     document["rates"] = msgspec.to_builtins(rates)
@@ -226,9 +226,9 @@ def _scale(output: Output, sizes: str, seed: int, units: int | None, seconds: in
     try:
         wanted = [int(size) for size in sizes.split(",")]
     except ValueError:
-        raise click.UsageError("--scale wants numbers, such as 32,128,512.") from None
+        raise click.UsageError("--scale takes numbers, such as 32,128,512.") from None
     if not all(2 <= size <= NODES_MAX for size in wanted):
-        raise click.UsageError(f"--scale wants from 2 to {NODES_MAX} nodes.")
+        raise click.UsageError(f"--scale takes sizes from 2 to {NODES_MAX} nodes.")
     units = UNITS_A_NODE if units is None else units
     end_ms = END_MS if seconds is None else 1_000 * seconds
     found = scale(wanted, seed, output.note, units, end_ms)
@@ -256,7 +256,7 @@ def _row(outcome: Outcome) -> tuple[Any, ...]:
 
 
 def _fleet_path(named: str) -> Path | None:
-    """The file that is meant, if it is a fleet on paper."""
+    """The file that is meant, if it is a fleet model."""
     from p2pfleet.sim.fleet.assumptions import is_fleet
 
     if named == ALL:
@@ -302,11 +302,11 @@ def _scenarios(named: str, output: Output) -> list[tuple[str, Scenario]]:
     folder = resource_path("testnet", "scenarios")
     others = [path for path in sorted(folder.glob("*.toml")) if not is_simulation(path)]
     for what, left_out in (
-        ("for real processes", [path.name for path in others if not is_fleet(path)]),
-        ("fleets on paper", [path.name for path in others if is_fleet(path)]),
+        ("scenarios for real processes", [path.name for path in others if not is_fleet(path)]),
+        ("fleet models", [path.name for path in others if is_fleet(path)]),
     ):
         if left_out:
-            output.note(f"{what}, and left out: {', '.join(left_out)}")
+            output.note(f"skipped {what}: {', '.join(left_out)}")
     paths = [path for path in sorted(folder.glob("*.toml")) if path not in others]
     return [(path.stem, load_scenario(path)) for path in paths]
 
@@ -344,26 +344,26 @@ def _failure(plan: Scenario, path: str, outcome: Outcome) -> list[str]:
     again = f"p2pfleet sim {path} --seed {outcome.seed}"
     first = next((found for found in outcome.violations if found.unit is not None), None)
     if first is None or first.unit is None or first.job is None:
-        return [*lines, f"  again: {again}"]
+        return [*lines, f"  reproduce with: {again}"]
     job = outcome.jobs.index(first.job.hex())
     which = f" --job {job}" if job else ""
-    lines.append(f"  again: {again} --story {first.unit}{which}")
-    told = _told(plan, outcome.seed, first.unit, job)
+    lines.append(f"  reproduce with: {again} --story {first.unit}{which}")
+    told = _story_lines(plan, outcome.seed, first.unit, job)
     if len(told) > STORY_LINES:
         half = STORY_LINES // 2
         told = [*told[:half], f"  ... {len(told) - STORY_LINES} lines ...", *told[-half:]]
     return lines + told
 
 
-def _told(plan: Scenario, seed: int, unit: int, job: int) -> list[str]:
+def _story_lines(plan: Scenario, seed: int, unit: int, job: int) -> list[str]:
     from p2pfleet.sim.run import simulate
     from p2pfleet.sim.story import Story
 
     if job >= len(plan.jobs) or unit >= plan.jobs[job].units:
-        raise click.UsageError(f"{plan.name} has no unit {unit} of a job {job}.")
+        raise click.UsageError(f"{plan.name} has no unit {unit} in job {job}.")
     story = Story(unit, job)
     simulate(plan, seed, story)
-    return [f"  the story of unit {unit} of job {job}, seed {seed}:", *story.lines]
+    return [f"  events of unit {unit} of job {job}, seed {seed}:", *story.lines]
 
 
 def _write(path: Path, hashes: list[str]) -> None:
@@ -371,5 +371,5 @@ def _write(path: Path, hashes: list[str]) -> None:
         path.write_text("".join(f"{line}\n" for line in hashes))
     except OSError as error:
         raise P2pfleetError(
-            f"{path} cannot be written: {error.strerror}.", "Name another file for --traces."
+            f"{path} cannot be written: {error.strerror}.", "Choose another file for --traces."
         ) from error

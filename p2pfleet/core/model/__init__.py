@@ -1,1 +1,1 @@
-"""Frozen values, named by the glossary in ``protocol/glossary.md``."""
+"""Immutable value types, named as in ``protocol/glossary.md``."""

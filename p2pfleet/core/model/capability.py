@@ -1,4 +1,4 @@
-"""What a node's sandbox can do, as it showed at start: told to the owner and, signed, to peers."""
+"""Sandbox capabilities, probed at start-up, shown to the owner and signed for peers."""
 
 from __future__ import annotations
 

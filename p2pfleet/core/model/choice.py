@@ -1,5 +1,4 @@
-"""Whose work a node does, as its owner wants it: what the configuration says, and on top of that
-what was said while the node ran."""
+"""The owner's work filter: the configured lists, plus the changes made while the node runs."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""How far two floating outputs of one unit may lie apart and still be the same answer.
+"""Tolerances within which two floating-point outputs of a unit count as the same answer.
 
-A part of a job's manifest; the rule that reads it is ``core/rules/comparison.py``, the chapter
-``protocol/comparison.md``. Integers only, since the canonical encoding knows no floats.
+They are part of a job's manifest and are applied by ``core/rules/comparison.py``
+(``protocol/comparison.md``). They are integers because the canonical encoding has no floats.
 """
 
 from __future__ import annotations

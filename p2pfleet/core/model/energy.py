@@ -1,10 +1,10 @@
-"""What the energy policy is told, and what it answers (``nodes/policy.md``).
+"""Inputs and decisions of the energy policy (``docs/volunteering/policy.md``).
 
-Every reading carries the time at which it was said, by the node's monotonic clock. Units stand last
-in the names. The words are those of the Vehicle Signal Specification (COVESA), in lower case.
+Every reading has a timestamp from the node's monotonic clock. Names follow the Vehicle Signal
+Specification (COVESA), in lower case, and end with their unit.
 
-What owners configure is checked when it is made: a ``Preferences`` or ``Tariff`` that exists is in
-order. What sensors say is not: the policy takes what cannot be for something that nobody said.
+``Preferences`` and ``Tariff`` are validated on construction. Sensor readings are not: the policy
+treats an impossible value as missing.
 """
 
 from __future__ import annotations
@@ -212,11 +212,11 @@ class Window(msgspec.Struct, frozen=True, forbid_unknown_fields=True, cache_hash
     def __post_init__(self) -> None:
         days_right = bool(self.days) and all(0 <= day <= 6 for day in self.days)
         if not days_right:
-            raise ValueError("a window needs days from 0 (Monday) to 6")
+            raise ValueError("a window needs days from 0 (Monday) to 6 (Sunday)")
         if not (0 <= self.start_minute < DAY_MINUTES and 0 <= self.end_minute <= DAY_MINUTES):
-            raise ValueError("a window begins and ends at a minute of the day, 0 to 1440")
+            raise ValueError("a window must start and end at a minute of the day, 0 to 1440")
         if not 1 <= self.share_pct <= 100:
-            raise ValueError("a window's share is 1 to 100 percent")
+            raise ValueError("a window's share must be 1 to 100 percent")
 
 
 Windows = tuple[Window, ...]
@@ -228,7 +228,7 @@ PowerSource = Literal["any", "cheap", "solar", "solar-or-cheap"]
 class Preferences(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """What the owner of a machine wants. A limit that is ``None``, or a rule that is off, asks for
     nothing, and needs no sensor; the defaults here are all off. Begin with ``VEHICLE`` or ``HOME``
-    and change what differs (``msgspec.structs.replace``). ``nodes/policy.md`` explains each.
+    and change what differs (``msgspec.structs.replace``). See ``docs/volunteering/policy.md``.
 
     Raises ValueError if a number is out of its bounds, or does not go with another.
     """
@@ -292,19 +292,19 @@ class Preferences(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         for name, (least, most) in BOUNDS.items():
             value = getattr(self, name)
             if value is not None and not least <= value <= most:
-                raise ValueError(f"{name} is {value}; it has to be {least:g} to {most:g}")
+                raise ValueError(f"{name} is {value}; it must be {least:g} to {most:g}")
         if self.resume_soc_pct is not None and (
             self.min_soc_pct is None or self.resume_soc_pct < self.min_soc_pct
         ):
-            raise ValueError("resume_soc_pct has to be at least min_soc_pct")
+            raise ValueError("resume_soc_pct must be at least min_soc_pct")
         if self.solar_disable_w >= self.solar_enable_w:
-            raise ValueError("solar_disable_w has to be below solar_enable_w")
+            raise ValueError("solar_disable_w must be below solar_enable_w")
         if self.max_power_w is not None and (
             self.full_power_w is None or self.max_power_w < self.full_power_w / 100
         ):
             raise ValueError(
-                "max_power_w needs full_power_w, what the machine draws with all its share, and "
-                "has to be at least a hundredth of it"
+                "max_power_w needs full_power_w (the machine's draw at its full CPU share) "
+                "and must be at least 1 % of it"
             )
 
 
@@ -395,7 +395,7 @@ class Tariff(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         for stretches in (self.price, self.carbon):
             if not _in_order(stretches):
-                raise ValueError("a tariff's stretches have to be in order, and apart")
+                raise ValueError("a tariff's periods must be in order and must not overlap")
 
 
 def _in_order(stretches: Sequence[Stretch]) -> bool:

@@ -1,9 +1,8 @@
-"""Names of things: peers, networks, jobs, contents. All are bytes inside, text for people.
+"""Identifiers of peers, networks, jobs and content, with their text forms.
 
-``PeerId`` is the 32-byte Ed25519 public key; its text is the libp2p peer id (base58 of the
-identity multihash over the protobuf-framed key), so that it is the same string that every other
-libp2p program prints. A ``Cid`` is a binary CIDv1 (raw codec, sha2-256); its text is multibase
-base32.
+A ``PeerId`` is a 32-byte Ed25519 public key. Its text is the standard libp2p peer id (base58 of the
+identity multihash of the protobuf-framed key). A ``Cid`` is a binary CIDv1 (raw codec, sha2-256);
+its text is multibase base32.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A job: a publisher's signed request, and the table of its units."""
+"""The terms of a job, which its publisher signs, and its unit table."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a publisher says that its job is for. Nobody can check it: it is its word and no more."""
+"""Labels that describe a job's purpose. The publisher sets them; they cannot be verified."""
 
 from __future__ import annotations
 

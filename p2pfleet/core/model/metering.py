@@ -1,8 +1,7 @@
-"""What a meter tells, what the ledger of energy holds, and what the owner says about both
-(``nodes/energy.md``).
+"""Meter readings, energy ledger rows and meter settings (``docs/volunteering/energy.md``).
 
-Energy is counted in whole microjoules (``_uj``): a unit may take less than a joule, and what is
-split among units has to add up again. A kilowatt-hour is 3.6 million joules.
+Energy is counted in whole microjoules (``_uj``), because a unit may use less than a joule and the
+shares of units must sum to the total. One kWh is 3.6 million joules.
 """
 
 from __future__ import annotations
@@ -63,11 +62,11 @@ class MeterConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
     def __post_init__(self) -> None:
         if (self.idle_w is None) != (self.full_w is None):
-            raise ValueError("idle_w and full_w only say something together")
+            raise ValueError("idle_w and full_w must be set together")
         if self.idle_w is not None and self.full_w is not None and self.full_w <= self.idle_w:
-            raise ValueError("full_w has to be more than idle_w")
+            raise ValueError("full_w must be more than idle_w")
         if (self.pack_price is None) != (self.pack_kwh is None):
-            raise ValueError("pack_price and pack_kwh only say something together")
+            raise ValueError("pack_price and pack_kwh must be set together")
         # Only what is decoded is held against the bounds above; Python may pass anything.
         in_order = (
             all(0 <= each <= 10_000 for each in (self.idle_w or 0.0, self.full_w or 0.0))
@@ -78,7 +77,7 @@ class MeterConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             and 1 <= self.tick_s <= 60
         )
         if not in_order:
-            raise ValueError("a number of the meter's is out of its bounds")
+            raise ValueError("a meter setting is out of its bounds")
 
 
 class Interval(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""A network: its normative parameters, which make its identity, and how to reach it."""
+"""A network: the normative parameters that define its id, and how to reach it."""
 
 from __future__ import annotations
 

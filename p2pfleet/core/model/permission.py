@@ -1,4 +1,4 @@
-"""What the owner's machine allows its node, from now on."""
+"""The permission that tells the core whether it may take and run units."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""The puzzle that an identity has to solve before a network takes it for one of its own.
+"""The proof of work that a key needs to be accepted on a network.
 
-S/Kademlia's static crypto puzzle (Baumgart and Mies, 2007, section 4.1), bound to the network: the
-hash of a fixed prefix, the network id and the public key begins with a number of zero bits. So
-nothing beside the key travels, whoever sees a key checks it with one hash, and a key made for one
-network is worth nothing on another.
+This is S/Kademlia's static crypto puzzle (Baumgart and Mies, 2007, section 4.1), bound to the
+network: the hash of a fixed prefix, the network id and the public key must start with a number of
+zero bits. Only the key is transmitted, one hash verifies it, and the work cannot be reused on
+another network.
 """
 
 from __future__ import annotations

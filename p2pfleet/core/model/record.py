@@ -1,4 +1,4 @@
-"""A peer's record: what the jobs of one publisher have shown of it, in one class of models."""
+"""A peer's reputation record, for one publisher and one model class."""
 
 from __future__ import annotations
 

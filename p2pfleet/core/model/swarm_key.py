@@ -1,7 +1,6 @@
-"""The key that every connection of a closed network is encrypted with, and its file format.
+"""The pre-shared key that encrypts every connection of a closed network, and its file format.
 
-The format is libp2p's own for private networks, so that a node of another implementation reads the
-same file.
+The format is that of libp2p private networks, so other implementations can read the same file.
 """
 
 from __future__ import annotations

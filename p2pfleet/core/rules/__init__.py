@@ -1,1 +1,1 @@
-"""Pure functions, each one chapter of ``protocol/``. A rule knows no other rule."""
+"""Pure functions that implement the chapters of ``protocol/``, one module per rule."""

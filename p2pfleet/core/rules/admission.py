@@ -1,4 +1,4 @@
-"""Which manifests, closures, frames and records a node takes notice of (``protocol/jobs.md``)."""
+"""Validation of manifests, closures, frames and peer records (``protocol/jobs.md``)."""
 
 from __future__ import annotations
 

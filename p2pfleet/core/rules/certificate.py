@@ -1,13 +1,12 @@
-"""When a unit is certified, and how anybody can check it (``protocol/certificates.md``).
+"""Certification of units, and verification of certificates (``protocol/certificates.md``).
 
-A result is certified when the votes for it fulfil the job's stop rule. Votes for a result count
-together only if they are *closed*: within one attempt, everyone who revealed had seen the
-commitments of all the others, so that nobody answered after hearing the answer. Against a result
-every vote counts.
+A result is certified when its votes satisfy the job's stop rule. Votes for a result count together
+only if they are *closed*: within one attempt, each voter had seen the commitments of all the others
+before revealing, so none could copy the answer. Every vote counts against other results.
 
-Fixed quorum: at least ``quorum`` votes, and one more for each vote by which another result reaches
-beyond ``quorum - 1``. Confidence: the joint credibility of ``credibility.reaches``; voters unknown
-to the trust snapshot count for a result at most as often as known ones.
+A fixed quorum needs ``quorum`` votes, plus one for each vote that another result has beyond
+``quorum - 1``. A confidence rule uses the joint credibility of ``credibility.reaches``; voters
+missing from the trust snapshot count for a result at most as often as known voters do.
 """
 
 from __future__ import annotations

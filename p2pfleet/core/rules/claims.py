@@ -1,8 +1,8 @@
-"""Who takes which unit, and who gives way (``protocol/claims.md``).
+"""The order in which volunteers claim units, and tie-breaking (``protocol/claims.md``).
 
-Every volunteer walks the units of a job in an order of its own, drawn from a hash over the job's
-salt, the unit and its key, so that volunteers spread without a word. Where more claims meet on a
-unit than replicas are wanted, the lowest hashes win.
+Each volunteer orders a job's units by a hash of the job's salt, the unit and its own key, which
+spreads the volunteers out without coordination. If a unit has more claims than it needs replicas,
+the lowest hashes win.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Who belongs to a closed network (``protocol/closed-networks.md``).
+"""Membership of a closed network (``protocol/closed-networks.md``).
 
-The owner's list says it key by key. Beside it count the peers that an invitation named, as long as
-it was not used up before them, which members witness with the time at which they saw it.
+Members are the keys on the owner's list, plus the peers admitted by an invitation that still had
+uses left. Existing members attest when they saw each admission.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Commitments: to say that one has a result before anybody can say which (commit, then reveal).
+"""Commit and reveal: a volunteer commits to a result before any result is disclosed.
 
-A commitment binds the *bytes* of an output, not their digest, to the volunteer, the unit and the
-attempt: who knows only a digest that others revealed cannot make one. The nonces of all units that
-are committed together come from one seed, whose hash travels with the commitments; so one seed
-reveals them together, and none of them can be opened in two ways.
+A commitment binds the *bytes* of an output to the volunteer, the unit and the attempt, so it cannot
+be made from a digest that others revealed. The nonces of a batch of units derive from one seed,
+whose hash is sent with the commitments. Revealing the seed opens the whole batch, and no commitment
+can be opened in two ways.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Whether two numbers of one output are the same answer (``protocol/comparison.md``).
+"""Tolerance comparison of two outputs (``protocol/comparison.md``).
 
-``max |candidate - own| <= absolute + relative * max |candidate|``, over the finite elements of one
-output, decided exactly: every node and every verifier that measured the same two maxima comes to
-the same answer, on any CPU.
+The test is ``max |candidate - own| <= absolute + relative * max |candidate|`` over the finite
+elements of one output. It uses exact arithmetic, so all nodes and verifiers that measure the same
+two maxima agree, on any CPU.
 """
 
 from __future__ import annotations

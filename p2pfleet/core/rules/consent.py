@@ -1,4 +1,4 @@
-"""Whose work a node runs, and what its network's owner asks for (``protocol/volunteers.md``)."""
+"""Rules for whether a node agrees to run a publisher's job (``protocol/volunteers.md``)."""
 
 from __future__ import annotations
 
@@ -40,18 +40,19 @@ def refused(capability: Capability, minimum: str | None, trusted: bool) -> str:
     node's owner named the publisher.
     """
     if capability.grade not in TRUSTED_GRADES:
-        return "no work is run here: the sandbox does not hold on this machine (grade none)"
+        return "no work is run: the sandbox does not work on this machine (grade none)"
     if trusted:
         return ""
     if capability.grade not in STRANGERS_GRADES:
         return (
-            f"the sandbox is too weak here for strangers' work (grade {capability.grade}): only "
-            "work of publishers whom the owner trusts is run"
+            f"the sandbox is too weak for untrusted jobs (grade {capability.grade}): only "
+            "jobs of trusted publishers are run"
         )
     if minimum is not None and not version_at_least(capability.onnxruntime, minimum):
         return (
-            f"the network asks for onnxruntime {minimum} or newer, here it is "
-            f"{capability.onnxruntime or 'unknown'}: upgrade p2pfleet to run strangers' work again"
+            f"the network requires onnxruntime {minimum} or newer, and this node has "
+            f"{capability.onnxruntime or 'unknown'}: upgrade p2pfleet to run untrusted jobs "
+            "again"
         )
     return ""
 
@@ -67,11 +68,11 @@ def unwanted(choice: Choice, publisher: PeerId, subject: str, trusted: bool) -> 
     if trusted or publisher in choice.allow:
         return ""
     if not choice.strangers:
-        return "its publisher is not among those for whom this node works"
+        return "its publisher is not on this node's allow list"
     if subject in choice.not_subjects:
-        return f"this node does no work about {subject}"
+        return f"this node does not run jobs about {subject}"
     if choice.subjects and subject not in choice.subjects:
-        return f"this node works about {', '.join(choice.subjects)} only, and the job is: {subject}"
+        return f"this node only runs jobs about {', '.join(choice.subjects)}, not about {subject}"
     return ""
 
 

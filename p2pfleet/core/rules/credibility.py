@@ -1,12 +1,12 @@
-"""How sure a set of votes makes us, in exact arithmetic (``protocol/certificates.md``).
+"""The credibility of a set of votes, in exact arithmetic (``protocol/certificates.md``).
 
-Credibility-based fault tolerance after Sarmenta ("Sabotage-Tolerance Mechanisms for Volunteer
-Computing Systems", 2001), in the form without a blacklist: identities cost little here, so a peer
-that was caught comes back as a newcomer. Everything is an integer or a ``Fraction``: a certificate
-must come out the same on every machine and in every language, on the edge of the threshold too.
+Implements credibility-based fault tolerance (Sarmenta, "Sabotage-Tolerance Mechanisms for Volunteer
+Computing Systems", 2001) without a blacklist: identities are cheap, so a caught peer returns as a
+newcomer. All values are integers or ``Fraction``s, because a certificate must verify identically on
+every machine and in every language, even at the threshold.
 
-Units: ``faulty_ppm`` is f, the assumed share of faulty peers, in millionths; ``error_ppb`` is
-1 - theta, the accepted error, in billionths; ``checks`` is k, the checks that a peer has passed.
+``faulty_ppm`` is f, the assumed share of faulty peers, in millionths. ``error_ppb`` is 1 - theta,
+the accepted error, in billionths. ``checks`` is k, the number of checks that a peer has passed.
 """
 
 from __future__ import annotations

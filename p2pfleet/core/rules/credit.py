@@ -1,11 +1,11 @@
-"""What past work is worth, and which receipts for it are taken (``protocol/credit.md``).
+"""Credit for settled work, and validation of receipts (``protocol/credit.md``).
 
-Credit counts operations of the job's model as its graph tells them, not the time that they took:
-nobody gains by being slow. A unit earns credit once, when it is settled; everybody whose answer its
-result rests on earns all of it. Who answers soon after claiming earns up to twice as much.
+Credit counts the operations in the model's graph, not elapsed time, so being slow gains nothing. A
+unit earns credit once, when it is settled, and each volunteer whose answer supports the result
+earns the full amount. Answering soon after claiming earns up to twice as much.
 
 The bonus follows Folding@home's quick return bonus, ``base * max(1, sqrt(k * deadline /
-elapsed))``, in whole numbers, with k = 3/4 and a ceiling.
+elapsed))``, in integers, with k = 3/4 and a cap.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Custody: who keeps the blobs of a job, so that they outlive whoever leaves (``custody.md``).
+"""Placement of the replicas of a job's blobs (``protocol/custody.md``).
 
-Nobody is told to keep anything: of the peers that could, those whose rank is lowest are meant, and
-everybody can work out which these are. Who is not there, refuses or has no room is passed over
-after a while.
+There is no coordinator: the eligible peers with the lowest hash ranks keep a blob, and every peer
+can compute the ranks. A peer that is absent, refuses or has no room is skipped after a delay.
 """
 
 from __future__ import annotations

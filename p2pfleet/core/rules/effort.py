@@ -1,5 +1,4 @@
-"""What a job is worth: its budget of executions, its deadline, and its priority among its
-publisher's jobs (``protocol/jobs.md``, *Effort*)."""
+"""A job's execution budget, deadline and priority (``protocol/jobs.md``, *Effort*)."""
 
 from __future__ import annotations
 

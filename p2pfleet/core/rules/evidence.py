@@ -1,7 +1,7 @@
-"""The faults that travel, proved by two frames of one author (``protocol/evidence.md``).
+"""Transferable proofs of misbehaviour: two frames by one author (``protocol/evidence.md``).
 
-Only what no crash, no restored backup and no departing car can bring about: two different answers
-for one unit in one attempt and one life of the process, or a reveal that contradicts its own
+Only faults that a crash, a restored backup or a departure cannot cause qualify: two different
+answers for one unit in the same attempt and incarnation, or a reveal that contradicts its
 commitment. Two commitments alone prove nothing.
 """
 

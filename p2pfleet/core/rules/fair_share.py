@@ -1,11 +1,10 @@
-"""Whose unit is run next: core time is shared among publishers by weight, however many jobs each of
-them has.
+"""Weighted fair sharing of CPU time among publishers, regardless of how many jobs each has.
 
-Start-time fair queueing (P. Goyal, H. M. Vin, H. Cheng: *Start-time Fair Queueing*, SIGCOMM 1996):
-every publisher has a **tag**, the core time that its units used divided by its weight, and the
-lowest tag is served next. What is owed to somebody who had no work for a while is remembered as in
-stride scheduling (C. A. Waldspurger, W. E. Weihl: *Stride Scheduling*, 1995), but only up to a
-bound: who comes back after a week does not get the machine for a week.
+Uses start-time fair queueing (P. Goyal, H. M. Vin, H. Cheng: *Start-time Fair Queueing*, SIGCOMM
+1996). A publisher's **tag** is the CPU time of its units divided by its weight, and the lowest tag
+is served next. An idle publisher keeps its unused share, as in stride scheduling (C. A.
+Waldspurger, W. E. Weihl: *Stride Scheduling*, 1995), but only up to a bound, so it cannot
+monopolise the machine when it returns.
 """
 
 from __future__ import annotations

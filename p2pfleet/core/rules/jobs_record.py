@@ -1,4 +1,4 @@
-"""Jobs records: which a node takes, and which of two stays (``protocol/custody.md``)."""
+"""Validation and ordering of jobs records (``protocol/custody.md``)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Energy and money: which part of what a machine draws is this node's, a unit's, the sun's.
+"""Energy and cost formulas: the shares of the node, of each unit and of solar surplus.
 
-Sources of the formulas: a processor's counters wrap (Linux, Documentation/power/powercap); wear is
-the pack's price spread over what it can give in its life, as for any cycle-rated store.
+CPU energy counters wrap around (Linux, Documentation/power/powercap). Battery wear is the pack's
+price divided by its lifetime throughput.
 """
 
 from __future__ import annotations

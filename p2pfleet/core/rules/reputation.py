@@ -1,9 +1,8 @@
-"""A peer's record and what it says (``protocol/reputation.md``).
+"""Reputation records and their updates (``protocol/reputation.md``).
 
-What moves a record are the *moves* below, each from one unit of one job, made by the publisher who
-judges its own job. ``checks`` is the k of the credibility rule: it grows by one with every check
-that is passed, forgets a 320th of itself each time, and falls to zero when the peer is caught. The
-score for people is the expectation of a Beta distribution over all verdicts.
+A *move* is an update from one unit of one job, made by that job's publisher. ``checks`` is the k of
+the credibility rule: each passed check decays it by 1/320 and adds one, and a caught peer drops to
+zero. The score shown to users is the mean of a Beta distribution over all verdicts.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Shards: which unit belongs to which part of a job, and who serves which (``protocol/shards.md``).
+"""Assignment of units to shards, and of shards to volunteers (``protocol/shards.md``).
 
-The units of a job are shuffled by its salt and cut into equal parts. A volunteer prefers the shards
-of its lowest ranks (rendezvous hashing: Thaler and Ravishankar, 1998), so that who comes or goes
-moves nobody else, but where a shard becomes too full or is left alone.
+A job's units are shuffled by its salt and cut into equal parts. Volunteers prefer shards by
+rendezvous hashing (Thaler and Ravishankar, 1998), so one that joins or leaves moves no other,
+unless a shard becomes overfull or deserted.
 """
 
 from __future__ import annotations

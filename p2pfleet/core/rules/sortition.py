@@ -1,12 +1,12 @@
-"""Sortition: who may take a unit, and from when on.
+"""Sortition: a hash lottery decides which volunteers may claim each unit, and when.
 
-Each peer has a ticket for each unit, drawn by a hash that nobody chooses. At first only as many low
-tickets are eligible as the unit needs in a crowd of the size that the publisher guessed; the
-threshold doubles again and again until everyone is, so that a wrong guess delays a job but cannot
-stall it. So colluders cannot all meet on the units of their choice, unless they outnumber the rest.
+Each peer has one ticket per unit. At first, the threshold admits only as many tickets as the unit
+needs, given the publisher's estimate of the number of volunteers. It then doubles repeatedly until
+all are eligible, so a wrong estimate delays a job but cannot stall it. Colluders therefore cannot
+gather on units of their choice unless they outnumber the others.
 
-The elapsed time is the receiver's own, from its first sight of the job: a peer that comes too early
-is Ignored, never Rejected.
+A receiver measures elapsed time from when it first saw the job, so an early claim yields
+``Ignore``, never ``Reject``.
 """
 
 from __future__ import annotations

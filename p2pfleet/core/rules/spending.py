@@ -1,8 +1,7 @@
-"""What a volunteer tells a job's publisher of the energy that it took (``protocol/credit.md``).
+"""The energy figure that a volunteer reports to a job's publisher (``protocol/credit.md``).
 
-It tells a step of a coarse scale, so that it cannot say more than it should: six steps for each
-power of ten, the E6 series of preferred numbers (IEC 60063). An honest figure is off by a fifth at
-the most, and over many volunteers that evens out.
+To limit what it discloses, the figure is rounded to the E6 series (IEC 60063), six steps per power
+of ten. The rounding error is at most a fifth, and averages out over many volunteers.
 """
 
 from __future__ import annotations

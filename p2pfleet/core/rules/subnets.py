@@ -1,9 +1,8 @@
-"""How many answers to one unit may come from one corner of the Internet (``protocol/claims.md``).
+"""A cap on the claims per unit from one subnet (``protocol/claims.md``).
 
-Whoever makes a thousand keys has seldom a thousand networks. A cap on the claims that a node
-accepts for one unit from one /24 (IPv4) or /48 (IPv6) raises the price of a crowd of one; it does
-not end it. No part of a certificate: where
-a peer was connected from, only those who saw it can say.
+Keys are cheaper than networks, so a cap per /24 (IPv4) or /48 (IPv6) raises the cost of a Sybil
+attack, without preventing it. It is not part of certificates, because only directly connected peers
+can see an address.
 """
 
 from __future__ import annotations

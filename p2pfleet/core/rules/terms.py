@@ -1,4 +1,4 @@
-"""The terms of a job for which no option is given: the same for ``submit`` and the simulator."""
+"""Default job terms, shared by ``submit`` and the simulator."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""The only mutable state of the core. Each machine holds one concern; ``node`` routes to them.
+"""The core's mutable state: one state machine per concern, with ``node`` routing events to them.
 
-Machines are msgspec structs, so that the whole state can be written down and read back: a
-recording starts with it, and a replay continues from it.
+All are msgspec structs, so the whole state can be serialised. A recording starts with that
+snapshot, and a replay continues from it.
 """

@@ -1,1 +1,1 @@
-"""What travels: canonical MessagePack, one type a message; names of topics and protocols."""
+"""The wire format: canonical MessagePack, message types, and topic and protocol names."""

@@ -1,4 +1,4 @@
-"""Messages about blobs: on a stream of libp2p, and to be let in on the bulk channel beside it."""
+"""Blob transfer messages, for libp2p streams and for admission to the bulk channel."""
 
 from __future__ import annotations
 

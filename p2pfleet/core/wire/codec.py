@@ -1,8 +1,8 @@
 """Canonical, typed MessagePack.
 
-A value has exactly one encoding: shortest integers, arrays in the declared order, nothing left
-over. Whatever decodes but would encode differently is refused, so that a hash over bytes is a hash
-over the value. Bounds stand on the types and are checked while decoding.
+Every value has exactly one encoding: shortest integers, arrays in declared order, no trailing
+bytes. Input that would re-encode differently is rejected, so a hash of the bytes is a hash of the
+value. Bounds are declared on the types and checked during decoding.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""What leaves a machine, to whom, why, and how to switch it off: one table for every field.
+"""The privacy table: what a node sends, to whom, why, and how to turn it off.
 
-``p2pfleet privacy`` prints it. Every field of every message stands in exactly one entry, those of
-libp2p's messages too, which are written ``<protocol>/<Message>``; a test fails for a field that
-stands nowhere. Who adds one says here what it tells of its sender, in words for the owner.
+``p2pfleet privacy`` prints it. Every field of every message appears in exactly one entry, including
+libp2p's (written ``<protocol>/<Message>``), and a test fails if one is missing. When you add a
+field, describe here what it discloses about its sender, in words for the node's owner.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ Audience = Literal["everybody", "connected", "job", "publisher", "delegate", "la
 AUDIENCES: Mapping[Audience, str] = {
     "everybody": "everybody on the network",
     "connected": "the peers that your node is connected to",
-    "job": "those who work on the same part of a job, its publisher, and whoever asks them",
+    "job": "the volunteers of the same shard, the job's publisher, and any peer that asks them",
     "publisher": "the publisher of a job that your node worked on",
     "delegate": "the volunteer that you name",
     "lan": "everybody on your LAN",
-    "own": "other machines of yours, those that you listed on this one",
+    "own": "your other machines that are listed on this one",
 }
 
 
 class Disclosure(msgspec.Struct, frozen=True, kw_only=True):
-    """One thing that is told. ``key`` is its name for scripts; ``off`` says how to switch it off,
-    or why that cannot be; ``publishing``: only who publishes a job tells it. ``fields`` are the
-    names of fields by message, separated by spaces."""
+    """One item that a node discloses. ``key`` is its name for scripts; ``off`` says how to switch
+    it off, or why that is impossible; ``publishing`` is set if only publishers send it. ``fields``
+    maps message names to field names, separated by spaces."""
 
     key: str
     what: str
@@ -42,10 +42,13 @@ class Disclosure(msgspec.Struct, frozen=True, kw_only=True):
 DISCLOSURES: tuple[Disclosure, ...] = (
     Disclosure(
         key="peer-id",
-        what="your node's key, the same every day",
+        what="your node's public key, which does not change",
         to="everybody",
-        why="Signatures, votes, your record and your credit hang on it.",
-        off="A new data folder has a new key, without record and credit. Your name is nowhere.",
+        why="Signatures, votes, your reputation and your credit are tied to it.",
+        off=(
+            "A new data folder gets a new key, without reputation or credit. Your name is "
+            "never sent."
+        ),
         fields={
             "PeerRecord": "peer",
             "Frame": "author",
@@ -65,12 +68,13 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="addresses",
-        what="your IP address, and the port at which your node can be dialled",
+        what="your IP address, and the port that your node listens on",
         to="everybody",
-        why="Connections come from an address, and others find your node by it.",
+        why="Every connection has an address, and peers use it to find your node.",
         off=(
-            "Not while the node is connected; a VPN hides it behind another. Addresses within your"
-            " home stay there, unless the whole network lives on such ones or 'announce' names one."
+            "Not possible while connected; a VPN substitutes its own address. Private "
+            "addresses stay on your LAN, unless the whole network uses private addresses "
+            "or 'announce' lists one."
         ),
         fields={
             "PeerRecord": "addresses",
@@ -93,17 +97,17 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="presence",
-        what="when your node is there: connections begin and end",
+        what="when your node is online: its connections open and close",
         to="connected",
-        why="Who is gone is replaced at once.",
-        off="Let the node run while you are away; 'p2pfleet pause' keeps it connected.",
+        why="Peers replace a node as soon as it leaves.",
+        off="Keep the node running while you are away; 'p2pfleet pause' keeps it connected.",
         fields={"Hello": "record", "dht/Message": "providerPeers closerPeers"},
     ),
     Disclosure(
         key="software",
-        what="the versions of p2pfleet and of what it speaks",
+        what="the versions of p2pfleet and of its protocols",
         to="connected",
-        why="Nodes of different versions have to understand each other.",
+        why="Nodes of different versions must interoperate.",
         off="It cannot be switched off.",
         fields={
             "PeerRecord": "software",
@@ -114,7 +118,9 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="offer",
-        what="whether your node volunteers, publishes or helps newcomers; how many units at once",
+        what=(
+            "your node's roles (volunteer, publisher, bootstrap) and how many units it runs at once"
+        ),
         to="connected",
         why="Publishers see how many volunteers there are.",
         off="Set 'roles' and 'slots' in node.toml.",
@@ -123,12 +129,12 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     Disclosure(
         key="machine",
         what=(
-            "how well your sandbox holds (its grade), the version of ONNX Runtime, and how your"
-            " processor rounds (its numeric class, shared by machines of its kind)"
+            "your sandbox grade, the ONNX Runtime version, and how your CPU rounds (its "
+            "numeric class, shared by similar machines)"
         ),
         to="connected",
-        why="Answers of one numeric class are equal to the last digit.",
-        off="It cannot be switched off. No name of a processor, device or system is in it.",
+        why="Machines of one numeric class produce identical results.",
+        off="It cannot be switched off. It includes no CPU, device or system name.",
         fields={
             "PeerRecord": "capability",
             "Capability": "grade numeric_class onnxruntime",
@@ -136,10 +142,10 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="clock",
-        what="your machine's clock, and when your node was started, to the second",
+        what="your machine's clock and your node's start time, to the second",
         to="connected",
-        why="Nodes need clocks that agree to two minutes; a restarted node counts anew.",
-        off="It cannot be switched off. The time zone is not told.",
+        why="Clocks must agree within two minutes, and a restart begins a new frame sequence.",
+        off="It cannot be switched off. The time zone is not sent.",
         fields={
             "PeerRecord": "sequence issued_ms expires_ms",
             "Frame": "incarnation sequence",
@@ -155,12 +161,12 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     Disclosure(
         key="work",
         what=(
-            "which units your node takes, finishes, gives back or cannot run, and when: so also"
-            " when your machine has time, and how fast it is"
+            "which units your node claims, finishes, releases or cannot run, and when; "
+            "this shows when your machine is available and how fast it is"
         ),
         to="job",
-        why="Others take over what your node gives back.",
-        off="'p2pfleet pause' ends it. Why your node pauses or gives units back is never told.",
+        why="Other volunteers take over the units that your node releases.",
+        off="'p2pfleet pause' stops it. The reason for a pause or a release is never sent.",
         fields={
             "Frame": "job shard entries",
             "Claim": "units",
@@ -177,29 +183,32 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="delegated",
-        what="as a publisher's key delegate: to whom you gave keys of its private job",
+        what="as a publisher's key delegate: which peers you gave keys of its private job",
         to="publisher",
-        why="It has to know who can read its inputs.",
-        off="Give out keys for nobody: 'p2pfleet work reset PEER', and no 'trusted_publishers'.",
+        why="The publisher must know who can read its inputs.",
+        off=(
+            "Do not act as a delegate: run 'p2pfleet work reset PEER' and leave "
+            "'trusted_publishers' empty."
+        ),
         fields={"Entrusted": "job answer first total readers", "Reader": "unit peer"},
     ),
     Disclosure(
         key="energy",
         what=(
-            "once a job, when it is over: about how much energy it took here (one of six steps for"
-            " each power of ten), and whether that was measured"
+            "once per job, at its end: roughly how much energy it used on your machine "
+            "(six steps per power of ten), and whether that was measured"
         ),
         to="publisher",
-        why="Who has others compute should know what it takes.",
-        off="Set 'tell_publishers = false' in the section [meter] of node.toml.",
+        why="Publishers should know the energy cost of their jobs.",
+        off="Set 'tell_publishers = false' in the [meter] section of node.toml.",
         fields={"Spent": "job step measured"},
     ),
     Disclosure(
         key="answers",
-        what="what the models answered on your machine, signed, and which answers of others agree",
+        what="your machine's signed results, and which results of other volunteers match them",
         to="job",
-        why="That is the work. It stays with the results of the job.",
-        off="'p2pfleet pause' ends it; what is signed stays.",
+        why="They are the work itself, and are stored with the job's results.",
+        off="'p2pfleet pause' stops it; results that are already signed remain.",
         fields={
             "Commit": "seed_hash items",
             "CommitItem": "unit attempt commitment",
@@ -212,10 +221,10 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="blobs",
-        what="which models, inputs and results your node fetches, and which it keeps for others",
+        what="which models, inputs and results your node fetches, and which it stores for others",
         to="job",
-        why="Whoever needs them asks those who have them.",
-        off="Set 'custody_mb = 0' to keep nothing for others.",
+        why="Peers fetch them from the nodes that have them.",
+        off="Set 'custody_mb = 0' to store nothing for others.",
         fields={
             "Keep": "digests",
             "Drop": "digests",
@@ -233,10 +242,10 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="relay",
-        what="if a router hides your node: to the relay, with whom your node talks, and how much",
+        what="if your node is behind NAT: the relay sees whom it talks to, and how much",
         to="connected",
-        why="Two hidden nodes meet through a third. It cannot read what it carries.",
-        off="Set 'relay = \"off\"' in node.toml; hidden nodes then do not reach yours.",
+        why="Two nodes behind NAT connect through a third, which cannot read the traffic.",
+        off="Set 'relay = \"off\"' in node.toml; nodes behind NAT then cannot reach yours.",
         fields={
             "relay/HopMessage": "type peer reservation limit status",
             "relay/StopMessage": "type peer limit status",
@@ -251,10 +260,13 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="member",
-        what="in a closed network: that your key is a member, and the name that its owner gave it",
+        what=(
+            "in a closed network: that your key is a member, and the name the network's "
+            "owner gave it"
+        ),
         to="connected",
-        why="Members know each other by the list that the owner signed.",
-        off="Ask the owner for a name that says less.",
+        why="Members recognise each other by the owner's signed list.",
+        off="Ask the owner for a less revealing name.",
         fields={
             "Members": "network owner page sequence issued_ms entries",
             "MemberEntry": "peer name admitted",
@@ -266,21 +278,21 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="lan",
-        what="that a node of this network is here, its key, its address on the LAN, and its port",
+        what="that a node of this network is present, with its key, LAN address and port",
         to="lan",
-        why="Nodes on one LAN find each other without any help from outside.",
+        why="Nodes on one LAN find each other without an outside server.",
         off="Set 'mdns = false' in node.toml.",
         fields={},
     ),
     Disclosure(
         key="own-machines",
         what=(
-            "whether it computes or why it pauses and until when, units, credit, energy, and since"
-            " when it runs"
+            "whether the node is computing, or why and until when it is paused; its units, "
+            "credit, energy and uptime"
         ),
         to="own",
-        why="You see your machines together.",
-        off="'p2pfleet machines remove NAME'. On a new machine none is listed.",
+        why="You can see all your machines in one place.",
+        off="Run 'p2pfleet machines remove NAME'. By default no machine is listed.",
         fields={
             "MachineReport": "software action sentence resumes_ms peers units credit energy_j up_s"
         },
@@ -288,13 +300,13 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     Disclosure(
         key="job",
         what=(
-            "a job's name (the model's file name, unless '--name' gives another), when it was"
-            " published and until when it runs, how many units it has, what each may use, and how"
-            " sure you want to be; what you say it is for, and its priority, deadline and budget"
+            "a job's name (the model's file name, unless you set '--name'), publication "
+            "and expiry times, number of units, resource limits, validation rule, stated "
+            "purpose, priority, deadline and budget"
         ),
         to="everybody",
-        why="Volunteers choose by it what they run.",
-        off="Choose a '--name' that says nothing.",
+        why="Volunteers use it to choose what they run.",
+        off="Choose a neutral '--name'.",
         publishing=True,
         fields={
             "Manifest": (
@@ -317,58 +329,64 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="model",
-        what="the model, with all that stands in its file: weights, names of layers, notes",
+        what="the whole model file: weights, layer names and metadata",
         to="everybody",
         why="Volunteers run it.",
-        off="It cannot be hidden from those who run it.",
+        off="It cannot be hidden from the volunteers that run it.",
         publishing=True,
         fields={"Manifest": "model model_bytes"},
     ),
     Disclosure(
         key="inputs",
-        what="every input, with the names of its arrays; not the names of your files and folders",
+        what="every input, with the names of its arrays, but not your file and folder names",
         to="everybody",
         why="Volunteers run the model on them, and any volunteer may get any unit.",
         off=(
-            "With '--private' only those who run a unit can read its input; the others see how long"
-            " it is. Take out beforehand what nobody may read."
+            "With '--private', only the volunteers that run a unit can read its input; "
+            "others see its size. Remove anything confidential before you submit."
         ),
         publishing=True,
         fields={"Manifest": "table table_bytes", "UnitKeys": "job units box"},
     ),
     Disclosure(
         key="chosen",
-        what="with '--volunteers': the keys of those who may run your private job",
+        what="with '--volunteers': the keys of the peers that may run your private job",
         to="everybody",
-        why="Nobody else has to try.",
-        off="Leave '--volunteers' out; then anybody may run a unit of it, and read that unit.",
+        why="Other volunteers can skip the job.",
+        off="Omit '--volunteers'; then any volunteer may run a unit and read it.",
         publishing=True,
         fields={},
     ),
     Disclosure(
         key="delegate",
-        what="with '--key-delegate': the key of all of a private job, so every input and result",
+        what=(
+            "with '--key-delegate': the secret of a private job, which decrypts every input "
+            "and result"
+        ),
         to="delegate",
-        why="It gives out the keys of units while your machine is away.",
-        off="Leave '--key-delegate' out; then units wait for your machine.",
+        why="The delegate issues unit keys while your machine is offline.",
+        off="Omit '--key-delegate'; then units wait until your machine is online.",
         publishing=True,
         fields={"Entrust": "job box rows"},
     ),
     Disclosure(
         key="outputs",
-        what="every result: until it is final to those who computed or keep it, then to everybody",
+        what=(
+            "every result: to the peers that computed or store it until it is final, then "
+            "to everybody"
+        ),
         to="everybody",
-        why="Volunteers keep the results until you fetch them.",
-        off="With '--private' only those who run a unit can read its result.",
+        why="Volunteers store the results until you fetch them.",
+        off="With '--private', only the volunteers that run a unit can read its result.",
         publishing=True,
         fields={"Wanted": "job units"},
     ),
     Disclosure(
         key="judgements",
-        what="what you think of volunteers: passed checks, credit, and which units were tests",
+        what="your assessment of volunteers: passed checks, credit, and which units were tests",
         to="everybody",
-        why="Anybody can recompute why a result counts.",
-        off="With '--quorum' nobody's record weighs anything.",
+        why="Anyone can verify why a result was accepted.",
+        off="With '--quorum', reputation has no weight.",
         publishing=True,
         fields={
             "Snapshot": "network publisher model_class number issued_ms records",
@@ -381,19 +399,19 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="exclusions",
-        what="which volunteers of a job were contradicted by your own executions",
+        what="which volunteers of a job gave results that your own executions contradicted",
         to="everybody",
         why="The other volunteers stop counting their claims and votes in that job.",
-        off="With '--audit 0' your node executes only the units that are in dispute.",
+        off="With '--audit 0', your node executes only disputed units.",
         publishing=True,
         fields={"Excluded": "job peers"},
     ),
     Disclosure(
         key="network",
-        what="which network your node is on, and what it passes on for others",
+        what="which network your node is on, and the messages that it forwards",
         to="connected",
-        why="News reaches everybody from neighbour to neighbour.",
-        off="It cannot be switched off. Nothing of it tells of your machine.",
+        why="Messages spread from peer to peer.",
+        off="It cannot be switched off. It says nothing about your machine.",
         fields={
             "PeerRecord": "network",
             "Frame": "network",
@@ -427,12 +445,12 @@ DISCLOSURES: tuple[Disclosure, ...] = (
 )
 
 NEVER = (
-    "battery, charge, range, temperatures and everything else that your sources tell",
-    "where your car or your machine is, its VIN, its name",
-    "why and until when your node pauses, your hours, your tariffs",
-    "what you use, but for what 'energy' says",
-    "the names of your machine and your user, paths and names of files",
-    "addresses of your home's own network (but to your LAN), and hardware addresses",
+    "battery charge, range, temperatures and all other telemetry",
+    "the location, VIN or name of your car or machine",
+    "why and until when your node pauses, your schedule and your tariffs",
+    "your energy use, except for the rough figure per job",
+    "your host name, user name, paths and file names",
+    "private network addresses (except to your LAN) and hardware addresses",
     "passwords and tokens",
 )
 """Data that is never sent. A test searches the traffic of real nodes for it."""

@@ -1,9 +1,9 @@
-"""One type a message.
+"""Message types.
 
-A *signed body* starts with a tag that names domain, version and type, and names its network and
-its job, so that a signature cannot be used anywhere else. It travels inside :class:`Sealed`, whose
-signature covers the bytes as sent. A *stream message* is what two connected peers say to each
-other; the connection has already proved who says it.
+A *signed body* starts with a tag for its domain, version and type, and names its network and job,
+so its signature cannot be reused elsewhere. It is wrapped in :class:`Sealed`, whose signature
+covers the bytes as sent. A *stream message* passes between two connected peers, and the connection
+authenticates its sender.
 """
 
 from __future__ import annotations

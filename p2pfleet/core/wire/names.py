@@ -1,4 +1,4 @@
-"""Names of protocols, topics and DHT keys, and the sizes that bound what travels."""
+"""Protocol names, topics, DHT keys and message size limits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a machine tells the other machines of its owner (``protocol/own-machines.md``)."""
+"""Status reports between the machines of one owner (``protocol/own-machines.md``)."""
 
 from __future__ import annotations
 

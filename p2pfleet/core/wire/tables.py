@@ -1,4 +1,4 @@
-"""Unit tables: of ordinary jobs, and of private ones."""
+"""Unit tables of ordinary and private jobs."""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
-"""Tensor bundles: how a unit's inputs and outputs are written down.
+"""Tensor bundles: the serialisation of a unit's inputs and outputs.
 
-A bundle is the canonical MessagePack array of ``[name, dtype, shape, data]``, in the order of the
-model's own inputs or outputs, ``data`` being the elements in C order, little-endian. The digest of
-a result is the SHA-256 of its bundle: it covers names, dtypes, shapes and every byte, and equal
-digests mean equal bundles.
+A bundle is a canonical MessagePack array of ``[name, dtype, shape, data]``, in the order of the
+model's inputs or outputs. ``data`` is in C order, little-endian. A result's digest is the SHA-256
+of its bundle, so it covers names, dtypes, shapes and every byte.
 """
 
 from __future__ import annotations

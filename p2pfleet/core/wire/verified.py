@@ -1,7 +1,7 @@
-"""Signed bodies whose signature has been checked.
+"""Signed bodies whose signature has been verified.
 
-Only the runtime's verification makes these (and the store's recovery, from bytes that it wrote
-itself after verification); the core takes nothing else from the network.
+Only the runtime's verification creates them, and the store when it restores bytes that were
+verified before it wrote them. The core accepts signed bodies in no other form.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Versions of the protocol: what two nodes have in common, and what a newer one may add.
+"""Protocol version negotiation and forward compatibility.
 
-A major version changes what bytes mean. A minor one only adds stream messages and fields at the end
-of known ones, so that a reader that knows less passes over both (``protocol/transport.md``). The
-first elements of a greeting, and a goodbye, are the same in all versions.
+A major version changes the meaning of bytes. A minor version only adds stream messages and trailing
+fields, which older readers skip (``protocol/transport.md``). The goodbye message and the first
+elements of a greeting are the same in all versions.
 """
 
 from __future__ import annotations

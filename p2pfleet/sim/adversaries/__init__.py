@@ -1,1 +1,1 @@
-"""Adversaries: one file each, behind :class:`~p2pfleet.sim.machine.Behaviour`."""
+"""Adversaries: one subclass of :class:`~p2pfleet.sim.machine.Behaviour` per module."""

@@ -1,4 +1,4 @@
-"""Signs that it keeps ``rate`` of the blobs that it is meant to keep, and keeps none of them."""
+"""Claim custody of a share ``rate`` of the assigned blobs without storing them."""
 
 from __future__ import annotations
 

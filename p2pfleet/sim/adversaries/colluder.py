@@ -1,4 +1,4 @@
-"""Answers wrongly in ``rate`` of the units, together with all colluders of its ring."""
+"""Agree with the colluders of the same ring on a wrong answer for a share ``rate`` of the units."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Computes nothing: waits for what others reveal, then commits and votes for what it heard."""
+"""Compute nothing: wait for other peers' reveals, then commit to and vote for the same digest."""
 
 from __future__ import annotations
 

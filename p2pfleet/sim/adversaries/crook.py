@@ -1,4 +1,4 @@
-"""A publisher that lies to its volunteers: about records, the job's end, and what is right."""
+"""A dishonest publisher: send volunteers false trust snapshots, closures and audit results."""
 
 from __future__ import annotations
 

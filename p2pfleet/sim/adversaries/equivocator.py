@@ -1,4 +1,4 @@
-"""Tells half of its peers another vote, in another frame of the same number."""
+"""Send half of the peers a different vote, in a second frame with the same sequence number."""
 
 from __future__ import annotations
 

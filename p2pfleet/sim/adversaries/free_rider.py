@@ -1,4 +1,4 @@
-"""Votes for garbage at once instead of computing, and has no output to show."""
+"""Vote for garbage immediately instead of computing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Claims units, renews the claims for ever, and never answers for ``rate`` of them."""
+"""Claim units, renew the claims forever, and never answer a share ``rate`` of them."""
 
 from __future__ import annotations
 

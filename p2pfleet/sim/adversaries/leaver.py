@@ -1,4 +1,4 @@
-"""Works honestly until ``after_ms``, then is gone without a word, claims and outputs with it."""
+"""Work honestly until ``after_ms``, then vanish with all claims and outputs."""
 
 from __future__ import annotations
 

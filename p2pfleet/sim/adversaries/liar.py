@@ -1,4 +1,4 @@
-"""Answers wrongly in ``rate`` of the units, each liar in its own way; serves the wrong output."""
+"""Give an independent wrong answer for a share ``rate`` of the units, and serve that output."""
 
 from __future__ import annotations
 

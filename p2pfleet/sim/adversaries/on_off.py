@@ -1,4 +1,4 @@
-"""Honest until the publisher's snapshot thinks well of it, then lies as colluders do."""
+"""On-off attack: build a good record in the publisher's snapshot, then collude."""
 
 from __future__ import annotations
 

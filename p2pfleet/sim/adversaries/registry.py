@@ -1,4 +1,4 @@
-"""Which adversaries there are, by the name that scenarios use."""
+"""The adversaries, by the names that scenarios use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs units and commits to them, and does not reveal ``rate`` of its commitments."""
+"""Execute and commit, but never reveal a share ``rate`` of the commitments."""
 
 from __future__ import annotations
 

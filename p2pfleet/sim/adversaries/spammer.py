@@ -1,6 +1,6 @@
-"""Floods everybody with frames full of claims and releases, and with questions, and does no work.
+"""Flood all peers with claims, releases and requests, and do no work.
 
-``rate`` 1 is twenty frames a second.
+A ``rate`` of 1 is twenty frames per second.
 """
 
 from __future__ import annotations

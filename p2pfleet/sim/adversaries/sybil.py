@@ -1,4 +1,4 @@
-"""Lies as colluders do; once it is caught, its machine comes back under a fresh identity."""
+"""Collude, and return with a fresh identity whenever caught."""
 
 from __future__ import annotations
 

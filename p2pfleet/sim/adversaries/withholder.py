@@ -1,4 +1,4 @@
-"""Claims units and never answers for ``rate`` of them; when the lease ends it lets them go."""
+"""Claim units, never answer a share ``rate`` of them, and let those leases expire."""
 
 from __future__ import annotations
 

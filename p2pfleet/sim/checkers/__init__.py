@@ -1,1 +1,1 @@
-"""Checkers: one file each, behind :class:`~p2pfleet.sim.checkers.checker.Checker`."""
+"""Checkers: one subclass of :class:`~p2pfleet.sim.checkers.checker.Checker` per module."""

@@ -1,4 +1,4 @@
-"""What a checker is told, and what it finds."""
+"""The base class of checkers, and the violations that they report."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Credit is conserved: what publishers sign for is what their certificates say was earned.
+"""Check that receipts grant exactly the credit that the certificates justify.
 
-The expected earners of a unit are worked out anew from the certificate, the frames and the moves
-that are durable at the moment when the unit is credited; nothing of the ledger's own is believed.
+A unit's earners are recomputed from the certificate, frames and reputation moves that are durable
+when it is credited, independently of the publisher's credit accounts.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class Credit(Checker):
         for row in rows:
             paid.setdefault(row.unit, []).append(row.peer)
             if not worth <= row.credit <= worth * BONUS_MAX_MILLI // MILLI:
-                text = f"earned {row.credit} where it is worth {worth}"
+                text = f"earned {row.credit} instead of {worth}"
                 self.violated(machine.name, text, job, row.unit)
         for unit, peers in sorted(paid.items()):
             expected = self._expected(machine.disk.jobs[job], job, unit)
@@ -118,7 +118,7 @@ class Credit(Checker):
         texts = [
             f"{word} {', '.join(sorted(names[peer] for peer in peers))}"
             for word, peers in (
-                ("for nothing to", {*paid} - {*expected}),
+                ("wrongly to", {*paid} - {*expected}),
                 ("not to", {*expected} - {*paid}),
                 ("twice", {peer for peer in paid if paid.count(peer) > 1}),
             )
@@ -141,7 +141,7 @@ class Credit(Checker):
             return  # an adversary's
         publisher = self.cluster.publisher(job)
         if receipt.peer != machine.peer:
-            self.violated(machine.name, "kept a receipt for somebody else", job)
+            self.violated(machine.name, "kept a receipt for another peer", job)
         kept = publisher.disk.jobs[job].receipts.get(receipt.peer)
         if publisher.honest and (kept is None or _receipt(kept).number < receipt.number):
             self.violated(machine.name, "holds a receipt that its publisher does not have", job)
@@ -160,7 +160,7 @@ class Credit(Checker):
                 theirs = machine.disk.jobs.get(job)
                 for peer in sorted(theirs.receipts) if theirs is not None else ():
                     if machine is not publisher and peer != machine.peer:
-                        self.violated(machine.name, "holds a receipt for somebody else", job)
+                        self.violated(machine.name, "holds a receipt for another peer", job)
 
     def _receipts(
         self, publisher: Machine, job: JobId, stored: StoredJob, worth: int, over: bool

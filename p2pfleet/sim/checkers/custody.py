@@ -1,8 +1,8 @@
-"""Custody: what a job needs outlives whoever leaves, its publisher among them.
+"""Check that a job's blobs survive the loss of machines, including the publisher.
 
-When a machine breaks for good, every pack, model and certified output that has been under custody
-for a while must be left on another one, as long as no more than ``DEATHS`` of its holders
-broke at about the same time.
+When a machine fails permanently, every pack, model and certified output that has been in custody
+for a while must remain on another machine, unless more than ``DEATHS`` of its holders failed at
+about the same time.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Custody(Checker):
                 continue
             had = [m for m in lately if m.disk.has_blob(job, digest)]
             if len(had) <= DEATHS:
-                text = f"held the last copy of {digest.hex()[:12]}, {len(had)} died with it"
+                text = f"held the last copy of {digest.hex()[:12]}; {len(had)} holders were lost"
                 self.violated(machine.name, text, job)
 
     @staticmethod

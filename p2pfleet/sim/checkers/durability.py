@@ -1,4 +1,4 @@
-"""Durable before announced; and what a core believes after a restart is what its disk says."""
+"""Check that data is durable before it is announced, and that a restored core matches its disk."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Durability(Checker):
         if (machine.number, sealed.hash) in self._records:
             return  # it may have been forgotten, or replaced, in the same transaction
         if not machine.disk.holds(sealed):
-            self.violated(machine.name, "announced what is not durable")
+            self.violated(machine.name, "announced data that is not durable")
 
     def restored(self, machine: Machine) -> None:
         self.compare(machine)
@@ -59,9 +59,9 @@ class Durability(Checker):
         if node is None or not node.restored:
             return
         if disk.records != node.standing.totals:
-            self.violated(machine.name, "its records of peers are not those on its disk")
+            self.violated(machine.name, "its reputation records differ from those on disk")
         if sorted(disk.proofs) != sorted(node.standing.proved):
-            self.violated(machine.name, "its proofs of faults are not those on its disk")
+            self.violated(machine.name, "its proofs of faults differ from those on disk")
         for job_id, job in node.jobs.items():
             if job_id not in disk.jobs:
                 self.violated(machine.name, "an open job is not on its disk", job_id)
@@ -73,9 +73,9 @@ class Durability(Checker):
                 for unit, kind in kinds.items()
             }
             if saved.moves != moves:
-                self.violated(machine.name, "its moves of records are not those on disk", job_id)
+                self.violated(machine.name, "its reputation moves are not on disk", job_id)
             if job.publisher is not None and job.publisher.judge.tally != saved.audits:
-                self.violated(machine.name, "its audit counts are not those on disk", job_id)
+                self.violated(machine.name, "its audit counts differ from those on disk", job_id)
             for number, unit in job.settlement.units.items():
                 row = saved.units.get(number)
                 if (row.state if row is not None else "open") != unit.state:

@@ -1,4 +1,4 @@
-"""Whoever tells two stories is found out, with a proof that everybody gets; nobody else is."""
+"""Check that every node gets a proof against each equivocator, and none against honest peers."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Evidence(Checker):
     def _two(self, author: PeerId) -> None:
         machine = self.cluster.world.by_peer[author]
         if machine.honest:
-            self.violated(machine.name, "an honest machine has told two stories")
+            self.violated(machine.name, "an honest machine equivocated")
         self.stories.setdefault(author, []).append(self.cluster.kernel.now)
 
     def at_end(self) -> None:
@@ -62,5 +62,5 @@ class Evidence(Checker):
             name = self.cluster.world.by_peer[author].name
             for machine in self.cluster.machines:
                 if machine.on and machine.honest and author not in machine.disk.proofs:
-                    text = f"has no proof against {name}, who told two stories"
+                    text = f"has no proof against {name}, which equivocated"
                     self.violated(machine.name, text)

@@ -1,7 +1,7 @@
-"""What each machine's own state must fulfil after every step.
+"""Check the invariants of each machine's state after every step.
 
-Touched units are looked at after the step that touched them; everything else is recounted every
-128th step of a machine and at the end, because a recount takes as long as the job is large.
+The units that a step touched are checked at once. A full recount takes time proportional to the
+job, so it runs on every 128th step of a machine and at the end.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Invariants(Checker):
             now = machine.clock.monotonic(self.cluster.kernel.now)
             deadline = node.deadline()
             if node.restored and deadline is not None and deadline <= now:
-                self.violated(machine.name, "asks to be ticked again at once")
+                self.violated(machine.name, "asks for another tick immediately")
         for effect in effects:
             if type(effect) is ef.Send:
                 if list(effect.peers) != sorted(effect.peers):
@@ -70,7 +70,7 @@ class Invariants(Checker):
         for (_, peer), record in node.standing.current.items():
             if record.agreed < 0 or record.contradicted < 0 or record.milli < 0:
                 name = self.cluster.world.by_peer[peer].name
-                self.violated(machine.name, f"its record of {name} is below nothing")
+                self.violated(machine.name, f"its record of {name} is negative")
 
     def _job(self, machine: Machine, job: Job) -> None:
         settlement = job.settlement
@@ -89,13 +89,13 @@ class Invariants(Checker):
             text = f"counts {settlement.votes} votes, there are {votes}"
             self.violated(machine.name, text, job.id)
         if job.publisher is not None and len(job.publisher.fetching) > FETCHES_MAX:
-            self.violated(machine.name, "fetches too much at once", job.id)
+            self.violated(machine.name, "has too many fetches in flight", job.id)
         if job.manifest.shards > 1 and machine.node is not None and machine.node.restored:
             self._shards(machine, job)
         if job.volunteer is not None:
             both = sorted(set(job.volunteer.held) & set(job.volunteer.answers.known))
             if both:
-                self.violated(machine.name, "holds a claim on what it answered", job.id, both[0])
+                self.violated(machine.name, "claims a unit that it answered", job.id, both[0])
 
     def _shards(self, machine: Machine, job: Job) -> None:
         """Decided units are counted by shard, and of shards that it never served it has nothing."""
@@ -116,9 +116,9 @@ class Invariants(Checker):
     def _unit(self, machine: Machine, job: Job, number: int, unit: Unit) -> None:
         wrong = ""
         if not 0 <= number < job.manifest.units:
-            wrong = "is none of the job's"
+            wrong = "is not a unit of the job"
         elif unit.state not in STATES:
-            wrong = f"is in no state: {unit.state}"
+            wrong = f"has an invalid state: {unit.state}"
         elif (unit.certificate is not None) != (unit.state in ("certified", "settled")):
             wrong = f"is {unit.state} {'with' if unit.certificate else 'without'} a certificate"
         elif unit.state == "failed" and not unit.reason:

@@ -1,6 +1,6 @@
-"""Liveness: once the faults stop, every unit is settled or failed with a reason, in time.
+"""Check liveness: after the faults stop, every unit settles or fails with a reason in time.
 
-Of a job whose publisher is no honest one only this is asked: that its volunteers get rid of it.
+If the publisher is dishonest, the only requirement is that the volunteers drop its job.
 """
 
 from __future__ import annotations
@@ -47,10 +47,10 @@ class Liveness(Checker):
                     self.violated(other.name, "has not heard of the job's end", job)
             worst = [unit for unit, row in sorted(rows.items()) if row.state == "failed"]
             if failed > expect.failed_max and worst:
-                text = f"{failed} units failed, {expect.failed_max} may"
+                text = f"{failed} units failed; the limit is {expect.failed_max}"
                 self.violated(machine.name, text, job, worst[0])
 
     def _rid_of(self, job: JobId) -> None:
         for machine in self.cluster.machines:
             if machine.honest and machine.node is not None and job in machine.node.jobs:
-                self.violated(machine.name, "still has the job of a crook open", job)
+                self.violated(machine.name, "still has a dishonest publisher's job open", job)

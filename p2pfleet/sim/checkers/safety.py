@@ -1,4 +1,4 @@
-"""Safety: what is settled is right, stays, and has a certificate that anybody can check."""
+"""Check safety: a settled result is correct, never changes, and has a valid certificate."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Safety(Checker):
         earlier = self.settled.get(key)
         if earlier is not None:
             if earlier != row:
-                text = f"was settled and then {row.state} with something else"
+                text = f"was settled and then {row.state} with a different result"
                 self.violated(machine.name, text, job, row.unit)
             return
         if row.state == "failed" and not row.detail:
@@ -89,12 +89,12 @@ class Safety(Checker):
                 for (unit, peer), kind in stored.moves.items():
                     other = self.cluster.world.by_peer[peer]
                     if other.honest and kind in CAUGHT:
-                        text = f"holds an honest node, {other.name}, for wrong: {kind}"
+                        text = f"penalised an honest node, {other.name}: {kind}"
                         self.violated(machine.name, text, job, unit)
             for peer in sorted(machine.node.standing.proved):
                 other = self.cluster.world.by_peer[peer]
                 if other.honest:
-                    self.violated(machine.name, f"has a proof against an honest one, {other.name}")
+                    self.violated(machine.name, f"has a proof against an honest node, {other.name}")
 
     def at_end(self) -> None:
         self._records()
@@ -123,5 +123,5 @@ class Safety(Checker):
                 output = output_of(certificate.digest)
                 fault = check_certificate(manifest, job, certificate, frames, snapshots, output)
                 if fault is not None:
-                    text = f"its certificate does not hold: {fault}"
+                    text = f"its certificate is invalid: {fault}"
                     self.violated(machine.name, text, job, number)

@@ -1,7 +1,7 @@
-"""The fleet on paper (``testnet/fleet.md``): millions of parked cars, one week, by statistics.
+"""A statistical model of millions of parked cars over one week (``testnet/fleet.md``).
 
-Not the event simulator: no messages, no protocol. ``assumptions`` reads what is assumed,
-``cars`` draws cars and their week, ``week`` moves them through it in steps of 15 minutes under the
-owners' energy policy, ``whole`` adds up a fleet and its uncertainty, ``work`` says how long units
-and jobs take, ``claim`` holds it against 100 GW, and ``report`` tells it to people.
+It does not use the event simulator or the protocol. ``assumptions`` loads the inputs, ``cars``
+samples cars and trips, and ``week`` applies the energy policy in 15-minute steps. ``whole`` sums
+the fleet, ``uncertainty`` varies the assumptions, ``work`` estimates unit and job times, ``claim``
+compares the result with 100 GW, and ``report`` formats it.
 """

@@ -1,7 +1,7 @@
-"""What a fleet on paper assumes: read from TOML, strictly, every mistake at once.
+"""Load the fleet model's assumptions from TOML, and report all errors at once.
 
-An assumption is a :class:`Figure`: the value that is used, the range in which the truth is believed
-to lie, and where it comes from. There is no figure without a source, if only "assumption".
+An assumption is a :class:`Figure`: a value, a plausible range and a source. The source is required,
+even if it is only "assumption".
 """
 
 from __future__ import annotations
@@ -212,7 +212,7 @@ is all that a byte holds."""
 
 
 def is_fleet(path: Path) -> bool:
-    """Whether a scenario file is a fleet on paper: it says ``kind = "fleet"``."""
+    """Whether a scenario file is a fleet model: it says ``kind = "fleet"``."""
     try:
         return read_table(path).get("kind") == KIND
     except ScenarioError:
@@ -228,14 +228,14 @@ def parse_fleet(table: Mapping[str, Any], name: str, what: str = "the scenario")
     """Assumptions from a decoded TOML table. Raises :class:`ScenarioError`."""
     mistakes: list[str] = []
     known = {"kind", "about", "currency", "zones", "regions", "policy", *SECTIONS}
-    mistakes += [f"{key}: there is no such key" for key in sorted(set(table) - known)]
+    mistakes += [f"{key}: unknown key" for key in sorted(set(table) - known)]
     if table.get("kind") != KIND:
-        mistakes.append(f'kind: has to be "{KIND}"')
+        mistakes.append(f'kind: must be "{KIND}"')
     texts = {}
     for key in ("about", "currency"):
         texts[key] = table.get(key, "")
         if not isinstance(texts[key], str) or not 1 <= len(texts[key]) <= 400:
-            mistakes.append(f"{key}: a text of 1 to 400 characters is wanted")
+            mistakes.append(f"{key}: must be a string of 1 to 400 characters")
     sections = {key: _struct(kind, table.get(key), key, mistakes) for key, kind in SECTIONS.items()}
     regions = _regions(table.get("regions"), mistakes)
     zones = _zones(table.get("zones"), mistakes)
@@ -251,9 +251,9 @@ def parse_fleet(table: Mapping[str, Any], name: str, what: str = "the scenario")
         if isinstance(table.get("regions"), dict) and zone.region not in table["regions"]:
             mistakes.append(f"zones[{number}].region: no region is called {zone.region!r}")
         if zone.utc_offset_h * 4 != round(zone.utc_offset_h * 4):
-            mistakes.append(f"zones[{number}].utc_offset_h: is a whole number of quarters")
+            mistakes.append(f"zones[{number}].utc_offset_h: must be a multiple of 0.25")
     if zones and not math.isclose(sum(zone.share for zone in zones), 1, abs_tol=1e-6):
-        mistakes.append("zones: their shares have to add up to 1")
+        mistakes.append("zones: the shares must add up to 1")
     mistakes += _contradictions(sections)
     if mistakes:
         raise ScenarioError(what, mistakes)
@@ -268,17 +268,19 @@ def _contradictions(sections: Mapping[str, Any]) -> list[str]:
     if owners is not None:
         kinds = (owners.cheap_hours_share, owners.solar_share, owners.solar_or_cheap_share)
         if sum(kind.range[2] for kind in kinds) > 1:
-            mistakes.append("owners: the shares of power sources are more than 1 at their highest")
+            mistakes.append(
+                "owners: the high values of the power source shares add up to more than 1"
+            )
     if driving is not None:
         for name, hours in (("weekday_starts", (5, 10)), ("weekend_starts", (8, 20))):
             if not sum(getattr(driving, name).hours[slice(*hours)]):
-                mistakes.append(f"driving.{name}: nobody ever leaves in the morning")
+                mistakes.append(f"driving.{name}: no car ever leaves in the morning")
     return mistakes
 
 
 def _regions(tables: Any, mistakes: list[str]) -> dict[str, Region]:
     if not isinstance(tables, dict) or not 1 <= len(tables) <= ZONES_MAX:
-        mistakes.append(f"regions: write each under [regions.NAME], 1 to {ZONES_MAX} of them")
+        mistakes.append(f"regions: expected 1 to {ZONES_MAX} [regions.NAME] tables")
         return {}
     made = {k: _struct(Region, v, f"regions.{k}", mistakes) for k, v in tables.items()}
     return {key: region for key, region in made.items() if region is not None}
@@ -286,7 +288,7 @@ def _regions(tables: Any, mistakes: list[str]) -> dict[str, Region]:
 
 def _zones(tables: Any, mistakes: list[str]) -> tuple[Zone, ...]:
     if not isinstance(tables, list) or not 1 <= len(tables) <= ZONES_MAX:
-        mistakes.append(f"zones: write each of them under [[zones]], 1 to {ZONES_MAX} of them")
+        mistakes.append(f"zones: expected 1 to {ZONES_MAX} [[zones]] tables")
         return ()
     made = [_struct(Zone, each, f"zones[{n}]", mistakes) for n, each in enumerate(tables)]
     return tuple(zone for zone in made if zone is not None)
@@ -295,14 +297,14 @@ def _zones(tables: Any, mistakes: list[str]) -> tuple[Zone, ...]:
 def _struct(kind: type[msgspec.Struct], table: Any, where: str, mistakes: list[str]) -> Any:
     """A struct from a table, each key judged on its own so that one mistake hides no other."""
     if not isinstance(table, dict):
-        mistakes.append(f"{where}: {'is missing' if table is None else 'a table is wanted here'}")
+        mistakes.append(f"{where}: {'is missing' if table is None else 'must be a table'}")
         return None
     before = len(mistakes)
     fields = {field.name: field for field in msgspec.structs.fields(kind)}
     values = {}
     for key, value in table.items():
         if key not in fields:
-            mistakes.append(f"{where}.{key}: there is no such key")
+            mistakes.append(f"{where}.{key}: unknown key")
             continue
         try:
             values[key] = msgspec.convert(value, fields[key].type, strict=True)
@@ -321,9 +323,9 @@ def _judged(figure: Figure, key: str, where: str) -> list[str]:
     least, most = _BOUNDS.get(key, (0.0, 1.0))
     low, value, high = figure.range
     if not all(least <= each <= most for each in (low, value, high)):  # NaN is in no bounds
-        return [f"{where}: has to be {least:g} to {most:g}"]
+        return [f"{where}: must be {least:g} to {most:g}"]
     if not low <= value <= high:
-        return [f"{where}: {value:g} does not lie between its low {low:g} and its high {high:g}"]
+        return [f"{where}: {value:g} is not between its low {low:g} and its high {high:g}"]
     return []
 
 

@@ -1,4 +1,4 @@
-"""One day of a region, the same all week: when power is cheap, the sun shines, and it is warm."""
+"""A region's daily profile of cheap hours, sunshine and temperature, repeated all week."""
 
 from __future__ import annotations
 

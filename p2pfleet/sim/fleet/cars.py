@@ -1,8 +1,8 @@
-"""Cars of one region, drawn at random: what they are, and where they drive in nine days.
+"""Sample the cars of one region, with their properties and nine days of trips.
 
-Energy is whole watt-hours and time is steps of 15 minutes, so that sums are exact and do not depend
-on the order in which cars are added up. Days run from a Saturday to the Sunday of the next week;
-the first two only let charge and habits settle, and are not counted. Every car is home at midnight.
+Energy is in whole watt-hours and time in 15-minute steps, so sums are exact in any order. The days
+run from a Saturday to the Sunday of the next week; the first two are a warm-up and are not counted.
+Every car is at home at midnight.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The claim of 100 GW from parked cars, held against what a fleet gives, in plain numbers.
+"""Compare the modelled fleet with the public claim of 100 GW from parked cars.
 
-In public the claim was: 100 million vehicles with a kilowatt each. Nothing here says that this
-cannot be built one day; it says what it would take, and what 7.2 million of today's cars are.
+The claim assumes 100 million vehicles at one kilowatt each. This module computes what that would
+require, and what 7.2 million of today's cars provide. It does not rule out future fleets.
 """
 
 from __future__ import annotations
@@ -79,13 +79,13 @@ def held(assumptions: Assumptions, week: FleetWeek) -> Held:
         ),
         Rung(
             "all plugged",
-            "every owner joins, and every plugged car computes all the time: no caps, no floor, "
-            "cars kept awake",
+            "every owner joins, and every plugged-in car computes all the time: no caps, "
+            "no minimum charge, cars kept awake",
             plugged * box_w / 1e9,
         ),
         Rung(
             "all parked",
-            "every parked car computes all the time, from its battery where there is no cable",
+            "every parked car computes all the time, from its battery if unplugged",
             parked * box_w / 1e9,
         ),
         Rung(

@@ -1,4 +1,4 @@
-"""What a fleet on paper says: a document for programs, and lines for people."""
+"""Format the fleet model's results as JSON and as text."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ CURRENCY = "{currency}"
 
 HEADLINES: dict[str, tuple[str, str, float]] = {
     "joined": ("owners who join", "vehicles", 1),
-    "computing_mean": ("compute at a time, mean", "vehicles", 1),
+    "computing_mean": ("cars computing, mean", "vehicles", 1),
     "computing_most": ("  in the best hour of the day", "vehicles", 1),
-    "computing_least": ("  in the worst", "vehicles", 1),
-    "hours_a_day": ("computes, a car that joined", "h a day", 1),
+    "computing_least": ("  in the worst hour", "vehicles", 1),
+    "hours_a_day": ("computing time per joined car", "h a day", 1),
     "power_mean_gw": ("power of the computers, mean", "GW", 1),
     "power_most_gw": ("  in the best hour", "GW", 1),
     "energy_gwh_a_week": ("  energy", "GWh a week", 1),
     "all_join_power_gw": ("power if every owner joined", "GW", 1),
-    "watts_a_computing_car": ("  of one car that computes", "W", 1),
-    "node_kwh_a_day": ("a car that joined: at the computer", "kWh a day", 1),
-    "wire_kwh_a_day": ("  from the wire", "kWh a day", 1),
-    "pack_kwh_a_day": ("  of it through the battery", "kWh a day", 1),
+    "watts_a_computing_car": ("  per computing car", "W", 1),
+    "node_kwh_a_day": ("energy per joined car: computer", "kWh a day", 1),
+    "wire_kwh_a_day": ("  from the mains", "kWh a day", 1),
+    "pack_kwh_a_day": ("  of which through the battery", "kWh a day", 1),
     "cycles_a_year": ("  battery, full cycles", "a year", 1),
     "wear_a_year": ("  battery wear", "{currency} a year", 1),
     "electricity_a_year": ("  electricity", "{currency} a year", 1),
-    "unit_wire_wh": ("a unit: energy from the wire", "Wh", 1),
+    "unit_wire_wh": ("per unit: energy from the mains", "Wh", 1),
     "unit_money": ("  electricity and wear", "{currency}", 1),
     "unit_carbon_g": ("  CO2", "g", 1),
-    "unit_median_h": ("  time if nobody waits, median", "min", 60),
-    "cut_off_share": ("  an execution is cut off", "%", 100),
-    "job_median_h": ("a job with the fleet for itself, median", "h", 1),
+    "unit_median_h": ("  time without queueing, median", "min", 60),
+    "cut_off_share": ("  executions interrupted", "%", 100),
+    "job_median_h": ("a job using the whole fleet, median", "h", 1),
 }
 """By name: what to call it, its unit, and by what to multiply."""
 
@@ -163,16 +163,16 @@ def lines(found: Report, table: Any) -> list[str]:
     return [
         f"{_count(sums.vehicles)} vehicles, one week, seed {found.seed}.",
         found.assumptions.about,
-        "AN ESTIMATE: a statistical model of assumptions, none of it measured on cars. Low and",
+        "AN ESTIMATE: a statistical model based on assumptions, not measured on cars. Low and",
         f"high are the 5th and 95th percentile over {found.unsure.draws} draws of the assumptions.",
         f"Cars are parked {_percent(parked)} of the time, and plugged in {_percent(plugged)}.",
         "",
         *table(("", "low", "central", "high", "unit"), _headline_rows(found)),
         "",
-        "The power grows with how many join. What moves that of one who joined (rank correlation):",
+        "Power scales with participation. Main drivers of the power per car (rank correlation):",
         f"  {', '.join(movers) or 'nothing that stands out'}",
         "",
-        "Vehicles that compute, by hour of the week (UTC); the mean day, and its power and energy:",
+        "Vehicles computing, by hour of the week (UTC), and the mean day's power and energy:",
         *table(("hour", *WEEKDAYS, "mean", "GW", "GWh"), _hour_rows(hours)),
         "",
         *_work_lines(found),
@@ -209,20 +209,21 @@ def _hour_rows(hours: Hours) -> list[tuple[str, ...]]:
 def _work_lines(found: Report) -> list[str]:
     took, work = found.took, found.assumptions.work
     if took.job_median_h is None or took.job_worst_h is None:
-        job = "would not end in ten years."
+        job = "would not finish in ten years."
     else:
         job = (
-            f"takes {_number(took.job_median_h)} h (median over when it begins; "
+            f"takes {_number(took.job_median_h)} h (median over start times; "
             f"{_number(took.job_worst_h)} h at worst)."
         )
     return [
         f"A unit: {work.unit_minutes.value:g} min on each of {work.quorum} cars that agree, and "
         f"{_percent(work.checks_share.value)} checks: {took.executions_a_unit:.2f} executions.",
-        f"An execution is cut off by a drive-off with {_percent(took.leaves_share)}, by that or a "
-        f"pause with {_percent(took.cut_off_share)}, and begun anew on another car.",
-        f"If nobody waits it is settled after {60 * took.unit_median_h:.0f} min (median), "
+        f"{_percent(took.leaves_share)} of executions are interrupted by a departure, "
+        f"{_percent(took.cut_off_share)} by a departure or a pause; they restart on another "
+        "car.",
+        f"Without queueing it is settled after {60 * took.unit_median_h:.0f} min (median), "
         f"{60 * took.unit_95_h:.0f} min (95 %).",
-        f"A job of {_count(took.job_units)} units with the fleet for itself {job}",
+        f"A job of {_count(took.job_units)} units using the whole fleet {job}",
         f"The fleet settles {_count(took.units_a_week)} such units a week.",
     ]
 
@@ -236,15 +237,15 @@ def _owner_lines(found: Report) -> list[str]:
     solar = sums.sunny_wh / sums.node_wh if sums.node_wh else 0.0
     wear, bill = found.central["wear_a_year"] or 0.0, found.central["electricity_a_year"] or 0.0
     return [
-        f"Owners who joined: {_percent(sums.computed / sums.joined)} of their cars computed at all "
-        f"in this week, {_percent(solar)} of it with solar surplus.",
-        f"kWh a day and car: mean {nodes['mean']:.3f}, median {nodes['median']:.3f}, one in ten "
-        f"over {nodes['p90']:.3f}, most {nodes['most']:.3f}"
+        f"Owners who joined: {_percent(sums.computed / sums.joined)} of their cars computed "
+        f"in this week; {_percent(solar)} of the energy was solar surplus.",
+        f"kWh per car and day: mean {nodes['mean']:.3f}, median {nodes['median']:.3f}, 90th "
+        f"percentile {nodes['p90']:.3f}, maximum {nodes['most']:.3f}"
         + ("." if cap is None else f" (the cap is {cap:g})."),
         f"A year: electricity {bill:.2f} {currency}, battery wear {wear:.2f} {currency} "
         "(throughput x pack price / cycle life).",
-        "A parked car mostly sleeps, or has no cable, or is below its floor: the policy wakes no",
-        "car unless its owner allows it, and one that charges is awake for a few hours.",
+        "A parked car is mostly asleep, unplugged or below its minimum charge. The policy wakes",
+        "no car unless its owner allows it, and a charging car is awake for a few hours.",
     ]
 
 
@@ -264,14 +265,14 @@ def _claim_lines(found: Report, table: Any) -> list[str]:
     lacks = []
     if claim.times is not None and claim.at_once is not None and claim.owners is not None:
         lacks = [
-            f"It is {_count(claim.times)} times what this fleet gives on average. With computers "
-            f"like these it takes {_count(claim.at_once)} of them",
-            f"at work at any time, and {_count(claim.owners)} owners who join, if their cars "
-            "compute as long as these.",
+            f"That is {_count(claim.times)} times this fleet's mean power. It would take "
+            f"{_count(claim.at_once)} such computers",
+            f"running at all times, and {_count(claim.owners)} owners whose cars compute as "
+            "long as these do.",
         ]
     return [
-        f"The claim of {claim.gigawatts:g} GW. In public it was made of "
-        f"{_count(claim.claimed_vehicles)} vehicles with {claim.claimed_kw:g} kW each.",
+        f"The claim of {claim.gigawatts:g} GW assumes {_count(claim.claimed_vehicles)} "
+f"vehicles with {claim.claimed_kw:g} kW each.",
         f"{vehicles} vehicles with {claim.claimed_kw:g} kW each are "
         f"{_number(claim.fleet_at_claimed_kw_gw)} GW, if all compute at the same time.",
         *lacks,
@@ -287,11 +288,11 @@ def _claim_lines(found: Report, table: Any) -> list[str]:
             ),
             needs,
         ),
-        "Household and connection: from the wire, against what a home uses and can draw at once.",
+        "Household and connection: mains power, relative to a home's use and its maximum draw.",
         "Pack, cycles and wear: if it all came from the car's battery.",
-        "Execution is on the CPU of a computer beside the car: a car's own accelerator stays idle,",
-        "and no carmaker opens its computer to others today. Watts are not work either: a GW of",
-        "small computers behind home networks is no data centre of a GW.",
+        "Units run on the CPU of a computer beside the car: the car's own accelerator stays idle,",
+        "and no carmaker opens its computer to others today. Power does not measure work: a GW",
+        "of small computers on home networks is not equivalent to a GW data centre.",
     ]  # fmt: skip
 
 

@@ -1,10 +1,10 @@
-"""How sure a fleet's figures are: the same model under assumptions drawn from their ranges.
+"""Monte Carlo uncertainty of the fleet model.
 
-Each draw takes every figure at random between its low and its high, independently: half of the
-draws are below its value, half above, and the fewer the further away. A few hundred cars live it;
-all owners join, and the share that does is multiplied in afterwards. What is told are the 5th and
-the 95th percentile over the draws. Not drawn: tables, hours of tariffs, the day's swing of
-temperature, what the sun does to a cabin, what a house takes, and the policy.
+Each draw samples every figure independently between its low and high, with its value as the median
+and a density that falls with distance. A draw simulates a few hundred cars whose owners all join,
+and is scaled by the share who do. The result is the 5th and 95th percentile over the draws. Tables,
+tariff hours, the daily temperature swing, solar heating of the cabin, household consumption and the
+policy are not varied.
 """
 
 from __future__ import annotations

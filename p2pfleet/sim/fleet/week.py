@@ -1,8 +1,8 @@
-"""A week of many cars at once, in steps of 15 minutes by local time, under the owners' policy.
+"""Simulate a week of many cars under the energy policy, in 15-minute steps of local time.
 
-The rules are those of ``core.rules.energy`` as far as they can bind here, as arrays; what differs
-is said in ``testnet/fleet.md`` and measured by ``tests/sim/test_fleet_policy.py``. In each
-step: who leaves, who arrives and plugs in, what the policy says, then the energy of the step.
+This is a vectorised form of the relevant rules of ``core.rules.energy``. ``testnet/fleet.md`` lists
+the differences, and ``tests/sim/test_fleet_policy.py`` measures them. Each step handles departures,
+arrivals and plugging in, the policy, and then energy.
 """
 
 from __future__ import annotations

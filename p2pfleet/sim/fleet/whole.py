@@ -1,7 +1,7 @@
-"""A whole fleet: its zones, one block of cars after the other, and what they add up to by UTC.
+"""Sum a whole fleet by UTC hour, over its zones and blocks of cars.
 
-Cars are drawn in blocks, each from the seed, its zone and its number, so that neither the size of
-the chunks in which blocks are worked off nor their order changes anything.
+Each block is sampled from the seed, its zone and its number, so the result does not depend on chunk
+size or processing order.
 """
 
 from __future__ import annotations

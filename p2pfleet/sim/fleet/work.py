@@ -1,10 +1,9 @@
-"""How long a unit and a job take on a fleet whose cars come and go, and what a unit costs.
+"""Estimate the duration of units and jobs, and the cost of a unit, on a fleet with churn.
 
-Work that is cut off begins anew: a car that is driven off kills it, and one that pauses is taken
-for gone as well (it may thaw in time; that is not counted upon). Cut-offs come at a rate that only
-depends on the hour: with rate r an execution of length u ends with probability exp(-r u), and one
-that ends has taken (exp(r u) - 1) / r of somebody's time, the ones that failed included (the mean
-time to the first interval of length u without an event of a Poisson process).
+Interrupted work restarts. A departure kills it, and a pause is conservatively treated the same way.
+Interruptions are a Poisson process whose rate r depends only on the hour. An execution of length u
+completes with probability exp(-r u), and one completion takes (exp(r u) - 1) / r on average,
+including the failed attempts.
 """
 
 from __future__ import annotations

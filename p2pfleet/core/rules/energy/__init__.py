@@ -1,7 +1,6 @@
-"""When a machine may compute, and why not (``nodes/policy.md``).
+"""The energy policy: decide whether a machine may compute (``docs/volunteering/policy.md``).
 
-``week`` knows the owner's hours and local time, ``readings`` what sensors say that can be believed,
-``limits`` holds one function for each thing that can speak against computing, ``policy`` weighs
-them, and ``sentences`` says to people what came of it. What has to be remembered from one decision
-to the next is kept by ``machines.energy``.
+``week`` handles schedules and local time, and ``readings`` filters sensor values. ``limits``,
+``battery`` and ``supply`` have one function per limit, ``policy`` combines them, and ``messages``
+formats the decision. State between decisions is in ``core.state.energy``.
 """

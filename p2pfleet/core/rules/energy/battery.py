@@ -1,6 +1,6 @@
-"""What protects the battery: the plug, the floor, and the range that has to be left.
+"""Battery limits: plugged in, minimum charge and reserved range.
 
-Ends are estimated from the power with which the battery is being charged, if it is known.
+Resume times are estimated from the charging power, if it is known.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""What can speak against computing: one small function for each, and what it takes to end it.
+"""The limits that can pause or throttle computing, one function each.
 
-Each looks at the situation and returns a verdict, or ``None`` where it has nothing against it. A
-limit whose preference is off looks at no sensor. One that needs a sensor that is unknown or stale
-speaks against computing. The limits of the battery and of where the energy comes from have modules
-of their own.
+Each function takes the situation and returns a verdict with its resume condition, or ``None`` if
+the limit does not apply. A disabled limit reads no sensor. An enabled limit whose sensor is missing
+or stale pauses computing. See ``battery`` and ``supply`` for the other limits.
 """
 
 from __future__ import annotations

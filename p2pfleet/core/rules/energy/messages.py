@@ -1,4 +1,4 @@
-"""A decision in plain English: what happens, why, and until when, by the clock on the wall."""
+"""Format a decision for the user: the action, the reason and the local resume time."""
 
 from __future__ import annotations
 
@@ -10,45 +10,45 @@ from p2pfleet.core.rules.energy.week import DAY_MS, local_ms, weekday_of
 WEEKDAYS = ("Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday")
 
 SENTENCES: dict[Code, str] = {
-    "free": "nothing speaks against it",
-    "finishing": "finishing what has begun, as you asked; nothing new is begun",
-    "settling": "all is well again, but it waits for {limit} to be sure",
-    "stale": "{missing} has not been heard of for {silence}",
-    "unheard": "{missing} is not known",
+    "free": "no limit applies",
+    "finishing": "finishing the current units, as you asked; no new ones start",
+    "settling": "all limits have cleared, waiting {limit} in case one returns",
+    "stale": "no data on {missing} for {silence}",
+    "unheard": "no data on {missing}",
     "driving": "the car is being driven",
     "not_parked": "the car is not parked",
-    "asleep": "the car is asleep, and is not woken for this",
-    "user_present": "somebody is in the car",
-    "updating": "the car installs an update",
+    "asleep": "the car is asleep and will not be woken",
+    "user_present": "someone is in the car",
+    "updating": "the car is installing an update",
     "asked": "you asked for it",
-    "finished": "what had begun is finished, as you asked",
+    "finished": "the current units are finished, as you asked",
     "unplugged": "the car is not plugged in",
-    "on_battery": "the machine runs on its battery",
+    "on_battery": "the machine is on battery power",
     "battery": "battery {value} %, resumes at {back} %",
-    "range": "range {value} km, {limit} km have to be left, resumes at {back} km",
-    "cabin_hot": "the cabin has {value} °C, resumes at {back} °C",
-    "battery_hot": "the battery has {value} °C, resumes at {back} °C",
-    "cpu_hot": "the processor has {value} °C, resumes at {back} °C",
-    "outside_cold": "it is {value} °C outside, resumes at {back} °C",
-    "daily_kwh": "today's {limit} kWh are used up",
-    "session_kwh": "the {limit} kWh of this stay are used up",
-    "daily_mb": "today's {limit} MB are used up",
-    "metered_mb": "today's {limit} MB over metered networks are used up",
-    "price": "a kWh costs {value}, resumes at {back}",
-    "carbon": "a kWh makes {value} g of CO2, resumes at {back} g",
+    "range": "range {value} km, {limit} km are reserved, resumes at {back} km",
+    "cabin_hot": "cabin temperature {value} °C, resumes at {back} °C",
+    "battery_hot": "battery temperature {value} °C, resumes at {back} °C",
+    "cpu_hot": "CPU temperature {value} °C, resumes at {back} °C",
+    "outside_cold": "outside temperature {value} °C, resumes at {back} °C",
+    "daily_kwh": "daily limit of {limit} kWh reached",
+    "session_kwh": "limit of {limit} kWh per parking session reached",
+    "daily_mb": "daily limit of {limit} MB reached",
+    "metered_mb": "daily limit of {limit} MB on metered networks reached",
+    "price": "price {value} per kWh, resumes at {back}",
+    "carbon": "carbon intensity {value} g CO2/kWh, resumes at {back} g",
     "solar": "solar surplus {value} W, resumes at {back} W",
-    "window": "outside the hours that you allow",
-    "user_active": "somebody uses the machine, resumes when it has been left alone for {back}",
-    "others_cpu": "other programs take {value} % of the processor, resumes at {back} %",
+    "window": "outside the allowed hours",
+    "user_active": "the machine is in use, resumes after {back} of inactivity",
+    "others_cpu": "other programs use {value} % of the CPU, resumes at {back} %",
     "climate": "the car's climate control is on",
-    "sentry": "the car's sentry is on",
-    "wifi": "the network is a mobile one",
-    "cpu_share": "that is the share that you allow",
-    "window_share": "that is the share that you allow at this hour",
-    "max_power": "that is what {limit} W allow",
-    "cabin_warm": "the cabin has {value} °C",
-    "battery_warm": "the battery has {value} °C",
-    "cpu_warm": "the processor has {value} °C",
+    "sentry": "the car's sentry mode is on",
+    "wifi": "the machine is on a mobile network",
+    "cpu_share": "your CPU limit",
+    "window_share": "your CPU limit for this hour",
+    "max_power": "your power limit of {limit} W",
+    "cabin_warm": "cabin temperature {value} °C",
+    "battery_warm": "battery temperature {value} °C",
+    "cpu_warm": "CPU temperature {value} °C",
 }
 """By code. Braces stand for the reason's numbers; limit of ``settling`` and back of ``user_active``
 are seconds."""
@@ -56,34 +56,34 @@ are seconds."""
 DURATIONS: frozenset[tuple[Code, str]] = frozenset({("settling", "limit"), ("user_active", "back")})
 
 WAYS: dict[str, str] = {
-    "person": "you say so",
-    "session": "the car has been driven or is plugged in anew",
+    "person": "you run 'p2pfleet resume'",
+    "session": "the car has been driven or plugged in again",
 }
 """What ends a pause that has no other end."""
 
 MISSING: dict[str, str] = {
     "range_km": "the car's range",
-    "state_of_charge_pct": "the battery's charge",
-    "battery_celsius": "the battery's temperature",
-    "cabin_celsius": "the cabin's temperature",
-    "outside_celsius": "the temperature outside",
-    "grid_power_w": "what the house draws from the grid",
-    "home_battery_power_w": "what the house's battery gives",
-    "price_per_kwh": "the price of electricity",
+    "state_of_charge_pct": "the battery charge",
+    "battery_celsius": "the battery temperature",
+    "cabin_celsius": "the cabin temperature",
+    "outside_celsius": "the outside temperature",
+    "grid_power_w": "the home's grid power",
+    "home_battery_power_w": "the home battery's power",
+    "price_per_kwh": "the electricity price",
     "carbon_g_per_kwh": "the carbon intensity of electricity",
-    "cpu_celsius": "the processor's temperature",
-    "own_energy_kwh": "what this node has used",
-    "own_traffic_mb": "what this node has moved",
-    "is_on_battery": "whether the machine runs on its battery",
-    "is_on_wifi": "the kind of network",
+    "cpu_celsius": "the CPU temperature",
+    "own_energy_kwh": "this node's energy use",
+    "own_traffic_mb": "this node's network traffic",
+    "is_on_battery": "whether the machine is on battery power",
+    "is_on_wifi": "the network type",
     "is_metered": "whether the network is metered",
-    "idle_s": "whether somebody uses the machine",
-    "others_cpu_pct": "what other programs take of the processor",
+    "idle_s": "whether the machine is in use",
+    "others_cpu_pct": "the CPU use of other programs",
     "is_awake": "whether the car is awake",
-    "is_user_present": "whether somebody is in the car",
+    "is_user_present": "whether someone is in the car",
     "is_climate_on": "whether the car's climate control is on",
-    "is_updating": "whether the car installs an update",
-    "is_sentry_on": "whether the car's sentry is on",
+    "is_updating": "whether the car is installing an update",
+    "is_sentry_on": "whether the car's sentry mode is on",
     "is_cable_connected": "whether the car is plugged in",
 }
 """What to call a sensor that is missing by itself; a car of which several would do is missing as a
@@ -100,7 +100,7 @@ def sentence(decision: Decision, clock: Clock) -> str:
     elif decision.action == "run":
         told = f"running: {text}"
     else:
-        told = f"running with {decision.share_pct} % of the processor: {text}"
+        told = f"running with {decision.share_pct} % of the CPU: {text}"
     if decision.resume_ms is not None:
         told += f", {_when(decision, clock)}"
     elif decision.way is not None and decision.way.kind in WAYS:
@@ -151,7 +151,7 @@ def _because(reason: Reason) -> str:
 
 def _missing(reason: Reason) -> str:
     if not reason.sensors:
-        return "how far the next trip goes"
+        return "the length of the next trip"
     name = reason.sensors[0]
     if len(reason.sensors) > 1:
         return "whether the car is parked" if reason.code == "unheard" else "the car"

@@ -1,4 +1,4 @@
-"""What an owner's preferences ask for that nobody will ever tell: the machine would stay paused."""
+"""Find preferences that need a sensor which no source provides, and so would pause forever."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""How the limits are weighed: the strongest reason is told, all of them have to end.
+"""Combine the limits: report the strongest reason, and resume only when all have cleared.
 
-What is known of a limit's level is told before what is missing there: "the car sleeps" says more
-than "the car has not been heard of".
+At equal strength, a known reason takes precedence over a missing reading: "the car is asleep" is
+more useful than "no data about the car".
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What can be believed of the sensors now: what was said lately, and can be."""
+"""Filter sensor readings down to those that are recent and plausible."""
 
 from __future__ import annotations
 

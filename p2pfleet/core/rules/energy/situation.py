@@ -1,4 +1,4 @@
-"""What a decision looks at, and what one limit says about it."""
+"""The inputs of a policy decision, and the verdict of a single limit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where the energy comes from: what is too dear or too dirty, and when the sun gives enough."""
+"""Supply limits: electricity price, carbon intensity and solar surplus."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""The owner's week, by local time: which hours are open, when that changes, when a day ends.
+"""Weekly schedules in local time: allowed hours, their next change, and the end of a day.
 
-Local time is what the clock on the wall shows. When it is set forward, hours that it skips do not
-exist, and what begins in them begins at the change; when it is set back, an hour comes twice, and
-so does what lies in it.
+When the clock moves forward, the skipped hours do not exist, and a window that starts in them
+starts at the change. When it moves back, the repeated hour and any window in it occur twice.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Who used the energy: from what was metered, and which units ran meanwhile, to lines of a ledger.
+"""Attribute metered energy to units and to the node, as rows of the energy ledger.
 
-Energy is metered every few seconds, and units end at any time. What was metered is split by
-processor time. That of a unit is known only when it ends; until then it gets the time for which it
-ran, as far as the node used so much, and what it got is taken off at its end. What remains is the
-node's own. The lines add up to what was metered, to the microjoule.
+The meter is read every few seconds, and the energy is split by CPU time. A unit's CPU time is known
+only when it ends. Until then it is charged its running time, capped by what the node used, and that
+advance is deducted at the end. The remainder is the node's overhead. The rows sum to the metered
+energy exactly.
 """
 
 from __future__ import annotations

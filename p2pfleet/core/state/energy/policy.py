@@ -1,11 +1,10 @@
-"""When this machine computes: what has to be remembered from one decision to the next.
+"""The state of the energy policy between decisions.
 
-The limits themselves have no memory (:mod:`p2pfleet.core.rules.energy`). Kept here is what they
-need of the past (limits that were overstepped, how long the sun has shone, what was used today),
-and what keeps decisions from flapping. Two things do, both lasting the owner's dwell: a reason that
-comes and goes by itself (price, sun, other programs) has to last before work that runs is paused,
-and when a reason has gone it has to stay away before work goes on. So owners who allow more never
-get less. Everything that somebody might be afraid of acts at once.
+The limits (:mod:`p2pfleet.core.rules.energy`) are stateless. This module keeps the history they
+need (exceeded limits, duration of solar surplus, today's usage) and debounces decisions. A
+fluctuating reason (price, sun, other programs) must persist for the owner's dwell time before
+running work pauses, and a cleared reason must stay away as long before work resumes. More
+permissive preferences therefore never yield less work. Safety limits act at once.
 """
 
 from __future__ import annotations

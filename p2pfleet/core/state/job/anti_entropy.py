@@ -1,6 +1,6 @@
-"""What a node tells others of the frames of one job that are here, and whom it asks for the rest.
+"""Anti-entropy for the frames of one job: when to send a summary, and to whom.
 
-Frames are sent by who wrote them; this repairs what was lost, and brings up to date whoever is new.
+Authors send their own frames. Summaries repair losses and bring new peers up to date.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ VISITED_SUMMARY_MS = 5_000
 ASK_ANOTHER_MS = 2_000  # by then whoever was asked first has answered
 ASK_BACK_MS = 600  # the other side answers every half second
 COMPLETE_EVERY = 4  # questions; in the others those who are here are left out
-PATIENCE_MAX = 16
+BACKOFF_MAX = 16
 REPEATED_FREE = 16  # beside half of what is new: votes are handed on in a ring
 SHARDS_A_TURN = 8
 HELD_TOLD = 64
@@ -126,7 +126,7 @@ class FrameSync(msgspec.Struct):
                     effects.extend(self._ask_for_all(job, shard, whom, now))
             return effects
         open_ones = [shard for shard in job.shards.served if job.settlement.undecided(shard)]
-        self._have_patience()
+        self._adjust_backoff()
         pause = (SUMMARY_MS if open_ones else DONE_SUMMARY_MS) * self.patience
         self.due_at = self.turn_at = Millis(now + pause)
         publisher = job.manifest.publisher
@@ -227,11 +227,11 @@ class FrameSync(msgspec.Struct):
         self.more.clear()
         return effects
 
-    def _have_patience(self) -> None:
+    def _adjust_backoff(self) -> None:
         """Ask more rarely while most of what comes is here already: where messages take long, what
         seems to be lacking is on its way, and whoever asks for it again makes them take longer."""
         if self.repeated > REPEATED_FREE + self.fresh // 2:
-            self.patience = min(2 * self.patience, PATIENCE_MAX)
+            self.patience = min(2 * self.patience, BACKOFF_MAX)
         elif self.patience > 1:
             self.patience -= 1
         self.fresh = self.repeated = 0

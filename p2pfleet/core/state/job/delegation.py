@@ -1,7 +1,8 @@
-"""Who gives out the keys of a private job while its publisher is away: its delegate, if it has one.
+"""Key delegation: a delegate issues a private job's keys while the publisher is away.
 
-The publisher hands it the job's secret as soon as it is here, and asks it for all to whom it gave
-keys. The delegate gives none while the publisher is here, so that its list stands still then.
+The publisher sends the job's secret as soon as the delegate is connected, and asks it for the list
+of peers that received keys. The delegate issues no keys while the publisher is connected, so the
+list is stable then.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Which frames of a shard are here, so that two peers can tell each other what is missing."""
+"""An index of the stored frames of one shard, from which peers find what the other lacks."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What the entries of a frame do to the units of a job: claims, commitments, reveals, failures.
+"""Apply the entries of a frame to a job's units: claims, commitments, reveals and failures.
 
-An answer has no effect unless its author claimed the unit (``grants``); one that arrives before its
-claim is parked. Whoever has the same frames has the same votes, in whatever order they came.
+An answer counts only if its author claimed the unit (``grants``); one that arrives before its claim
+is held back. Nodes with the same frames count the same votes, in any order of arrival.
 """
 
 from __future__ import annotations

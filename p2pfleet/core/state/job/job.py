@@ -1,7 +1,6 @@
-"""One job at one node: what publisher and volunteers have in common.
+"""The state of one job on one node: incoming and outgoing frames, and participants.
 
-Frames in and out, and who else takes part. The publisher's and the volunteer's own concerns, and
-the repair of what was lost, are machines of their own, held here.
+``Job`` also holds the state machines for the publisher, the volunteer and anti-entropy.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""What a private job needs besides: keys, which its publisher gives to who runs a unit.
+"""Key distribution for private jobs.
 
-A volunteer asks for the keys of the units that it has claimed, and runs none without. The publisher
-gives them only to those whose claims it counts now, and remembers to whom; while it is away, its
-delegate does the same, if it has one. Keys themselves never come here: the runtime makes and opens
-the boxes in which they travel.
+A volunteer requests the keys of the units it has claimed, and cannot run them without. The
+publisher (or its delegate, while it is away) gives keys only for claims that currently count, and
+records the recipients. The core never sees keys: the runtime encrypts and decrypts them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Which shards of one job this node serves, who else does, and what is heard of the others.
+"""Shard membership in one job: the shards this node serves, and what it knows of the others.
 
-A volunteer is at home in the first shard of its preference that is not done and has room for it,
-and helps one that starves beside it. Others' words on shards are hearsay: they decide where it
-looks, and what it finds there decides the rest, so that a liar costs it a detour at most.
+A volunteer's home is its most preferred shard that is unfinished and has room. It also helps one
+understaffed shard. Reports from other peers only decide where it looks; it then acts on what it
+finds there, so a false report costs at most a detour.
 """
 
 from __future__ import annotations

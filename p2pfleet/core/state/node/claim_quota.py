@@ -1,7 +1,7 @@
-"""How much of this node each job can count on, so that it claims no more than it will get done.
+"""Per-job claim quotas, so that a node claims no more units than it will finish.
 
-A claim keeps a unit from others. Whoever publishes a hundred jobs would otherwise have a hundred
-times as many units claimed here as its share of the cores gets done.
+A claim keeps other volunteers off a unit. Without quotas, a publisher with a hundred jobs would get
+a hundred times more claims than its CPU share can serve.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What this node is willing to run: its sandbox, its owner's limits, its network's requirement."""
+"""Decide which jobs to run, from the sandbox, the owner's limits and the network's requirement."""
 
 from __future__ import annotations
 

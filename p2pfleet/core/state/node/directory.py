@@ -1,8 +1,8 @@
-"""Which jobs publishers say that they have open: this node's own record, and those it hands on.
+"""Jobs records (a publisher's signed list of open jobs): this node's own, and cached ones.
 
-The own record is signed anew when the set of open jobs changes. Those of others are kept as long as
-a job of theirs is open here, given to them when they come back (perhaps with an empty folder), and
-put into the DHT again while they are away.
+The node signs a new record when its set of open jobs changes. It keeps another publisher's record
+while one of that publisher's jobs is open, republishes it in the DHT during the publisher's
+absence, and hands it back on reconnection, in case the publisher lost its data folder.
 """
 
 from __future__ import annotations

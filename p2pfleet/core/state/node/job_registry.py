@@ -1,4 +1,4 @@
-"""The jobs that a node knows: open ones, the last that ended, tombstones of all until expiry."""
+"""The known jobs: open ones, recently ended ones, and tombstones kept until expiry."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The whole core of one node: routes events to the machines and gathers their effects.
+"""The entry point of the core: dispatch an event to its handler and collect the effects.
 
-``handle(event, now)`` is the only way in. ``now`` is monotonic milliseconds; the wall clock is
-known from the first event on. Effects come back in the order in which they must happen.
+``Node.handle(event, now)`` is the only input. ``now`` is monotonic milliseconds; the wall clock is
+known from the first event on. The effects must be performed in the order returned.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Whose jobs are opened now: opening asks for blobs, and anybody may publish jobs without any.
+"""Rate-limit the opening of jobs, since anyone can publish jobs whose blobs do not exist.
 
-Of one publisher few jobs are opened at once. When one of them could not be had, the next of that
-publisher waits, the longer the more of them failed one after the other; one that opens, or the
-publisher's own greeting, ends the waiting.
+Only a few jobs per publisher are opened at once. After a failure, that publisher's next job waits,
+with a back-off that grows with consecutive failures. A successful opening or a greeting from the
+publisher resets it.
 """
 
 from __future__ import annotations

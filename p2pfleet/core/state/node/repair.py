@@ -1,8 +1,8 @@
-"""Repair by pull: what gossip or a broken connection lost, somebody else still has.
+"""Pull-based repair of messages lost by gossip or by a broken connection.
 
-Two peers tell each other now and then which jobs, and which frames of a job, they hold; each
-answers with what the other lacks. A small question may draw a large answer, so the same question
-is answered only every half second.
+Peers periodically exchange summaries of the jobs and frames they hold, and reply with what the
+other lacks. A small request can cause a large reply, so the same request is answered at most every
+half second.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""One round of a job at one node: what has changed is looked at until nothing follows any more.
+"""One round of a job on one node: process changes until nothing more follows from them.
 
-The publisher's round judges, the volunteer's commits and reveals. Both write entries into the job's
-next frame and return what is to be done.
+The publisher's round judges results; the volunteer's round commits and reveals. Both add entries to
+the job's next frame and return effects.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""How often frames leave, so that messages do not take the processor that the work needs."""
+"""Limit the rate of outgoing frames, so that messaging leaves CPU time for the units."""
 
 from __future__ import annotations
 

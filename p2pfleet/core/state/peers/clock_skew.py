@@ -1,8 +1,8 @@
-"""How far this machine's wall clock is from those of its peers.
+"""Estimate the offset between this machine's wall clock and those of its peers.
 
-A node's record is at most FRESH_MS old when a new peer hears it, and new ones are signed now and
-then: what it says of its time of issue tells the peer's clock, give or take half of that. The
-median of several peers is believed, so that a liar moves nothing unless it has half of them.
+A peer record is at most ``FRESH_MS`` old when a new peer receives it, so its issue time gives the
+sender's clock to within half of that. The estimate is the median over several peers, which an
+attacker cannot move without controlling half of them.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class ClockSkew(msgspec.Struct):
         side = "ahead of" if ahead > 0 else "behind"
         effect = ""
         if abs(ahead) > CLOCK_SKEW_MS + FRESH_MS // 2:
-            effect = "; until then others refuse its messages, or it refuses theirs"
+            effect = "; until then this node and its peers reject each other's messages"
         return (
             f"this machine's clock is {far} {side} its peers': set it"
             f" (timedatectl set-ntp true){effect}"

@@ -1,4 +1,4 @@
-"""Who is here: connected peers that said hello on our network, and what they say of themselves."""
+"""The connected peers that have greeted this node on its network, and their peer records."""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
-"""Whether a job's publisher is there, where not everybody can be connected with it.
+"""Track whether a job's publisher is online, without a direct connection to it.
 
-In a job of many shards most volunteers are not. The publisher signs its own peer record anew every
-few seconds while it has such a job; who has a newer one than its neighbours hands it on with what
-it tells of shards. It is hearsay on one question only: whether to do now what is done for a
-publisher that is away.
+In a job with several shards, most volunteers are not connected to the publisher. The publisher
+re-signs its peer record every few seconds, and volunteers forward the newest one with their shard
+summaries. This only decides whether to act as if the publisher were away.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""What this node's own jobs have shown of each peer, and what is proved against it.
+"""Each peer's reputation from this node's own jobs, and the proofs against it.
 
-Totals are over jobs that have ended; the moves of an open job are kept apart until then, because a
-later move may replace one. Only the publisher of a job judges it, so these are the records
-of this node as a publisher, by class of models. They weigh votes in its trust snapshots; beyond
-that they only decide whom it works with.
+Totals cover ended jobs. The moves of an open job are kept separately, because a later move may
+replace an earlier one. Only a job's publisher judges it, so these are this node's records as a
+publisher, per model class. They weight votes in its trust snapshots, and otherwise only decide
+which peers it works with.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Who belongs to this closed network: the owner's list, and those whom its invitations let in."""
+"""The members of a closed network: the owner's list, and peers admitted by invitation."""
 
 from __future__ import annotations
 
@@ -68,10 +68,10 @@ class Roster(msgspec.Struct):
         if self.member(peer):
             return ""
         if peer in self.entries:
-            return "the network's owner removed this node: ask the owner whether it may come back"
+            return "the network's owner removed this node: ask the owner to add it again"
         return (
-            "no member has let this node in yet: ask the network's owner to add its peer id or for "
-            "an invitation ('p2pfleet network join')"
+            "no member has admitted this node yet: ask the network's owner to add its peer "
+            "id, or for an invitation ('p2pfleet network join')"
         )
 
     def knows(self, peer: PeerId) -> bool:

@@ -1,10 +1,9 @@
-"""Credit: what this node owes the volunteers of its jobs, and the receipts that it holds itself.
+"""Credit accounts: what this node owes its volunteers, and the receipts it has earned.
 
-As a publisher it notes how long each answer took, credits a unit once, when it is settled and
-nothing about it is in doubt any more, and signs receipts: about every minute for what has changed
-while a job runs, and for good when the job ends. As a volunteer it keeps the newest receipt of each
-job. Both write everything down before they use it; receipts that did not arrive are sent again when
-their peer comes back, and a few times while it stays.
+As a publisher, the node times each answer and credits a unit once, when it is settled and
+undisputed. It signs receipts for changed totals about once a minute, and final ones when the job
+ends. As a volunteer, it keeps the newest receipt of each job. Both sides store before they act.
+Receipts are resent when their peer reconnects, and a few times while it stays connected.
 """
 
 from __future__ import annotations

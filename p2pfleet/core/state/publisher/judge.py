@@ -1,9 +1,8 @@
-"""The publisher's judgement of its own job: what it executes itself, and when a unit is final.
+"""The publisher's judge: which units to execute locally, and when a unit is final.
 
-A certified unit is provisional. Its output is fetched and the commitments behind it are opened.
-Then it is executed here if it is in doubt, and otherwise waits in a lot (``lots``) until the lot's
-sample has passed. Only an execution here counts against a volunteer or makes a unit fail
-(``protocol/audits.md``).
+A certified unit is provisional. Its output is fetched and its commitments are checked. A disputed
+unit is then executed locally; any other waits in a lot (``lots``) until the lot's sample has
+passed. Only a local execution counts against a volunteer or fails a unit (``protocol/audits.md``).
 """
 
 from __future__ import annotations

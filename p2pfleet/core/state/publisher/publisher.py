@@ -1,4 +1,4 @@
-"""The publisher's side of one job: fetch what is certified, so that its judge can settle it."""
+"""The publisher's side of one job: fetch certified outputs so that the judge can settle them."""
 
 from __future__ import annotations
 

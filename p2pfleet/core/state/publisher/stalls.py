@@ -1,7 +1,7 @@
-"""Units that volunteers will not decide any more, and that the publisher executes instead.
+"""Stalled units, which volunteers will not decide and the publisher executes instead.
 
-It does so only while no volunteer works on the job, so a peer cannot hand it a job that others are
-getting on with.
+It does so only while no volunteer works on the job, so a peer cannot make it execute a job that is
+progressing.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Challenges: keepers of one job show pieces of blobs to whoever has them as well.
+"""Storage challenges: a keeper proves that it has a blob to a peer that also has it.
 
-A keeper that fails no longer counts, at this node, for that blob. It counts for no blob after a
-second one, or at once if it has never passed a challenge. The verdict stays local. New keepers are
-probed immediately; after that a private coin draws periodic challenges.
+A keeper that fails a challenge no longer counts for that blob. It counts for no blob after a second
+failure, or after the first if it has never passed. Verdicts stay local. New keepers are challenged
+immediately, and then at intervals drawn from a private seed.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""The blobs of one job under custody: who keeps what, what is short of copies, what to do about it.
+"""Replication of one job's blobs: track their keepers and replace missing copies.
 
-Inputs (model, unit table, packs) are kept from the beginning. The output of a certified unit is
-held by those who voted for it; only while the publisher is away, and fewer than ``COPIES`` of its
-holders are left, others take it into custody as well. Who keeps a blob has said so in a frame, so
-that all of this is found again after a restart; whom to believe is each node's own business.
-Everything goes by the local monotonic clock, and is looked at once in a while, not at every frame.
+Inputs (model, unit table, packs) are replicated from the start. A certified output is held by its
+voters; other peers take custody of it only while the publisher is away and fewer than ``COPIES``
+holders remain. Keepers announce their blobs in frames, so the state survives a restart, and each
+node decides which announcements to believe. The check runs periodically on the local monotonic
+clock, not on every frame.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Own answers to units: committed to together, revealed together by one seed, held against others'.
+"""This node's answers: commit and reveal them in batches, and compare them with other answers.
 
-An answer is an output that is durably here. Where another's output leads that may be the same
-answer, the two are compared, and the other one is endorsed if it is.
+An answer is a durably stored output. If another peer's output leads the vote and may be within
+tolerance, the two are compared, and the other output is endorsed if they match.
 """
 
 from __future__ import annotations

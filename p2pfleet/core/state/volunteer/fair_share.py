@@ -1,7 +1,7 @@
-"""The accounts by which publishers take turns on this node's cores; the rule is ``rules/turns``.
+"""Per-publisher CPU accounts for the rule in ``rules/fair_share``.
 
-A unit is charged when it begins, with what units of its publisher took lately, since nobody knows
-how long it will take; what it really used is put right when it ends.
+A unit's duration is unknown when it starts, so it is charged an estimate from its publisher's
+recent units. The charge is corrected when it ends.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The volunteer's side of one job: choose units and have them run.
+"""The volunteer's side of one job: claim units and have them executed.
 
-What it holds under a claim is handed to the runtime at once (which fetches inputs while others
-compute) and comes back as one event a unit. A unit that gets decided meanwhile, or on which others
-with a better rank have claims enough, is released. What becomes of answers is in ``answers``.
+Claimed units go to the runtime at once, which fetches inputs while other units run and returns one
+event per unit. A claim is released if the unit is decided meanwhile, or has enough better-ranked
+claims. ``answers`` handles the outputs.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Which votes on a unit count now, for which answer, and whether they count together."""
+"""Determine which votes on a unit count, for which answer, and whether they are closed."""
 
 from __future__ import annotations
 

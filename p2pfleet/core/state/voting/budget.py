@@ -1,6 +1,6 @@
-"""What is left of the executions that a job may take (``protocol/jobs.md``, *Effort*).
+"""The remaining execution budget of a job (``protocol/jobs.md``, *Effort*).
 
-Every node counts for itself, by the frames that it has; claims that run are taken for executions.
+Each node counts from the frames it has. Active claims count as executions.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""What the votes on a unit amount to: certified, contested, failed, or open yet.
+"""Decide a unit from its votes: certified, contested, failed or still open.
 
-The rule itself is ``rules/certificate``; here it is applied to the votes that count by now.
+Applies ``rules/certificate`` to the votes that currently count.
 """
 
 from __future__ import annotations

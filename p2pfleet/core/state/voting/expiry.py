@@ -1,8 +1,8 @@
-"""The end of a job before every unit has an answer: its deadline passed, or its budget is used up.
+"""End a job early, when its deadline has passed or its budget is exhausted.
 
-Only the publisher ends a job so. Units without an answer fail with the reason; what is certified
-is settled as ever, and then the job is over. A publisher that was away, or whose machine slept,
-first hears what others know.
+Only the publisher does this. Unanswered units fail with the reason, certified units are settled as
+usual, and then the job closes. A publisher that was offline or suspended first catches up with its
+peers.
 """
 
 from __future__ import annotations

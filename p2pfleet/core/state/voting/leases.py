@@ -1,12 +1,12 @@
-"""Who has said that it is going to run which units of a job, and how far that is believed.
+"""Leases: the claims on a job's units that this node honours.
 
-A claim runs from its first sight by this node's own clock. A peer may hold a few claims, more the
-more it has committed to lately, half as many for each that lapsed; and it may not hold one unit
-for ever by renewing its claim. What goes beyond that is ignored: it may be another clock's fault.
+A lease starts when this node first sees the claim. A peer may hold a few leases; the allowance
+grows with its recent commitments and halves with each lease that lapses. Renewals are limited.
+Excess claims are ignored without penalty, since clock differences can cause them.
 
-The claims of a peer whose connection is gone count for a moment only, so that others can take its
-units at once. That is what this node happens to know and nobody's fault: no claim lapses by it, and
-those of a peer that is back in time count as before.
+The leases of a disconnected peer stop counting shortly afterwards, so that others can take its
+units. This is local knowledge and carries no penalty: the leases do not lapse, and count again if
+the peer reconnects in time.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
-"""The units of one job as a node sees them: their states, who is on the way, and who may come.
+"""The units of one job as one node sees them: states, answers in progress and eligible peers.
 
-Every node that takes part keeps this over the frames it has; the publisher's is the one whose
-outcomes become the ledger. States: open -> certified -> settled; certified -> contested or open
-again when it holds no more; failed when the publisher's own execution fails, and at a volunteer
-when the replicas are used up. Settled and failed are final.
+Every participant derives this from the frames it has; the publisher's copy is authoritative. A unit
+goes from open to certified to settled. A certified unit becomes contested or open again if its
+certificate stops holding. A unit fails when the publisher's own execution fails or, at a volunteer,
+when its replicas are used up. Settled and failed are final.
 
-``intake`` takes frames in, ``ballots`` says which votes count, ``deciding`` what they amount to,
-``budget`` what may still be executed.
+``intake`` applies frames, ``ballots`` selects the votes that count, ``decision`` evaluates them,
+and ``budget`` limits further executions.
 """
 
 from __future__ import annotations

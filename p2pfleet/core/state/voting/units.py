@@ -1,7 +1,8 @@
-"""One unit of a job as a node sees it: commitments, votes, endorsements, failures.
+"""The state of one unit: commitments, votes, endorsements and failures.
 
-There may be a million of each, and none is part of a cycle: they are kept from the garbage
-collector (``gc=False``, tuples for lists), which took a seventh of a node's time walking them.
+There may be a million of each, and none is part of a reference cycle. They are hidden from the
+garbage collector (``gc=False``, tuples instead of lists), which would otherwise spend a seventh of
+a node's time traversing them.
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ def code(decision: Decision) -> str:
 def test_a_parked_car_with_which_all_is_well_computes() -> None:
     decision = car().decide()
     assert (decision.action, decision.share_pct, decision.takes_units) == ("run", 100, True)
-    assert decision.sentence == "running: nothing speaks against it"
+    assert decision.sentence == "running: no limit applies"
     assert decision.way is None
 
 
@@ -224,13 +224,15 @@ def test_a_sensor_that_a_preference_needs_pauses_when_it_falls_silent(
     assert (stale.reason.preference, stale.reason.sensors) == (preference, (name,))
     assert stale.reason.value == 120
     assert stale.way == Way("heard", (name,))
-    assert "has not been heard of for 2 min" in stale.sentence
+    assert stale.sentence.startswith("paused: no data on ")
+    assert " for 2 min" in stale.sentence
 
     never = Machine(preferences, said, **prefer)
     never.silence(name)
     unheard = never.decide()
     assert (unheard.reason.code, unheard.reason.preference) == ("unheard", preference)
-    assert unheard.sentence.endswith(f"is not known; {preference} needs it")
+    assert unheard.sentence.startswith("paused: no data on ")
+    assert unheard.sentence.endswith(f"; {preference} needs it")
 
     unknown = Machine(preferences, {**said, name: None}, **prefer)
     assert unknown.decide().reason.code == "unheard"
@@ -243,11 +245,11 @@ def test_a_sensor_that_a_preference_needs_pauses_when_it_falls_silent(
 def test_a_car_of_which_nothing_is_heard_is_not_taken_for_a_parked_one(preference: str) -> None:
     machine = bare(**{preference: True})
     assert machine.decide().sentence == (
-        f"paused: whether the car is parked is not known; {preference} needs it"
+        f"paused: no data on whether the car is parked; {preference} needs it"
     )
     assert machine.settle(is_in_park=True).action == "run"
     machine.silence("is_in_park")
-    assert machine.settle(120).sentence == "paused: the car has not been heard of for 2 min"
+    assert machine.settle(120).sentence == "paused: no data on the car for 2 min"
 
 
 @pytest.mark.parametrize(
@@ -276,7 +278,7 @@ def test_whether_a_car_is_parked_is_told_by_what_it_says_of_it(
 def test_what_does_not_tell_that_a_car_stands_lets_nothing_run(said: dict[str, Any]) -> None:
     decision = bare(said=said, pause_on_drive=True).decide()
     assert decision.sentence == (
-        "paused: whether the car is parked is not known; pause_on_drive needs it"
+        "paused: no data on whether the car is parked; pause_on_drive needs it"
     )
 
 
@@ -355,7 +357,7 @@ def test_a_car_that_sleeps_is_told_before_what_it_does_not_say_asleep() -> None:
     machine = car()
     machine.silence(*PARKED)
     machine.said |= {"is_awake": False}
-    assert machine.decide().sentence == "paused: the car is asleep, and is not woken for this"
+    assert machine.decide().sentence == "paused: the car is asleep and will not be woken"
 
 
 # ---- the strongest reason --------------------------------------------------------------------
@@ -462,7 +464,7 @@ def test_the_next_trip_and_the_reserve_stay_in_the_battery() -> None:
     machine = car()
     machine.plan = Plan(machine.utc_ms + 8 * HOUR_MS, trip_km=150)
     decision = machine.decide(range_km=220.0)
-    assert decision.sentence == ("paused: range 220 km, 230 km have to be left, resumes at 240 km")
+    assert decision.sentence == ("paused: range 220 km, 230 km are reserved, resumes at 240 km")
     assert machine.settle(range_km=240.0).action == "run"
     assert machine.decide(10, range_km=231.0).action == "run"
     assert code(machine.decide(10, range_km=229.0)) == "range"
@@ -508,7 +510,7 @@ def test_a_plan_of_which_nobody_knows_how_far_it_goes_pauses(trip_km: float) -> 
     decision = machine.decide()
     assert decision.reason == Reason("unheard", "reserve_range_km")
     assert decision.way == Way("plan")
-    assert decision.sentence.startswith("paused: how far the next trip goes is not known")
+    assert decision.sentence.startswith("paused: no data on the length of the next trip")
 
 
 # ---- temperatures ----------------------------------------------------------------------------
@@ -524,7 +526,7 @@ def test_heat_takes_shares_of_the_processor_before_it_pauses_and_gives_them_back
     assert machine.decide(10, cabin_celsius=32.0).reason.code == "settling"
     warm = machine.settle()
     assert (warm.action, warm.share_pct, warm.reason.code) == ("throttle", 50, "cabin_warm")
-    assert warm.sentence == "running with 50 % of the processor: the cabin has 32 °C"
+    assert warm.sentence == "running with 50 % of the CPU: cabin temperature 32 °C"
     assert warm.way == Way("reading", ("cabin_celsius",), "at most", 29.0)
     held = machine.decide(10, cabin_celsius=20.0)
     assert (held.share_pct, held.reason.code) == (50, "settling")
@@ -556,7 +558,7 @@ def test_a_price_has_to_stay_up_for_a_dwell_before_work_is_paused() -> None:
     assert machine.decide(59).action == "run"
     paused = machine.decide(1)
     assert (paused.action, paused.reason.code) == ("pause", "price")
-    assert paused.sentence == "paused: a kWh costs 0.3, resumes at 0.2"
+    assert paused.sentence == "paused: price 0.3 per kWh, resumes at 0.2"
 
 
 def test_after_a_pause_it_has_to_be_quiet_for_a_dwell() -> None:
@@ -567,7 +569,7 @@ def test_after_a_pause_it_has_to_be_quiet_for_a_dwell() -> None:
     assert machine.decide(40, is_moving=True).reason.code == "driving"
     settling = machine.decide(1, is_moving=False)
     assert settling.sentence == (
-        "paused: all is well again, but it waits for 1 min to be sure, resumes at 01:01"
+        "paused: all limits have cleared, waiting 1 min in case one returns, resumes at 01:01"
     )
     assert settling.resume_ms == machine.utc_ms + 60_000
     assert machine.energy.deadline() == machine.now + 60_000
@@ -630,7 +632,7 @@ def test_where_windows_overlap_the_larger_share_holds() -> None:
 def test_outside_its_hours_a_machine_waits_for_them_to_the_minute() -> None:
     machine = bare(hour=12, windows=(NIGHT,))
     decision = machine.decide()
-    assert decision.sentence == "paused: outside the hours that you allow, resumes at 22:00"
+    assert decision.sentence == "paused: outside the allowed hours, resumes at 22:00"
     assert machine.energy.deadline() == machine.now + 10 * HOUR_MS
     assert machine.decide(10 * HOUR_S - 1).action == "pause"
     assert machine.decide(1).action == "run"
@@ -643,8 +645,7 @@ def test_hours_may_leave_a_share_of_the_processor() -> None:
     decision = bare(hour=12, windows=windows).decide()
     assert (decision.action, decision.share_pct) == ("throttle", 40)
     assert decision.sentence == (
-        "running with 40 % of the processor: that is the share that you allow at this hour, "
-        "until 22:00"
+        "running with 40 % of the CPU: your CPU limit for this hour, until 22:00"
     )
 
 
@@ -715,7 +716,7 @@ def test_a_day_has_its_kilowatt_hours_and_the_next_day_new_ones() -> None:
     machine.decide(own_energy_kwh=700.0)  # what the meter had counted before is not ours
     assert machine.decide(60, own_energy_kwh=700.9).action == "run"
     paused = machine.decide(60, own_energy_kwh=701.0)
-    assert paused.sentence == "paused: today's 1 kWh are used up, resumes at 00:00"
+    assert paused.sentence == "paused: daily limit of 1 kWh reached, resumes at 00:00"
     assert machine.energy.deadline() == machine.now + 120_000  # the readings grow stale before
     assert machine.decide(4 * HOUR_S - 121).action == "pause"
     assert machine.decide(1).action == "run"
@@ -737,8 +738,8 @@ def test_a_stay_has_its_kilowatt_hours_until_the_car_is_driven_or_plugged_in_ane
     machine.decide()
     paused = machine.decide(60, own_energy_kwh=0.5)
     assert paused.sentence == (
-        "paused: the 0.5 kWh of this stay are used up, resumes when the car has been driven or is "
-        "plugged in anew"
+        "paused: limit of 0.5 kWh per parking session reached, "
+        "resumes when the car has been driven or plugged in again"
     )
     assert paused.way == Way("session")
     assert code(machine.settle(25 * HOUR_S, 60)) == "session_kwh"
@@ -754,7 +755,7 @@ def test_a_machine_without_a_car_begins_a_session_every_day() -> None:
     machine = desktop(hour=23, session_kwh_cap=0.5)
     machine.decide()
     assert machine.decide(60, own_energy_kwh=0.6).sentence == (
-        "paused: the 0.5 kWh of this stay are used up, resumes at 00:01"
+        "paused: limit of 0.5 kWh per parking session reached, resumes at 00:01"
     )
     assert machine.settle(2 * HOUR_S, 60).action == "run"
 
@@ -765,10 +766,10 @@ def test_traffic_has_a_cap_a_day_and_metered_traffic_another() -> None:
     assert machine.decide(60, own_traffic_mb=50.0).action == "run"
     assert machine.decide(60, is_metered=True).action == "run"
     paused = machine.decide(60, own_traffic_mb=60.0)
-    assert paused.sentence.startswith("paused: today's 10 MB over metered networks are used up")
+    assert paused.sentence.startswith("paused: daily limit of 10 MB on metered networks reached")
     assert machine.settle(is_metered=False).action == "run"
     assert machine.decide(60, own_traffic_mb=100.0).sentence == (
-        "paused: today's 100 MB are used up, resumes at 00:00"
+        "paused: daily limit of 100 MB reached, resumes at 00:00"
     )
     assert machine.settle(2 * HOUR_S, 60).action == "run"
 
@@ -790,7 +791,7 @@ def test_a_clock_that_is_set_back_over_midnight_gives_no_second_day() -> None:
 def test_power_is_kept_by_a_share_of_the_processor() -> None:
     decision = bare(max_power_w=25.0, full_power_w=60.0).decide()
     assert (decision.share_pct, decision.reason.code) == (41, "max_power")
-    assert decision.sentence == "running with 41 % of the processor: that is what 25 W allow"
+    assert decision.sentence == "running with 41 % of the CPU: your power limit of 25 W"
     assert bare(max_power_w=90.0, full_power_w=60.0).decide().action == "run"
 
 
@@ -801,9 +802,7 @@ def test_of_several_shares_the_least_holds() -> None:
     assert machine.decide().reason.code == "max_power"
     machine.preferences = msgspec.structs.replace(machine.preferences, cpu_share_pct=20)
     decision = machine.decide()
-    assert decision.sentence == (
-        "running with 20 % of the processor: that is the share that you allow"
-    )
+    assert decision.sentence == ("running with 20 % of the CPU: your CPU limit")
 
 
 # ---- sun and prices --------------------------------------------------------------------------
@@ -862,7 +861,7 @@ def test_a_tariff_tells_when_power_will_be_cheap() -> None:
     machine = bare(hour=1, power_source="cheap", max_price_per_kwh=0.25)
     machine.tariff = PRICES
     paused = machine.decide()
-    assert paused.sentence == "paused: a kWh costs 0.4, resumes at 0.25, at 02:01"
+    assert paused.sentence == "paused: price 0.4 per kWh, resumes at 0.25, at 02:01"
     assert machine.energy.deadline() == machine.now + HOUR_MS
     machine.decide(HOUR_S)
     assert machine.decide(60).action == "run"
@@ -877,8 +876,7 @@ def test_where_a_tariff_has_a_gap_nobody_knows_the_price() -> None:
         "pause", "unheard", "max_price_per_kwh",
     )  # fmt: skip
     assert gap.sentence == (
-        "paused: the price of electricity is not known, resumes at 06:01; "
-        "max_price_per_kwh needs it"
+        "paused: no data on the electricity price, resumes at 06:01; max_price_per_kwh needs it"
     )
     assert machine.decide(4 * HOUR_S).resume_ms is None  # nor what comes after
 
@@ -888,16 +886,18 @@ def test_price_and_carbon_have_to_be_right_at_the_same_time() -> None:
     machine.tariff = PRICES
     assert machine.decide().resume_ms == MONDAY_MS + 3 * HOUR_MS + 60_000
     second = machine.decide(1.5 * HOUR_S)
-    assert second.sentence == "paused: a kWh makes 500 g of CO2, resumes at 200 g, at 03:01"
+    assert second.sentence == "paused: carbon intensity 500 g CO2/kWh, resumes at 200 g, at 03:01"
 
 
 def test_what_the_house_says_now_counts_more_than_the_tariff() -> None:
     machine = bare(hour=3, power_source="cheap", max_price_per_kwh=0.25)
     machine.tariff = PRICES
     told = machine.decide(price_per_kwh=0.3)
-    assert told.sentence == "paused: a kWh costs 0.3, resumes at 0.25"  # by the tariff it does now
+    assert (
+        told.sentence == "paused: price 0.3 per kWh, resumes at 0.25"
+    )  # by the tariff it does now
     both = machine.decide(HOUR_S)
-    assert both.sentence == "paused: a kWh costs 0.3, resumes at 0.25, about 06:01"
+    assert both.sentence == "paused: price 0.3 per kWh, resumes at 0.25, about 06:01"
     assert machine.settle(price_per_kwh=-0.05).action == "run"
 
 
@@ -932,8 +932,7 @@ def test_a_machine_waits_until_its_user_has_left() -> None:
     machine = desktop(hour=12, run_if_user_active=False)
     paused = machine.decide(idle_s=30.0)
     assert paused.sentence == (
-        "paused: somebody uses the machine, resumes when it has been left alone for 3 min, "
-        "about 12:03"
+        "paused: the machine is in use, resumes after 3 min of inactivity, about 12:03"
     )
     assert machine.settle(idle_s=200.0).action == "run"
     assert machine.decide(1, idle_s=0.0).action == "pause"
@@ -946,7 +945,7 @@ def test_other_programs_have_to_take_the_processor_for_a_while() -> None:
     assert machine.decide(50, others_cpu_pct=5.0).action == "run"
     machine.decide(10, others_cpu_pct=90.0)
     assert machine.decide(60).sentence == (
-        "paused: other programs take 90 % of the processor, resumes at 25 %"
+        "paused: other programs use 90 % of the CPU, resumes at 25 %"
     )
 
 
@@ -958,7 +957,7 @@ def test_a_person_pauses_and_lets_go_on_at_once() -> None:
     machine.decide()
     machine.order = Order("pause")
     paused = machine.decide(1)
-    assert paused.sentence == "paused: you asked for it, resumes when you say so"
+    assert paused.sentence == "paused: you asked for it, resumes when you run 'p2pfleet resume'"
     assert paused.way == Way("person")
     machine.order = Order()
     assert machine.decide(1).action == "run"
@@ -985,7 +984,8 @@ def test_finish_lets_end_what_runs_begins_nothing_and_then_stops() -> None:
     stopped = machine.decide(1)
     assert (stopped.action, stopped.reason.code) == ("pause", "finished")
     assert stopped.sentence == (
-        "paused: what had begun is finished, as you asked, resumes when you say so"
+        "paused: the current units are finished, as you asked, "
+        "resumes when you run 'p2pfleet resume'"
     )
 
 
@@ -1013,7 +1013,7 @@ def test_work_resumes_when_the_last_of_several_reasons_has_ended() -> None:
     paused = machine.decide(1)
     assert paused.sentence == "paused: battery 50 %, resumes at 65 %, not before 22:00"
     machine.said["is_user_present"] = True
-    assert machine.decide(1).sentence == "paused: somebody is in the car"
+    assert machine.decide(1).sentence == "paused: someone is in the car"
 
 
 # ---- leases ----------------------------------------------------------------------------------
@@ -1101,7 +1101,7 @@ def test_times_are_told_by_the_clock_on_the_wall() -> None:
     ],
 )  # fmt: skip
 def test_preferences_that_cannot_be_are_refused(wrong: dict[str, Any]) -> None:
-    with pytest.raises(ValueError, match="has to be"):
+    with pytest.raises(ValueError, match="must be"):
         Preferences(**wrong)
 
 
@@ -1136,7 +1136,7 @@ def _as_told(value: object) -> str:
 
 
 def test_owners_are_told_of_every_preference_its_defaults_and_of_every_reason() -> None:
-    text = (Path(__file__).parents[4] / "nodes" / "policy.md").read_text("utf-8")
+    text = (Path(__file__).parents[4] / "docs/volunteering/policy.md").read_text("utf-8")
     table = text.partition("## Preferences")[2].partition("##")[0]
     told: dict[str, tuple[str, str]] = {}
     for line in table.splitlines():

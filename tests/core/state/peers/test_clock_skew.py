@@ -63,7 +63,7 @@ def test_a_clock_that_is_off_by_minutes_is_told_once_three_peers_agree() -> None
         hello(bench, other, -5 * MINUTE_MS)
     warning = bench.node.skew.warning
     assert warning.startswith("this machine's clock is 5 min ahead of its peers': set it")
-    assert warning.endswith("others refuse its messages, or it refuses theirs")
+    assert warning.endswith("reject each other's messages")
 
 
 def test_peers_that_this_node_refuses_for_their_clocks_count_as_well() -> None:

@@ -1,7 +1,7 @@
-"""What a node does with an event, one module a theme.
+"""Event handlers, one module per topic.
 
-Each has a table from the type of an event to the function that takes it in; ``node`` puts the
-tables together. What a module offers to others has a public name.
+A module's ``HANDLERS`` table maps event types to functions of a ``NodeState``; ``node`` merges the
+tables. ``advance`` and ``models`` hold steps that the handlers share.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Blobs of jobs: model and table opened or not, what is fetched, what keepers can show."""
+"""Handle blob events: opening a job's model and table, fetches and storage challenges."""
 
 from __future__ import annotations
 

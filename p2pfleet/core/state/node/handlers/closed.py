@@ -1,4 +1,4 @@
-"""Who belongs to a closed network: the owner's list, and whom members let in."""
+"""Handle membership events of a closed network: member lists and admissions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whose work is run here, and what the network's owner asks of whoever runs it."""
+"""Handle changes to the owner's work filter and to the network's requirement."""
 
 from __future__ import annotations
 

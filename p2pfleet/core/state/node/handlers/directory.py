@@ -1,4 +1,4 @@
-"""Which jobs publishers say they have: records that outlast whoever forgets."""
+"""Handle jobs records, from which a publisher that lost its data can recover its jobs."""
 
 from __future__ import annotations
 

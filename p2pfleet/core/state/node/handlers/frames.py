@@ -1,4 +1,4 @@
-"""Frames: taken in, handed on, and what follows from those of this node's own."""
+"""Handle frames, both received and this node's own: apply and forward them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Jobs from their manifest to their end: taken in, recalled, wanted again, closed."""
+"""Handle a job's life cycle: manifest, recovery, requests for more replicas, and closure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Peers that come and go, say hello, and ask what they lack."""
+"""Handle peer events: connections, disconnections, greetings and summaries."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Keys of private jobs: asked for by who runs a unit, given by the publisher or its delegate.
+"""Handle key requests of private jobs, which the publisher or its delegate answers.
 
-A request is answered at once or not at all; who is refused asks again while it has a claim.
+A request is answered at once or dropped. The volunteer retries while it holds the claim.
 """
 
 from __future__ import annotations

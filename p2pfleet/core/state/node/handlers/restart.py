@@ -1,4 +1,4 @@
-"""What the store had of an earlier life, and the moment when all of it is here again."""
+"""Restore state from the store at start-up, and resume work once that is complete."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Trust: snapshots that weigh votes, proofs of a fault, receipts for work and what it took."""
+"""Handle trust snapshots, proofs of misbehaviour, receipts and energy reports."""
 
 from __future__ import annotations
 

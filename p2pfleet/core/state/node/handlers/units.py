@@ -1,4 +1,4 @@
-"""What the runtime found out about units: executed, committed to, fetched, checked, compared."""
+"""Handle the runtime's results for units: executions, commitments, fetches and comparisons."""
 
 from __future__ import annotations
 
