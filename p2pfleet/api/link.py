@@ -1,73 +1,99 @@
-"""The node that publishes for a program: the one that runs in the data folder, or one of its own.
+"""Client link to a node, shared by the Python API and the command line.
 
-Both are asked in the same words, those of the control socket.
+A link calls the methods of the control socket, either over that socket or directly on a node in
+this process. The node's modules are imported only when one is started.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, Protocol
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol
 
 import trio
 
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.adapters.control.server import Method
-from p2pfleet.config.node_file import load_config
-from p2pfleet.node.app import open_node
+from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.node.data_dir import DataDir, check_network, ready_folder
 from p2pfleet.node.logs import logged_aside
-from p2pfleet.node.rpc import methods_of
+
+if TYPE_CHECKING:
+    from p2pfleet.node.app import RunningNode
 
 LOG_FILE = "client.log"
 
 
 class Link(Protocol):
-    """A way to ask a node something."""
+    """Calls a node's control methods."""
 
     async def call(self, method: str, **params: Any) -> Any:
-        """What the node answers, as JSON has it. Raises :class:`P2pfleetError`."""
+        """Return the method's JSON-compatible result. Raises :class:`P2pfleetError`."""
         ...
 
 
-class _Inside:
-    """A node of this very process."""
+class EmbeddedLink:
+    """Link to a node in this process."""
 
-    def __init__(self, methods: Mapping[str, Method]) -> None:
-        self._methods = methods
+    def __init__(self, node: RunningNode) -> None:
+        from p2pfleet.node.rpc import methods_of
+
+        self.node = node
+        self._methods = methods_of(node)
 
     async def call(self, method: str, **params: Any) -> Any:
+        """See :meth:`Link.call`."""
         return await self._methods[method](params)
 
 
-class _Through:
-    """A node behind its control socket."""
+class SocketLink:
+    """Link to the node that runs in a data folder."""
 
-    def __init__(self, client: ControlClient) -> None:
-        self._client = client
+    def __init__(self, folder: Path) -> None:
+        self._client = ControlClient(folder)
 
     async def call(self, method: str, **params: Any) -> Any:
+        """See :meth:`Link.call`."""
         ask = partial(self._client.call, method, **params)
         return await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
 
 
+def node_is_running(place: DataDir) -> bool:
+    """Return whether a node runs in the data folder. Blocks; raises if its network is wrong."""
+    client = ControlClient(place.folder)
+    if not client.alive():
+        return False
+    check_network(place, client.call("status")["network"])
+    return True
+
+
+def publisher_config(place: DataDir) -> NodeConfig:
+    """Set the data folder up if needed, and return a publisher-only configuration. Blocks."""
+    ready_folder(place)
+    return load_config(None, data_dir=place.folder, network=place.network, roles=("publisher",))
+
+
+@asynccontextmanager
+async def open_embedded(config: NodeConfig) -> AsyncIterator[EmbeddedLink]:
+    """Run a node in this process for the duration of the block."""
+    from p2pfleet.node.app import open_node
+
+    async with open_node(config) as node:
+        yield EmbeddedLink(node)
+
+
 @asynccontextmanager
 async def open_link(place: DataDir) -> AsyncIterator[Link]:
-    """Ask the node that runs in the data folder meant; if none does, run a publisher there while
-    the block lasts.
+    """Link to the node in the data folder, or run a publisher there if none is running.
 
     Raises :class:`P2pfleetError` if the folder belongs to no network or to another one, or the node
     cannot be started.
     """
-    client = ControlClient(place.folder)
-    if await trio.to_thread.run_sync(client.alive):
-        through = _Through(client)
-        check_network(place, (await through.call("status"))["network"])
-        yield through
+    if await trio.to_thread.run_sync(node_is_running, place):
+        yield SocketLink(place.folder)
         return
-    await trio.to_thread.run_sync(ready_folder, place)
-    config = load_config(None, data_dir=place.folder, network=place.network, roles=("publisher",))
+    config = await trio.to_thread.run_sync(publisher_config, place)
     with logged_aside(config.data_dir / LOG_FILE, config.log_level):
-        async with open_node(config) as node:
-            yield _Inside(methods_of(node))
+        async with open_embedded(config) as link:
+            yield link

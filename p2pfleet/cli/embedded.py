@@ -1,7 +1,7 @@
-"""A node inside this process: opened, used, and closed again whatever happens.
+"""Run a command's event loop, with an embedded node or a link to one, and shut it down on signals.
 
-Signals are handled here and not by trio, because the last word must not depend on the event loop: a
-node that does not close in time is left behind with the process. What matters of it is on disk.
+Signals are handled here and not by trio, so that the process can exit even if the event loop is
+stuck. A node that does not close in time is abandoned; its state is already on disk.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager
 from types import FrameType
 from typing import TYPE_CHECKING, Generic, TypeVar
 
@@ -20,24 +20,21 @@ from p2pfleet.config.node_file import NodeConfig
 if TYPE_CHECKING:
     from p2pfleet.node.app import RunningNode
 
+Resource = TypeVar("Resource")
 Result = TypeVar("Result")
 
-# What is left of event loops that were given up. As long as they are held, nothing of them is torn
-# down; that would only print tracebacks.
+# Abandoned event loops. They stay referenced because finalising them would only print tracebacks.
 wrecks: list[BaseException] = []
 
-Instead = Callable[[], Callable[[], None] | None]
+OnInterrupt = Callable[[], Callable[[], None] | None]
 
-CLOSE_PATIENCE_S = 20.0
-HURRY_PATIENCE_S = 3.0
+CLOSE_TIMEOUT_S = 20.0
+FORCED_CLOSE_TIMEOUT_S = 3.0
 
 
 class Ended(Generic[Result]):
-    """How the time of a node ended.
-
-    With the body's ``result``; or ``interrupted`` by a signal; or, if neither, because somebody
-    told the node over its control socket to stop. ``torn``: it did not close in time.
-    """
+    """How a run ended: with a ``result``, ``interrupted`` by a signal, or else by a stop request
+    on the control socket. ``torn``: the node did not close in time."""
 
     def __init__(self) -> None:
         self.result: Result | None = None
@@ -51,11 +48,13 @@ class _GaveUp(BaseException):
 
 
 class _Stopper:
-    """Ends the node: politely, then quickly, then without it."""
+    """Escalates from a graceful stop to cancellation to abandoning the event loop."""
 
-    def __init__(self, stop_note: Callable[[], None] | None, instead: Instead | None) -> None:
+    def __init__(
+        self, stop_note: Callable[[], None] | None, on_interrupt: OnInterrupt | None
+    ) -> None:
         self._note = stop_note
-        self._instead = instead
+        self._on_interrupt = on_interrupt
         self._token: trio.lowlevel.TrioToken | None = None
         self._everything: trio.CancelScope | None = None
         self._ours = threading.current_thread() is threading.main_thread()
@@ -82,7 +81,7 @@ class _Stopper:
         try:
             yield
         finally:
-            self.patience(0.0)
+            self.set_timeout(0.0)
             for number, old in before.items():
                 signal.signal(number, old)
 
@@ -93,7 +92,7 @@ class _Stopper:
         if self._count:
             everything.cancel()
 
-    def patience(self, seconds: float) -> None:
+    def set_timeout(self, seconds: float) -> None:
         """Give up so many seconds from now; 0: never."""
         if self._ours:
             # Again and again, since the first one may hit where its exception is swallowed.
@@ -110,19 +109,19 @@ class _Stopper:
             self._note()
 
     def _signalled(self, number: int, frame: FrameType | None) -> None:
-        if number == signal.SIGINT and self._instead is not None and self._token is not None:
-            otherwise = self._instead()
-            if otherwise is not None:
-                self._token.run_sync_soon(otherwise)
+        if number == signal.SIGINT and self._on_interrupt is not None and self._token is not None:
+            callback = self._on_interrupt()
+            if callback is not None:
+                self._token.run_sync_soon(callback)
                 return
         self._count += 1
         if self._token is None or self._everything is None:
             raise KeyboardInterrupt
         if self._count == 1:
-            self.patience(CLOSE_PATIENCE_S)
+            self.set_timeout(CLOSE_TIMEOUT_S)
             self._token.run_sync_soon(self.stop)
         elif self._count == 2:
-            self.patience(HURRY_PATIENCE_S)
+            self.set_timeout(FORCED_CLOSE_TIMEOUT_S)
             self._token.run_sync_soon(self._everything.cancel)
         else:
             raise _GaveUp
@@ -138,27 +137,40 @@ def with_node(
     liar: bool = False,
     stop_note: Callable[[], None] | None = None,
     until: Callable[[], Awaitable[None]] | None = None,
-    instead: Instead | None = None,
 ) -> Ended[Result]:
-    """Open a node, run ``body`` with it, close it.
+    """Open a node, run ``body`` with it, and close it; see :func:`supervise`."""
+    from p2pfleet.node.app import open_node
 
-    The first SIGINT or SIGTERM (or the end of ``until``) cancels ``body`` and lets the node close
-    in order, the second hurries it, the third goes on without it; so does a node that takes longer
-    than ``CLOSE_PATIENCE_S``. ``instead`` is asked at each SIGINT: what it returns is called in the
-    event loop, and the signal ends nothing.
+    return supervise(open_node(config, liar=liar), body, stop_note=stop_note, until=until)
+
+
+def supervise(
+    context: AbstractAsyncContextManager[Resource],
+    body: Callable[[Resource], Awaitable[Result]],
+    *,
+    stop_note: Callable[[], None] | None = None,
+    until: Callable[[], Awaitable[None]] | None = None,
+    on_interrupt: OnInterrupt | None = None,
+) -> Ended[Result]:
+    """Run ``body`` inside ``context`` in a new event loop.
+
+    The first SIGINT or SIGTERM (or the end of ``until``) cancels ``body`` and closes the context,
+    the second cancels the closing, and the third abandons it, as does ``CLOSE_TIMEOUT_S``.
+    ``on_interrupt`` may claim a SIGINT by returning a callback, which runs in the event loop.
     """
     ended: Ended[Result] = Ended()
-    stopper = _Stopper(stop_note, instead)
+    stopper = _Stopper(stop_note, on_interrupt)
     try:
         with stopper.installed():
-            trio.run(_with_node, config, body, liar, until, ended, stopper)
-    except (_GaveUp, trio.TrioInternalError) as error:
-        if not _gave_up(error):
+            trio.run(_run, context, body, until, ended, stopper)
+    except (_GaveUp, trio.TrioInternalError, BaseExceptionGroup) as error:
+        if _gave_up(error):
+            wrecks.append(error)
+            ended.torn = True
+        elif ended.error is None:
             raise
-        wrecks.append(error)
-        if ended.error is not None:
-            raise ended.error from None  # why it was closing at all
-        ended.torn = True
+    if ended.error is not None:
+        raise ended.error  # without the nurseries' exception groups, so callers can catch it
     ended.interrupted = stopper.interrupted
     return ended
 
@@ -171,34 +183,31 @@ def _gave_up(error: BaseException | None) -> bool:
     return error is not None
 
 
-async def _with_node(
-    config: NodeConfig,
-    body: Callable[[RunningNode], Awaitable[Result]],
-    liar: bool,
+async def _run(
+    context: AbstractAsyncContextManager[Resource],
+    body: Callable[[Resource], Awaitable[Result]],
     until: Callable[[], Awaitable[None]] | None,
     ended: Ended[Result],
     stopper: _Stopper,
 ) -> None:
-    from p2pfleet.node.app import open_node
-
     async with trio.open_nursery() as nursery:
         stopper.begin(nursery.cancel_scope)
         if until is not None:
             nursery.start_soon(_stop_after, until, stopper)
-        async with open_node(config, liar=liar) as node:
+        async with context as resource:
             stopper.opened = True
             with stopper.working:
                 try:
-                    ended.result = await body(node)
+                    ended.result = await body(resource)
                 except Exception as error:
                     ended.error = error
                     raise
                 finally:
-                    stopper.patience(CLOSE_PATIENCE_S)
+                    stopper.set_timeout(CLOSE_TIMEOUT_S)
         nursery.cancel_scope.cancel()
 
 
 async def _stop_after(until: Callable[[], Awaitable[None]], stopper: _Stopper) -> None:
     await until()
-    stopper.patience(CLOSE_PATIENCE_S)
+    stopper.set_timeout(CLOSE_TIMEOUT_S)
     stopper.stop()

@@ -1,4 +1,4 @@
-"""``demo``: the main job, end to end, on a local network of real processes with a liar in it."""
+"""``demo``: run a job end to end on a local network of real processes, including a liar."""
 
 from __future__ import annotations
 
@@ -31,24 +31,24 @@ QUORUM = 2
 @click.command(epilog=exit_codes(ExitCode.NO_PEERS))
 @click.option(
     "--nodes", type=click.IntRange(3, MAX_NODES), default=5, show_default=True,
-    help="How many volunteers, liars included.",
+    help="Number of volunteers, including liars.",
 )  # fmt: skip
 @click.option(
     "--liars", type=click.IntRange(0, MAX_NODES), default=1, show_default=True,
-    help="How many of them vote for wrong outputs.",
+    help="Number of volunteers that vote for wrong outputs.",
 )  # fmt: skip
 @click.option(
     "--timeout", "timeout_s", type=click.IntRange(10, 86400), default=600, show_default=True,
-    help="Give up after so many seconds.",
+    help="Give up after this many seconds.",
 )  # fmt: skip
 @click.option("--keep", is_flag=True, help="Keep the folder with logs and results.")
 @common
 @click.pass_obj
 def demo(output: Output, nodes: int, liars: int, timeout_s: int, keep: bool) -> int:
-    """See it work: volunteers, one of them a liar, read 1797 handwritten digits.
+    """Classify 1797 handwritten digits on a local network with one lying volunteer.
 
-    Starts a network on 127.0.0.1, publishes the job, waits for certified results, checks them, and
-    stops everything again. Exit code 0 only if everything held.
+    Starts a network on 127.0.0.1, publishes the job, waits for certified results, verifies them,
+    and stops the network. Exits with 0 only if every check passes.
     """
     if nodes - liars < QUORUM:
         raise P2pfleetError(
@@ -61,7 +61,7 @@ def demo(output: Output, nodes: int, liars: int, timeout_s: int, keep: bool) -> 
     with interruptions.raised(), temporary_folder(output, interruptions, "demo", keep) as folder:
         network = LocalNetwork(folder / "network", output.note)
         try:
-            output.note(f"starting {nodes} volunteers, {liars} of them told to lie")
+            output.note(f"starting {nodes} volunteers, {liars} of them lying")
             network.up(nodes, liars, interruptions, while_we_live=True)
             job, reputation = _publish(output, network, folder, begin + timeout_s)
         finally:
@@ -71,7 +71,7 @@ def demo(output: Output, nodes: int, liars: int, timeout_s: int, keep: bool) -> 
             remember_publisher(job["publisher"])
     document["seconds"] = round(time.monotonic() - begin, 1)
     document["directory"] = str(folder) if keep else None
-    lines.append(f"{document['seconds']} s in all; every process of it is gone")
+    lines.append(f"{document['seconds']} s in total; all processes have stopped")
     output.result(document, lines)
     return ExitCode.OK if document["ok"] else ExitCode.FAILED
 
@@ -98,7 +98,7 @@ def _publish(
             split=f"0:{UNIT_IMAGES}",
         ),
         until=lambda: deadline,
-        go_on="The demo stops here; run it with --keep for logs.",
+        advice="Run the demo with --keep to keep its logs.",
     )
     if published.late:
         raise P2pfleetError(
@@ -168,22 +168,22 @@ def _summary(
     comparison: Comparison,
     job: dict[str, Any],
 ) -> list[str]:
-    same = "the same, byte for byte" if comparison.equal else "DIFFERENT"
+    same = "identical, byte for byte" if comparison.equal else "DIFFERENT"
     check = (
-        f"all hold ({verification.voters} voters), signed by the publisher"
+        f"all valid ({verification.voters} voters), signed by the publisher"
         if document["verified"]
-        else f"DO NOT HOLD: {'; '.join(document['problems'][:3]) or 'some are missing'}"
+        else f"INVALID: {'; '.join(document['problems'][:3]) or 'some are missing'}"
     )
     liars = sum(node["liar"] for node in document["nodes"])
     if liars and document["liars_outvoted"]:
         lie = "caught by the publisher's own execution, and excluded from the job"
     else:
-        lie = "none of them was heard" if liars else "there were none"
+        lie = "no wrong vote was recorded" if liars else "none"
     lines = [
         "",
         f"units         {outcome(job)[0]}, in {job['seconds']:.1f} s",
         *(f"              {line}" for line in outcome(job)[1:]),
-        f"images        {comparison.images}, {comparison.accuracy:.2%} read as labelled",
+        f"images        {comparison.images}, {comparison.accuracy:.2%} match their labels",
         f"onnxruntime   {same}",
         f"certificates  {check}",
         f"liars         {lie}",
@@ -192,8 +192,8 @@ def _summary(
     rows = [
         (
             node["peer"][-8:], node["credit"], node["contradicted"], float(node["score"]),
-            "told to lie" if node["liar"] else "honest",
+            "liar" if node["liar"] else "honest",
         )
         for node in document["nodes"]
     ]  # fmt: skip
-    return [*lines, *table(("node", "credit", "contradicted", "score", "is"), rows), ""]
+    return [*lines, *table(("node", "credit", "contradicted", "score", "role"), rows), ""]

@@ -1,4 +1,4 @@
-"""The right answers to the demo's job: from onnxruntime in this process, and from the labels."""
+"""Compare the demo's results with local onnxruntime outputs and with the labels."""
 
 from __future__ import annotations
 

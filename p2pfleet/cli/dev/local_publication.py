@@ -1,18 +1,18 @@
-"""Publishing on a network of this machine from a node in this process, and what was seen of it."""
+"""Publish a job on a local test network and collect its results, over a client link."""
 
 from __future__ import annotations
 
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from p2pfleet.cli.jobs.waiting import wait_inside
+from p2pfleet.cli.jobs.waiting import poll, wait_for_job
 from p2pfleet.cli.output import Output
 from p2pfleet.config.node_file import load_config
 from p2pfleet.node.logs import log_to_file
@@ -20,18 +20,15 @@ from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.cluster import LocalNetwork
 
 if TYPE_CHECKING:
+    from p2pfleet.api.link import Link
     from p2pfleet.jobs.submit.submission import SubmitRequest
-    from p2pfleet.node.app import RunningNode
 
-ACQUAINTANCE_S = 20.0
-PATIENCE_S = 60.0
+CONNECT_TIMEOUT_S = 20.0
+VOLUNTEER_TIMEOUT_S = 60.0
 
 
 class Published(msgspec.Struct, frozen=True):
-    """The job as it was in the end, and the publisher's records of all peers.
-
-    ``late``: the time was over before the job was.
-    """
+    """The job's last state and the publisher's reputation records. ``late``: it timed out."""
 
     job: dict[str, Any]
     records: list[dict[str, Any]]
@@ -62,46 +59,60 @@ def publish_here(
     request: SubmitRequest,
     *,
     until: Callable[[], float],
-    go_on: str,
+    advice: str,
 ) -> Published:
-    """Publish from a node in ``data_dir``, wait, and write what there is to ``results``.
+    """Publish from an embedded node in ``data_dir``, wait, and write the results to ``results``.
 
-    First every node of ``network`` gets its chance to be known: a short job would be over before
-    late acquaintances heard of it. ``until`` says when to wait no longer, on the monotonic clock
-    (s); it is asked once the job is published, and before. ``go_on`` says what becomes of the job
-    if nobody comes. Raises :class:`KeyboardInterrupt` when a signal ended it.
+    ``until`` returns the deadline on the monotonic clock; it is called before and after publishing.
+    ``advice`` is shown if no volunteer joins. Raises :class:`KeyboardInterrupt` on a signal.
     """
-    from p2pfleet.cli.embedded import with_node
+    import trio
+
+    from p2pfleet.api.link import open_embedded
+    from p2pfleet.cli.embedded import supervise
 
     log_to_file(data_dir / "node.log", "debug" if output.debug else "info")
     config = load_config(
         None, data_dir=data_dir, listen=("/ip4/127.0.0.1/tcp/0",), roles=("publisher",)
     )
 
-    async def publish(node: RunningNode) -> Published:
-        import trio
+    async def body(link: Link) -> Published:
+        await wait_for_volunteers(link, network, until() - time.monotonic())
+        job = await submit(link, output, request)
+        with trio.move_on_after(max(0.0, until() - time.monotonic())) as waiting:
+            await wait_for_job(link, job, output, VOLUNTEER_TIMEOUT_S, advice)
+        return await collect(link, job, results, waiting.cancelled_caught)
 
-        with trio.move_on_after(min(ACQUAINTANCE_S, until() - time.monotonic())):
-            while not _knows(node.peers(), [one.peer for one in network.nodes]):
-                await node.wait_changed()
-        warnings: list[str] = []
-        job = await node.submit(request, lambda draft: warnings.extend(draft.warnings))
-        for text in warnings:
-            output.note(f"warning: {text}")
-        output.note(f"published job {job.hex()[:12]}")
-        with trio.move_on_after(until() - time.monotonic()) as waiting:
-            await wait_inside(node, job, output, PATIENCE_S, go_on)
-        found = node.job(job)
-        await node.results(job, results)
-        return Published(found, node.reputation(None), waiting.cancelled_caught)
-
-    ended = with_node(config, publish, stop_note=lambda: output.note("stopping"))
+    ended = supervise(open_embedded(config), body, stop_note=lambda: output.note("stopping"))
     if ended.result is None:
         raise KeyboardInterrupt
     return ended.result
 
 
-def _knows(peers: Sequence[dict[str, Any]], wanted: Sequence[str]) -> bool:
-    """Whether all of these are connected and have said who they are."""
-    greeted = {peer["peer"] for peer in peers if peer["software"]}
-    return greeted.issuperset(wanted)
+async def wait_for_volunteers(
+    link: Link, network: LocalNetwork, timeout_s: float = CONNECT_TIMEOUT_S
+) -> None:
+    """Wait until every volunteer has greeted the publisher: a short job would miss late ones."""
+    import trio
+
+    wanted = {node.peer for node in network.nodes if not node.publisher}
+    with trio.move_on_after(max(0.0, min(CONNECT_TIMEOUT_S, timeout_s))):
+        await poll(
+            link, lambda peers: wanted <= {p["peer"] for p in peers if p["software"]}, "peers"
+        )
+
+
+async def submit(link: Link, output: Output, request: SubmitRequest) -> str:
+    """Publish ``request`` and return the job's id."""
+    answer = await link.call("submit", **msgspec.to_builtins(request))
+    for text in answer["warnings"]:
+        output.note(f"warning: {text}")
+    output.note(f"published job {answer['job'][:12]}")
+    return str(answer["job"])
+
+
+async def collect(link: Link, job: str, results: Path, late: bool) -> Published:
+    """Write the job's results to ``results``."""
+    view = await link.call("job", job=job)
+    await link.call("results", job=job, output=str(results))
+    return Published(view, await link.call("reputation"), late)

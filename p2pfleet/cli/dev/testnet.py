@@ -1,4 +1,4 @@
-"""``testnet``: a network of real node processes on this machine, for trying things."""
+"""``testnet``: run a test network of real node processes on this machine."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from p2pfleet.testnet.processes import is_alive
 
 _directory = click.option(
     "--dir", "directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False),
-    help="Where it lies (default: testnet/ in the default data folder).",
+    help="The testnet's folder (default: testnet/ in the default data folder).",
 )  # fmt: skip
 
 
 @click.group()
 def testnet() -> None:
-    """A network of real nodes on this machine, for trying things."""
+    """Run a test network of real nodes on this machine."""
 
 
 testnet.add_command(run)
@@ -35,19 +35,19 @@ testnet.add_command(run)
 @testnet.command(epilog=exit_codes())
 @click.option(
     "--nodes", type=click.IntRange(1, MAX_NODES), default=5, show_default=True,
-    help="How many volunteers, liars included.",
+    help="Number of volunteers, including liars.",
 )  # fmt: skip
 @click.option(
     "--liars", type=click.IntRange(0, MAX_NODES), default=0, show_default=True,
-    help="How many of them vote for wrong outputs.",
+    help="Number of volunteers that vote for wrong outputs.",
 )  # fmt: skip
 @click.option(
     "--slots", type=click.IntRange(1, 64), default=1, show_default=True,
-    help="How many units each node runs at once.",
+    help="Number of units each node runs concurrently.",
 )  # fmt: skip
 @click.option(
     "--slow", "slow_s", metavar="S", type=click.FloatRange(0, 600), default=0.0,
-    help="Each unit takes S seconds more, which cost no processor: for more nodes than cores.",
+    help="Add S seconds of idle time to each unit, to run more nodes than there are cores.",
 )  # fmt: skip
 @_directory
 @common
@@ -55,13 +55,13 @@ testnet.add_command(run)
 def up(
     output: Output, nodes: int, liars: int, slots: int, slow_s: float, directory: Path | None
 ) -> None:
-    """Start nodes in the background, on 127.0.0.1 only; they go on until 'testnet down'.
+    """Start nodes in the background, on 127.0.0.1 only, until 'testnet down'.
 
-    Writes DIR/network.toml for 'submit --network'. A testnet that was stopped is continued.
+    Writes DIR/network.toml for 'submit --network'. A stopped testnet is resumed.
     """
     if liars > nodes:
         raise P2pfleetError(
-            f"{liars} liars among {nodes} nodes are too many.", "Lower --liars.", ExitCode.USAGE
+            f"{liars} liars are too many for {nodes} nodes.", "Lower --liars.", ExitCode.USAGE
         )
     network = LocalNetwork(_folder(directory), output.note)
     interruptions = Interruptions()
@@ -84,7 +84,7 @@ def up(
 @common
 @click.pass_obj
 def status(output: Output, directory: Path | None) -> int:
-    """List the nodes; exit code 4 unless all of them run and answer."""
+    """List the nodes. Exits with 4 unless all of them are running and responding."""
     network = LocalNetwork(_folder(directory), output.note)
     rows = [node_row(network, node) for node in network.nodes]
     if not rows:
@@ -110,9 +110,9 @@ def status(output: Output, directory: Path | None) -> int:
 @common
 @click.pass_obj
 def down(output: Output, directory: Path | None) -> None:
-    """Stop all nodes. Their folders stay; 'testnet up' continues them.
+    """Stop all nodes. Their folders are kept, and 'testnet up' resumes them.
 
-    Ends as well what a killed 'testnet run' has left in hosts of its own, if it has.
+    Also stops processes that a killed 'testnet run' left in its network namespaces.
     """
     from p2pfleet.testnet.netns import sweep
 
@@ -123,7 +123,7 @@ def down(output: Output, directory: Path | None) -> None:
     swept = sweep()
     lines = [f"{stopped} nodes stopped" if stopped else "no node was running"]
     if swept:
-        lines.append(f"{swept} processes ended that a killed scenario had left")
+        lines.append(f"stopped {swept} processes left by a killed scenario")
     output.result({"directory": str(network.directory), "stopped": stopped, "swept": swept}, lines)
 
 
@@ -149,7 +149,7 @@ def node(
     slow_s: float,
     while_stdin: bool,
 ) -> None:
-    """One node of a testnet; the only way to have one that lies."""
+    """Run one testnet node. Only this command can start a lying node."""
     from p2pfleet.cli.node.run import run_node
     from p2pfleet.config.node_file import load_config
     from p2pfleet.node.data_dir import join_network
@@ -166,7 +166,7 @@ def node(
     )
     if not config.network.parameters.testnet:
         raise P2pfleetError(
-            f"{network} is no testnet.", "Run a node with: p2pfleet run", ExitCode.USAGE
+            f"{network} is not a testnet.", "Run a node with: p2pfleet run", ExitCode.USAGE
         )
     join_network(config.data_dir, config.network)
     config = msgspec.structs.replace(config, slow_s=slow_s)

@@ -1,4 +1,4 @@
-"""Publishing from a process of its own, so that things can happen to the publisher, too."""
+"""Publish from a separate node process, so that a scenario can inject faults into the publisher."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.cli.dev.local_publication import ACQUAINTANCE_S, Published
+from p2pfleet.cli.dev.local_publication import Published, collect, submit, wait_for_volunteers
+from p2pfleet.cli.jobs.session import with_running_node
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import parse_job
@@ -19,10 +19,11 @@ from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.scenarios.fault_schedule import FaultSchedule
 
 if TYPE_CHECKING:
+    from p2pfleet.api.link import Link
     from p2pfleet.cli.output import Output
     from p2pfleet.jobs.submit.submission import SubmitRequest
 
-_LOOK_EVERY_S = 0.2
+_POLL_S = 0.2
 _COLLECT_S = 60.0
 _DOC_STRING = 6  # the field of ModelProto in onnx.proto
 
@@ -37,25 +38,19 @@ def publish_there(
     within_s: float,
     published: Callable[[], None],
 ) -> Published:
-    """Publish from node number ``publisher``, let ``stage`` go on, and collect what there is.
+    """Publish from node number ``publisher``, run the fault schedule, and collect the results.
 
-    ``published`` is called just before the job is handed over. Waits until the job is over and
-    everything has happened, or ``within_s`` have passed. Raises :class:`P2pfleetError` if the
-    publisher does not answer in the end.
+    ``published`` is called just before the job is submitted. Waits until the job and the schedule
+    have ended, or for ``within_s``. Raises :class:`P2pfleetError` if the publisher stays down.
     """
-    import msgspec
 
-    client = ControlClient(network.folder(publisher))
-    wanted = {node.peer for node in network.nodes if not node.publisher}
-    deadline = time.monotonic() + ACQUAINTANCE_S
-    while not _known(client) >= wanted and time.monotonic() < deadline:
-        time.sleep(_LOOK_EVERY_S)
-    published()
-    answer = client.call("submit", **msgspec.to_builtins(request))
-    for text in answer["warnings"]:
-        output.note(f"warning: {text}")
-    job = str(answer["job"])
-    output.note(f"published job {job[:12]}")
+    async def start(link: Link) -> str:
+        await wait_for_volunteers(link, network)
+        published()
+        return await submit(link, output, request)
+
+    folder = network.folder(publisher)
+    job = with_running_node(folder, start)
     stage.begin(parse_job(job))
     begin = time.monotonic()
     late = False
@@ -71,32 +66,18 @@ def publish_there(
             late = now_s >= within_s
             if late:
                 break
-            time.sleep(_LOOK_EVERY_S)
-    return _collect(client, job, results, late)
-
-
-def _known(client: ControlClient) -> set[str]:
-    """Whom the publisher is connected to, if they have said who they are."""
-    return {peer["peer"] for peer in client.call("peers") if peer["software"]}
-
-
-def _collect(client: ControlClient, job: str, results: Path, late: bool) -> Published:
-    """The results, from a publisher that may just have been started again."""
-    deadline = time.monotonic() + _COLLECT_S
+            time.sleep(_POLL_S)
+    deadline = time.monotonic() + _COLLECT_S  # the publisher may still be restarting
     while True:
         try:
-            view: dict[str, Any] = client.call("job", job=job)
-            client.call("results", job=job, output=str(results))
-            records: list[dict[str, Any]] = client.call("reputation")
+            return with_running_node(folder, lambda link: collect(link, job, results, late))
         except P2pfleetError as error:
             if time.monotonic() >= deadline:
                 raise P2pfleetError(
-                    f"the publisher gives no results: {error.message}",
-                    "Let the scenario restart it before the end.",
+                    f"the publisher returned no results: {error.message}",
+                    "Make the scenario restart it before the end.",
                 ) from error
-            time.sleep(_LOOK_EVERY_S)
-            continue
-        return Published(view, records, late)
+            time.sleep(_POLL_S)
 
 
 def enlarge_model(model: Path, target: Path, size: int, seed: int) -> None:

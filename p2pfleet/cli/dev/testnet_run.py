@@ -1,4 +1,4 @@
-"""``testnet run``: a scenario on real processes, and whether what must hold held."""
+"""``testnet run``: run a scenario on real processes and check its expected conditions."""
 
 from __future__ import annotations
 
@@ -45,18 +45,18 @@ if TYPE_CHECKING:
 @click.argument("scenario")
 @click.option(
     "--dir", "directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False),
-    help="Where network, logs and results go, and stay (default: a temporary folder).",
+    help="Keep the network, logs and results in this folder (default: a temporary folder).",
 )  # fmt: skip
 @click.option("--keep", is_flag=True, help="Keep the temporary folder.")
 @common
 @click.pass_obj
 def run(output: Output, scenario: str, directory: Path | None, keep: bool) -> int:
-    """Run SCENARIO on real processes: start them, publish the job, check what must hold.
+    """Run SCENARIO on real processes: start them, publish the job, and check the outcome.
 
-    SCENARIO is a file, or the name of one of those in testnet/scenarios that are for real
-    processes; p2pfleet sim runs the others. Those with network = "namespaces" need root. Every
-    settled answer is compared with onnxruntime's own, every certificate is recomputed. Exits with
-    1 if anything that must hold did not. No process and no host is left, whatever happens.
+    SCENARIO is a file, or the name of a real-process scenario in testnet/scenarios ('p2pfleet sim'
+    runs the others). Scenarios with network = "namespaces" need root. Every settled result is
+    compared with onnxruntime's, and every certificate is recomputed. Exits with 1 if a condition
+    fails. All processes and namespaces are removed at the end, also after an error.
     """
     plan = load_network_scenario(find_scenario(scenario))
     begin = time.monotonic()
@@ -96,8 +96,8 @@ def run(output: Output, scenario: str, directory: Path | None, keep: bool) -> in
     document["seconds"] = round(time.monotonic() - begin, 1)
     document["directory"] = str(folder) if keep or directory is not None else None
     lines.append(
-        f"{document['seconds']} s in all, {document['started_s']} s of them until every node was "
-        "up; every process of it is gone"
+        f"{document['seconds']} s in total, including {document['started_s']} s of start-up; "
+        "all processes have stopped"
     )
     output.result(document, lines)
     return ExitCode.OK if document["held"] else ExitCode.FAILED
@@ -137,7 +137,7 @@ def _publish(
         results,
         plan.request(),
         until=lambda: time.monotonic() + plan.expect.within_s,
-        go_on="The scenario ends here; run it with --keep for logs.",
+        advice="Run the scenario with --keep to keep its logs.",
     )
 
 
@@ -256,12 +256,12 @@ def _judge(
         )
         for node in nodes
     ]  # fmt: skip
-    headings = ("node", "peer", "is", "agreed", "contradicted", "score", "checks")
+    headings = ("node", "peer", "role", "agreed", "contradicted", "score", "checks")
     return document, [
         "",
         f"{plan.name}: {plan.about}" if plan.about else plan.name,
         *outcome(job),
-        f"{job['votes']} votes, {job['votes'] / job['units']:.2f} a unit; "
+        f"{job['votes']} votes, {job['votes'] / job['units']:.2f} per unit; "
         f"{verification.audited} certificates rest on the publisher's own execution",
         "",
         *table(headings, rows),

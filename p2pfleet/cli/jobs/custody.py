@@ -1,67 +1,66 @@
-"""Waiting until others keep what a job needs, so that its publisher may leave."""
+"""Wait until enough volunteers store a job's data that its publisher can go offline."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from p2pfleet.cli.jobs.waiting import look_inside, look_through
 from p2pfleet.cli.output import CommandFailed, Output, duration
 from p2pfleet.cli.progress import Throughput
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 
-if TYPE_CHECKING:
-    from p2pfleet.adapters.control.client import ControlClient
-    from p2pfleet.core.model.ids import JobId
-    from p2pfleet.node.app import RunningNode
-
-PATIENCE_S = 60.0
+CUSTODY_TIMEOUT_S = 60.0
 LINE_EVERY_S = 5.0
 REFUSALS = {
-    "stranger": "its owner has to allow this publisher by name (there: p2pfleet work allow PEER)",
-    "full": "it gives out the keys of too many jobs already",
+    "stranger": "its owner must first allow this publisher (there: p2pfleet work allow PEER)",
+    "full": "it already holds the keys of too many jobs",
     "unable": "it does not volunteer for this job",
 }
-"""What a delegate answers that does not give out keys."""
+"""Why a key delegate refuses the keys."""
 
 
 def custody_text(custody: Mapping[str, Any]) -> str:
-    """Who keeps what a job needs, in one line."""
+    """Describe in one line how many volunteers store the job's data."""
     if not custody["blobs"]:
-        return "the unit table is not here yet"
+        return "the unit table has not been fetched yet"
     text = (
         f"{custody['kept']} of {custody['blobs']} blobs are kept by {custody['copies']} volunteers "
-        f"({custody['keepers']} keep something, {custody['mine']} blobs are kept here)"
+        f"({custody['keepers']} keep at least one, {custody['mine']} blobs are kept here)"
     )
     return text if custody["recorded"] else f"{text}; its publisher has not recorded it yet"
 
 
 class CustodyWait:
-    """Looks at a job again and again. ``patience_s``: how long nothing at all may get better;
-    ``None``: for ever."""
+    """Tracks replication, and fails after ``timeout_s`` without progress (``None``: never).
 
-    def __init__(self, output: Output, patience_s: float | None) -> None:
+    ``advice`` says how to keep a publisher running.
+    """
+
+    def __init__(self, output: Output, timeout_s: float | None, advice: str) -> None:
         self._output = output
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
+        self._advice = advice
         self._pace = Throughput()
         self._best = -1
         self._better_at = time.monotonic()
         self._line_at = 0.0
         self._line = ""
 
-    def done(self, job: Mapping[str, Any], go_on: str) -> bool:
-        """Show ``job``; whether the publisher may leave.
-
-        Raises :class:`CommandFailed` (UNKEPT) when nothing gets better any more. ``go_on`` says how
-        to keep a node running.
-        """
+    def done(self, job: Mapping[str, Any]) -> bool:
+        """Show progress and return whether the publisher can leave. Raises UNKEPT on a timeout."""
         if is_over(job):
             return True
         custody = job["custody"]
         delegate = job["key_delegate"]
-        self._check_delegate(job, delegate, go_on)
+        if delegate is not None and (reason := REFUSALS.get(delegate["answer"])):
+            raise CommandFailed(
+                f"the key delegate {delegate['peer']} refuses the keys: {reason}.",
+                f"Until it accepts them, units run only while the publisher does: {self._advice}",
+                ExitCode.UNKEPT,
+                {"job": job},
+            )
         entrusted = delegate is None or delegate["answer"] == "kept"
         kept = custody["blobs"] and custody["kept"] == custody["blobs"] and custody["recorded"]
         if kept and entrusted:
@@ -73,47 +72,34 @@ class CustodyWait:
         self._show(custody, left)
         if custody["signed"] > self._best:
             self._best, self._better_at = custody["signed"], now
-        if self._patience_s is not None and now - self._better_at >= self._patience_s:
+        if self._timeout_s is not None and now - self._better_at >= self._timeout_s:
             raise CommandFailed(
-                self._unheard(delegate) if kept else self._missing(job, custody),
-                f"The job goes on only while its publisher runs: {go_on} (or submit with --wait).",
+                self._delegate_missing(delegate) if kept else self._missing(job, custody),
+                f"The job needs its publisher online: {self._advice} (or submit with --wait).",
                 ExitCode.UNKEPT,
                 {"job": job},
             )
         return False
 
-    def _check_delegate(
-        self, job: Mapping[str, Any], delegate: Mapping[str, str] | None, go_on: str
-    ) -> None:
-        """Raise :class:`CommandFailed` (UNKEPT) if the key delegate does not want the keys."""
-        reason = None if delegate is None else REFUSALS.get(delegate["answer"])
-        if delegate is not None and reason is not None:
-            raise CommandFailed(
-                f"the key delegate {delegate['peer']} does not take the keys: {reason}.",
-                f"Until it does, units wait while this publisher is away: {go_on}",
-                ExitCode.UNKEPT,
-                {"job": job},
-            )
-
-    def _unheard(self, delegate: Mapping[str, str] | None) -> str:
+    def _delegate_missing(self, delegate: Mapping[str, str] | None) -> str:
         peer = "" if delegate is None else f" {delegate['peer']}"
         return (
-            f"the key delegate{peer} has not taken the keys for {duration(self._patience_s or 0)}: "
+            f"the key delegate{peer} did not accept the keys in {duration(self._timeout_s or 0)}: "
             "it is not connected, or does not take part in the job."
         )
 
     def _missing(self, job: Mapping[str, Any], custody: Mapping[str, Any]) -> str:
         volunteers, copies = job["volunteers"], custody["copies"]
-        waited = duration(self._patience_s or 0)
+        waited = duration(self._timeout_s or 0)
         if volunteers < copies:
             return (
-                f"after {waited} there are {volunteers} volunteers, and {copies} have to keep the "
-                "model and the inputs before the publisher may leave."
+                f"after {waited} there are {volunteers} volunteers, but {copies} must store the "
+                "model and the inputs before the publisher can go offline."
             )
         lacking = custody["blobs"] - custody["kept"]
         return (
             f"{lacking} of {custody['blobs']} blobs of the job are kept by fewer than {copies} "
-            f"volunteers, and nothing changed for {waited}: they may have no room for them."
+            f"volunteers, and nothing changed for {waited}: they may be out of disk space."
         )
 
     def _show(self, custody: Mapping[str, Any], left: float | None, last: bool = False) -> None:
@@ -126,19 +112,3 @@ class CustodyWait:
         if line != self._line and (last or now >= self._line_at):
             self._output.note(line)
             self._line, self._line_at = line, now + LINE_EVERY_S
-
-
-def keep_through(
-    client: ControlClient, job: str, output: Output, patience_s: float | None, go_on: str
-) -> dict[str, Any]:
-    """Wait until ``job`` of the node behind ``client`` is kept; its state then."""
-    wait = CustodyWait(output, patience_s)
-    return look_through(client, job, lambda state: wait.done(state, go_on))
-
-
-async def keep_inside(
-    node: RunningNode, job: JobId, output: Output, patience_s: float | None, go_on: str
-) -> dict[str, Any]:
-    """Wait until ``job`` of a node in this process is kept; its state then."""
-    wait = CustodyWait(output, patience_s)
-    return await look_inside(node, job, lambda state: wait.done(state, go_on))

@@ -1,29 +1,26 @@
-"""``submit --dry-run``: what a job would take, and nothing is published."""
+"""``submit --dry-run``: estimate a job's cost without publishing it."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from p2pfleet.cli.jobs.publication import own_node
-from p2pfleet.cli.node.control import client_of
-from p2pfleet.cli.node.identity_setup import make_identity
+from p2pfleet.cli.jobs.session import with_embedded_node, with_running_node
 from p2pfleet.cli.output import Output, duration
-from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.node.data_dir import DataDir, check_network
-from p2pfleet.node.signals import Interruptions
-
-if TYPE_CHECKING:
-    from p2pfleet.node.app import RunningNode
+from p2pfleet.core.errors import ExitCode
+from p2pfleet.node.data_dir import DataDir
 
 
 def show_estimate(output: Output, place: DataDir, request: dict[str, Any]) -> int:
-    """Tell what the job of ``request`` would take, through the running node or one of our own."""
-    client = client_of(place)
-    if client.alive():
-        check_network(place, client.call("status")["network"])
-        found: dict[str, Any] = client.call("estimate", **request)
+    """Print the estimated cost of the job in ``request``."""
+    from p2pfleet.api.link import Link, node_is_running
+
+    async def body(link: Link) -> dict[str, Any]:
+        return dict(await link.call("estimate", **request))
+
+    if node_is_running(place):
+        found = with_running_node(place.folder, body)
     else:
-        found = _inside(output, place, request)
+        found = with_embedded_node(output, place, body, "Nothing was published.")
     for text in found["warnings"]:
         output.note(f"warning: {text}")
     for text in found["notes"]:
@@ -33,28 +30,8 @@ def show_estimate(output: Output, place: DataDir, request: dict[str, Any]) -> in
     return ExitCode.OK
 
 
-def _inside(output: Output, place: DataDir, request: dict[str, Any]) -> dict[str, Any]:
-    from p2pfleet.cli.embedded import with_node
-
-    config = own_node(output, place)
-
-    async def ask(node: RunningNode) -> dict[str, Any]:
-        import msgspec
-
-        from p2pfleet.node.app import SubmitRequest
-
-        return await node.estimate(msgspec.convert(request, SubmitRequest))
-
-    with Interruptions().raised():
-        make_identity(output, config.data_dir, config.network)
-        ended = with_node(config, ask, stop_note=lambda: output.note("stopping (again: at once)"))
-    if ended.result is None:
-        raise P2pfleetError("interrupted.", "Nothing was published.", ExitCode.INTERRUPTED)
-    return ended.result
-
-
 def estimate_lines(found: dict[str, Any]) -> list[str]:
-    """Every estimate with what it rests on, for a person."""
+    """Format each estimate with its basis."""
     seconds, moved = found["seconds"], found["transfer_bytes"]
     hours, kwh = found["cpu_hours"], found["energy_kwh"]
     rows = {

@@ -1,88 +1,47 @@
-"""Ctrl-C while a person waits for a job: what becomes of the job is asked, not guessed.
+"""The prompt that Ctrl-C shows while ``submit`` waits: detach, keep waiting, or cancel the job.
 
-Only on a terminal; a program that is interrupted ends. A second Ctrl-C is never asked about.
+It appears only on a terminal. Elsewhere, and on a second Ctrl-C, the command exits.
 """
 
 from __future__ import annotations
 
-import signal
+import os
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 from p2pfleet.cli.output import Output
-from p2pfleet.node.signals import Interruptions
 
 if TYPE_CHECKING:
     import trio
 
-Choice = Literal["detach", "go on", "cancel"]
-State = dict[str, Any]
-
 QUESTION = (
-    "interrupted. Type d to detach (the job goes on without this command), g to go on waiting, "
-    "c to cancel the job:"
+    "interrupted. Type d to detach (the job continues without this command), g to go on waiting, "
+    "or c to cancel the job:"
 )
 
 
 def can_ask(output: Output) -> bool:
-    """Whether somebody sits there who can answer."""
+    """Return whether the command is interactive."""
     return not output.as_json and sys.stdin.isatty() and sys.stderr.isatty()
 
 
-def ask(output: Output) -> Choice:
-    """Ask until there is an answer. Whoever hangs up has detached."""
-    choices: dict[str, Choice] = {"d": "detach", "g": "go on", "c": "cancel"}
-    while True:
-        output.note(QUESTION)
-        # Not input(): in a thread that is left behind it could leave the terminal without an echo.
-        line = sys.stdin.readline()
-        if not line:
-            return "detach"
-        choice = choices.get(line.strip().lower()[:1])
-        if choice is not None:
-            return choice
-
-
-def wait_asking(
-    output: Output, wait: Callable[[], State], cancel: Callable[[], None]
-) -> State | None:
-    """What ``wait`` returns, however often it is interrupted; ``None``: the person has detached.
-
-    Raises KeyboardInterrupt where nobody is asked.
-    """
-    interruptions = Interruptions()
-    while True:
-        try:
-            with interruptions.raised():
-                return wait()
-        except KeyboardInterrupt:
-            if interruptions.number != signal.SIGINT or not can_ask(output):
-                raise
-        choice = ask(output)
-        if choice == "detach":
-            return None
-        if choice == "cancel":
-            cancel()
-
-
 class InterruptPrompt:
-    """The same for a node in this process, which goes on while the question stands."""
+    """Asks inside the event loop, so an embedded node keeps running during the prompt."""
 
     def __init__(self, output: Output) -> None:
         self._output = output
         self._waiting: trio.CancelScope | None = None
 
-    def taken(self) -> Callable[[], None] | None:
-        """For the handler of the first SIGINT: what it does instead of ending the node, if
-        anything."""
+    def on_interrupt(self) -> Callable[[], None] | None:
+        """Claim a SIGINT if a wait is in progress; see :func:`p2pfleet.cli.embedded.supervise`."""
         waiting, self._waiting = self._waiting, None
         return None if waiting is None else waiting.cancel
 
     async def wait(
-        self, wait: Callable[[], Awaitable[State]], cancel: Callable[[], Awaitable[None]]
-    ) -> State | None:
-        """See :func:`wait_asking`."""
+        self, wait: Callable[[], Awaitable[dict[str, Any]]], cancel: Callable[[], Awaitable[None]]
+    ) -> dict[str, Any] | None:
+        """Return the result of ``wait``, or ``None`` if the user detaches."""
         import trio
 
         while True:
@@ -92,8 +51,20 @@ class InterruptPrompt:
                     return await wait()
                 finally:
                     self._waiting = None
-            choice = await trio.to_thread.run_sync(ask, self._output, abandon_on_cancel=True)
-            if choice == "detach":
+            choice = await self._ask()
+            if choice == b"d":
                 return None
-            if choice == "cancel":
+            if choice == b"c":
                 await cancel()
+
+    async def _ask(self) -> bytes:
+        """Ask until the answer is d, g or c. End of input means d."""
+        import trio
+
+        while True:
+            self._output.note(QUESTION)
+            # A blocking read would miss a signal that arrives just before it starts.
+            await trio.lowlevel.wait_readable(sys.stdin)
+            line = os.read(sys.stdin.fileno(), 4096) or b"d"
+            if (choice := line.strip().lower()[:1]) in (b"d", b"g", b"c"):
+                return choice

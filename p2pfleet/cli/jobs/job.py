@@ -1,4 +1,4 @@
-"""``job``: what has become of a job, and what to do about it."""
+"""``job``: list, inspect, watch and cancel jobs, and fetch their results."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from typing import Any
 import click
 
 from p2pfleet.cli.jobs.custody import custody_text
-from p2pfleet.cli.jobs.reattach import can_recall, recalled_jobs, recalled_results
+from p2pfleet.cli.jobs.reattach import can_recall, collect_results, known_jobs
 from p2pfleet.cli.jobs.remove import remove, tell_fetched
 from p2pfleet.cli.jobs.report import report
 from p2pfleet.cli.jobs.retry import retry
+from p2pfleet.cli.jobs.session import with_running_node
 from p2pfleet.cli.jobs.summary_text import account_lines
-from p2pfleet.cli.jobs.waiting import basis_lines, outcome, succeeded, verify_command, wait_through
+from p2pfleet.cli.jobs.waiting import basis_lines, outcome, succeeded, verify_command, wait_for_job
 from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.results.single_file import FORMATS, destination, write_results_file
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
@@ -32,26 +32,20 @@ _job_argument = click.argument("job_id", metavar="ID", type=parse_job_text)
 
 @click.group()
 def job() -> None:
-    """The jobs that a running node knows."""
+    """Inspect and manage jobs."""
 
 
 @job.command("list", epilog=_COLLECTS)
-@click.option("--own", is_flag=True, help="Only the jobs that this node published.")
+@click.option("--own", is_flag=True, help="List only the jobs that this node published.")
 @located
 @common
 @click.pass_obj
 def list_jobs(output: Output, place: DataDir, own: bool) -> None:
     """List jobs.
 
-    Where no node runs, the network is asked for the jobs that the folder's identity published.
+    If no node is running, ask the network for the jobs published by the data folder's identity.
     """
-    client = client_of(place)
-    found: list[dict[str, Any]]
-    if not client.alive() and can_recall(place):
-        found = recalled_jobs(place, output)
-    else:
-        found = client.call("jobs")
-    found = [one for one in found if one["own"] or not own]
+    found = [one for one in known_jobs(place, output) if one["own"] or not own]
     rows = [
         (
             one["id"][:12], one["name"], one["subject"], one["state"], one["own"],
@@ -63,7 +57,7 @@ def list_jobs(output: Output, place: DataDir, own: bool) -> None:
     headings = (
         "job", "name", "subject", "state", "own", "certified", "failed", "volunteers", "since",
     )  # fmt: skip
-    output.result(found, table(headings, rows) if rows else ["no job is known"])
+    output.result(found, table(headings, rows) if rows else ["no jobs"])
 
 
 @job.command(epilog=_TALKS)
@@ -72,9 +66,9 @@ def list_jobs(output: Output, place: DataDir, own: bool) -> None:
 @common
 @click.pass_obj
 def show(output: Output, place: DataDir, job_id: str) -> None:
-    """Show one job: its units, who computed them, where answers differed, how it went on.
+    """Show a job's units, contributors, disputed results and timeline.
 
-    Name, purpose, subject and licence are its publisher's word: nobody checked them.
+    The name, purpose, subject and licence come from the publisher and are not verified.
     """
     client = client_of(place)
     found: dict[str, Any] = client.call("job", job=job_id)
@@ -91,7 +85,7 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
 
 
 def effort_text(job: dict[str, Any]) -> str:
-    """What the job is worth to its publisher."""
+    """Describe the job's priority, deadline and budget."""
     text = f"{job['priority']} priority among its publisher's jobs"
     if job["deadline_ms"] is not None:
         until = datetime.fromtimestamp(job["deadline_ms"] / 1000, UTC).astimezone()
@@ -100,13 +94,13 @@ def effort_text(job: dict[str, Any]) -> str:
 
 
 def energy_text(spent: dict[str, Any]) -> str:
-    """What a job took, as its volunteers say; each rounds its part."""
+    """Describe the job's energy use. Each volunteer reports a rounded figure."""
     if not spent["volunteers"]:
-        return f"none of {spent['earned']} volunteers told what it took"
+        return f"none of {spent['earned']} volunteers reported their energy use"
     joules = spent["joules"]
     amount = f"{joules:g} J" if joules < 10_000 else f"{joules / 3.6e6:.3g} kWh"
-    who = f"{spent['volunteers']} of {spent['earned']} volunteers say"
-    return f"about {amount}, as {who} ({spent['measured']} of them measured it)"
+    who = f"{spent['volunteers']} of {spent['earned']} volunteers"
+    return f"about {amount}, reported by {who} ({spent['measured']} of them measured it)"
 
 
 @job.command(epilog=_TALKS)
@@ -115,8 +109,8 @@ def energy_text(spent: dict[str, Any]) -> str:
 @common
 @click.pass_obj
 def watch(output: Output, place: DataDir, job_id: str) -> int:
-    """Wait until a job is over. Stopping to watch does not stop the job."""
-    found = wait_through(client_of(place), job_id, output, None, "")
+    """Wait until a job ends. Interrupting this command does not stop the job."""
+    found = with_running_node(place.folder, lambda link: wait_for_job(link, job_id, output))
     output.result(found, outcome(found))
     return ExitCode.OK if succeeded(found) else ExitCode.FAILED
 
@@ -125,75 +119,55 @@ def watch(output: Output, place: DataDir, job_id: str) -> int:
 @_job_argument
 @click.option(
     "--output", "to", required=True, metavar="DIR|FILE", type=click.Path(path_type=Path),
-    help="Where to write: a folder, made if missing, or a .npz, .safetensors or .parquet file.",
+    help="Destination: a folder (created if missing), or a .npz, .safetensors or .parquet file.",
 )  # fmt: skip
 @click.option(
     "--format", "asked", type=click.Choice(FORMATS),
-    help="Write one file of this format, whatever its name is.",
+    help="Write a single file in this format, regardless of its name.",
 )  # fmt: skip
-@click.option("--stack", is_flag=True, help="In a file: one row a unit, along a new first axis.")
+@click.option("--stack", is_flag=True, help="For a file: stack units along a new first axis.")
 @located
 @common
 @click.pass_obj
 def results(
     output: Output, place: DataDir, job_id: str, to: Path, asked: str | None, stack: bool
 ) -> int:
-    """Write the results of a job to a folder, or its outputs to one file.
+    """Write a job's results to a folder, or its outputs to one file.
 
-    Works at any time; what is not settled yet is left out, and the exit code is 1 then.
+    Works at any time. Units that are not settled yet are omitted, and the exit code is then 1.
 
-    A folder gets outputs, certificates and a report, and 'p2pfleet verify' checks it. A file gets
-    the outputs alone, in the order of the inputs: an array for each, the units' parts joined along
-    the first axis. Beside the output y lies y.unit, the number of the unit that each row is of; in
-    a parquet file it is the column unit.
+    A folder contains outputs, certificates and a report, which 'p2pfleet verify' checks. A file
+    contains only the outputs, in input order: one array per output, concatenated along the first
+    axis. For an output y, the array y.unit gives each row's unit number; in a parquet file that is
+    the column unit.
 
-    Where no node runs, this command is the publisher for as long as there is something to collect.
-    A new folder will do that holds nothing but the publisher's identity.key: what volunteers keep
-    is found by it. What only the old folder knew is lost: the names of the inputs (numbers stand
-    for them), and which hidden test units there were.
+    If no node is running, this command acts as the publisher while it collects. A new data folder
+    with only the publisher's identity.key is enough to find what volunteers store. The input names
+    (replaced by numbers) and the list of hidden test units are then lost.
     """
     path, form = destination(to, asked)
     if form is None:
         if stack:
             raise P2pfleetError(
-                "--stack is for outputs in one file, and a folder has one for each unit.",
-                "Name a file, as in --output results.npz, or leave --stack out.",
+                "--stack applies only to a single output file, not to a folder.",
+                "Name a file, e.g. --output results.npz, or omit --stack.",
                 ExitCode.USAGE,
             )
-        found, folder, retried = _collected(output, place, job_id, to)
+        found, folder, retried = collect_results(place, output, job_id, to)
         tell_fetched(place, found, *retried)
         told = [f"results: {folder}", f"check them: {verify_command(folder, place)}"]
         return _tell_results(output, found, retried, folder, told)
     if not can_recall(place):
-        client_of(place).call("ping")  # which says so if nobody is there
+        client_of(place).call("ping")  # raises if no node is running
     with scratch_folder(place.folder) as folder:
-        found, _, retried = _collected(output, place, job_id, folder)
+        found, _, retried = collect_results(place, output, job_id, folder)
         units = write_results_file(folder, path, form, stack=stack)
     tell_fetched(place, found)
     if units < found["units"]:
         missing = f"{found['units'] - units} of {found['units']} units"
-        output.note(f"{missing} have no final answer, and so no rows.")
-    proof = f"their proof: p2pfleet job results {found['id'][:12]} --output DIR"
+        output.note(f"{missing} have no final result and are omitted.")
+    proof = f"certificates: p2pfleet job results {found['id'][:12]} --output DIR"
     return _tell_results(output, found, retried, path, [f"results: {path}", proof])
-
-
-def _collected(
-    output: Output, place: DataDir, job_id: str, folder: Path
-) -> tuple[dict[str, Any], Path, list[dict[str, Any]]]:
-    """Write a job's results into ``folder``: the job, the folder's path, the jobs that retried it,
-    one after the other."""
-    from p2pfleet.jobs.results.writer import RETRY
-
-    client = client_of(place)
-    if not client.alive() and can_recall(place):
-        return *recalled_results(place, output, job_id, folder), []
-    found: dict[str, Any] = client.call("job", job=job_id)
-    folder = check_results_folder(folder, found["id"])
-    report = client.call("results", job=found["id"], output=str(folder))
-    retried = []
-    while report := report.get(RETRY):
-        retried.append(report["job"])
-    return client.call("job", job=found["id"]), folder, retried
 
 
 def _tell_results(
@@ -207,7 +181,7 @@ def _tell_results(
     last = retried[-1] if retried else found
     complete = succeeded(last) and is_over(last)
     if not is_over(last):
-        output.note("The job is not over: ask again later for the rest.")
+        output.note("The job is still active: ask again later for the remaining units.")
     lines = outcome(found)
     for again in retried:
         lines += [f"retried as {again['id'][:12]}: {outcome(again)[0]}", *basis_lines(again)]
@@ -224,13 +198,13 @@ def _tell_results(
 @common
 @click.pass_obj
 def cancel(output: Output, place: DataDir, job_id: str) -> None:
-    """End an own job before its time; what is settled stays."""
+    """Cancel a job that this node published. Settled results are kept."""
     client = client_of(place)
     before: dict[str, Any] = client.call("job", job=job_id)
     if is_over(before):
         raise CommandFailed(
-            f"the job is over already ({before['state']}).",
-            "Nothing needs to be done.",
+            f"the job has already ended ({before['state']}).",
+            "There is nothing to cancel.",
             ExitCode.FAILED,
             {"job": before},
         )

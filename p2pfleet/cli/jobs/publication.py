@@ -1,231 +1,148 @@
-"""Publishing a job for somebody who waits: through the running node, or with one of our own."""
+"""Submit a job over a client link, wait as the options require, and report the outcome."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pfleet.cli.jobs.custody import PATIENCE_S as KEEP_PATIENCE_S
-from p2pfleet.cli.jobs.custody import keep_inside, keep_through
-from p2pfleet.cli.jobs.interrupt_prompt import InterruptPrompt, wait_asking
-from p2pfleet.cli.jobs.waiting import outcome, succeeded, verify_command, wait_inside, wait_through
-from p2pfleet.cli.node.agreement import tell_address
-from p2pfleet.cli.node.identity_setup import make_identity
+from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait
+from p2pfleet.cli.jobs.interrupt_prompt import InterruptPrompt
+from p2pfleet.cli.jobs.session import Stopped, with_embedded_node, with_running_node
+from p2pfleet.cli.jobs.waiting import outcome, poll, succeeded, verify_command, wait_for_job
 from p2pfleet.cli.output import CommandFailed, Output
-from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.node.data_dir import DataDir, check_network, folder_option, ready_folder
-from p2pfleet.node.logs import log_to_file
-from p2pfleet.node.signals import Interruptions
+from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
+from p2pfleet.node.data_dir import DataDir, folder_option
 
 if TYPE_CHECKING:
-    from p2pfleet.adapters.control.client import ControlClient
-    from p2pfleet.node.app import RunningNode
+    from p2pfleet.api.link import Link
 
 
-class Findings:
-    """What the checks found that did not stop the job, and the ``terms`` that the job got.
+@dataclass
+class Submission:
+    """The node's reply to ``submit``. ``detached``: volunteers take over from this publisher."""
 
-    ``resumed``: it was under way already. ``detached``: the person did not want to wait any more.
-    """
+    job: str = ""
+    warnings: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    terms: dict[str, Any] = field(default_factory=dict)
+    resumed: bool = False
+    detached: bool = False
 
-    def __init__(self) -> None:
-        self.warnings: list[str] = []
-        self.notes: list[str] = []
-        self.terms: dict[str, Any] = {}
-        self.resumed = False
-        self.detached = False
-
-    def add(self, warnings: Sequence[str], notes: Sequence[str], terms: Mapping[str, Any]) -> None:
-        """Remember more of them."""
-        self.warnings += warnings
-        self.notes += notes
-        self.terms.update(terms)
-
-    def show(self, output: Output) -> None:
-        """Tell the person who publishes; the warnings stand in the JSON document as well."""
+    async def submit(self, link: Link, output: Output, request: dict[str, Any]) -> None:
+        """Publish the job, then print its id and the findings of the checks."""
+        answer = await link.call("submit", **request)
+        self.job, self.terms = answer["job"], answer.get("terms", {})
+        self.warnings, self.notes = answer.get("warnings", []), answer.get("notes", [])
+        self.resumed = answer.get("resumed", False)
+        output.early(self.job)
         if self.resumed:
-            output.note("this job was under way already: going on with it (--anew: a new one)")
+            output.note("resuming the identical job that is already active (--anew: a new one)")
         for text in self.warnings:
             output.note(f"warning: {text}")
         for text in self.notes:
             output.note(f"note: {text}")
 
 
-# ---- through the running node ----------------------------------------------------------------
-
-
-def submit_through(
-    client: ControlClient,
-    place: DataDir,
+def publish(
     output: Output,
+    place: DataDir,
     request: dict[str, Any],
+    submission: Submission,
+    *,
     results: Path | None,
-    patience_s: float | None,
-    findings: Findings,
-    detach: bool = False,
+    timeout_s: float | None,
+    wait: bool,
 ) -> dict[str, Any]:
-    """Publish with the node behind ``client``; negative patience: do not wait at all."""
-    check_network(place, client.call("status")["network"])
-    answer = client.call("submit", **request)
-    job: str = answer["job"]
-    output.early(job)
-    findings.add(answer.get("warnings", ()), answer.get("notes", ()), answer.get("terms", {}))
-    findings.resumed = answer.get("resumed", False)
-    findings.show(output)
-    if patience_s is not None and patience_s < 0:
-        found: dict[str, Any] = client.call("job", job=job)
-        return found
+    """Publish a job, fill in ``submission``, and return the job's last state.
+
+    ``wait`` matters only with a running node. An embedded node always runs until the job ends or,
+    when detaching, until volunteers store its data.
+    """
+    from p2pfleet.api.link import node_is_running
+
+    embedded = not node_is_running(place)
     where = folder_option(place.folder)
+    stay = f"p2pfleet run{where}" if embedded else "keep this node running until the job is over"
+    kept = f"The job is saved. Resume it with: {stay}" if embedded else "The node keeps the job."
+    prompt = InterruptPrompt(output)
 
-    def wait() -> dict[str, Any]:
-        if detach:
-            patience = None if patience_s is None else KEEP_PATIENCE_S
-            keep = "keep this node running until the job is over"
-            return keep_through(client, job, output, patience, keep)
-        goes_on = "The node keeps the job and goes on with it."
-        state = wait_through(client, job, output, patience_s, goes_on)
-        if results is not None:
-            client.call("results", job=job, output=str(results))
-        return state
+    async def body(link: Link) -> dict[str, Any]:
+        await submission.submit(link, output, request)
+        job = submission.job
+
+        async def until_stored() -> dict[str, Any]:
+            custody = CustodyWait(output, None if timeout_s is None else CUSTODY_TIMEOUT_S, stay)
+            return dict(await poll(link, custody.done, "job", job=job))
+
+        found = None
+        cancel = partial(link.call, "cancel", job=job)
+        if submission.detached:
+            found = None if embedded else await prompt.wait(until_stored, cancel)
+        elif wait or embedded:
+            until_over = partial(wait_for_job, link, job, output, timeout_s, kept)
+            found = await prompt.wait(until_over, cancel)
+        if found is None:
+            submission.detached |= embedded
+            found = await (until_stored() if embedded else link.call("job", job=job))
+        if results is not None and is_over(found):
+            await link.call("results", job=job, output=str(results))
+        return found
 
     try:
-        waited = wait_asking(output, wait, lambda: client.call("cancel", job=job))
+        if embedded:
+            return with_embedded_node(output, place, body, kept, on_interrupt=prompt.on_interrupt)
+        return with_running_node(place.folder, body, prompt.on_interrupt)
+    except Stopped as stop:
+        if not submission.job:
+            raise P2pfleetError(
+                "interrupted before the job was published.", "Nothing was saved.",
+                ExitCode.INTERRUPTED,
+            ) from None  # fmt: skip
+        fetch = f"p2pfleet job results {submission.job[:12]} --output DIR{where}"
+        message, advice, code = stop.message, f"{kept}   Then get its results: {fetch}", stop.code
     except KeyboardInterrupt:
-        raise CommandFailed(
-            "interrupted.",
-            f"The node goes on with the job: p2pfleet job watch {job[:12]}{where}",
-            ExitCode.INTERRUPTED,
-            {"job": {"id": job}},
-        ) from None
-    return client.call("job", job=job) if waited is None else waited
-
-
-# ---- with a node of our own ------------------------------------------------------------------
-
-
-def submit_embedded(
-    place: DataDir,
-    output: Output,
-    request: dict[str, Any],
-    results: Path | None,
-    patience_s: float | None,
-    findings: Findings,
-    detach: bool = False,
-) -> dict[str, Any]:
-    """Publish with a node that runs for as long as this command; the same arguments and answer."""
-    from p2pfleet.cli.embedded import with_node
-
-    config = own_node(output, place)
-    where = folder_option(config.data_dir)
-    go_on = f"The job is kept, and goes on with: p2pfleet run{where}"
-    published: list[str] = []
-    doubt = InterruptPrompt(output)
-
-    async def publish(node: RunningNode) -> dict[str, Any]:
-        import msgspec
-
-        from p2pfleet.node.app import SubmitRequest
-
-        job = await node.submit(
-            msgspec.convert(request, SubmitRequest),
-            lambda draft: findings.add(draft.warnings, draft.notes, draft.terms()),
-        )
-        published.append(job.hex())
-        findings.resumed = not findings.terms
-        output.early(job.hex())
-        findings.show(output)
-        if not detach:
-            found = await doubt.wait(
-                partial(wait_inside, node, job, output, patience_s, go_on),
-                partial(node.cancel, job),
-            )
-            if found is not None:
-                if results is not None:
-                    await node.results(job, results)
-                return found
-            findings.detached = True
-        patience = None if patience_s is None else KEEP_PATIENCE_S
-        return await keep_inside(node, job, output, patience, f"p2pfleet run{where}")
-
-    interrupted = True
-    try:
-        with Interruptions().raised():
-            make_identity(output, config.data_dir, config.network)
-            ended = with_node(
-                config,
-                publish,
-                stop_note=lambda: output.note("stopping (again: at once)"),
-                instead=doubt.taken,
-            )
-        if ended.result is not None:
-            return ended.result
-        interrupted = ended.interrupted
-    except KeyboardInterrupt:
-        pass
-    if not published:
-        raise P2pfleetError(
-            "interrupted before the job was published.", "Nothing is left of it.",
-            ExitCode.INTERRUPTED,
-        )  # fmt: skip
-    raise CommandFailed(
-        "interrupted." if interrupted else "the node was told to stop.",
-        f"{go_on}   Its results then: p2pfleet job results {published[0][:12]} --output DIR{where}",
-        ExitCode.INTERRUPTED if interrupted else ExitCode.FAILED,
-        {"job": {"id": published[0]}},
-    )
-
-
-def own_node(output: Output, place: DataDir) -> NodeConfig:
-    """How to run a publisher for as long as a command lasts; it logs to a file."""
-    ready_folder(place)
-    config = load_config(None, data_dir=place.folder, network=place.network, roles=("publisher",))
-    tell_address(output, config)
-    log_to_file(config.data_dir / "submit.log", "debug" if output.debug else config.log_level)
-    return config
+        if not submission.job:
+            raise
+        advice = f"The job continues on the node: p2pfleet job watch {submission.job[:12]}{where}"
+        message, code = "interrupted.", ExitCode.INTERRUPTED
+    raise CommandFailed(message, advice, code, {"job": {"id": submission.job}})
 
 
 def finish(
     output: Output,
     found: dict[str, Any],
     results: Path | None,
-    findings: Findings,
-    detached: str | None = None,
-    place: DataDir | None = None,
+    submission: Submission,
+    place: DataDir,
 ) -> int:
-    """Show how the job stands and what to do next; the exit code of the command.
-
-    ``detached``: the option that names the data folder, where others keep the job from now on.
-    ``place``: where the publisher's identity is, for the command that verifies the results.
-    """
-    over = found["state"] != "active"
+    """Print the job's state and the next step, and return the command's exit code."""
     document = {
         "job": found,
         "output": str(results) if results else None,
-        "warnings": findings.warnings,
-        "terms": findings.terms,
-        "resumed": findings.resumed,
+        "warnings": submission.warnings,
+        "terms": submission.terms,
+        "resumed": submission.resumed,
     }
-    if not over and detached is not None:
+    fetch = f"p2pfleet job results {found['id'][:12]} --output DIR"
+    if not is_over(found):
         output.result(document, [])
         output.note(
-            "This machine may go now. Its results later: "
-            f"p2pfleet job results {found['id'][:12]} --output DIR{detached}"
+            f"This machine may go offline. Get the results: {fetch}{folder_option(place.folder)}"
+            if submission.detached
+            else f"published {found['units']} units; see: p2pfleet job watch {found['id'][:12]}"
         )
-        return ExitCode.OK
-    if not over:
-        output.result(document, [])
-        output.note(f"published {found['units']} units; see: p2pfleet job watch {found['id'][:12]}")
         return ExitCode.OK
     for line in [] if output.as_json else outcome(found):
         output.note(line)
     if results is not None:
         output.note(f"results: {results}")
-        if results.is_dir():
-            output.note(f"check them: {verify_command(results, place)}")
-        else:
-            output.note(f"their proof: p2pfleet job results {found['id'][:12]} --output DIR")
+        output.note(
+            f"check them: {verify_command(results, place)}"
+            if results.is_dir()
+            else f"certificates: {fetch}"
+        )
     output.result(document, [])
     return ExitCode.OK if succeeded(found) else ExitCode.FAILED

@@ -1,4 +1,4 @@
-"""``job report``: a job's outcome as one page, for a paper's appendix."""
+"""``job report``: write a job's outcome as one HTML page, e.g. for a paper's appendix."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ from pathlib import Path
 
 import click
 
-from p2pfleet.cli.jobs.reattach import can_recall, recalled_results
-from p2pfleet.cli.node.control import client_of
+from p2pfleet.cli.jobs.reattach import collect_results
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode, P2pfleetError
@@ -18,12 +17,12 @@ from p2pfleet.node.data_dir import DataDir
 @click.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS))
 @click.argument("job_id", metavar="[ID]", type=parse_job_text, required=False)
 @click.option(
-    "--html", "file", required=True, metavar="FILE", help="Where to write the page.",
+    "--html", "file", required=True, metavar="FILE", help="Where to write the report.",
     type=click.Path(path_type=Path, dir_okay=False),
 )  # fmt: skip
 @click.option(
     "--results", metavar="DIR", type=click.Path(path_type=Path, file_okay=False),
-    help="Report the job of this results folder; no node is needed then.",
+    help="Report on this results folder; needs no node.",
 )  # fmt: skip
 @located
 @common
@@ -31,15 +30,15 @@ from p2pfleet.node.data_dir import DataDir
 def report(
     output: Output, place: DataDir, job_id: str | None, file: Path, results: Path | None
 ) -> None:
-    """Write a page that tells how a job went and carries the evidence.
+    """Write an HTML report of a job, with the evidence embedded.
 
-    One file for every browser and for the printer, without a script and without a request to
-    anywhere. A reader checks it offline with 'p2pfleet verify FILE'. Outputs are not in it.
+    The report is one printable file without scripts or network requests. Readers can check it
+    offline with 'p2pfleet verify FILE'. It does not contain the outputs.
     """
     if (job_id is None) == (results is None):
         raise P2pfleetError(
-            "A report is of one job.",
-            "Give its ID ('p2pfleet job list'), or a results folder with --results DIR.",
+            "A report covers exactly one job.",
+            "Give either its ID ('p2pfleet job list'), or a results folder with --results DIR.",
             ExitCode.USAGE,
         )
     _check_place(file)
@@ -50,7 +49,7 @@ def report(
     else:
         assert job_id is not None
         with tempfile.TemporaryDirectory(prefix="p2pfleet-report-") as made:
-            _collect(place, output, job_id, Path(made))
+            collect_results(place, output, job_id, Path(made), outputs=False)
             page = make_page(Path(made), outputs=False)
     try:
         octets = file.write_bytes(page.encode())
@@ -62,19 +61,10 @@ def report(
     )
 
 
-def _collect(place: DataDir, output: Output, job_id: str, folder: Path) -> None:
-    """What proves the results of a job, in ``folder``."""
-    client = client_of(place)
-    if not client.alive() and can_recall(place):
-        recalled_results(place, output, job_id, folder)
-        return
-    client.call("results", job=job_id, output=str(folder), outputs=False)
-
-
 def _check_place(file: Path) -> None:
     if file.suffix.lower() not in (".html", ".htm"):
         raise P2pfleetError(
-            f"{file} does not end in .html.", "Browsers know a page by that.", ExitCode.USAGE
+            f"{file} does not end in .html.", "Choose a name that does.", ExitCode.USAGE
         )
     if not file.absolute().parent.is_dir():
         raise _unwritable(file, "there is no such folder")
@@ -82,5 +72,5 @@ def _check_place(file: Path) -> None:
 
 def _unwritable(file: Path, reason: str) -> P2pfleetError:
     return P2pfleetError(
-        f"{file} cannot be written: {reason}.", "Choose another place for it.", ExitCode.USAGE
+        f"{file} cannot be written: {reason}.", "Choose another path.", ExitCode.USAGE
     )

@@ -1,4 +1,4 @@
-"""``job retry``: publish again what a job left without an answer, with other limits."""
+"""``job retry``: republish the units of a job that have no result, optionally with new limits."""
 
 from __future__ import annotations
 
@@ -16,34 +16,34 @@ from p2pfleet.node.data_dir import DataDir
 
 @click.command(epilog=exit_codes(ExitCode.NO_NODE))
 @click.argument("job_id", metavar="ID", type=parse_job_text)
-@click.option("--memory-mb", type=click.IntRange(16, 2**20), help="Memory that a unit may take.")
+@click.option("--memory-mb", type=click.IntRange(16, 2**20), help="Memory limit per unit, in MiB.")
 @click.option(
-    "--cpu-s", type=click.FloatRange(0.001, 86400), help="Processor seconds that a unit may take."
+    "--cpu-s", type=click.FloatRange(0.001, 86400), help="CPU time limit per unit, in seconds."
 )
 @click.option(
-    "--output-mb", type=click.IntRange(1, 4096), help="Size that a unit's outputs may have."
+    "--output-mb", type=click.IntRange(1, 4096), help="Output size limit per unit, in MiB."
 )
 @click.option(
     "--lease-s", type=click.FloatRange(1, 86400),
-    help="How long a volunteer may hold a unit without an answer.",
+    help="Seconds a volunteer may hold a unit without returning a result.",
 )  # fmt: skip
 @click.option(
-    "--replicas-max", type=click.IntRange(1, 64), help="Give a unit up after so many replicas."
+    "--replicas-max", type=click.IntRange(1, 64), help="Fail a unit after this many replicas."
 )
-@click.option("--deadline", metavar="WHEN", help="As for submit; else there is none.")
+@click.option("--deadline", metavar="WHEN", help="As for submit (default: none).")
 @click.option(
     "--budget", type=click.IntRange(1, BUDGET_MAX), metavar="N",
-    help="As for submit; else there is none.",
+    help="As for submit (default: none).",
 )  # fmt: skip
 @located
 @common
 @click.pass_obj
 def retry(output: Output, /, place: DataDir, job_id: str, **limits: Any) -> None:
-    """Publish again what an own job left without an answer when it ended.
+    """Republish the units of one of your finished jobs that have no result.
 
-    That makes a job of its own, with the terms of the first one but for the options given here, and
-    its id is printed. 'p2pfleet job results' of the first job writes its results as well, into the
-    folder retry/. The model and the inputs have to lie where they were.
+    This creates a new job and prints its id. It uses the first job's options, except those given
+    here. 'p2pfleet job results' for the first job also writes the retry's results, to retry/. The
+    model and inputs must still be at their original paths.
     """
     changes = {name: value for name, value in limits.items() if value is not None}
     client = client_of(place)

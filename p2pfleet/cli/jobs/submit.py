@@ -1,4 +1,4 @@
-"""``submit``: publish a job, through the running node or with one of its own."""
+"""``submit``: publish a job through the running node, or through one embedded in the command."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ from typing import Any
 import click
 
 from p2pfleet.cli.jobs.estimate import show_estimate
-from p2pfleet.cli.jobs.publication import Findings, finish, submit_embedded, submit_through
+from p2pfleet.cli.jobs.publication import Submission, finish, publish
 from p2pfleet.cli.jobs.remove import tell_fetched
-from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import CommandFailed, Output, exit_codes
 from p2pfleet.core.errors import ExitCode, P2pfleetError
@@ -31,7 +30,7 @@ from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.results.single_file import destination, write_results_file
 from p2pfleet.jobs.submit.no_volunteer_timeout import PATIENCE_S
 from p2pfleet.jobs.submit.request import alone_tolerances, make_request
-from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
+from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.scratch import scratch_folder
 
 
@@ -47,149 +46,146 @@ class _Submit(click.Command):
 @click.argument("inputs", type=click.Path(path_type=Path), nargs=-1, required=True)
 @click.option(
     "--quorum", type=click.IntRange(1, 32),
-    help="How many volunteers have to agree on a unit (default: 2).",
+    help="Number of volunteers that must agree on a unit (default: 2).",
 )  # fmt: skip
 @click.option(
     "--confidence", metavar="THETA", type=click.FloatRange(0.5, 1, max_open=True),
-    help="Instead: how sure to be of each unit, as 0.999; as many agree as that takes.",
+    help="Instead of --quorum: the required probability that a unit is right, e.g. 0.999.",
 )  # fmt: skip
 @click.option(
     "--assume-faulty", metavar="SHARE", type=click.FloatRange(0, 0.5, min_open=True),
-    help="With --confidence: the share of volunteers taken for faulty (default: 0.1).",
+    help="With --confidence: the assumed fraction of faulty volunteers (default: 0.1).",
 )  # fmt: skip
 @click.option(
     "--replicas-max", type=click.IntRange(1, 64),
-    help="Give a unit up after so many replicas (default: twice what has to agree, and 3).",
+    help="Fail a unit after this many replicas (default: twice the votes needed, plus 3).",
 )  # fmt: skip
 @click.option(
     "--exact", is_flag=True,
-    help="Compare outputs byte for byte (default: floating outputs within a tolerance, integers "
-    "exactly).",
+    help="Compare outputs byte for byte (default: floats within a tolerance, integers exactly).",
 )  # fmt: skip
 @click.option(
     "--tolerance", "tolerances", metavar="[NAME=ABS,REL]", multiple=True,
-    help="Let the floating output NAME differ by ABS + REL x its largest element, as in "
-    "y=1e-6,1e-4 (default for float32: 1e-5,1e-4). May be repeated. Alone, it means the default.",
+    help="Allow the float output NAME to differ by ABS + REL x its largest element, e.g. "
+    "y=1e-6,1e-4 (float32 default: 1e-5,1e-4). Repeatable. Without a value: the default.",
 )  # fmt: skip
 @click.option(
     "--audit", metavar="SHARE", type=click.FloatRange(0, 1),
-    help="The share of units that the publisher executes again before results are settled "
-    "(default: 10 % of a small job, falling to 2 % of a large one, with --quorum and "
-    "--confidence alike). 0 turns the sample off.",
+    help="Fraction of units that the publisher re-executes before results are settled (default: "
+    "10 % of a small job, falling to 2 % of a large one, with --quorum or --confidence). 0 "
+    "disables sampling.",
 )  # fmt: skip
 @click.option(
     "--ringers", metavar="N", type=click.IntRange(0, RINGERS_MAX),
-    help="Execute N hidden units here beforehand, to test volunteers by (default with "
-    "--confidence: 2 % of the units, 30 s of them at most; else none).",
+    help="Precompute N hidden units here to test volunteers (default with --confidence: 2 % of "
+    "the units, at most 30 s of work; otherwise none).",
 )  # fmt: skip
 @click.option(
     "--model-class", metavar="NAME", default="any", show_default=True,
-    help="The kind of work, by which records of volunteers are kept.",
+    help="Category of work. Volunteers' reputation is tracked per class.",
 )  # fmt: skip
 @click.option(
-    "--split", metavar="AXIS[:SIZE]", help="Cut inputs along AXIS into units of SIZE (default 1)."
+    "--split", metavar="AXIS[:SIZE]", help="Split inputs along AXIS into units of SIZE (default 1)."
 )
 @click.option(
     "--unit-seconds", metavar="SECONDS", type=click.FloatRange(0.01, 43200),
-    help="Cut inputs along the axis of --split (default: 0) into units that take about so long; "
-    "found out by running some here.",
+    help="Split inputs along the --split axis (default: 0) into units of about this duration, "
+    "measured by running some locally.",
 )  # fmt: skip
-@click.option("--name", help="What people will call the job (default: the model's file name).")
+@click.option("--name", help="Display name of the job (default: the model's file name).")
 @click.option(
     "--purpose", metavar="TEXT", default="",
-    help="What the job is for, in a short sentence: volunteers see it and may choose by it.",
+    help="One short sentence on what the job is for. Volunteers see it and may choose by it.",
 )  # fmt: skip
 @click.option(
     "--subject", type=click.Choice(SUBJECTS), default=OTHER, show_default=True,
-    help="The field that it belongs to.",
+    help="The job's field of research.",
 )  # fmt: skip
 @click.option(
     "--licence", metavar="SPDX", default="",
-    help="The licence of the model and the results, as in CC-BY-4.0.",
+    help="Licence of the model and the results, e.g. CC-BY-4.0.",
 )  # fmt: skip
 @click.option(
     "--memory-mb", type=click.IntRange(16, 2**20), default=512, show_default=True,
-    help="Memory that a unit may take.",
+    help="Memory limit per unit, in MiB.",
 )  # fmt: skip
 @click.option(
     "--cpu-s", type=click.FloatRange(0.001, 86400), default=60.0, show_default=True,
-    help="Processor seconds that a unit may take.",
+    help="CPU time limit per unit, in seconds.",
 )  # fmt: skip
 @click.option(
     "--output-mb", type=click.IntRange(1, 4096), default=64, show_default=True,
-    help="Size that a unit's outputs may have.",
+    help="Output size limit per unit, in MiB.",
 )  # fmt: skip
 @click.option(
     "--lease-s", type=click.FloatRange(1, 86400), default=30.0, show_default=True,
-    help="How long a volunteer may hold a unit without an answer.",
+    help="Seconds a volunteer may hold a unit without returning a result.",
 )  # fmt: skip
 @click.option(
     "--window", "window_s", metavar="SECONDS",
     type=click.FloatRange(WINDOW_MIN_MS / 1000, WINDOW_MAX_MS / 1000),
-    help="How long a volunteer that has an answer waits for others to have one, before it says "
-    f"which (default: {Trust().window_ms / 1000:g}). Raise it where units take some volunteers "
-    "longer than others.",
+    help="Seconds a volunteer waits for other commitments before revealing its result. Raise it "
+    f"if volunteers differ in speed (default: {Trust().window_ms / 1000:g}).",
 )  # fmt: skip
 @click.option(
     "--shards", type=click.IntRange(1, MAX_SHARDS), metavar="NUMBER",
-    help="In how many parts the units are worked on, each by volunteers of its own (default: one "
-    f"for each {CROWD} volunteers that are connected). More of them for a network that is larger "
-    "than what is seen from here.",
+    help=f"Number of shards, each computed by its own volunteers (default: one per {CROWD} "
+    "connected volunteers). Raise it if the network is larger than this node sees.",
 )  # fmt: skip
 @click.option(
     "--expires-h", type=click.FloatRange(0.01, 720), default=24.0, show_default=True,
-    help="When volunteers may forget the job; 30 days at most.",
+    help="Hours until volunteers may discard the job (at most 30 days).",
 )  # fmt: skip
 @click.option(
     "--priority", type=click.Choice(PRIORITIES), default=PRIORITIES[NORMAL], show_default=True,
-    help="Which of your own jobs volunteers do first; to others' jobs it makes no difference.",
+    help="Priority among your own jobs. It does not affect other publishers' jobs.",
 )  # fmt: skip
 @click.option(
     "--deadline", metavar="WHEN",
-    help="Nobody computes after it, and units without an answer fail: 6h, or 2027-03-01T18:00.",
+    help="Stop computing at this time and fail unfinished units: 6h, or 2027-03-01T18:00.",
 )  # fmt: skip
 @click.option(
     "--budget", metavar="N", type=click.IntRange(1, BUDGET_MAX),
-    help="Volunteers execute units N times at most, over the whole job; what is left then fails.",
+    help="Allow at most N unit executions in the whole job; the remaining units then fail.",
 )  # fmt: skip
 @click.option(
     "--strict", is_flag=True,
-    help="Refuse what would be warned of: above all a job whose answer depends on the last digits.",
+    help="Treat warnings as errors, such as outputs that are sensitive to rounding.",
 )  # fmt: skip
 @click.option(
     "--private", is_flag=True,
-    help="Encrypt inputs and outputs: only volunteers that run a unit can read it (and everybody "
-    "the model). This machine gives them the keys, so units wait while it is away.",
+    help="Encrypt inputs and outputs (not the model) so that only a unit's volunteers can read "
+    "them. This machine distributes the keys, so units wait while it is offline.",
 )  # fmt: skip
 @click.option(
     "--volunteers", metavar="FILE|PEER,...",
-    help="With --private: only these get keys. Peer ids, or a file with one a line.",
+    help="With --private: give keys only to these peer ids, or those in a file (one per line).",
 )  # fmt: skip
 @click.option(
     "--key-delegate", metavar="PEER",
-    help="With --private: this volunteer gives out keys while this machine is away (so --detach "
-    "works), and can read everything. Its owner has to allow it: p2pfleet work allow YOUR-PEER.",
+    help="With --private: a volunteer that distributes keys while this machine is offline (for "
+    "--detach) and can read all data. Its owner must run: p2pfleet work allow YOUR-PEER.",
 )  # fmt: skip
 @click.option(
     "--anew", is_flag=True,
-    help="Publish a new job, though the same one (model, inputs and terms) is under way.",
+    help="Publish a new job even if one with the same model, inputs and options is active.",
 )  # fmt: skip
 @click.option(
     "--dry-run",
     is_flag=True,
-    help="Check everything, estimate what the job would take, and publish nothing.",
+    help="Run all checks and estimate the cost without publishing.",
 )
-@click.option("--wait", is_flag=True, help="Wait until the job is over.")
+@click.option("--wait", is_flag=True, help="Wait until the job ends.")
 @click.option(
     "--detach", is_flag=True,
-    help="Return as soon as three volunteers keep the model and every input: then this machine may "
-    "go, and come back for the results.",
+    help="Return once three volunteers store the model and every input. This machine can then go "
+    "offline and fetch the results later.",
 )  # fmt: skip
-@click.option("--wait-for-peers", is_flag=True, help="Wait for volunteers however long it takes.")
+@click.option("--wait-for-peers", is_flag=True, help="Wait for volunteers without a time limit.")
 @click.option(
     "--output", "to", metavar="DIR|FILE", type=click.Path(path_type=Path),
-    help="Wait, then write the results to DIR (new or empty), or the outputs alone to a .npz, "
-    ".safetensors or .parquet file, as 'p2pfleet job results' does.",
+    help="Wait, then write the results to DIR (new or empty), or only the outputs to a .npz, "
+    ".safetensors or .parquet file, like 'p2pfleet job results'.",
 )  # fmt: skip
 @located
 @common
@@ -208,62 +204,53 @@ def submit(
     wait_for_peers: bool,
     **terms: Any,
 ) -> int:
-    """Publish a job: run MODEL.onnx on every one of INPUTS.
+    """Publish a job that runs MODEL.onnx on each of INPUTS.
 
     INPUTS are .npz, .npy, .safetensors or .parquet files, folders of them, or quoted patterns
-    ('scans/*.npy'); each file is one work unit unless --split cuts it. The first line printed is
-    the job's id; by then the job is on disk and survives everything.
+    ('scans/*.npy'). Each file is one work unit unless --split divides it. The first line printed is
+    the job's id; by then the job is saved on disk and survives a restart.
 
-    Before that the model and all inputs are checked, and the first unit is run three times in the
-    local sandbox: volunteers' processors round differently, so a job whose answer changes when its
-    input moves by a millionth is warned of (or refused, with --strict).
+    The model and all inputs are checked first, and the first unit runs three times in the local
+    sandbox. Processors round differently, so you get a warning (with --strict, an error) if the
+    result changes when the input changes by a millionth.
 
-    Volunteers are strangers: with --confidence a unit is decided when the records of those who
-    agree make its answer right with that probability, tested by hidden units whose answers this
-    machine knows and by executing some of the certified ones again.
+    Volunteers are untrusted. With --confidence, a unit is decided when the reputation of the
+    volunteers that agree makes its result right with that probability. The publisher checks them
+    with hidden test units and by re-executing some certified units.
 
-    A second submit of the same model and inputs with the same options goes on with the job that the
-    first one published, as long as it is not over.
+    Submitting the same model, inputs and options again resumes the first job if it is still active.
 
-    If a node runs in the data folder it publishes the job. Else this command is the publisher until
-    the job is over; when it is interrupted, 'p2pfleet run' goes on with the job. On a terminal
-    Ctrl-C asks first: detach, go on waiting, or cancel the job.
+    If a node runs in the data folder, it publishes the job. Otherwise this command acts as the
+    publisher until the job ends; if it is interrupted, 'p2pfleet run' resumes the job. On a
+    terminal, Ctrl-C asks whether to detach, keep waiting or cancel the job.
 
-    With --detach the publisher may leave: volunteers finish the job and keep the results until it
-    comes back ('p2pfleet job results', or 'p2pfleet run'), or the job expires.
+    With --detach the publisher can go offline. Volunteers finish the job and store the results
+    until it returns ('p2pfleet job results' or 'p2pfleet run') or the job expires.
     """
     if detach and (wait or to is not None):
         raise P2pfleetError(
-            "--detach returns before there are results, --wait and --output wait for them.",
-            "Leave one of them out.",
+            "--detach returns before there are results, so it conflicts with --wait and --output.",
+            "Remove one of these options.",
             ExitCode.USAGE,
         )
     if detach and terms["private"] and terms["key_delegate"] is None:
         raise P2pfleetError(
-            "--detach lets this machine go, and a private job needs it: nobody else has the keys.",
-            "Name somebody whom you trust with all of it (--key-delegate), or leave --detach out "
-            "and keep this machine on.",
+            "a private job cannot use --detach without --key-delegate: nobody else has the keys.",
+            "Name a peer you trust with all the data, or omit --detach and keep this machine on.",
             ExitCode.USAGE,
         )
-    if terms["key_delegate"] is not None and not terms["private"]:
-        raise P2pfleetError(
-            "--key-delegate says who gives out keys, and only a private job has any.",
-            "Give --private as well.",
-            ExitCode.USAGE,
-        )
-    if terms["volunteers"] is not None and not terms["private"]:
-        raise P2pfleetError(
-            "--volunteers says who gets keys, and only a private job has any.",
-            "Give --private as well.",
-            ExitCode.USAGE,
-        )
+    for name in ("key_delegate", "volunteers"):
+        if terms[name] is not None and not terms["private"]:
+            raise P2pfleetError(
+                f"--{name.replace('_', '-')} applies only to a private job.",
+                "Add --private.",
+                ExitCode.USAGE,
+            )
     request = {**make_request(model, inputs, **terms), "resume": not anew}
     if dry_run:
         return show_estimate(output, place, request)
     path, form = (None, None) if to is None else destination(to, None)
-    patience_s = None if wait_for_peers else PATIENCE_S
-    client = client_of(place)
-    findings = Findings()
+    submission = Submission(detached=detach)
     with ExitStack() as held:
         results = path
         if form is not None:
@@ -272,19 +259,14 @@ def submit(
         elif path is not None:
             check_results_folder(path)
         try:
-            if client.alive():
-                must_wait = wait or detach or wait_for_peers or results is not None
-                waits = patience_s if must_wait else -1.0
-                found = submit_through(
-                    client, place, output, request, results, waits, findings, detach
-                )
-            else:
-                found = submit_embedded(
-                    place, output, request, results, patience_s, findings, detach
-                )
+            found = publish(
+                output, place, request, submission, results=results,
+                timeout_s=None if wait_for_peers else PATIENCE_S,
+                wait=wait or wait_for_peers or results is not None,
+            )  # fmt: skip
         except CommandFailed as failed:
-            failed.document.setdefault("warnings", findings.warnings)
-            failed.document.setdefault("terms", findings.terms)
+            failed.document.setdefault("warnings", submission.warnings)
+            failed.document.setdefault("terms", submission.terms)
             raise
         if form is not None and path is not None and results is not None:
             if found["settled"] and any(results.iterdir()):
@@ -293,6 +275,4 @@ def submit(
                 path = None
     if path is not None:
         tell_fetched(place, found)
-    left = detach or findings.detached
-    where = folder_option(place.folder) if left else None
-    return finish(output, found, path, findings, where, place)
+    return finish(output, found, path, submission, place)

@@ -1,4 +1,4 @@
-"""Who computed a job, where answers differed and how it went on, as lines for a terminal."""
+"""Format a job's contributors, disputed results and timeline for the terminal."""
 
 from __future__ import annotations
 
@@ -62,13 +62,13 @@ def _dispute_lines(account: Mapping[str, Any]) -> list[str]:
     for dispute in account["disputes"][:SHOWN]:
         against = dispute["against"]
         decided = (
-            "the publisher ran it and decided"
+            "decided by the publisher's own execution"
             if dispute["by_word"]
             else f"{dispute['votes']} agreed on the one that is {dispute['state']}"
         )
         lines.append(
             f"unit {dispute['unit']}: {dispute['answers']} different answers; {decided}; "
-            f"otherwise voted {', '.join(peer[-8:] for peer in against)}"
+            f"dissenting: {', '.join(peer[-8:] for peer in against)}"
         )
     if account["disputed"] > len(lines):
         lines.append(f"and {account['disputed'] - len(lines)} more units with different answers")

@@ -1,4 +1,4 @@
-"""``unit``: single work units of a job."""
+"""``unit``: run a single work unit of a job locally, for debugging."""
 
 from __future__ import annotations
 
@@ -14,27 +14,27 @@ from p2pfleet.core.errors import ExitCode
 from p2pfleet.node.data_dir import DataDir
 
 # A unit may take as long as the owner's limits let it, and the model may have to be fetched first.
-PATIENCE_S = 4 * 3600.0
+TIMEOUT_S = 4 * 3600.0
 
 _FAULTS = {
     "model": "the model failed",
     "input": "the input does not fit the model",
     "memory": "the memory limit was reached",
-    "cpu": "the limit of processor time was reached",
-    "output": "the outputs are not what the job allows",
-    "wall": "it took too long on this machine",
-    "killed": "it was ended on this node's own order",
+    "cpu": "the CPU time limit was reached",
+    "output": "the outputs violate the job's limits or signature",
+    "wall": "the wall-clock time limit was reached",
+    "killed": "this node stopped the unit",
     "crash": "the child process crashed",
 }
 _CONSEQUENCES = {
     "fails": "a volunteer would report the unit as failed",
-    "releases": "a volunteer would leave the unit to others; nobody is held to it",
+    "releases": "a volunteer would leave the unit to others, without a penalty",
 }
 
 
 @click.group()
 def unit() -> None:
-    """Single work units of a job."""
+    """Debug single work units of a job."""
 
 
 @unit.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.DAMAGED))
@@ -44,18 +44,18 @@ def unit() -> None:
 @common
 @click.pass_obj
 def run(output: Output, place: DataDir, job_id: str, number: int) -> int:
-    """Run unit UNIT of JOB in the local sandbox, to see what a volunteer sees.
+    """Run unit UNIT of JOB in the local sandbox, as a volunteer would.
 
-    Units are numbered from 0. The result is shown and thrown away: nothing is claimed, voted for or
-    told to anybody. The node that runs in the data folder does it, and fetches what is missing; if
-    none runs there, everything has to be in the folder already.
+    Units are numbered from 0. The result is shown and discarded: nothing is claimed, voted on or
+    sent. A node running in the data folder executes the unit and fetches missing data. Without one,
+    all data must already be in the folder.
 
-    Exits with 0 if the unit ran (and gave the certified result, if there is one), with 1 if its
-    model was refused, it hit a limit, failed, or gave another result.
+    Exits with 0 if the unit ran and matches the certified result, if any. Exits with 1 if the model
+    was refused, or the unit hit a limit, failed or gave a different result.
     """
     from p2pfleet.adapters.control.client import ControlClient
 
-    client = ControlClient(place.folder, PATIENCE_S)
+    client = ControlClient(place.folder, TIMEOUT_S)
     if client.alive():
         found: dict[str, Any] = client.call("unit_run", job=job_id, unit=number)
     else:
@@ -77,7 +77,7 @@ def lines_of(found: dict[str, Any]) -> Iterator[str]:
     yield from _rows("processor", _limit(limits["cpu_s"], "s"))
     yield from _rows("output", _limit(limits["output_mb"], "MiB"))
     if found["beyond"]:
-        yield from _rows("note", f"this node would leave the job to others: {found['beyond']}")
+        yield from _rows("note", f"this node would decline the job: {found['beyond']}")
     yield from _rows("model", f"{found['model']['bytes']} bytes, {_admission(found)}")
     yield from _tensors("inputs", found["inputs"])
     if found["fault"] is not None:
@@ -89,9 +89,7 @@ def lines_of(found: dict[str, Any]) -> Iterator[str]:
     yield from _tensors("outputs", found["outputs"])
     yield ""
     yield from _rows("digest", f"{found['digest']} ({found['output_bytes']} bytes)")
-    yield from _rows(
-        "took", f"{found['cpu_ms']} ms of processor time, {found['wall_ms']} ms in all"
-    )
+    yield from _rows("took", f"{found['cpu_ms']} ms of CPU time, {found['wall_ms']} ms elapsed")
     yield from _rows("certified", _certified(found))
 
 
@@ -110,7 +108,7 @@ def _limit(row: dict[str, float], unit_name: str) -> str:
 def _admission(found: dict[str, Any]) -> str:
     admitted = found["model"]["admitted"]
     if admitted is None:
-        return "not looked at"
+        return "not checked"
     return "admitted and loaded" if admitted else "not admitted"
 
 
@@ -133,7 +131,7 @@ def _first(values: list[Any]) -> str:
 
 def _certified(found: dict[str, Any]) -> str:
     if found["agrees"] is None:
-        return f"not that this node knows of (the unit is {found['state']})"
+        return f"no certificate on this node (the unit is {found['state']})"
     if found["agrees"]:
         return f"the same digest (the unit is {found['state']})"
-    return f"ANOTHER digest: {found['certified_digest']} (the unit is {found['state']})"
+    return f"DIFFERENT digest: {found['certified_digest']} (the unit is {found['state']})"

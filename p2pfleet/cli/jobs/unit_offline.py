@@ -1,4 +1,4 @@
-"""A unit run from what lies in a data folder, while no node runs there."""
+"""Run a unit from the data stored in a data folder while no node is running."""
 
 from __future__ import annotations
 
@@ -8,13 +8,8 @@ from typing import Any
 import trio
 
 from p2pfleet.adapters.sandbox import SandboxConfig, open_executors
-from p2pfleet.adapters.store import (
-    FilePacks,
-    SqliteStore,
-    load_or_create_identity,
-    lock_data_dir,
-)
-from p2pfleet.cli.jobs.stored_job import find_stored_job
+from p2pfleet.adapters.store import FilePacks, SqliteStore, load_or_create_identity
+from p2pfleet.cli.jobs.stored_job import STORE_FILE, find_stored_job, open_storage
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.ids import cid_from_sha256
@@ -25,8 +20,6 @@ from p2pfleet.node.data_dir import DataDir, folder_option
 from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 from p2pfleet.runtime.executor.unit_run import UNIT_RUN, decided_unit, run_unit
 
-STORE_FILE = "node.sqlite"
-
 
 def run_offline(place: DataDir, text: str, number: int) -> dict[str, Any]:
     """Run unit ``number`` of the job whose id begins with ``text``; see ``run_unit``.
@@ -35,26 +28,16 @@ def run_offline(place: DataDir, text: str, number: int) -> dict[str, Any]:
     """
     if not (place.folder / STORE_FILE).is_file():
         raise P2pfleetError(
-            f"No node is running in {place.folder}, and no job is kept there.",
+            f"No node is running in {place.folder}, and no job is stored there.",
             f"Start one with: p2pfleet run{folder_option(place.folder)}",
             ExitCode.NO_NODE,
         )
     config = load_config(None, data_dir=place.folder, network=place.network)
-    return trio.run(_run, config, text, number)
-
-
-async def _run(config: NodeConfig, text: str, number: int) -> dict[str, Any]:
-    with lock_data_dir(config.data_dir) as folder:
-        store = SqliteStore.open(folder / STORE_FILE)
+    with open_storage(config) as (store, packs):
         try:
-            packs = FilePacks(folder / "packs", config.disk_mb * 2**20)
-            try:
-                return await _run_stored(config, store, packs, text, number)
-            finally:
-                packs.unpin(UNIT_RUN)
-                packs.close()
+            return trio.run(_run_stored, config, store, packs, text, number)
         finally:
-            store.close()
+            packs.unpin(UNIT_RUN)
 
 
 async def _run_stored(
@@ -68,7 +51,7 @@ async def _run_stored(
         opened = open_sealed(stored.manifest)
     except Malformed as error:
         raise P2pfleetError(
-            f"The job is damaged in the store: {error}.", "Fetch it anew.", ExitCode.DAMAGED
+            f"The job is damaged in the store: {error}.", "Fetch it again.", ExitCode.DAMAGED
         ) from error
     assert isinstance(opened, VerifiedManifest)
     most = config.unit_limits
@@ -81,9 +64,9 @@ async def _run_stored(
         packs.pin(UNIT_RUN, [own_cid])
         if not packs.has(own_cid):
             raise P2pfleetError(
-                f"The folder {config.data_dir} does not hold all that the unit needs, and no node "
-                "is running there that could fetch it.",
-                f"Start one and ask again: {start}",
+                f"The folder {config.data_dir} lacks data that the unit needs, and no node is "
+                "running there to fetch it.",
+                f"Start one and try again: {start}",
                 ExitCode.NO_NODE,
             )
 

@@ -1,5 +1,4 @@
-"""``verify``: recompute every certificate of a results folder or of a report, and say whose job it
-was."""
+"""``verify``: recompute every certificate of a results folder or report, and check its signer."""
 
 from __future__ import annotations
 
@@ -30,17 +29,16 @@ RETRIES_MAX = 16
 @click.argument("results_dir", metavar="RESULTS", type=click.Path(path_type=Path))
 @click.option(
     "--results", "outputs", type=click.Path(path_type=Path, file_okay=False), metavar="DIR",
-    help="Where RESULTS is a report's page: the results folder whose outputs are checked as well.",
+    help="If RESULTS is an HTML report: also check the outputs in this results folder.",
 )  # fmt: skip
-@click.option("--publisher", metavar="ID", help="The peer id that the job has to be from.")
+@click.option("--publisher", metavar="ID", help="Require the job to be from this peer id.")
 @click.option(
     "--trust", type=click.Path(path_type=Path, dir_okay=False), metavar="SNAPSHOT",
-    help="A signed trust snapshot whose records weigh the votes, too (default: the publisher's "
-    "alone).",
+    help="Also weigh the votes by this signed trust snapshot (default: only the publisher's).",
 )  # fmt: skip
 @click.option(
     "--data-dir", type=click.Path(path_type=Path, file_okay=False), metavar="DIR",
-    help="Where the own identity lies (default: the default data folder and those below it).",
+    help="Folder with your identity (default: the default data folder and those below it).",
 )  # fmt: skip
 @common
 @click.pass_obj
@@ -54,13 +52,13 @@ def verify(
 ) -> int:
     """Check every certificate and every output in RESULTS, offline.
 
-    RESULTS is a results folder, or a page that 'p2pfleet job report' wrote: that carries its
-    evidence, but not the outputs, and its text is held against the evidence.
+    RESULTS is a results folder or an HTML report from 'p2pfleet job report'. A report contains the
+    evidence but not the outputs; its text is checked against the evidence.
 
-    Anybody can make a whole folder with fresh keys. So the exit code is 0 only if the publisher
-    signed the results and is known: because the identity is one's own, because the own node.toml
-    trusts it (trusted_publishers), or because --publisher names it. Unsigned results of an earlier
-    p2pfleet are checked in full, and the exit code is 3 at best.
+    Anyone can forge a consistent folder with new keys. The exit code is therefore 0 only if the
+    results are signed by a known publisher: your own identity, one in trusted_publishers in your
+    node.toml, or the one named by --publisher. Unsigned results (format 1) are checked in full, but
+    the exit code is 3 at best.
     """
     named = check_peer(publisher) if publisher is not None else None
     from p2pfleet.jobs.results.reader import read_trust
@@ -78,8 +76,8 @@ def verify(
 
         if outputs is not None:
             raise P2pfleetError(
-                f"{results_dir} is a results folder itself, or none at all.",
-                "--results is for checking a report's page: leave it out.",
+                f"{results_dir} is not an HTML report.",
+                "--results applies only to a report: leave it out.",
                 ExitCode.USAGE,
             )
         found = verify_results(results_dir, own_trust)
@@ -90,7 +88,7 @@ def verify(
         if again.publisher != found.publisher:
             problems.append(f"in {'retry/' * number}: another publisher's job")
     if page is not None and page.text is False and not problems:
-        problems.append("the page says something else than its evidence gives: do not believe it")
+        problems.append("the report's text does not match its evidence: do not trust it")
     if named is not None and found.publisher != named:
         problems.append(
             f"the job is from {peer_text(found.publisher)}, not from the publisher named"
@@ -118,7 +116,7 @@ def verify(
     for doubt in doubts:
         output.note(doubt)
     if outputs is not None and (outputs / RETRY).exists():
-        output.note(f"A page covers one job. To check {RETRY}/ too, run verify on {outputs}.")
+        output.note(f"A report covers one job. To check {RETRY}/ too, run verify on {outputs}.")
     return code
 
 
@@ -128,19 +126,19 @@ def _doubts(found: Verification, root: str | None, page: CheckedPage | None) -> 
     if not found.signed:
         doubts.append(
             "internally consistent, but not signed by the publisher (format 1 has no signature): "
-            "anybody who knows the job can make such results with fresh keys. The publisher gets "
+            "anyone who knows the job can forge such results with new keys. The publisher gets "
             f"signed ones from an up-to-date node: p2pfleet job results {found.job[:12]} "
             "--output DIR"
         )
     elif root is None:
         doubts.append(
-            "internally consistent; trust root not checked: anybody can make such a folder with "
-            "fresh keys. If you know who published the job, name them with --publisher ID."
+            "internally consistent; trust root not checked: anyone can forge such a folder with "
+            "new keys. If you know who published the job, name them with --publisher ID."
         )
     if page is not None and page.text is None:
         doubts.append(
-            "the text of the page could not be confirmed. Verify it with the version that made it, "
-            "or make it again: p2pfleet job report --results DIR --html FILE"
+            "the report's text could not be checked. Verify it with the version that wrote it, "
+            "or regenerate it: p2pfleet job report --results DIR --html FILE"
         )
     return doubts
 
@@ -224,10 +222,10 @@ def _lines(
         f"asked for   {found.rule}",
         f"units       {found.units}: {found.certified} certified, {found.settled} of them settled,"
         f" {found.failed} failed, {found.open} open",
-        f"outputs     {found.outputs if page is None or page.outputs else 'not at hand'}, "
+        f"outputs     {found.outputs if page is None or page.outputs else 'not included'}, "
         f"by {found.voters} voters",
-        f"rest on     the publisher's own word: {found.audited}; the vote of one peer: "
-        f"{found.single}; votes of newcomers alone: {found.newcomers}",
+        f"decided by  the publisher's execution: {found.audited}; a single vote: "
+        f"{found.single}; newcomers' votes only: {found.newcomers}",
     ]
     lines += _basis_lines(found, "basis       ")
     if found.ringers is not None:
@@ -261,14 +259,13 @@ def _page_lines(page: CheckedPage) -> list[str]:
         lines = ["every certificate and every output holds"]
     else:
         lines = [
-            "every certificate holds; the outputs are not in the page: --results DIR checks them"
+            "every certificate holds; the report has no outputs (check them with --results DIR)"
         ]
     if page.text:
-        return [*lines, "the page says what its evidence gives"]
+        return [*lines, "the report's text matches its evidence"]
     return [
         *lines,
-        f"the text of the page was not checked, since p2pfleet {page.version} made it: believe "
-        "what stands here",
+        f"the report's text was not checked (from p2pfleet {page.version}): rely on the above",
     ]
 
 
@@ -279,13 +276,13 @@ def _trust_lines(found: Verification) -> list[str]:
         for used in found.snapshots
     ]
     if not found.weighs:
-        lines.append("snapshot    none is needed: by a fixed quorum every voter counts alike")
+        lines.append("snapshot    none is needed: with a fixed quorum all votes have equal weight")
     elif not lines and found.certified:
         lines.append("snapshot    no trust snapshot: every voter was a newcomer")
     if found.weighed_by is not None:
         lines.append(
             f"weighed     again, by the records of {peer_text(found.weighed_by)} (--trust); "
-            "the publisher's own word was taken as it is"
+            "the publisher's own executions were accepted as is"
         )
     return lines
 

@@ -1,9 +1,8 @@
-"""Waiting for a job: until it is over, or until it is plain that nobody is there."""
+"""Poll a job over a client link until it ends, and describe the outcome."""
 
 from __future__ import annotations
 
 import shlex
-import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,84 +14,47 @@ from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, is_ove
 from p2pfleet.node.data_dir import DataDir, folder_option
 
 if TYPE_CHECKING:
-    from p2pfleet.adapters.control.client import ControlClient
-    from p2pfleet.core.model.ids import JobId
-    from p2pfleet.node.app import RunningNode
+    from p2pfleet.api.link import Link
 
-LOOK_EVERY_S = 0.5
+POLL_S = 0.25
 
 
-Over = Callable[[Mapping[str, Any]], bool]
-
-
-class Wait:
-    """Looks at a job again and again. ``patience_s``: how long no volunteer at all may be there."""
-
-    def __init__(self, progress: JobProgress, patience_s: float | None) -> None:
-        self._progress = progress
-        self._company = NoVolunteerTimeout(patience_s)
-
-    def over(self, job: Mapping[str, Any], go_on: str) -> bool:
-        """Show ``job``; whether there is nothing more to wait for.
-
-        Raises :class:`CommandFailed` (NO_PEERS) when nobody came. ``go_on`` says what becomes of
-        the job then.
-        """
-        self._progress.update(job)
-        if is_over(job):
-            return True
-        try:
-            self._company.check(
-                job, f"{go_on} To wait for volunteers however long it takes, add --wait-for-peers."
-            )
-        except P2pfleetError as lonely:
-            raise CommandFailed(
-                lonely.message, lonely.advice, lonely.code, {"job": job}
-            ) from lonely
-        return False
-
-
-def look_through(client: ControlClient, job: str, over: Over) -> dict[str, Any]:
-    """Look at ``job`` of the node behind ``client`` until it is ``over``; its last state."""
-    while True:
-        state: dict[str, Any] = client.call("job", job=job)
-        if over(state):
-            return state
-        time.sleep(LOOK_EVERY_S)
-
-
-async def look_inside(node: RunningNode, job: JobId, over: Over) -> dict[str, Any]:
-    """Look at ``job`` of a node in this process until it is ``over``; its last state."""
+async def poll(link: Link, done: Callable[[Any], bool], method: str, **params: Any) -> Any:
+    """Call ``method`` until ``done`` accepts its result, and return that result."""
     import trio
 
     while True:
-        state: dict[str, Any] = node.job(job)
-        if over(state):
-            return state
-        with trio.move_on_after(LOOK_EVERY_S):
-            await node.wait_changed()
+        found = await link.call(method, **params)
+        if done(found):
+            return found
+        await trio.sleep(POLL_S)
 
 
-def wait_through(
-    client: ControlClient, job: str, output: Output, patience_s: float | None, go_on: str
+async def wait_for_job(
+    link: Link, job: str, output: Output, timeout_s: float | None = None, advice: str = ""
 ) -> dict[str, Any]:
-    """Wait for ``job`` of the node behind ``client``; its last state."""
-    with JobProgress(output) as progress:
-        wait = Wait(progress, patience_s)
-        return look_through(client, job, lambda state: wait.over(state, go_on))
+    """Show progress until ``job`` ends, and return its last state.
 
+    Raises :class:`CommandFailed` (NO_PEERS) with ``advice`` if no volunteer joins in ``timeout_s``.
+    """
+    timeout = NoVolunteerTimeout(timeout_s)
 
-async def wait_inside(
-    node: RunningNode, job: JobId, output: Output, patience_s: float | None, go_on: str
-) -> dict[str, Any]:
-    """Wait for ``job`` of a node in this process; its last state."""
+    def done(state: Mapping[str, Any]) -> bool:
+        progress.update(state)
+        if is_over(state):
+            return True
+        try:
+            timeout.check(state, f"{advice} To wait without a time limit, add --wait-for-peers.")
+        except P2pfleetError as error:
+            raise CommandFailed(error.message, error.advice, error.code, {"job": state}) from error
+        return False
+
     with JobProgress(output) as progress:
-        wait = Wait(progress, patience_s)
-        return await look_inside(node, job, lambda state: wait.over(state, go_on))
+        return dict(await poll(link, done, "job", job=job))
 
 
 def outcome(job: Mapping[str, Any]) -> list[str]:
-    """What became of a job, for a person."""
+    """Describe a job's outcome."""
     units = job["units"]
     lines = [f"{job['settled']} of {units} units settled"]
     if job["certified"]:
@@ -122,5 +84,5 @@ def verify_command(results: Path, place: DataDir | None) -> str:
 
 
 def succeeded(job: Mapping[str, Any]) -> bool:
-    """Whether every unit of the job has an answer that counts."""
+    """Return whether every unit has a certified or settled result."""
     return int(job["certified"]) + int(job["settled"]) == int(job["units"]) and not job["failed"]

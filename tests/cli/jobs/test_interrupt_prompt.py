@@ -19,15 +19,14 @@ import p2pfleet
 from p2pfleet.cli.jobs.interrupt_prompt import QUESTION
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.errors import ExitCode
-from tests.cli.fake_node import JOB, NETWORK, FakeNode, job
+from tests.cli.fake_node import DONE, JOB, NETWORK, FakeNode, job
 
 WAITING = "0 of 10 units settled"
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 # With a node of its own, which is a fake; or, as usual, through the one that runs.
 EMBEDDED = """
 import sys
-from p2pfleet.cli import waiting
 from p2pfleet.cli.main import main
 from tests.cli.fake_node import KEPT, job
 from tests.cli.jobs.test_submit import FakeApp
@@ -48,13 +47,13 @@ class Terminal:
 
     def until(self, text: str, times: int = 1) -> None:
         """Read on until ``text`` was said so many times."""
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while self.said.count(text) < times:
             assert time.monotonic() < deadline, self.said
-            self._read(0.2)
+            assert self._read(0.2), f"the command exited: {self.said}"
 
-    def _read(self, patience_s: float) -> bool:
-        if not select.select([self._descriptor], [], [], patience_s)[0]:
+    def _read(self, timeout_s: float) -> bool:
+        if not select.select([self._descriptor], [], [], timeout_s)[0]:
             return True
         try:
             data = os.read(self._descriptor, 4096)
@@ -70,10 +69,11 @@ class Terminal:
         os.write(self._descriptor, line.encode())
 
     def ended(self) -> int:
-        """Its exit code."""
-        while self._read(PATIENCE_S):
-            pass
-        return self.process.wait(PATIENCE_S)
+        """Return the exit code. On a timeout the test fails, and ``terminal`` kills the child."""
+        deadline = time.monotonic() + TIMEOUT_S
+        while self._read(0.2):
+            assert time.monotonic() < deadline, f"the command did not exit: {self.said}"
+        return self.process.wait(TIMEOUT_S)
 
 
 @contextmanager
@@ -152,6 +152,39 @@ def test_a_second_interruption_is_not_asked_about(
         assert "Traceback" not in user.said
 
 
+def test_an_interruption_right_after_the_question_is_not_lost(files: Path, node: FakeNode) -> None:
+    """The C-level handler runs, in another thread, without interrupting any read."""
+    script = """
+import signal, threading
+from p2pfleet.cli.output import Output
+note = Output.note
+def interrupt():
+    signal.pthread_kill(threading.get_ident(), signal.SIGINT)
+def note_and_interrupt(self, text):
+    note(self, text)
+    if "to detach" in text:
+        threading.Timer(0.3, interrupt).start()
+Output.note = note_and_interrupt
+"""
+    with terminal(script + THROUGH, *SUBMIT) as user:
+        user.until(WAITING)
+        user.interrupt()
+        assert user.ended() == ExitCode.INTERRUPTED
+
+
+def test_results_are_written_if_the_job_ends_during_the_prompt(files: Path, node: FakeNode) -> None:
+    with terminal(THROUGH, *SUBMIT, "--output", "out") as user:
+        user.until(WAITING)
+        user.interrupt()
+        user.until(QUESTION)
+        node.answers["job"] = lambda _: DONE
+        user.type("d\n")
+        assert user.ended() == ExitCode.OK
+    assert [name for name, _ in node.requests if name in ("results", "fetched")] == [
+        "results", "fetched",
+    ]  # fmt: skip
+
+
 def test_sigterm_asks_nothing(files: Path) -> None:
     with terminal(EMBEDDED, *ALONE) as user:
         user.until(WAITING)
@@ -171,7 +204,7 @@ def test_an_own_node_goes_on_while_the_question_stands(files: Path) -> None:
         user.until(QUESTION, 2)
         user.type("d\n")
         assert user.ended() == ExitCode.OK
-        assert "This machine may go now." in user.said
+        assert "may go offline" in user.said
 
 
 def test_the_job_of_an_own_node_is_cancelled_before_it_ends(files: Path) -> None:

@@ -34,8 +34,8 @@ def test_a_results_folder_is_reported_and_the_page_verified(
     assert made == {"file": str(tmp_path / "a.html"), "bytes": (tmp_path / "a.html").stat().st_size}
     shown = invoke("verify", "a.html", "--publisher", OWNER)
     assert shown.exit_code == 0
-    assert "outputs     not at hand, by 2 voters" in shown.stdout
-    assert "the page says what its evidence gives" in shown.stdout
+    assert "outputs     not included, by 2 voters" in shown.stdout
+    assert "text matches its evidence" in shown.stdout
     both = invoke("verify", "a.html", "--publisher", OWNER, "--results", "results")
     assert "outputs     1, by 2 voters" in both.stdout
     assert "every certificate and every output holds" in both.stdout
@@ -66,21 +66,21 @@ def test_a_changed_page_fails_and_one_of_another_version_says_what_was_not_check
     file.write_text(text.replace("1 of 6", "6 of 6", 1))
     wrong = invoke("verify", "a.html", "--publisher", OWNER)
     assert wrong.exit_code == ExitCode.FAILED
-    assert "do not believe it" in wrong.stdout
+    assert "does not match its evidence" in wrong.stdout
     file.write_text(file.read_text().replace('content="p2pfleet ', 'content="p2pfleet 9.', 1))
     other = invoke("verify", "a.html", "--publisher", OWNER)
     assert other.exit_code == ExitCode.UNTRUSTED
-    assert "the text of the page was not checked" in other.stdout
+    assert "text was not checked" in other.stdout
 
 
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [
-        (("--html", "a.html"), "of one job"),
-        ((JOB, "--results", "results", "--html", "a.html"), "of one job"),
+        (("--html", "a.html"), "one job"),
+        ((JOB, "--results", "results", "--html", "a.html"), "one job"),
         (("--results", "results", "--html", "a.pdf"), "does not end in .html"),
         (("--results", "results", "--html", "none/a.html"), "there is no such folder"),
-        (("--results", "nothing", "--html", "a.html"), "no results folder"),
+        (("--results", "nothing", "--html", "a.html"), "not a results folder"),
     ],
 )
 def test_what_cannot_be_reported_is_refused_with_a_sentence(

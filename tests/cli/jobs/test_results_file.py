@@ -53,7 +53,7 @@ def test_the_outputs_of_a_job_are_one_file(
 
     assert result.exit_code == 0, result.stderr
     assert document(result)["output"] == str(tmp_path / arguments[0])
-    assert "1 of 10 units have no final answer, and so no rows" in result.stderr
+    assert "1 of 10 units have no final result" in result.stderr
     with np.load(tmp_path / arguments[0]) as archive:
         assert archive["y"].tolist() == [unit for unit in range(9) for _ in range(2)]
         assert archive["y.unit"].tolist() == archive["y"].tolist()

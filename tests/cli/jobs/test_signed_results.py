@@ -16,7 +16,7 @@ from nacl.signing import VerifyKey
 
 from p2pfleet import __version__
 from p2pfleet.adapters.inputs import write_outputs
-from p2pfleet.cli.jobs.publication import Findings, finish
+from p2pfleet.cli.jobs.publication import Submission, finish
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import BadSignature, ExitCode
 from p2pfleet.core.model.audit import AuditTally
@@ -219,7 +219,7 @@ def test_format_1_is_checked_and_exits_3(invoke: Invoke, name: str, rests_on: st
     assert result.exit_code == ExitCode.UNTRUSTED
     assert "not signed by the publisher" in result.stderr
     assert rests_on in result.stdout
-    assert name == "results" or "the page says what its evidence gives" in result.stdout
+    assert name == "results" or "text matches its evidence" in result.stdout
 
 
 def test_damage_in_format_1_still_fails(invoke: Invoke, tmp_path: Path) -> None:
@@ -323,7 +323,7 @@ def test_the_summary_of_submit_tells_the_basis_and_a_command_that_finds_the_key(
 ) -> None:
     basis = basis_view(made.manifest, AuditTally(executed=1), 10)
     over = job(state="completed", settled=10, open=0, basis=basis)
-    finish(Output(), over, results, Findings(), None, DataDir(tmp_path / "data", None))
+    finish(Output(), over, results, Submission(), DataDir(tmp_path / "data", None))
     told = capsys.readouterr().err
     assert basis["sentence"] in told
     assert f"verify {results} --data-dir {tmp_path / 'data'}" in told

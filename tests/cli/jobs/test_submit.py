@@ -94,21 +94,24 @@ class EmbeddedNode:
         return bytes.fromhex(JOB)
 
     def job(self, _: bytes) -> dict[str, Any]:
+        self._app.waiting.set()
         states = self._app.states
         return states.pop(0) if len(states) > 1 else states[0]
 
-    async def wait_changed(self) -> None:
-        self._app.waiting.set()
-        await trio.sleep(0.01)
+    def find_job(self, text: str) -> bytes:
+        return bytes.fromhex(text)
+
+    async def durable(self) -> None:
+        await trio.lowlevel.checkpoint()
 
     async def cancel(self, _: bytes) -> None:
         await trio.lowlevel.checkpoint()
         self._app.states[:] = [job(state="cancelled")]
 
-    async def results(self, _: bytes, folder: Path) -> dict[str, Any]:
+    async def results(self, _: bytes, folder: Path, outputs: bool) -> dict[str, Any]:
         await trio.lowlevel.checkpoint()
         (folder / "report.json").write_text(json.dumps({"job": {"id": JOB}}))
-        return {}
+        return {"job": DONE}
 
 
 class FakeApp(ModuleType):
@@ -153,7 +156,7 @@ class FakeApp(ModuleType):
 def app(monkeypatch: pytest.MonkeyPatch) -> FakeApp:
     fake = FakeApp()
     monkeypatch.setitem(sys.modules, "p2pfleet.node.app", fake)
-    monkeypatch.setattr(waiting, "LOOK_EVERY_S", 0.05)
+    monkeypatch.setattr(waiting, "POLL_S", 0.05)
     return fake
 
 
@@ -176,33 +179,33 @@ def files(tmp_path: Path) -> Path:
     ("arguments", "word"),
     [
         (("missing.onnx", "in"), "missing.onnx"),
-        (("model.onnx", "in", "--purpose", "a\nb"), "what a job is for"),
-        (("model.onnx", "in", "--purpose", "p" * 161), "what a job is for"),
+        (("model.onnx", "in", "--purpose", "a\nb"), "valid purpose"),
+        (("model.onnx", "in", "--purpose", "p" * 161), "valid purpose"),
         (("model.onnx", "in", "--licence", "mine, all mine"), "SPDX"),
-        (("in", "in"), "no ordinary file"),
+        (("in", "in"), "not a regular file"),
         (("empty.onnx", "in"), "is empty"),
-        (("pipe", "in"), "no ordinary file"),
+        (("pipe", "in"), "not a regular file"),
         (("model.onnx", "missing.npz"), "missing.npz"),
         (("model.onnx", "nothing"), "holds no .npz, .npy, .safetensors or .parquet"),
         (("model.onnx", "in", "empty.onnx"), "is empty"),
         (("model.onnx",), "INPUTS"),
-        (("model.onnx", "in", "--split", "0:0"), "no split"),
-        (("model.onnx", "in", "--split", "rows"), "no split"),
+        (("model.onnx", "in", "--split", "0:0"), "valid split"),
+        (("model.onnx", "in", "--split", "rows"), "valid split"),
         (("model.onnx", "in", "--quorum", "0"), "quorum"),
         (("model.onnx", "in", "--quorum", "33"), "quorum"),
         (("model.onnx", "in", "--quorum", "5", "--replicas-max", "4"), "quorum of 5"),
-        (("model.onnx", "in", "--quorum", "2", "--confidence", "0.9"), "two ways to decide"),
+        (("model.onnx", "in", "--quorum", "2", "--confidence", "0.9"), "cannot be combined"),
         (("model.onnx", "in", "--confidence", "1"), "confidence"),
         (("model.onnx", "in", "--confidence", "nan"), "confidence"),
         (("model.onnx", "in", "--confidence", "0.4"), "confidence"),
-        (("model.onnx", "in", "--assume-faulty", "0.1"), "without --confidence"),
+        (("model.onnx", "in", "--assume-faulty", "0.1"), "requires --confidence"),
         (("model.onnx", "in", "--confidence", ".9", "--assume-faulty", "0"), "assume-faulty"),
         (("model.onnx", "in", "--confidence", ".9", "--assume-faulty", "0.6"), "assume-faulty"),
         (("model.onnx", "in", "--replicas-max", "1"), "quorum of 2"),
-        (("model.onnx", "in", "--exact", "--tolerance"), "two ways to compare"),
-        (("model.onnx", "in", "--tolerance=y"), "no tolerance"),
-        (("model.onnx", "in", "--tolerance=y=1e-6"), "no tolerance"),
-        (("model.onnx", "in", "--tolerance==1e-6,0"), "no tolerance"),
+        (("model.onnx", "in", "--exact", "--tolerance"), "cannot be combined"),
+        (("model.onnx", "in", "--tolerance=y"), "valid tolerance"),
+        (("model.onnx", "in", "--tolerance=y=1e-6"), "valid tolerance"),
+        (("model.onnx", "in", "--tolerance==1e-6,0"), "valid tolerance"),
         (("model.onnx", "in", "--tolerance", "y=1e-2,0"), "cannot be the tolerance of 'y'"),
         (("model.onnx", "in", "--tolerance", "y=0,0.1"), "cannot be the tolerance of 'y'"),
         (("model.onnx", "in", "--tolerance", "y=1e-13,0"), "cannot be the tolerance of 'y'"),
@@ -212,14 +215,14 @@ def files(tmp_path: Path) -> Path:
         (("model.onnx", "in", "--audit", "nan"), "audit"),
         (("model.onnx", "in", "--ringers", "129"), "ringers"),
         (("model.onnx", "in", "--ringers", "-1"), "ringers"),
-        (("model.onnx", "in", "--model-class", ""), "class of models"),
-        (("model.onnx", "in", "--model-class", "x" * 65), "class of models"),
+        (("model.onnx", "in", "--model-class", ""), "model class"),
+        (("model.onnx", "in", "--model-class", "x" * 65), "model class"),
         (("model.onnx", "in", "--expires-h", "721"), "expires"),
-        (("model.onnx", "in", "--deadline", "soon"), "no deadline"),
+        (("model.onnx", "in", "--deadline", "soon"), "valid deadline"),
         (("model.onnx", "in", "--deadline", "2020-01-01"), "has passed"),
         (("model.onnx", "in", "--priority", "urgent"), "priority"),
         (("model.onnx", "in", "--budget", "0"), "budget"),
-        (("model.onnx", "in", "--unit-seconds", "5", "--split", "0:5"), "how long it takes"),
+        (("model.onnx", "in", "--unit-seconds", "5", "--split", "0:5"), "both set the size"),
         (("model.onnx", "in", "--unit-seconds", "31"), "may be 2 times slower"),
         (("model.onnx", "in", "--cpu-s", "nan"), "cpu"),
         (("model.onnx", "in", "--lease-s", "inf"), "lease"),
@@ -228,13 +231,13 @@ def files(tmp_path: Path) -> Path:
         (("model.onnx", "in", "--shards", "0"), "shards"),
         (("model.onnx", "in", "--shards", "4097"), "shards"),
         (("model.onnx", "in", "--window", "nan"), "--window"),
-        (("model.onnx", "in", "--name", "a\x1bb"), "no name"),
-        (("model.onnx", "in", "--name", ""), "no name"),
+        (("model.onnx", "in", "--name", "a\x1bb"), "valid job name"),
+        (("model.onnx", "in", "--name", ""), "valid job name"),
         (("model.onnx", "in", "--private", "--detach"), "nobody else has the keys"),
-        (("model.onnx", "in", "--volunteers", CHOSEN[0]), "only a private job"),
-        (("model.onnx", "in", "--key-delegate", CHOSEN[0]), "only a private job"),
+        (("model.onnx", "in", "--volunteers", CHOSEN[0]), "only to a private job"),
+        (("model.onnx", "in", "--key-delegate", CHOSEN[0]), "only to a private job"),
         (("model.onnx", "in", "--private", "--volunteers", "nowhere"), "nowhere"),
-        (("model.onnx", "in", "--private", "--volunteers", "in/notes.txt"), "no peer id"),
+        (("model.onnx", "in", "--private", "--volunteers", "in/notes.txt"), "not a peer id"),
         (("model.onnx", "in", "--private", "--volunteers", "empty.onnx"), "is empty"),
         (("model.onnx", "in", "--output", "in"), "not empty"),
         (("model.onnx", "in", "--output", "model.onnx"), "model.onnx"),
@@ -344,10 +347,10 @@ def test_a_job_that_is_under_way_is_gone_on_with_unless_a_new_one_is_asked_for(
 ) -> None:
     node.answers["submit"] = lambda params: {"job": JOB, "resumed": params["resume"]}
     result = invoke("submit", "model.onnx", "in")
-    assert "this job was under way already" in result.stderr
+    assert "already active" in result.stderr
     new = invoke("submit", "model.onnx", "in", "--anew", "--json")
     assert document(new)["resumed"] is False
-    assert "under way already" not in new.stderr
+    assert "already active" not in new.stderr
     assert [sent["resume"] for sent in node.of("submit")] == [True, False]
 
 
@@ -489,14 +492,14 @@ def test_no_volunteer_within_the_patience_is_an_error_that_keeps_the_job(
 def test_detached_it_returns_when_everything_is_kept_and_recorded(
     invoke: Invoke, files: Path, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(waiting, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(waiting, "POLL_S", 0.01)
     states = [job(), job(custody={**KEPT, "recorded": False}), job(custody=KEPT)]
     node.answers["job"] = lambda _: states.pop(0) if len(states) > 1 else states[0]
     result = invoke("submit", "model.onnx", "in", "--detach")
     assert result.exit_code == ExitCode.OK
     assert len(node.of("job")) == 3
     assert result.stdout.splitlines() == [JOB]
-    for text in ("1 of 4 blobs kept by 3 volunteers", "4 of 4", "This machine may go now"):
+    for text in ("1 of 4 blobs kept by 3 volunteers", "4 of 4", "may go offline"):
         assert text in result.stderr
 
 
@@ -510,7 +513,7 @@ DELEGATED = ("submit", "model.onnx", "in", "--private", "--detach", "--key-deleg
 def test_a_private_job_is_left_when_its_delegate_has_the_keys(
     invoke: Invoke, files: Path, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(waiting, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(waiting, "POLL_S", 0.01)
     states = [delegated(""), delegated(""), delegated("kept")]
     node.answers["job"] = lambda _: states.pop(0) if len(states) > 1 else states[0]
     result = invoke(*DELEGATED)
@@ -528,8 +531,8 @@ def test_a_delegate_that_does_not_take_the_keys_is_told_with_the_reason(
     answer: str,
     why: str,
 ) -> None:
-    monkeypatch.setattr(waiting, "LOOK_EVERY_S", 0.01)
-    monkeypatch.setattr(publication, "KEEP_PATIENCE_S", 0.1)
+    monkeypatch.setattr(waiting, "POLL_S", 0.01)
+    monkeypatch.setattr(publication, "CUSTODY_TIMEOUT_S", 0.1)
     node.answers["job"] = lambda _: delegated(answer)
     result = invoke(*DELEGATED, "--json")
     assert result.exit_code == ExitCode.UNKEPT
@@ -544,8 +547,8 @@ def test_what_is_not_kept_in_time_is_said_with_what_to_do(
     monkeypatch: pytest.MonkeyPatch,
     volunteers: int,
 ) -> None:
-    monkeypatch.setattr(waiting, "LOOK_EVERY_S", 0.01)
-    monkeypatch.setattr(publication, "KEEP_PATIENCE_S", 0.1)
+    monkeypatch.setattr(waiting, "POLL_S", 0.01)
+    monkeypatch.setattr(publication, "CUSTODY_TIMEOUT_S", 0.1)
     node.answers["job"] = lambda _: job(volunteers=volunteers)
     result = invoke("submit", "model.onnx", "in", "--detach", "--json")
     assert result.exit_code == ExitCode.UNKEPT
@@ -560,7 +563,7 @@ def test_what_is_not_kept_in_time_is_said_with_what_to_do(
 def test_a_publisher_of_its_own_ends_when_its_job_is_kept(
     invoke: Invoke, files: Path, app: FakeApp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(waiting, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(waiting, "POLL_S", 0.01)
     app.states = [job(), job(custody=KEPT)]
     result = invoke("submit", "model.onnx", "in", "--network", "fake.toml", "--detach")
     assert result.exit_code == ExitCode.OK
@@ -680,14 +683,15 @@ def test_an_interrupted_submit_says_how_the_job_goes_on(
 
 HANGING = """
 import sys
-from p2pfleet.cli import embedded, waiting
+from p2pfleet.cli import embedded
+from p2pfleet.cli.jobs import waiting
 from p2pfleet.cli.main import main
 from tests.cli.fake_node import DONE, job
 from tests.cli.jobs.test_submit import FakeApp, signal_once
 phase = sys.argv.pop(1)
 app = sys.modules["p2pfleet.node.app"] = FakeApp()
-embedded.CLOSE_PATIENCE_S = 0.3
-waiting.LOOK_EVERY_S = 0.05
+embedded.CLOSE_TIMEOUT_S = 0.3
+waiting.POLL_S = 0.05
 app.opening_hangs = phase == "opening"
 app.hangs = phase != "opening"
 if phase != "done":

@@ -47,12 +47,12 @@ def test_the_node_is_asked_and_its_report_is_shown(invoke: Invoke, node: FakeNod
         (
             {"agrees": None, "certified_digest": None, "state": "open"},
             ExitCode.OK,
-            "not that this node knows of (the unit is open)",
+            "no certificate on this node (the unit is open)",
         ),
         (
             {"agrees": False, "certified_digest": "34" * 32},
             ExitCode.FAILED,
-            "ANOTHER digest: 3434",
+            "DIFFERENT digest: 3434",
         ),
         (
             {
@@ -60,13 +60,13 @@ def test_the_node_is_asked_and_its_report_is_shown(invoke: Invoke, node: FakeNod
                 "volunteer": "fails",
             },
             ExitCode.FAILED,
-            "the limit of processor time was reached: it needs more than 5 ms of CPU time\n"
+            "the CPU time limit was reached: it needs more than 5 ms of CPU time\n"
             "a volunteer would report the unit as failed",
         ),
         (
             {"fault": {"kind": "wall", "reason": "too slow"}, "volunteer": "releases"},
             ExitCode.FAILED,
-            "a volunteer would leave the unit to others; nobody is held to it",
+            "a volunteer would leave the unit to others, without a penalty",
         ),
         (
             {
@@ -77,7 +77,7 @@ def test_the_node_is_asked_and_its_report_is_shown(invoke: Invoke, node: FakeNod
             ExitCode.FAILED,
             "the model failed: node 0 \\x1b[31m",
         ),
-        ({"beyond": "it needs more memory"}, ExitCode.OK, "leave the job to others: it needs"),
+        ({"beyond": "it needs more memory"}, ExitCode.OK, "decline the job: it needs"),
     ],
 )
 def test_every_end_has_its_sentence_and_its_exit_code(
@@ -112,6 +112,6 @@ def test_without_a_node_and_without_a_store_it_says_so(invoke: Invoke, home: Pat
     result = invoke("unit", "run", JOB, "0", "--json")
     assert result.exit_code == ExitCode.NO_NODE
     error = document(result)["error"]
-    assert "no job is kept there" in error["message"]
+    assert "no job is stored" in error["message"]
     assert "p2pfleet run" in error["advice"]
     assert not home.exists(), "nothing is made by looking"

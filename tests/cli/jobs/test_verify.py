@@ -101,7 +101,7 @@ def test_a_publisher_that_the_own_configuration_trusts_makes_it_verified(
 
 def test_what_the_units_rest_on_is_told(invoke: Invoke, results: dict[str, Any]) -> None:
     result = invoke("verify", "results")
-    assert "by a fixed quorum every voter counts alike" in result.stdout
+    assert "all votes have equal weight" in result.stdout
     weighed = msgspec.structs.replace(
         GOOD, rule="99.9 % sure", weighs=True, audited=2, single=1, newcomers=7, ringers=3
     )
@@ -110,8 +110,7 @@ def test_what_the_units_rest_on_is_told(invoke: Invoke, results: dict[str, Any])
     assert "asked for   99.9 % sure" in result.stdout
     assert "no trust snapshot: every voter was a newcomer" in result.stdout
     assert (
-        "the publisher's own word: 2; the vote of one peer: 1; votes of newcomers alone: 7"
-        in result.stdout
+        "the publisher's execution: 2; a single vote: 1; newcomers' votes only: 7" in result.stdout
     )
     assert "ringers     3 opened" in result.stdout
     used = UsedSnapshot("ab" * 32, GOOD.publisher, 4, 30, 9)

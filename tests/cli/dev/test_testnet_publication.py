@@ -1,0 +1,34 @@
+"""Publishing a scenario's job from a separate node process."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+from p2pfleet.cli.dev.testnet_publication import publish_there
+from p2pfleet.cli.output import Output
+from p2pfleet.jobs.submit.submission import SubmitRequest
+from tests.cli.fake_node import DONE, JOB, OTHER, FakeNode, Refusal
+
+
+def test_results_are_collected_once_a_restarted_publisher_answers(
+    node: FakeNode, home: Path, tmp_path: Path
+) -> None:
+    def job(_: Any) -> dict[str, Any]:
+        if len(node.of("job")) == 1:
+            raise Refusal("starting.", "", 4)
+        return DONE
+
+    node.answers |= {"submit": lambda _: {"job": JOB, "warnings": []}, "job": job}
+    network = Mock(nodes=[Mock(peer=OTHER, publisher=False)])
+    network.folder.return_value, network.ask.return_value = home, DONE
+    request = SubmitRequest(model="model.onnx", inputs=("in.npz",), name="model")
+
+    published = publish_there(
+        Output(), network, 1, Mock(waits=False), request, tmp_path / "out", 60, Mock()
+    )
+
+    assert (published.job, published.late) == (DONE, False)
+    assert published.records[0]["peer"] == OTHER
+    assert node.of("results") == [{"job": JOB, "output": str(tmp_path / "out")}]

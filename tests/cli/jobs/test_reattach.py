@@ -1,0 +1,73 @@
+"""Commands that start a temporary publisher when no node runs in the data folder."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from p2pfleet.cli.jobs import reattach, waiting
+from p2pfleet.cli.node.identity_setup import make_identity
+from p2pfleet.cli.output import Output
+from p2pfleet.core.errors import ExitCode
+from p2pfleet.node.data_dir import join_network
+from tests.cli.conftest import Invoke, document
+from tests.cli.fake_node import DONE, ESTIMATE, JOB, NETWORK, OTHER
+from tests.cli.jobs.test_submit import EmbeddedNode, FakeApp
+
+
+@pytest.fixture
+def peers(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
+    """The peers of a fake embedded node, which learns of its job only by asking them."""
+    connected: list[dict[str, Any]] = [{"peer": OTHER}]
+    known: list[dict[str, Any]] = []
+
+    async def recall(_: EmbeddedNode) -> None:
+        await trio.sleep(0.02)
+        known[:] = [DONE] if connected else []
+
+    async def estimate(_: EmbeddedNode, __: object) -> dict[str, Any]:
+        return ESTIMATE
+
+    for name, method in {
+        "recall": recall, "estimate": estimate, "peers": lambda _: connected,
+        "jobs": lambda _: known, "own_jobs": lambda _: (known, 0),
+        "find_job": lambda *_: bytes.fromhex(JOB),
+    }.items():  # fmt: skip
+        monkeypatch.setattr(EmbeddedNode, name, method, raising=False)
+    monkeypatch.setitem(sys.modules, "p2pfleet.node.app", FakeApp())
+    monkeypatch.setattr(waiting, "POLL_S", 0.01)
+    monkeypatch.setattr(reattach, "SETTLE_S", 0.0)
+    join_network(home, NETWORK)
+    make_identity(Output(), home, NETWORK)
+    return connected
+
+
+def test_jobs_are_listed_from_the_network(invoke: Invoke, peers: list[Any]) -> None:
+    assert document(invoke("job", "list", "--json")) == [DONE]
+
+
+def test_results_are_collected_from_the_network(
+    invoke: Invoke, peers: list[Any], tmp_path: Path
+) -> None:
+    result = invoke("job", "results", JOB[:8], "--output", "out", "--json")
+    assert result.exit_code == ExitCode.OK, result.output
+    assert document(result)["job"] == DONE
+    assert (tmp_path / "out" / "report.json").exists()
+
+
+def test_without_peers_there_are_no_results(
+    invoke: Invoke, peers: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peers.clear()
+    monkeypatch.setattr(reattach, "FIND_S", 0.1)
+    assert invoke("job", "results", JOB, "--output", "out").exit_code == ExitCode.NO_PEERS
+
+
+def test_a_dry_run_needs_no_running_node(invoke: Invoke, peers: list[Any], tmp_path: Path) -> None:
+    for name in ("model.onnx", "in.npz"):
+        (tmp_path / name).write_bytes(b"x")
+    assert document(invoke("submit", "model.onnx", "in.npz", "--dry-run", "--json")) == ESTIMATE
