@@ -1,7 +1,7 @@
-"""The entry point: which commands there are, and how each of them ends.
+"""Command-line entry point: the command table and the mapping from errors to exit codes.
 
-A command's module is imported when the command is called, and imports what is heavy when it needs
-it, so that ``p2pfleet status`` costs no more than a few small modules.
+Command modules are imported on demand and import heavy dependencies lazily, so that ``p2pfleet
+status`` starts quickly.
 """
 
 from __future__ import annotations
@@ -19,80 +19,62 @@ from p2pfleet import __version__
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 
-# In the order of --help: first what sets a node up, then what talks to it. Where each is, and the
-# first sentence of its help, which is told without importing it.
+# Name -> (location, first sentence of its help), in the order of --help. The sentence is repeated
+# here so that --help imports no command; a test compares the two.
 _COMMANDS = {
     "init": ("node.init:init", "Set up a data folder: identity, network and configuration."),
-    "config": ("node.config_check:config", "The configuration of a node."),
-    "network": (
-        "network.commands:network",
-        "The file by which nodes find each other and know what they agree on.",
-    ),
+    "config": ("node.config_check:config", "Check a node's configuration."),
+    "network": ("network.commands:network", "Create, inspect, administer or join a network."),
     "run": ("node.run:run", "Run a node until SIGINT or SIGTERM."),
     "doctor": (
         "doctor.command:doctor",
-        "Examine everything that a volunteer needs, and say what to do about what is wrong.",
+        "Check that this machine can volunteer, and suggest a fix for each problem.",
     ),
-    "identity": ("node.identity:identity", "The node's secret key: who it is on the network."),
-    "status": (
-        "node.control:status",
-        "Show what the running node does, and why if it does nothing.",
-    ),
-    "pause": ("node.control:pause", "Stop computing at once; the node stays on the network."),
-    "finish": (
-        "node.control:finish",
-        "Finish the units that run, begin no more, and then stop computing.",
-    ),
-    "resume": ("node.control:resume", "Go on computing, as far as your preferences allow."),
+    "identity": ("node.identity:identity", "Show, export or import the node's identity key."),
+    "status": ("node.control:status", "Show what the running node is doing, or why it is idle."),
+    "pause": ("node.control:pause", "Stop computing immediately; the node stays on the network."),
+    "finish": ("node.control:finish", "Finish the running units, then stop computing."),
+    "resume": ("node.control:resume", "Resume computing, subject to the energy policy."),
     "work": (
         "node.work:work",
-        "Show for whom the running node works, on what, and why not for others; or change it.",
+        "Show or change which publishers and subjects the running node works for.",
     ),
     "agreement": (
         "node.agreement:agreement",
-        "Show what volunteering means for this machine, and whether somebody agreed to it.",
+        "Show the volunteer agreement and whether it has been accepted.",
     ),
-    "submit": ("jobs.submit:submit", "Publish a job: run MODEL.onnx on every one of INPUTS."),
-    "job": ("jobs.job:job", "The jobs that a running node knows."),
-    "unit": ("jobs.unit:unit", "Single work units of a job."),
+    "submit": ("jobs.submit:submit", "Publish a job that runs MODEL.onnx on each of INPUTS."),
+    "job": ("jobs.job:job", "Inspect and manage jobs."),
+    "unit": ("jobs.unit:unit", "Debug single work units of a job."),
     "verify": (
         "jobs.verify:verify",
         "Check every certificate and every output in RESULTS, offline.",
     ),
-    "peers": (
-        "node.control:peers",
-        "List the peers that the node is connected to, or those that it refuses.",
-    ),
+    "peers": ("node.control:peers", "List connected or banned peers."),
     "reputation": (
         "node.control:reputation",
-        "Show what this node's own jobs have shown of every peer, or the whole story of PEER.",
+        "Show each peer's reputation from this node's own jobs, or the history of PEER.",
     ),
     "credit": (
         "node.credit:credit",
-        "Show what this node has earned, by publisher and job, and what it owes for its own jobs.",
+        "Show the credit this node has earned and owes, by publisher and job.",
     ),
-    "energy": ("node.energy:energy", "Show the energy that this node used, by day, job and unit."),
-    "policy": ("node.policy:policy", "When this machine may compute."),
+    "energy": ("node.energy:energy", "Show this node's energy use by day, job and unit."),
+    "policy": (
+        "node.policy:policy",
+        "Preview the energy policy, which decides when this machine computes.",
+    ),
     "privacy": (
         "node.privacy:privacy",
-        "Show what leaves this machine, to whom, why, and how to switch it off.",
+        "Show what leaves this machine, to whom, why, and how to turn it off.",
     ),
-    "machines": (
-        "node.machines:machines",
-        "Your machines, shown together: each tells the others how it does, and nobody else.",
-    ),
-    "testnet": (
-        "dev.testnet:testnet",
-        "A network of real nodes on this machine, for trying things.",
-    ),
+    "machines": ("node.machines:machines", "Show the status of all your machines in one table."),
+    "testnet": ("dev.testnet:testnet", "Run a test network of real nodes on this machine."),
     "demo": (
         "dev.demo:demo",
-        "See it work: volunteers, one of them a liar, read 1797 handwritten digits.",
+        "Classify 1797 handwritten digits on a local network with one lying volunteer.",
     ),
-    "sim": (
-        "dev.sim:sim",
-        "Run SCENARIO in the simulator: the core of real nodes in a world made of one seed.",
-    ),
+    "sim": ("dev.sim:sim", "Run a scenario in the deterministic simulator."),
 }
 
 
@@ -190,8 +172,8 @@ def _report_bug(leaf: BaseException, error: BaseException, output: Output) -> in
     output.debug = False  # what follows is no error of its own
     output.error(
         P2pfleetError(
-            f"p2pfleet made a mistake ({type(leaf).__name__}: {str(leaf)[:300]}).",
-            "Please report it with what you did and what the same command with --debug shows.",
+            f"Internal error: {type(leaf).__name__}: {str(leaf)[:300]}.",
+            "Run again with --debug and report it.",
         )
     )
     return ExitCode.FAILED
@@ -204,10 +186,10 @@ def _report_bug(leaf: BaseException, error: BaseException, output: Output) -> in
 )
 @click.version_option(__version__, prog_name="p2pfleet")
 def cli() -> None:
-    """A volunteer computer without a server.
+    """Peer-to-peer volunteer computing for ONNX models.
 
-    Volunteers run a node; researchers publish jobs: an ONNX model, inputs, and how many volunteers
-    have to agree. Begin with 'p2pfleet demo', or with 'p2pfleet init'.
+    Volunteers run nodes. Researchers publish jobs: an ONNX model, its inputs, and the number of
+    volunteers that must agree on each result. Start with 'p2pfleet demo' or 'p2pfleet init'.
     """
 
 

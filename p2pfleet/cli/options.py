@@ -1,4 +1,4 @@
-"""Options that several commands share, and the kinds of values they take."""
+"""Options and argument parsers shared by several commands."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def common(command: Command) -> Command:
     )(command)  # fmt: skip
     return click.option(
         "--json", is_flag=True, is_eager=True, expose_value=False, callback=_set_json,
-        help="One JSON document on standard output; everything else on standard error.",
+        help="Print one JSON document on standard output and everything else on standard error.",
     )(command)  # fmt: skip
 
 
@@ -46,12 +46,12 @@ def located(command: Callable[..., Any]) -> Callable[..., Any]:
 
     @click.option(
         "--data-dir", type=click.Path(path_type=Path, file_okay=False), metavar="DIR",
-        help="The node's data folder (default: P2PFLEET_DATA_DIR, else the platform's).",
+        help="The node's data folder (default: P2PFLEET_DATA_DIR, or the platform's data folder).",
     )  # fmt: skip
     @click.option(
         "--network", type=click.Path(path_type=Path, dir_okay=False), metavar="FILE",
-        help="A network.toml (default: the data folder's). Without --data-dir, a network other "
-        "than the default folder's has a folder of its own below it: networks/NAME-ID.",
+        help="The network file (default: network.toml in the data folder). Without --data-dir, a "
+        "network other than the default folder's uses its subfolder networks/NAME-ID.",
     )  # fmt: skip
     @functools.wraps(command)
     def with_place(*args: Any, data_dir: Path | None, network: Path | None, **options: Any) -> Any:
@@ -65,7 +65,7 @@ def parse_duration(text: str) -> int:
     found = span_ms(text)
     if found is None:
         raise click.BadParameter(
-            f"{text[:80]!r} is no time span; write it like 2h, 1h30m or 45s, up to a year."
+            f"{text[:80]!r} is not a duration; use a form like 2h, 1h30m or 45s, up to one year."
         )
     return found
 
@@ -74,7 +74,7 @@ def parse_job_text(text: str) -> str:
     """A job's id, or its first digits, eight at least."""
     if not _JOB_TEXT.fullmatch(text):
         raise click.BadParameter(
-            f"{text[:80]!r} is no job id; give its hexadecimal digits, the first 8 at least "
-            "('p2pfleet job list' shows them)."
+            f"{text[:80]!r} is not a job id; give at least its first 8 hexadecimal digits (see "
+            "'p2pfleet job list')."
         )
     return text.lower()

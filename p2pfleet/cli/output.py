@@ -1,7 +1,7 @@
-"""What a command says: one JSON document or lines for people, and errors with advice.
+"""Command output: a JSON document or text lines, and errors with advice.
 
-Names, reasons and software versions come from strangers, so nothing reaches a terminal before its
-control characters are gone.
+Names, reasons and software versions come from untrusted peers, so control characters are escaped
+before anything reaches a terminal.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.logs import clean
 
 MEANINGS = {
-    ExitCode.OK: "it worked",
-    ExitCode.FAILED: "it failed, or a part of it did",
-    ExitCode.USAGE: "the command line or a configuration file is wrong",
+    ExitCode.OK: "success",
+    ExitCode.FAILED: "complete or partial failure",
+    ExitCode.USAGE: "invalid command line or configuration file",
     ExitCode.UNTRUSTED: "consistent, but not signed by a trusted publisher",
-    ExitCode.NO_NODE: "no node is running there, or it does not answer",
-    ExitCode.NO_PEERS: "no other node takes part",
-    ExitCode.DAMAGED: "a file of p2pfleet is damaged",
-    ExitCode.UNKEPT: "published, but not kept by enough others for the publisher to leave",
+    ExitCode.NO_NODE: "no node is running in the data folder, or it does not respond",
+    ExitCode.NO_PEERS: "no other node is taking part",
+    ExitCode.DAMAGED: "a p2pfleet file is damaged",
+    ExitCode.UNKEPT: "published, but on too few peers for the publisher to go offline",
     ExitCode.INTERRUPTED: "interrupted (Ctrl-C or SIGTERM)",
 }
 

@@ -1,4 +1,4 @@
-"""A picture as a file: SVG as it is, PNG by a program that draws SVG, if there is one."""
+"""Save a chart as SVG, or as PNG through an installed SVG converter."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ CONVERTERS = {
     "resvg": ("--zoom=2", "{svg}", "{png}"),
     "inkscape": ("--export-dpi=192", "--export-filename={png}", "{svg}"),
 }
-"""Programs that make a PNG of an SVG, the quickest first, and what they are told."""
-PATIENCE_S = 60
+"""SVG-to-PNG converters and their arguments, fastest first."""
+TIMEOUT_S = 60
 
 
 def check_picture(file: Path) -> None:
     """Refuse a name of which no picture can be made here, before there is anything to draw."""
     if file.suffix.lower() not in (".svg", ".png"):
         raise P2pfleetError(
-            f"{file} ends neither in .svg nor in .png.", "Choose one of them.", ExitCode.USAGE
+            f"{file} ends neither in .svg nor in .png.", "Use one of them.", ExitCode.USAGE
         )
     if file.suffix.lower() == ".png" and _converter() is None:
         raise P2pfleetError(
-            "A PNG needs a program that draws SVG, and none is installed here.",
-            f"Install {', '.join(CONVERTERS)} (Debian: librsvg2-bin), or take "
+            "PNG output needs an SVG converter, and none is installed.",
+            f"Install one of {', '.join(CONVERTERS)} (Debian: librsvg2-bin), or write "
             f"{file.with_suffix('.svg')}: every browser shows it.",
             ExitCode.USAGE,
         )
@@ -62,13 +62,13 @@ def _draw(source: Path, drawn: Path) -> None:
     trouble = ""
     try:
         done = subprocess.run(
-            [program, *words], capture_output=True, text=True, timeout=PATIENCE_S, check=False
+            [program, *words], capture_output=True, text=True, timeout=TIMEOUT_S, check=False
         )
         trouble = done.stderr.strip()[-300:]
     except subprocess.TimeoutExpired:
-        trouble = f"it took more than {PATIENCE_S} s"
+        trouble = f"it timed out after {TIMEOUT_S} s"
     if not drawn.is_file():
         raise P2pfleetError(
-            f"{program} made no picture: {trouble or 'it does not say why'}.",
-            "Name a file that ends in .svg instead.",
+            f"{program} produced no image: {trouble or 'no error message'}.",
+            "Write a .svg file instead.",
         )

@@ -1,4 +1,4 @@
-"""How far a job is: a bar on a terminal, a line every few seconds elsewhere."""
+"""Job progress display: a bar on a terminal, otherwise a line every few seconds."""
 
 from __future__ import annotations
 

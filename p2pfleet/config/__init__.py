@@ -1,5 +1,5 @@
-"""What the owner of a node decides: ``node.toml`` and ``network.toml`` as checked, frozen values.
+"""Load ``node.toml`` and ``network.toml`` into validated, immutable values.
 
-A file is read whole before anything is refused, so that every mistake in it is reported at once,
-each with its line and its key.
+The whole file is validated before it is rejected, so all errors are reported together, each with
+its line and key.
 """

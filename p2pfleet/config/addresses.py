@@ -1,4 +1,4 @@
-"""Multiaddresses that people write: where to listen, what others are told, where to start."""
+"""Validate the listen, announce and bootstrap multiaddresses in a configuration."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def check_listen(address: str) -> str | None:
     match = _parsed(address)
     if match is None or match["peer"] or match["kind"] not in ("ip4", "ip6"):
         return (
-            f"{address[:MAX_ADDRESS_CHARS]!r} is no address to listen on; write it like "
-            "/ip4/0.0.0.0/tcp/4001 (port 0: the system chooses)"
+            f"{address[:MAX_ADDRESS_CHARS]!r} is not a listen address; use the form "
+            "/ip4/0.0.0.0/tcp/4001 (port 0 picks a free port)"
         )
     return None
 
@@ -35,7 +35,7 @@ def check_announced(address: str) -> str | None:
     match = _parsed(address)
     if match is None or match["peer"] or int(match["port"]) == 0:
         return (
-            f"{address[:MAX_ADDRESS_CHARS]!r} is no address that others could dial; write it like "
+            f"{address[:MAX_ADDRESS_CHARS]!r} is not an address that peers can dial; use the form "
             "/ip4/203.0.113.7/tcp/4001"
         )
     return None
@@ -46,8 +46,8 @@ def check_bootstrap(address: str) -> str | None:
     match = _parsed(address)
     if match is None or not match["peer"] or int(match["port"]) == 0:
         return (
-            f"{address[:MAX_ADDRESS_CHARS]!r} is no node's address; write it like "
-            "/ip4/203.0.113.7/tcp/4001/p2p/12D3KooW... (every node prints its own)"
+            f"{address[:MAX_ADDRESS_CHARS]!r} is not a node address; use the form "
+            "/ip4/203.0.113.7/tcp/4001/p2p/12D3KooW... (a node prints its address at startup)"
         )
     try:
         parse_peer(match["peer"])

@@ -1,4 +1,4 @@
-"""The section ``[energy]`` of ``node.toml``: when the machine may compute (``nodes/policy.md``)."""
+"""The ``[energy]`` section of ``node.toml`` (see ``docs/volunteering/policy.md``)."""
 
 from __future__ import annotations
 
@@ -156,6 +156,6 @@ def _days(names: tuple[str, ...]) -> tuple[int, ...]:
 def _minute(text: str, key: str, mistakes: Mistakes) -> int:
     match = _TIME.match(text)
     if match is None or (match[1] == "24" and match[2] != "00"):
-        mistakes.add(key, f"{text!r} is no time of the day like 06:30")
+        mistakes.add(key, f"{text!r} is not a time of day like 06:30")
         return 0
     return int(match[1]) * 60 + int(match[2])

@@ -1,4 +1,4 @@
-"""``network.toml``: which network a node belongs to, as its owner gives it out."""
+"""Read and write ``network.toml``: parameters, bootstrap addresses and owner-signed data."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def load_network(path: Path) -> NetworkFile:
     parameters = checked(values.get("parameters", {}), _PARAMETER_KEYS, mistakes, "parameters.")
     check_addresses(values.get("bootstrap", ()), "bootstrap", check_bootstrap, mistakes)
     if "name" not in table:
-        mistakes.add("name", "is missing; every network has a name of its own")
+        mistakes.add("name", "is missing; every network needs a name")
     if "owner" in parameters:
         (parameters["owner"],) = checked_peers(
             (parameters["owner"],), "parameters.owner", mistakes
@@ -87,16 +87,18 @@ def load_network(path: Path) -> NetworkFile:
         requirement = _requirement(values["requirement"], owned, mistakes)
     closed = parameters.get("closed", False)
     if closed and "owner" not in values.get("parameters", {}):
-        mistakes.add("parameters.closed", "a closed network needs an owner, who lists its members")
+        mistakes.add("parameters.closed", "a closed network needs an owner to sign its member list")
     pages = tuple(_page(one, mistakes) for one in values.get("members", ()))
     for key in ("members", "swarm_key"):
         if key in table and not closed:
-            mistakes.add(key, "belongs to closed networks only, and this one is open")
+            mistakes.add(key, "applies only to closed networks, and this one is open")
     if "swarm_key" in values and path.stat().st_mode & 0o077:
-        mistakes.add("swarm_key", f"is a secret, but others may read it: chmod 600 {path}")
+        mistakes.add(
+            "swarm_key", f"is a secret, but other users can access the file; run: chmod 600 {path}"
+        )
     if mistakes.found:
         raise ConfigError(
-            str(path), mistakes.found, "Mend them, or ask whoever runs the network for its file."
+            str(path), mistakes.found, "Fix the file, or ask the network's operator for a copy."
         )
     return NetworkFile(
         NetworkParameters(values["name"], **parameters),
@@ -120,7 +122,7 @@ def _page(table: Mapping[str, Any], mistakes: Mistakes) -> SignedPage | None:
     entries = []
     for peer, (_, *rest) in zip(peers, values["entries"], strict=True):
         if len(rest) == 2 and rest[1] != _REMOVED:
-            mistakes.add("members.entries", f"the third text of an entry is always {_REMOVED!r}")
+            mistakes.add("members.entries", f"the third element of an entry must be {_REMOVED!r}")
         entries.append((peer, rest[0] if rest else "", len(rest) < 2))
     return SignedPage(
         values["page"],
@@ -139,7 +141,7 @@ def _requirement(
     if missing:
         mistakes.add("requirement", f"lacks {', '.join(missing)}")
     if not owned:
-        mistakes.add("requirement", "asks for something, but the network has no owner")
+        mistakes.add("requirement", "needs an owner's signature, but the network has no owner")
     if len(values) < len(_REQUIREMENT_KEYS):
         return None
     return SignedRequirement(**{**values, "signature": bytes.fromhex(values["signature"])})
@@ -148,8 +150,8 @@ def _requirement(
 def save_network(path: Path, network: NetworkFile) -> None:
     """Write ``network`` to ``path``, durably: a reader sees the old or the new file, never half."""
     lines = [
-        "# A p2pfleet network. Whoever differs in the name or in a parameter is on another",
-        "# network; the bootstrap addresses are only where to start looking for it.",
+        "# A p2pfleet network. Changing the name or a parameter makes it a different network.",
+        "# The bootstrap addresses are only entry points and can be changed freely.",
         f"name = {quoted(network.parameters.name)}",
         "bootstrap = [",
         *(f"    {quoted(address)}," for address in network.bootstrap),
@@ -168,8 +170,8 @@ def save_network(path: Path, network: NetworkFile) -> None:
     if network.requirement is not None:
         lines += [
             "",
-            "# Signed by the owner ('p2pfleet network require'): what is changed here by hand is",
-            "# refused. Below this version of onnxruntime a node runs no strangers' work.",
+            "# Signed by the owner ('p2pfleet network require'); manual edits are rejected.",
+            "# A node with an older onnxruntime does not run untrusted jobs.",
             "[requirement]",
             f"onnxruntime = {quoted(network.requirement.onnxruntime)}",
             f"sequence = {network.requirement.sequence}",
@@ -197,7 +199,7 @@ def _swarm_key_lines(network: NetworkFile) -> list[str]:
         return []
     return [
         "",
-        "# Every connection is encrypted with this; keep it as secret as the members do.",
+        "# Secret: every connection is encrypted with this key. Share it only with members.",
         f"swarm_key = {quoted(network.swarm_key.hex())}",
     ]
 

@@ -1,4 +1,4 @@
-"""``node.toml``: what the owner of a node decides, and what the command line changes of it."""
+"""Load ``node.toml`` and apply command-line overrides."""
 
 from __future__ import annotations
 
@@ -55,29 +55,17 @@ SectionReader = Callable[[Sections, Path, Mistakes], tuple[Any, ...]]
 
 
 class NodeConfig(msgspec.Struct, frozen=True):
-    """All that a node is told when it starts.
+    """The effective configuration of a node.
 
-    ``listen`` and ``bootstrap`` are multiaddresses (``bootstrap``: the network file's, the
-    configuration's and the command line's together); ``slots`` is how many units run at once, each
-    with one thread, 0 unless the node volunteers. ``memory_mb`` caps one child, ``disk_mb`` all
-    that the node keeps, ``custody_mb`` what of it is kept for others' sake, ``unit_cpu_s`` the
-    processor time of one unit, whatever a job asks for (MiB, MiB, MiB, seconds). ``cpu_percent``
-    is the share of the time in which children compute.
-    ``contrib_ops`` admits operators of the domain com.microsoft. ``trusted_publishers`` are those
-    whose work may run where the sandbox is too weak for strangers'. ``announce`` replaces the
-    addresses that others are told (for a forwarded port); ``bulk_port`` is the TCP port of the bulk
-    channel on the hosts of ``listen`` (0: the system chooses); ``mdns`` says whether the node
-    announces itself on its LAN, ``relay`` whether it carries connections for nodes behind routers,
-    and lets others carry its own (``auto``: as it is needed and possible; ``on``: carries in any
-    case), ``peers`` with how many others it connects of its own accord, ``patience`` how many times
-    as long as usual it waits for others to answer. ``heard_days`` is for how
-    many days the node keeps what its sensors said. ``energy`` says
-    when the node may compute, ``departures`` when the car leaves, ``meter`` what the owner says of
-    this machine's power and battery, ``work`` for whom it works, ``agreed`` that
-    somebody agreed to that before the first start; ``sources`` are what the energy policy is told
-    by, if somebody read them (``p2pfleet.node.telemetry_setup``).
-    ``slow_s`` is for how many seconds more a
-    testnet's node holds each unit; no file can say it.
+    Most fields are the ``node.toml`` keys of the same name, documented in ``nodes/*/node.toml``.
+    Sizes are in MiB. The others:
+
+    Attributes:
+        bootstrap: The addresses from the network file, ``node.toml`` and the command line.
+        slots: Units that run at once, one thread each; 0 unless the node is a volunteer.
+        departures: The car's scheduled departures, from ``[[energy.departures]]``.
+        sources: Telemetry sources, if parsed (see ``p2pfleet.node.telemetry_setup``).
+        slow_s: Extra seconds for which a testnet node holds each unit; not settable in a file.
     """
 
     data_dir: Path
@@ -101,7 +89,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     mdns: bool = True
     relay: Relay = "auto"
     peers: int = 24
-    patience: int = 1
+    timeout_multiplier: int = 1
     energy: Preferences = Preferences()
     departures: tuple[Departure, ...] = ()
     meter: MeterConfig = MeterConfig()
@@ -130,7 +118,8 @@ NODE_KEYS: dict[str, Any] = {
     "mdns": bool,
     "relay": Relay,
     "peers": Annotated[int, Meta(ge=2, le=50)],
-    "patience": Annotated[int, Meta(ge=1, le=20)],
+    "timeout_multiplier": Annotated[int, Meta(ge=1, le=20)],
+    "patience": Annotated[int, Meta(ge=1, le=20)],  # alias of timeout_multiplier
     "roles": Annotated[tuple[Role, ...], Meta(min_length=1, max_length=3)],
     "slots": Annotated[int, Meta(ge=0, le=1024)],
     "memory_mb": Annotated[int, Meta(ge=64, le=2**20)],
@@ -180,6 +169,10 @@ def load_config(
     text, table = ("", {}) if file is None else read_toml(file)
     mistakes = Mistakes(text, NODE_KEYS)
     values = checked(table, NODE_KEYS, mistakes)
+    if "patience" in table and "timeout_multiplier" in table:
+        mistakes.add("patience", "is an alias of timeout_multiplier; set only one of them")
+    elif "patience" in values:
+        values["timeout_multiplier"] = values["patience"]
     check_addresses(values.get("listen", ()), "listen", check_listen, mistakes)
     check_addresses(values.get("announce", ()), "announce", check_announced, mistakes)
     check_addresses(values.get("bootstrap", ()), "bootstrap", check_bootstrap, mistakes)
@@ -193,17 +186,18 @@ def load_config(
     if asked and "volunteer" not in chosen:
         mistakes.add(
             "slots",
-            f"{asked} slots, but the node is no volunteer: add it to roles, or set slots to 0",
+            f'{asked} slots, but the node is not a volunteer: add "volunteer" to roles, or set '
+            "slots to 0",
         )
     elif asked == 0 and "volunteer" in chosen:
-        mistakes.add("slots", "a volunteer needs at least 1; take it out of roles to run nothing")
+        mistakes.add("slots", "a volunteer needs at least 1; to run nothing, remove the role")
 
     disk_mb = values.get("disk_mb", DISK_MB)
     custody_mb = values.get("custody_mb", disk_mb // 4)
     if custody_mb > disk_mb:
         mistakes.add(
             "custody_mb",
-            f"{custody_mb} MiB for others are more than the {disk_mb} MiB of disk_mb",
+            f"{custody_mb} MiB exceeds disk_mb ({disk_mb} MiB); lower it or raise disk_mb",
         )
     meter = read_section(values.get("meter", {}), MeterConfig, "meter", mistakes)
     sections = Sections(values.get("telemetry", ()), values.get("home_assistant", {}))
@@ -212,15 +206,15 @@ def load_config(
     work = checked_work(values.get("work", {}), mistakes)
     trusted = checked_peers(values.get("trusted_publishers", ()), "trusted_publishers", mistakes)
     found = _find_network(file, folder, network, values.get("network"), mistakes)
-    wishes = values.get("energy", {})
+    section = values.get("energy", {})
     if found is not None and not found.parameters.testnet and "volunteer" in chosen:
-        wishes = _based(wishes, file, mistakes)
-    energy, departures = checked_energy(wishes, values.get("cpu_percent", 100), mistakes)
+        section = _based(section, file, mistakes)
+    energy, departures = checked_energy(section, values.get("cpu_percent", 100), mistakes)
     if mistakes.found or found is None:
         raise ConfigError(
             str(file) if file else "the command line",
             mistakes.found,
-            "Mend them; 'p2pfleet config check' looks again.",
+            "Fix the settings, then run 'p2pfleet config check'.",
         )
     return NodeConfig(
         data_dir=folder,
@@ -251,7 +245,7 @@ def load_config(
                 "mdns",
                 "relay",
                 "peers",
-                "patience",
+                "timeout_multiplier",
                 "log_level",
                 "recording",
                 "agreed",
@@ -262,23 +256,23 @@ def load_config(
     )
 
 
-def _based(wishes: dict[str, Any], file: Path | None, mistakes: Mistakes) -> dict[str, Any]:
-    """What a volunteer's owner wishes, where it matters.
+def _based(section: dict[str, Any], file: Path | None, mistakes: Mistakes) -> dict[str, Any]:
+    """Return a volunteer's ``[energy]`` section with ``based_on`` set.
 
     A file that lost its end, or all of it, when the power failed must not let a car's computer run
     without any limit: it has to say which preferences it begins with. Without a file they are those
     of a home machine.
     """
-    if "based_on" in wishes:
-        return wishes
+    if "based_on" in section:
+        return section
     if file is not None:
         mistakes.add(
             "energy.based_on",
-            'it is missing, and says when this machine may compute: "vehicle", "home", or "none" '
-            "for no limit at all. If it was there before, the file was damaged: compare it with "
-            "your own copy, or with the profile's",
+            'it is missing; set it to "vehicle", "home", or "none" (no limits) to select when '
+            "this machine may compute. If it was set before, the file is damaged: compare it with "
+            "a backup or with the profile",
         )
-    return {"based_on": "home", **wishes}
+    return {"based_on": "home", **section}
 
 
 def default_data_dir() -> Path:
@@ -315,8 +309,8 @@ def _find_network(
         if mistakes.found:
             return None
         raise P2pfleetError(
-            f"{folder} belongs to no network yet.",
-            f"Run: p2pfleet init --network FILE --data-dir {folder}   or name one with --network.",
+            f"{folder} has not joined a network yet.",
+            f"Run: p2pfleet init --network FILE --data-dir {folder}   or pass --network.",
             ExitCode.USAGE,
         )
     return load_network(path)

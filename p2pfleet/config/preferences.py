@@ -1,4 +1,4 @@
-"""What an owner wants of a machine, read by itself: no network and no identity belong to it."""
+"""Load the owner's energy and meter preferences without a network or an identity."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class OwnerPreferences(msgspec.Struct, frozen=True):
     slots: int = 1
 
 
-def load_wishes(file: Path | None, changes: Sequence[str] = ()) -> OwnerPreferences:
+def load_preferences(file: Path | None, changes: Sequence[str] = ()) -> OwnerPreferences:
     """What ``file`` (a node.toml; ``None``: an empty one) says, with ``changes`` to its section
     ``[energy]``: each a line as it could stand there, quotes around a word being optional.
 
@@ -44,7 +44,9 @@ def load_wishes(file: Path | None, changes: Sequence[str] = ()) -> OwnerPreferen
     meter = read_section(values.get("meter", {}), MeterConfig, "meter", mistakes)
     if mistakes.found:
         where = "the command line" if file is None else str(file)
-        raise ConfigError(where, mistakes.found, "nodes/policy.md has every preference.")
+        raise ConfigError(
+            where, mistakes.found, "docs/volunteering/policy.md lists every preference."
+        )
     return OwnerPreferences(
         energy, departures, meter or MeterConfig(), max(1, values.get("slots", 1))
     )
@@ -62,5 +64,5 @@ def _change(line: str, mistakes: Mistakes) -> dict[str, Any]:
             continue
         if len(found) == 1:
             return {key: found["value"]}
-    mistakes.add(f"energy.{key[:80]}", f"{value[:80]!r} is no value")
+    mistakes.add(f"energy.{key[:80]}", f"{value[:80]!r} is not a valid value")
     return {}

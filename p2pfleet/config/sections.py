@@ -1,4 +1,4 @@
-"""A section of a TOML file as a value of its own type, with every mistake in it at once."""
+"""Convert a TOML section to a typed struct, collecting all errors in it."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def _meant(table: Mapping[str, Any], kind: Any, key: str, mistakes: Mistakes) ->
         return tags[named]
     known = ", ".join(f'"{tag}"' for tag in tags)
     if named is None:
-        mistakes.add(key, f"{field} is missing; it is one of {known}")
+        mistakes.add(key, f"{field} is missing; choose from {known}")
     else:
-        mistakes.add(f"{key}.{field}", f"it is one of {known}, not {named!r:.60}")
+        mistakes.add(f"{key}.{field}", f"must be one of {known}, not {named!r:.60}")
     return None

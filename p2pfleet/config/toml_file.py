@@ -1,4 +1,4 @@
-"""A TOML file of p2pfleet: read whole and checked, every mistake with its line; written durably."""
+"""Read and validate TOML files with line numbers in errors, and write files atomically."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def read_toml(path: Path) -> tuple[str, dict[str, Any]]:
         with os.fdopen(descriptor, "rb") as stream:
             if not stat.S_ISREG(os.fstat(descriptor).st_mode):
                 raise P2pfleetError(
-                    f"{path} is no ordinary file.", "Name a .toml file.", ExitCode.USAGE
+                    f"{path} is not a regular file.", "Give a .toml file.", ExitCode.USAGE
                 )
             data = stream.read(MAX_FILE_BYTES + 1)
     except FileNotFoundError as error:
@@ -85,8 +85,8 @@ def read_toml(path: Path) -> tuple[str, dict[str, Any]]:
         ) from error
     if len(data) > MAX_FILE_BYTES:
         raise P2pfleetError(
-            f"{path} has more than {MAX_FILE_BYTES} bytes.",
-            "It is hardly a configuration: check the name.",
+            f"{path} is larger than the limit of {MAX_FILE_BYTES} bytes.",
+            "Check that the path names a configuration file.",
             ExitCode.USAGE,
         )
     try:
@@ -94,31 +94,31 @@ def read_toml(path: Path) -> tuple[str, dict[str, Any]]:
         return text, tomllib.loads(text)
     except UnicodeDecodeError as error:
         raise ConfigError(
-            str(path), [error.reason], "Save it as UTF-8: editors ask for the encoding."
+            str(path), [error.reason], "Save the file with UTF-8 encoding."
         ) from error
     except (ValueError, RecursionError) as error:
         reason = _explained(str(error), text) if str(error) else "it is too deeply nested"
-        raise ConfigError(str(path), [reason], "It has to be a TOML file in UTF-8.") from error
+        raise ConfigError(str(path), [reason], "The file must be valid TOML in UTF-8.") from error
 
 
 def _decoded(data: bytes) -> str:
     """The text; a mark of UTF-8 at its head, as some editors write it, is left out."""
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or b"\0" in data[:4]:
-        raise UnicodeDecodeError("utf-8", data[:4], 0, 1, "it is written in UTF-16")
+        raise UnicodeDecodeError("utf-8", data[:4], 0, 1, "the file is encoded in UTF-16")
     try:
         return data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        what = f"line {line}: a character is not in UTF-8"
+        what = f"line {line}: invalid UTF-8"
         raise UnicodeDecodeError("utf-8", data[:4], 0, 1, what) from error
 
 
 _PLACE = re.compile(r"(?s)(.*) \(at line ([0-9]+), column [0-9]+\)")
 _SYNTAX = {
-    "Cannot overwrite a value": "it stands there twice",
-    "Cannot declare": "this section stands there twice: put everything under one",
+    "Cannot overwrite a value": "duplicate key",
+    "Cannot declare": "duplicate section; merge the two",
     "Invalid value": 'text needs straight quotes around it, as in "info"; a number needs none',
-    "Expected '='": "a line is written like slots = 1",
+    "Expected '='": "expected key = value, as in slots = 1",
 }
 
 
@@ -155,8 +155,8 @@ def _unknown(key: str, keys: Mapping[str, Any], inner: Mistakes | None) -> str:
         return "there is no such key here: it belongs above the first [section] of the file"
     near = difflib.get_close_matches(key.lower(), keys, 1)
     if near:
-        return f"there is no such key here; do you mean {near[0]}?"
-    return f"there is no such key here; there are: {', '.join(keys)}"
+        return f"there is no such key here; did you mean {near[0]}?"
+    return f"there is no such key here; valid keys: {', '.join(keys)}"
 
 
 _WORDS = {
@@ -170,7 +170,7 @@ _WORDS = {
     "`bool | float`": "a number, or false",
     "Invalid enum value True": "expected a number, or false",
     "`bool`": "true or false",
-    r"matching regex '^[a-z0-9][a-z0-9.-]*\\Z'": "of small letters, digits, dots and dashes",
+    r"matching regex '^[a-z0-9][a-z0-9.-]*\\Z'": "of lowercase letters, digits, dots and dashes",
     r"matching regex '^[0-9]{1,6}(\\.[0-9]{1,6}){0,3}\\Z'": "like 1.32.0",
     r"matching regex '^[0-9a-f]{128}\\Z'": "of 128 hexadecimal digits",
     r"matching regex '^[0-9a-f]{64}\\Z'": "of 64 hexadecimal digits",
@@ -191,8 +191,8 @@ def plain(reason: str, value: Any, words: Sequence[str] = ()) -> str:
     for word, plain in _WORDS.items():
         reason = reason.replace(word, plain)
     if words and reason.startswith("Invalid enum value"):
-        return f"there is no {reason.split(maxsplit=4)[3]}; choose from {', '.join(words)}"
-    return f"{reason[:1].lower()}{reason[1:]} (it is {value!r:.80})"
+        return f"{reason.split(maxsplit=4)[3]} is not a valid value; choose from {', '.join(words)}"
+    return f"{reason[:1].lower()}{reason[1:]} (found {value!r:.80})"
 
 
 def checked_peers(texts: Sequence[str], key: str, mistakes: Mistakes) -> tuple[PeerId, ...]:
@@ -202,7 +202,7 @@ def checked_peers(texts: Sequence[str], key: str, mistakes: Mistakes) -> tuple[P
         try:
             peers.append(parse_peer(text))
         except Malformed as error:
-            mistakes.add(key, f"{text!r} is no peer id: {error}")
+            mistakes.add(key, f"{text!r} is not a peer id: {error}")
     return tuple(peers)
 
 
@@ -228,7 +228,7 @@ def write_file(path: Path, text: str) -> None:
     except OSError as error:
         raise P2pfleetError(
             f"{path} cannot be written: {error.strerror or error}.",
-            "Make room, check its permissions, or choose another folder.",
+            "Free some space, check the permissions, or choose another folder.",
         ) from error
 
 

@@ -1,4 +1,4 @@
-"""The section ``[work]`` of ``node.toml``: for whom this machine works (``nodes/work.md``)."""
+"""The ``[work]`` section of ``node.toml`` (see ``docs/volunteering/work.md``)."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ def checked_work(table: Mapping[str, Any], mistakes: Mistakes) -> Choice:
         ),
     )
     for peer in sorted({*choice.allow} & {*choice.deny}):
-        mistakes.add("work.deny", f"{peer_text(peer)} is allowed as well: take it out of one list")
+        mistakes.add("work.deny", f"{peer_text(peer)} is also in work.allow; remove one")
     for word in sorted({*choice.subjects} & {*choice.not_subjects}):
-        mistakes.add("work.not_subjects", f"{word} is wanted as well: take it out of one list")
+        mistakes.add("work.not_subjects", f"{word} is also in work.subjects; remove one")
     return choice
 
 

@@ -1,7 +1,9 @@
-"""A whole node: the only place where the adapters meet the driver.
+"""Node assembly: the only place where the adapters are connected to the driver.
 
-async with open_node(config) as node:
-    job = await node.submit(request)
+Example::
+
+    async with open_node(config) as node:
+        job = await node.submit(request)
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.own_machines import OwnMachines, Reporter
 from p2pfleet.node.rpc import methods_of
 from p2pfleet.node.service import RunningNode
-from p2pfleet.node.telemetry_setup import OpenSources, tell_house
+from p2pfleet.node.telemetry_setup import OpenSources, run_home_assistant
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.runtime.clock import SystemClock, watch_clock
 from p2pfleet.runtime.crypto.jobs_records import JobsRecords
@@ -110,8 +112,9 @@ async def open_node(config: NodeConfig, *, liar: bool = False) -> AsyncIterator[
     """
     if liar and not config.network.parameters.testnet:
         raise P2pfleetError(
-            f"{config.network.parameters.name} is not a testnet, so no node lies there.",
-            "Lying nodes exist for trying things: p2pfleet testnet up --liars 1",
+            f"{config.network.parameters.name} is not a testnet, so its nodes cannot be told to "
+            "lie.",
+            "Start a testnet with a lying node: p2pfleet testnet up --liars 1",
             ExitCode.USAGE,
         )
     if config.network.requirement is not None:
@@ -166,7 +169,7 @@ def _own_admission(config: NodeConfig) -> VerifiedAdmission | None:
     except (OSError, Malformed) as error:
         raise P2pfleetError(
             f"{file} cannot be used: {error}.",
-            "Remove it, and join again with an invitation if the node is no member yet.",
+            "Delete it. If the node is not a member yet, join again with an invitation.",
             ExitCode.DAMAGED,
         ) from error
 
@@ -216,7 +219,7 @@ async def _running(
         mdns=config.mdns,
         relay=config.relay,
         target_peers=config.peers,
-    ).patient(config.patience)
+    ).patient(config.timeout_multiplier)
     recorder = Recorder(config.data_dir / "recording") if config.recording else None
     gate = _BlobGate()
     members = RosterGate(clock, _own_admission(config)) if config.network.terms.closed else None
@@ -253,8 +256,8 @@ async def _running(
             return controller.circumstances()
 
         turns = FairShare()
-        chooser = WorkFilter(config.work, config.data_dir, turns)
-        choice = await chooser.load()
+        work_filter = WorkFilter(config.work, config.data_dir, turns)
+        choice = await work_filter.load()
         disk = DiskWatch(packs.check_room)
         meter = await trio.to_thread.run_sync(open_meter)
         metering = Metering(
@@ -355,8 +358,8 @@ async def _running(
             clock,
         )
         await own_machines.load()
-        shelf = FinishedJobs(store, packs, config.data_dir / SUBMITTED)
-        await trio.to_thread.run_sync(shelf.tidy)
+        finished_jobs = FinishedJobs(store, packs, config.data_dir / SUBMITTED)
+        await trio.to_thread.run_sync(finished_jobs.tidy)
         body = trio.CancelScope()
         running = RunningNode(
             config=config,
@@ -379,8 +382,8 @@ async def _running(
             controller=controller,
             metering=metering,
             own_machines=own_machines,
-            chooser=chooser,
-            shelf=shelf,
+            chooser=work_filter,
+            shelf=finished_jobs,
         )
         try:
             await nursery.start(metering.run)
@@ -388,10 +391,10 @@ async def _running(
             await nursery.start(driver.run)
             await nursery.start(controller.run)
             await nursery.start(disk.run, driver.submit)
-            nursery.start_soon(chooser.run)
+            nursery.start_soon(work_filter.run)
             if sources.discovery is not None:
                 nursery.start_soon(
-                    tell_house,
+                    run_home_assistant,
                     sources.discovery,
                     config.data_dir,
                     controller,

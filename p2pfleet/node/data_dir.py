@@ -1,4 +1,4 @@
-"""Which data folder a command means, and how a folder comes to belong to a network."""
+"""Resolve the data folder from the command's options, set it up, and bind it to a network."""
 
 from __future__ import annotations
 
@@ -64,9 +64,9 @@ def check_network(place: DataDir, running: Mapping[str, Any]) -> None:
     than the one meant; ``running`` is what it says of its own."""
     if place.network is not None and load_network(place.network).id.hex() != running["id"]:
         raise P2pfleetError(
-            f"the node in {place.folder} is on the network {running['name']!r}, which "
-            f"{place.network} is not.",
-            "Leave --data-dir out, or choose another one for that network.",
+            f"the node in {place.folder} is on the network {running['name']!r}, not the one in "
+            f"{place.network}.",
+            "Omit --data-dir, or use another folder for that network.",
             ExitCode.USAGE,
         )
 
@@ -123,7 +123,7 @@ def set_up(folder: Path, profile: str, network: NetworkFile) -> None:
 
     if (folder / NODE_FILE).exists():
         raise P2pfleetError(
-            f"{folder} is set up already.",
+            f"{folder} is already set up.",
             f"Edit {folder / NODE_FILE}, or choose another --data-dir.",
         )
     text = resource_path("nodes", profile, NODE_FILE).read_text(encoding="utf-8")
@@ -150,10 +150,10 @@ def make_folder(folder: Path) -> None:
         for missing in reversed([one for one in (folder, *folder.parents) if not one.exists()]):
             missing.mkdir(mode=0o700, exist_ok=True)
         if not folder.is_dir():
-            raise NotADirectoryError(20, "it is no folder")
+            raise NotADirectoryError(20, "it is not a folder")
     except OSError as error:
         raise P2pfleetError(
-            f"the folder {folder} cannot be made: {error.strerror or error}.",
+            f"the folder {folder} cannot be created: {error.strerror or error}.",
             "Check its name and permissions, or choose another one.",
         ) from error
 

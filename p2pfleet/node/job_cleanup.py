@@ -1,7 +1,7 @@
-"""Own jobs that are over, as they lie in the data folder, and how they go from there.
+"""Remove finished jobs that this node published from the data folder.
 
-First the store says that a job is removed, in one transaction; then its notes go, then its blobs.
-Whatever a crash leaves of that is done at the next start.
+Removal first marks the job in the store, in one transaction, then deletes its notes, then its
+blobs. A removal interrupted by a crash is completed at the next start.
 """
 
 from __future__ import annotations
@@ -50,9 +50,9 @@ class FinishedJobs:
             stored = self._store.job(job)
             if stored is None or not stored.own:
                 raise P2pfleetError(
-                    f"The job {job.hex()[:12]} was not published by this node, which keeps nothing "
-                    "of it once it is over.",
-                    "'p2pfleet job list --own' shows those that can be removed.",
+                    f"The job {job.hex()[:12]} was not published by this node; its data is "
+                    "released automatically when it ends.",
+                    "'p2pfleet job list --own' lists the jobs that can be removed.",
                     ExitCode.USAGE,
                 )
             if not _is_over(stored):

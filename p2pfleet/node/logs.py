@@ -1,4 +1,4 @@
-"""Where the logging of a node goes, and how much of it."""
+"""Logging setup: log destinations, levels and escaping of control characters."""
 
 from __future__ import annotations
 

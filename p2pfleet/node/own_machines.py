@@ -1,4 +1,4 @@
-"""The machines of one owner, shown together: each tells the others how it does, and nobody else."""
+"""Status reports exchanged only between the machines that an owner has paired."""
 
 from __future__ import annotations
 
@@ -40,31 +40,31 @@ def with_machine(
         found = PeerId(parse_peer(peer))
     except Malformed as error:
         raise P2pfleetError(
-            f"{peer[:80]!r} is no peer id: {error}.",
-            "'p2pfleet identity show' prints it on that machine.",
+            f"{peer[:80]!r} is not a peer id: {error}.",
+            "Run 'p2pfleet identity show' on that machine.",
             ExitCode.USAGE,
         ) from error
     if not name.isprintable() or not 1 <= len(name.strip()) <= NAME_CHARS:
         raise P2pfleetError(
-            f"{name[:80]!r} is no name for a machine.",
-            f"Take one of at most {NAME_CHARS} letters, like garage.",
+            f"{name[:80]!r} is not a valid machine name.",
+            f"Use 1 to {NAME_CHARS} printable characters, such as garage.",
             ExitCode.USAGE,
         )
     if found == me:
         raise P2pfleetError(
-            "that is this machine itself.", "It is shown without being added.", ExitCode.USAGE
+            "that peer id is this machine's own.", "This machine is always listed.", ExitCode.USAGE
         )
     same = next((one for one in known if name.strip() == one.name or found == one.peer), None)
     if same is not None:
         raise P2pfleetError(
-            f"{same.name} ({peer_text(same.peer)}) is one of your machines already.",
+            f"{same.name} ({peer_text(same.peer)}) is already one of your machines.",
             f"Remove it first: p2pfleet machines remove {same.name}",
             ExitCode.USAGE,
         )
     if len(known) >= MAX_MACHINES:
         raise P2pfleetError(
-            f"{MAX_MACHINES} other machines are the most that a node looks after.",
-            "Remove one that is gone: p2pfleet machines remove NAME",
+            f"a node can list at most {MAX_MACHINES} other machines.",
+            "Remove one first: p2pfleet machines remove NAME",
             ExitCode.USAGE,
         )
     return (*known, OwnMachine(name.strip(), found))
@@ -76,7 +76,7 @@ def without_machine(known: Sequence[OwnMachine], name: str) -> tuple[OwnMachine,
     if len(left) == len(known):
         names = ", ".join(one.name for one in known) or "none"
         raise P2pfleetError(
-            f"there is no machine {name[:80]!r} here.", f"There are: {names}.", ExitCode.USAGE
+            f"there is no machine named {name[:80]!r}.", f"Known machines: {names}.", ExitCode.USAGE
         )
     return left
 

@@ -1,7 +1,7 @@
-"""Receipts outside the core: what they add up to, written to a file, and checked from one.
+"""Sum, export and verify credit receipts.
 
-A file of receipts holds one sealed receipt a line, as JSON (``protocol/credit.md``). Credit is
-what one publisher says; sums are made by publisher and never across.
+A receipt file holds one signed receipt per line, as JSON (``protocol/credit.md``). Each publisher
+issues its own credit, so totals are kept per publisher.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def _stored(store: Store, publishers: Collection[PeerId]) -> Iterator[tuple[Seal
         try:
             receipt: Receipt = decode(sealed.body, Receipt, MAX_FRAME_BYTES)
         except Malformed as error:
-            log.warning("a receipt in the store is damaged and is left out: %s", error)
+            log.warning("skipping a damaged receipt in the store: %s", error)
             continue
         if not publishers or receipt.publisher in publishers:
             yield sealed, receipt
@@ -130,15 +130,15 @@ def export_receipts(store: Store, file: Path, publishers: Collection[PeerId] = (
     if not lines:
         raise P2pfleetError(
             "There are no receipts to export.",
-            "A publisher signs the first a minute after a unit was settled; 'p2pfleet credit' shows"
-            " those that are here.",
+            "A publisher signs the first receipt a minute after a unit is settled; 'p2pfleet "
+            "credit' lists those received.",
         )
     try:
         replace_file(file, b"".join(lines))
     except OSError as error:
         raise P2pfleetError(
             f"{file} cannot be written: {error.strerror or error}.",
-            "Choose another place for --export.",
+            "Choose another path for --export.",
         ) from error
     return len(lines)
 
@@ -173,11 +173,11 @@ class _Check:
         try:
             verified = open_sealed(msgspec.json.decode(line, type=SealedText).sealed())
         except (msgspec.MsgspecError, UnicodeDecodeError):
-            return self.problem(number, "it is no sealed receipt")
+            return self.problem(number, "not a signed receipt")
         except Malformed as error:
             return self.problem(number, f"{error}")
         if not isinstance(verified, VerifiedReceipt):
-            return self.problem(number, "what is signed there is no receipt")
+            return self.problem(number, "the signed message is not a receipt")
         fault = self._fault(verified.receipt)
         if fault:
             return self.problem(number, fault)
@@ -187,18 +187,18 @@ class _Check:
         if self.network is None:
             self.network = receipt.network
         if receipt.network != self.network:
-            return "it is of another network than the receipts before it"
+            return "the receipt is from a different network than the previous ones"
         if receipt.publisher == receipt.peer:
-            return "a publisher earns nothing with its own job"
+            return "a publisher cannot earn credit from its own job"
         if receipt.work % receipt.units:
-            return "its work is no multiple of its units"
+            return "its work is not a multiple of its units"
         if not receipt.work <= receipt.credit <= receipt.work * BONUS_MAX_MILLI // MILLI:
-            return "its credit is not what its work can earn"
+            return "its credit is outside the range allowed for its work"
         other = self.jobs.setdefault(receipt.job, receipt)
         if other.publisher != receipt.publisher:
-            return "another publisher signed a receipt of the same job"
+            return "another publisher signed a receipt for the same job"
         if other.work * receipt.units != receipt.work * other.units:
-            return "its units are worth something else than in another receipt of the same job"
+            return "its work per unit differs from another receipt for the same job"
         return ""
 
     def _keep(self, number: int, receipt: Receipt) -> None:
@@ -208,10 +208,9 @@ class _Check:
             same = other.number == receipt.number
             self.problem(
                 number,
-                "this receipt, or another of the same number, stands there twice"
+                "duplicate receipt number for this job and peer"
                 if same
-                else "there is a receipt of another number for the same job and peer, and only the "
-                "last one counts",
+                else "another receipt covers the same job and peer; only the last one counts",
             )
         if other is None or other.number < receipt.number:
             self.newest[key] = receipt
@@ -228,13 +227,13 @@ def check_receipts(file: Path) -> CheckedReceipts:
     count = 0
     for count, line in enumerate(_lines(file), 1):
         if len(line) > LINE_MAX_BYTES:
-            check.problem(count, "it is longer than a receipt can be")
+            check.problem(count, "the line is too long for a receipt")
             break
         check.line(count, line)
     if not count:
         raise P2pfleetError(
             f"{file} is empty.",
-            "Name a file that 'p2pfleet credit --export' wrote.",
+            "Give a file written by 'p2pfleet credit --export'.",
             ExitCode.USAGE,
         )
     sums: dict[PeerId, dict[JobId, Sum]] = {}
@@ -276,9 +275,9 @@ def _lines(file: Path) -> Iterator[bytes]:
             while line := stream.readline(LINE_MAX_BYTES + 1):
                 yield line
     except OSError as error:
-        why = "it is not there" if error.errno == errno.ENOENT else error.strerror or str(error)
+        why = "it does not exist" if error.errno == errno.ENOENT else error.strerror or str(error)
         raise P2pfleetError(
             f"{file} cannot be read: {why}.",
-            "Name a file that 'p2pfleet credit --export' wrote.",
+            "Give a file written by 'p2pfleet credit --export'.",
             ExitCode.USAGE,
         ) from error

@@ -1,4 +1,4 @@
-"""What a running node answers over its control socket: parameters are checked, then it is asked."""
+"""The control socket's RPC methods: each validates its parameters and calls the node."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from p2pfleet.jobs.submit.prepare import Draft
 from p2pfleet.jobs.submit.submission import limits_of
 from p2pfleet.jobs.submit.submitter import answer, request_of
 from p2pfleet.node.service import RunningNode, peer_named
-from p2pfleet.node.work_filter import wish_of
+from p2pfleet.node.work_filter import parse_change
 
 
 def methods_of(node: RunningNode) -> dict[str, Method]:
@@ -68,7 +68,9 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
     async def remove(params: Mapping[str, Any]) -> Any:
         named = params.get("jobs")
         if not isinstance(named, list) or not all(isinstance(each, str) for each in named):
-            raise P2pfleetError("'jobs' is no list of ids.", "See p2pfleet --help.", ExitCode.USAGE)
+            raise P2pfleetError(
+                "'jobs' must be a list of ids.", "See p2pfleet --help.", ExitCode.USAGE
+            )
         found = list(dict.fromkeys(map(node.find_job, named)))
         return await node.remove(found, unfetched=params.get("unfetched") is True)
 
@@ -111,7 +113,7 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
     async def follow(params: Mapping[str, Any]) -> Any:
         found, wait_s = node.find_job(_text(params, "job")), params.get("wait_s", 0)
         if not isinstance(wait_s, int | float):
-            raise P2pfleetError("'wait_s' is no number.", "Give seconds.", ExitCode.USAGE)
+            raise P2pfleetError("'wait_s' must be a number.", "Give seconds.", ExitCode.USAGE)
         return await node.outcomes.follow(found, params.get("seen"), wait_s)
 
     async def answers(params: Mapping[str, Any]) -> Any:
@@ -122,8 +124,8 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
             or not all(isinstance(unit, int) for unit in units)
         ):
             raise P2pfleetError(
-                f"'units' is a list of {ANSWERS_MAX} numbers at most.",
-                "Ask for more of them later.",
+                f"'units' must be a list of at most {ANSWERS_MAX} numbers.",
+                "Split the request.",
                 ExitCode.USAGE,
             )
         found = await node.outcomes.answers(node.find_job(_text(params, "job")), units)
@@ -144,7 +146,7 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
         named = params.get("publishers", [])
         if not isinstance(named, list) or not all(isinstance(each, str) for each in named):
             raise P2pfleetError(
-                "'publishers' is no list of peer ids.", "See p2pfleet --help.", ExitCode.USAGE
+                "'publishers' must be a list of peer ids.", "See p2pfleet --help.", ExitCode.USAGE
             )
         publishers = [peer_named(each) for each in named]
         if params.get("export") is None:
@@ -156,7 +158,7 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
         days = params.get("days")
         if not isinstance(days, int) or not 1 <= days <= DAYS_MAX:
             raise P2pfleetError(
-                f"'days' is a number from 1 to {DAYS_MAX}.",
+                f"'days' must be a number from 1 to {DAYS_MAX}.",
                 "See p2pfleet energy --help.",
                 ExitCode.USAGE,
             )
@@ -178,12 +180,12 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
         return node.work()
 
     async def choose(params: Mapping[str, Any]) -> Any:
-        return await node.choose(wish_of(params))
+        return await node.choose(parse_change(params))
 
     async def pause(params: Mapping[str, Any]) -> Any:
         for_ms = params.get("for_ms")
         if for_ms is not None and (not isinstance(for_ms, int) or for_ms <= 0):
-            raise P2pfleetError("A pause lasts a positive time.", "Say for instance 2h.")
+            raise P2pfleetError("The pause duration must be positive.", "Use, for example, 2h.")
         return await node.order("pause", for_ms)
 
     async def finish(_: Mapping[str, Any]) -> Any:

@@ -1,7 +1,7 @@
-"""Folders for what a program and the node hand each other, in the node's data folder.
+"""Scratch folders for files exchanged between a client program and the node.
 
-A node that runs as a service may see nothing else of what we write, and we nothing else of what it
-writes. What a killed program has left there goes when the next one comes.
+They are inside the data folder, because a node running as a service may share no other path with
+the client. Folders left by a killed client are deleted when the next one is created.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What people ask of a running node, in its own process."""
+"""The in-process interface of a running node, used by the RPC methods and embedded clients."""
 
 from __future__ import annotations
 
@@ -74,8 +74,8 @@ from p2pfleet.runtime.views import (
 )
 
 CHANGE_DEBOUNCE_S = 0.2
-SPENT_PATIENCE_S, SPENT_LOOK_S = 1.0, 0.05
-ACQUAINTANCE_S = 10.0
+SPENT_TIMEOUT_S, SPENT_POLL_S = 1.0, 0.05
+DISCOVERY_S = 10.0
 
 
 class RunningNode:
@@ -107,8 +107,8 @@ class RunningNode:
     ) -> None:
         self._signer = signer
         self.own_machines = own_machines
-        self._chooser = chooser
-        self._shelf = shelf
+        self._work_filter = chooser
+        self._finished_jobs = shelf
         self._disk = disk
         self._controller = controller
         self._metering = metering
@@ -152,7 +152,7 @@ class RunningNode:
         assert draft.first is not None
         node = self._driver.node
         # A node that has just started does not know yet who is there.
-        left_s = self._started + ACQUAINTANCE_S - time.monotonic()
+        left_s = self._started + DISCOVERY_S - time.monotonic()
         with trio.move_on_after(max(0.0, left_s)):
             while not node.membership.volunteers():
                 await self.wait_changed()
@@ -174,7 +174,7 @@ class RunningNode:
         problem = "is ambiguous" if ambiguous else "is not known to this node"
         return P2pfleetError(
             f"The job {text[:80]!r} {problem}.",
-            "See `p2pfleet job list`; at least 8 digits of an id are needed.",
+            "See 'p2pfleet job list'; give at least 8 digits of the id.",
             ExitCode.USAGE,
         )
 
@@ -286,20 +286,20 @@ class RunningNode:
         Raises :class:`P2pfleetError`, and removes nothing, if one goes on or is another's.
         """
         await self._driver.durable()
-        lost = await trio.to_thread.run_sync(self._shelf.unfetched, jobs)
+        lost = await trio.to_thread.run_sync(self._finished_jobs.unfetched, jobs)
         if lost and not unfetched:
             return removal((), lost, 0)
         freed = 0
         for job in jobs:
             await self._driver.carry_out(ev.RemovalRequested(job))
-            freed += await trio.to_thread.run_sync(self._shelf.clear, job)
+            freed += await trio.to_thread.run_sync(self._finished_jobs.clear, job)
         return removal(jobs, (), freed)
 
     async def fetched(self, job: JobId) -> None:
         """Whoever asked for the results of an own job has them where they are to stay: once it is
         over, it makes room when the disk quota is used up."""
         await self._driver.durable()
-        await trio.to_thread.run_sync(self._shelf.fetched, job)
+        await trio.to_thread.run_sync(self._finished_jobs.fetched, job)
 
     async def results(
         self,
@@ -315,7 +315,7 @@ class RunningNode:
         view = self.job(job)
         if not view["own"]:
             raise P2pfleetError(
-                "This node did not publish that job, so it has no results of it.",
+                "This node did not publish that job, so it does not have its results.",
                 "Run the command with the publisher's --data-dir.",
                 ExitCode.USAGE,
             )
@@ -360,12 +360,12 @@ class RunningNode:
             return
         remembered = self._driver.node.ended
         self._asked = {one: True for one in (*self._asked, job) if one in remembered}
-        with trio.move_on_after(SPENT_PATIENCE_S):
+        with trio.move_on_after(SPENT_TIMEOUT_S):
             while True:
                 told, earned = await trio.to_thread.run_sync(self._store.spent, job)
                 if len(told) >= earned:
                     return
-                await trio.sleep(SPENT_LOOK_S)
+                await trio.sleep(SPENT_POLL_S)
 
     async def _lock(self, job: JobId, manifest: Manifest) -> JobCipher | None:
         """What opens the outputs of an own job, if it is private: its table says so, which may have
@@ -529,7 +529,9 @@ class RunningNode:
         network = await trio.to_thread.run_sync(load_network, file)
         if network.id != self._config.network.id:
             raise P2pfleetError(
-                f"{file} is another network's now.", "Put the old one back.", ExitCode.USAGE
+                f"{file} now describes a different network.",
+                "Restore the original file.",
+                ExitCode.USAGE,
             )
         if network.requirement is not None:
             asked = await trio.to_thread.run_sync(opened_requirement, network)
@@ -579,11 +581,11 @@ class RunningNode:
 
     def work(self) -> dict[str, Any]:
         """For whom this node works, and for whom not, with the reasons."""
-        return self._chooser.view(self._driver.node)
+        return self._work_filter.view(self._driver.node)
 
-    async def choose(self, wish: FilterChange) -> dict[str, Any]:
+    async def choose(self, change: FilterChange) -> dict[str, Any]:
         """Work for others from now on. Durable and obeyed when it returns; the same as ``work``."""
-        await self._chooser.change(wish, self._driver.carry_out)
+        await self._work_filter.change(change, self._driver.carry_out)
         return self.work()
 
     def _resumes_ms(self) -> int | None:

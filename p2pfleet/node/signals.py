@@ -1,4 +1,4 @@
-"""SIGINT and SIGTERM while a command runs code that does not wait for signals itself."""
+"""SIGINT and SIGTERM handling for synchronous code, with uninterruptible sections."""
 
 from __future__ import annotations
 

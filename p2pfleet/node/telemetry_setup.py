@@ -1,4 +1,4 @@
-"""What a node hears of car, house and machine: sections of ``node.toml``, made into sources."""
+"""Build telemetry sources and the Home Assistant device from the sections of ``node.toml``."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ BATTERY_TELLS = frozenset({"state_of_charge_pct", "battery_energy_kwh"})
 CAR_TELLS = frozenset(n for n, kind in KINDS.items() if kind.source == "car") - BATTERY_TELLS
 MACHINE_TELLS = frozenset(n for n, kind in KINDS.items() if kind.source == "machine") - OWN_TELLS
 OWN_S, OWN_MIN_S = 10.0, 0.05
-HOUSE_S = 10.0
+HOME_ASSISTANT_S = 10.0
 DEVICE_FILE = "home-assistant-device"
 
 
@@ -70,7 +70,7 @@ def read_sources(sections: Sections, folder: Path, mistakes: Mistakes) -> tuple[
             found.append(one)
     replays = [one for one in found if isinstance(one, ReplaySource)]
     if replays and len(found) > 1:
-        mistakes.add("telemetry", "a replay brings its own clock, and stands alone")
+        mistakes.add("telemetry", "a replay has its own clock and must be the only source")
     if sections.home_assistant:
         one = _read(sections.home_assistant, Discovery, "home_assistant", folder, mistakes)
         found += [] if one is None else [one]
@@ -149,10 +149,10 @@ class OwnUse:
             await trio.sleep(self._every_s)
 
 
-# ---- what the house is told ----------------------------------------------------------------------
+# ---- Home Assistant ------------------------------------------------------------------------------
 
 
-async def tell_house(
+async def run_home_assistant(
     discovery: Discovery,
     folder: Path,
     controller: PowerController,
@@ -169,7 +169,7 @@ async def tell_house(
             try:
                 await controller.take_order("auto" if compute else "pause")
             except P2pfleetError as error:
-                log.warning("the order of Home Assistant is not written down: %s", error)
+                log.warning("cannot save the command from Home Assistant: %s", error)
 
         def wanted(compute: bool) -> None:
             nursery.start_soon(obey, compute)
@@ -189,7 +189,7 @@ async def tell_house(
                 units=units(),
             )
             device.tell(figures)
-            with trio.move_on_after(HOUSE_S):
+            with trio.move_on_after(HOME_ASSISTANT_S):
                 await controller.decided.wait()
 
 
@@ -217,12 +217,13 @@ def unheard(config: NodeConfig) -> list[str]:
     missing = lacking(config.energy, told)
     if not told & CAR_TELLS and any(set(names) & CAR_TELLS for _, names in missing):
         return [
-            "No [[telemetry]] tells of a car, and the preferences need one: the node stays paused."
-            " Add a section to node.toml; nodes/telemetry.md has one for each kind of source."
+            "No [[telemetry]] section reports on a car, but the energy policy needs one, so the "
+            "node stays paused. Add a section to node.toml; docs/volunteering/telemetry.md has an "
+            "example for each source."
         ]
     return [
-        f"energy.{preference} needs {' or '.join(names)}, of which no [[telemetry]] tells: the node"
-        " stays paused. Add a source that does, or switch the preference off (= false)."
+        f"energy.{preference} needs {' or '.join(names)}, which no [[telemetry]] section "
+        "provides, so the node stays paused. Add a source for it, or set the preference to false."
         for preference, names in missing
     ]
 
@@ -240,21 +241,24 @@ def service_of(source: Any) -> tuple[str, str] | None:
     match source:
         case Discovery():
             figures = (
-                "whether this node computes, why not, its W and kWh, and how many units it did"
+                "whether this node is computing, why not, its power and energy use, and its unit "
+                "count"
             )
-            return source.where, f"{figures}; it is meant to tell your house"
+            return source.where, f"{figures}; for your Home Assistant"
         case MqttSource():
-            return source.where, "that a client listens, and to which topics; nothing is published"
+            return source.where, (
+                "that a client is connected and which topics it subscribes to; nothing is published"
+            )
         case HomeAssistantSource():
             return source.url, "which entities are read, with your token"
         case OctopusSource():
-            return source.url, "your tariff, which names your region"
+            return source.url, "your tariff, which reveals your region"
         case TibberSource():
-            return source.url, "your token, and so whose home it is"
+            return source.url, "your token, which identifies your home"
         case UkCarbonSource():
             return source.url, "your region, if you set one"
         case EvccTariffSource():
-            return source.url, "that somebody asks for prices"
+            return source.url, "that a client requests prices"
         case _:
             return None
 

@@ -1,6 +1,7 @@
-"""For whom the running node works: its owner says it at any time, and it holds at once.
+"""The owner's filter on publishers and subjects, changeable while the node runs.
 
-What was said is kept in the data folder and goes before ``node.toml``, until it is taken back.
+Changes apply immediately, are stored in the data folder, and override ``node.toml`` until they are
+reset.
 """
 
 from __future__ import annotations
@@ -53,12 +54,12 @@ class WorkFilter:
         self._said_file = JsonFile(
             folder / WORK_FILE,
             Said(),
-            "Remove it: for whom this node works is what node.toml says then.",
+            "Delete it to return to the [work] settings in node.toml.",
         )
         self._turns_file: JsonFile[dict[str, Account]] = JsonFile(
             folder / TURNS_FILE,
             {},
-            "Remove it: nobody is owed any time then, nothing else is lost.",
+            "Delete it; this only resets the publishers' fair-share balances.",
             dict[str, Account],
         )
         self._saved: dict[str, Account] = {}
@@ -74,17 +75,17 @@ class WorkFilter:
         except Malformed as error:
             raise P2pfleetError(
                 f"{WORK_FILE} or {TURNS_FILE} in the data folder is damaged: {error}.",
-                "Remove both: node.toml says then for whom this node works.",
+                "Delete both to return to the [work] settings in node.toml.",
                 ExitCode.DAMAGED,
             ) from error
         self._turns.weights = choice.weights
         return choice
 
-    async def change(self, wish: FilterChange, tell: Callable[[Event], Awaitable[None]]) -> None:
+    async def change(self, change: FilterChange, tell: Callable[[Event], Awaitable[None]]) -> None:
         """Keep what the owner says, then live by it: ``tell`` takes it to the core, which gives
         claims back that are not wanted any more. Raises :class:`P2pfleetError` for nonsense."""
         async with self._changing:
-            said = _with(self._said, _checked(wish))
+            said = _with(self._said, _checked(change))
             choice = said.over(self._configured)
             await trio.to_thread.run_sync(self._said_file.save, said)
             self._said = said
@@ -109,7 +110,7 @@ class WorkFilter:
             await trio.to_thread.run_sync(self._turns_file.save, accounts)
             self._saved = accounts
         except P2pfleetError as error:
-            log.warning("how publishers share this machine is not written down: %s", error)
+            log.warning("cannot save the publishers' fair-share balances: %s", error)
 
     # ---- what a person sees ------------------------------------------------------------------
 
@@ -137,13 +138,13 @@ class WorkFilter:
         }
 
 
-def wish_of(params: Mapping[str, Any]) -> FilterChange:
+def parse_change(params: Mapping[str, Any]) -> FilterChange:
     """What came over the control socket."""
     try:
         return msgspec.convert(params, FilterChange)
     except msgspec.ValidationError as error:
         raise P2pfleetError(
-            f"That cannot be chosen: {error}.", "See p2pfleet work --help.", ExitCode.USAGE
+            f"Invalid work filter change: {error}.", "See p2pfleet work --help.", ExitCode.USAGE
         ) from error
 
 
@@ -151,45 +152,47 @@ def _allowed(choice: Choice, peer: PeerId) -> bool | None:
     return False if peer in choice.deny else True if peer in choice.allow else None
 
 
-def _checked(wish: FilterChange) -> FilterChange:
+def _checked(change: FilterChange) -> FilterChange:
     advice = "See p2pfleet work --help."
-    if wish.peer is not None:
+    if change.peer is not None:
         try:
-            parse_peer(wish.peer)
+            parse_peer(change.peer)
         except Malformed as error:
             raise P2pfleetError(f"{error}.", "See p2pfleet work.", ExitCode.USAGE) from error
-    elif wish.allowed is not None or wish.share is not None:
-        raise P2pfleetError("It is not said which publisher is meant.", advice, ExitCode.USAGE)
-    unknown = {*(wish.subjects or ()), *(wish.not_subjects or ())} - {*SUBJECTS}
+    elif change.allowed is not None or change.share is not None:
+        raise P2pfleetError(
+            "The change does not say which publisher it applies to.", advice, ExitCode.USAGE
+        )
+    unknown = {*(change.subjects or ()), *(change.not_subjects or ())} - {*SUBJECTS}
     if unknown:
         raise P2pfleetError(
-            f"{min(unknown)[:40]!r} is no subject.", f"There are: {', '.join(SUBJECTS)}.",
+            f"{min(unknown)[:40]!r} is not a subject.", f"Choose from: {', '.join(SUBJECTS)}.",
             ExitCode.USAGE,
         )  # fmt: skip
-    return wish
+    return change
 
 
-def _with(said: Said, wish: FilterChange) -> Said:
+def _with(said: Said, change: FilterChange) -> Said:
     allowed, shares = dict(said.allowed), dict(said.shares)
-    if wish.reset and wish.peer is None:
+    if change.reset and change.peer is None:
         return Said()
-    if wish.peer is not None:
-        if wish.reset:
-            allowed.pop(wish.peer, None)
-            shares.pop(wish.peer, None)
-        if wish.allowed is not None:
-            allowed[wish.peer] = wish.allowed
-        if wish.share is not None:
-            shares[wish.peer] = wish.share
+    if change.peer is not None:
+        if change.reset:
+            allowed.pop(change.peer, None)
+            shares.pop(change.peer, None)
+        if change.allowed is not None:
+            allowed[change.peer] = change.allowed
+        if change.share is not None:
+            shares[change.peer] = change.share
         if max(len(allowed), len(shares)) > PUBLISHERS_MAX:
             raise P2pfleetError(
-                f"{PUBLISHERS_MAX} publishers have a word of their own already.",
-                "Take one back: p2pfleet work reset PEER.",
+                f"At most {PUBLISHERS_MAX} publishers can have individual settings.",
+                "Reset one first: p2pfleet work reset PEER.",
                 ExitCode.USAGE,
             )
     fresh = {
         name: value
         for name in ("strangers", "subjects", "not_subjects")
-        if (value := getattr(wish, name)) is not None
+        if (value := getattr(change, name)) is not None
     }
     return msgspec.structs.replace(said, allowed=allowed, shares=shares, **fresh)

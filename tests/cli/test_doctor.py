@@ -77,7 +77,7 @@ def test_a_problem_makes_it_fail_and_is_told_with_its_remedy(invoke: Invoke, hom
     assert result.exit_code == ExitCode.FAILED
     assert "-> Run: chmod 600" in result.stdout
     assert "-> Set it (timedatectl)." in result.stdout
-    assert "2 to mend" in result.stdout
+    assert "2 to fix" in result.stdout
 
 
 def test_a_node_that_hangs_is_a_problem_and_holds_nothing_up(
@@ -179,7 +179,7 @@ def test_a_car_without_telemetry_and_a_source_that_fell_silent(invoke: Invoke, h
     assert [one.seen for one in sensors.sensors(cut)] == ["teslamate: The broker is gone."]
     new = patient(home, text, heard_s={}, energy={}, uptime_s=1.0)
     assert [one.level for one in sensors.sensors(new)] == ["unknown"]
-    for heard, word in (({"cpu_celsius": 300.0}, "5 min 0 s ago"), ({}, "never told")):
+    for heard, word in (({"cpu_celsius": 300.0}, "5 min 0 s ago"), ({}, "never reported")):
         (old,) = sensors.sensors(patient(home, text, heard_s=heard, energy={}))
         assert old.level == "warning"
         assert word in old.seen
@@ -215,7 +215,7 @@ def test_only_what_greets_like_a_node_counts_as_an_answer(monkeypatch: pytest.Mo
     ):
         said = trio.run(network.dial, [node, other, mute, "/ip4/127.0.0.1/tcp/1/p2p/x"], False)
     assert said[0] == ""
-    assert said[1] == "something else than a node answers there"
+    assert said[1] == "the service at this address is not a p2pfleet node"
     assert said[2] == "no answer"
     assert said[3]
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from p2pfleet.cli.node.config_check import config_document
 from p2pfleet.config.network_file import load_network, save_network
 from p2pfleet.config.node_file import NodeConfig, default_data_dir, load_config
 from p2pfleet.config.toml_file import ConfigError
@@ -86,6 +87,22 @@ def test_what_the_file_says_replaces_the_defaults(folder: Path) -> None:
     assert config.trusted_publishers == (parse_peer(PEER),)
 
 
+@pytest.mark.parametrize("key", ["timeout_multiplier", "patience"])
+def test_the_timeout_multiplier_is_read_under_either_name(folder: Path, key: str) -> None:
+    config = configured(folder, f"{key} = 7")
+    assert config.timeout_multiplier == 7
+    document = config_document(config)
+    assert document["timeout_multiplier"] == document["patience"] == 7
+    (found,) = mistakes(folder, f"{key} = 21")
+    assert found.startswith(f"line 1, {key}: ")
+
+
+def test_the_timeout_multiplier_and_its_alias_exclude_each_other(folder: Path) -> None:
+    (found,) = mistakes(folder, "timeout_multiplier = 2\npatience = 2\n")
+    assert found.startswith("line 2, patience: ")
+    assert "timeout_multiplier" in found
+
+
 def test_the_command_line_replaces_the_file_and_adds_bootstrap_addresses(folder: Path) -> None:
     (folder / "node.toml").write_text('listen = ["/ip4/0.0.0.0/tcp/9"]\nslots = 2\n')
     config = load_config(
@@ -138,7 +155,7 @@ def test_the_owner_says_for_whom_the_machine_works(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "word"),
     [
-        ("idle_w = 8\n", "only say something together"),
+        ("idle_w = 8\n", "must be set together"),
         ("idle_w = 8\nfull_w = 7\n", "more than idle_w"),
         ("awake_w = nan\n", "awake_w"),
         ("watts = 3\n", "watts"),
@@ -162,21 +179,21 @@ def test_a_mistake_on_the_command_line_is_reported_with_those_of_the_file(folder
 @pytest.mark.parametrize(
     ("text", "word"),
     [
-        ('roles = ["publisher"]\nslots = 1\n', "no volunteer"),
+        ('roles = ["publisher"]\nslots = 1\n', "not a volunteer"),
         ("slots = 0\n", "at least 1"),
         ("slots = true\n", "whole number"),
         ("cpu_percent = 0\n", "cpu_percent"),
         ("cpu_percent = 101\n", "cpu_percent"),
         ("contrib_ops = 1\n", "true or false"),
         ('trusted_publishers = "all"\n', "a list"),
-        (f'trusted_publishers = ["{PEER}x"]\n', "no peer id"),
+        (f'trusted_publishers = ["{PEER}x"]\n', "not a peer id"),
         (f'trusted_publishers = ["{"1" * 81}"]\n', "trusted_publishers"),
         ("roles = []\n", "length"),
         ('[work]\nsubjects = ["alchemy"]\n', "line 2, work.subjects"),
-        (f'[work]\nallow = ["{PEER}"]\ndeny = ["{PEER}"]\n', "allowed as well"),
-        ('[work]\nsubjects = ["other"]\nnot_subjects = ["other"]\n', "wanted as well"),
+        (f'[work]\nallow = ["{PEER}"]\ndeny = ["{PEER}"]\n', "also in work.allow"),
+        ('[work]\nsubjects = ["other"]\nnot_subjects = ["other"]\n', "also in work.subjects"),
         (f'[work.shares]\n"{PEER}" = 0\n', "work.shares"),
-        ("[work.shares]\nnobody = 2\n", "no peer id"),
+        ("[work.shares]\nnobody = 2\n", "not a peer id"),
         ("[work]\nfriends = []\n", "there is no such key"),
         ("memory_mb = 99999999999999999999999\n", "memory_mb"),
         ('network = "elsewhere.toml"\n', "no file"),
@@ -209,7 +226,7 @@ def test_what_is_wrong_is_refused_with_a_reason(folder: Path, text: str, word: s
     ],
 )
 def test_only_addresses_of_this_machine_can_be_listened_on(folder: Path, address: str) -> None:
-    with pytest.raises(ConfigError, match="no address to listen on"):
+    with pytest.raises(ConfigError, match="not a listen address"):
         load_config(None, data_dir=folder, listen=(address,))
 
 
@@ -319,9 +336,9 @@ def test_what_a_networks_owner_asks_for_is_read_but_not_yet_believed(tmp_path: P
     ("text", "word"),
     [
         (requiring(owner=None), "no owner"),
-        (requiring(owner='"somebody"'), "parameters.owner: 'somebody' is no peer id"),
+        (requiring(owner='"somebody"'), "parameters.owner: 'somebody' is not a peer id"),
         (requiring(owner="7"), "parameters.owner"),
-        (requiring(owner=f'"{PEER}\\n"'), "no peer id"),
+        (requiring(owner=f'"{PEER}\\n"'), "not a peer id"),
         (requiring(onnxruntime='"latest"'), "like 1.32.0"),
         (requiring(onnxruntime='"1.2.3.4.5"'), "like 1.32.0"),
         (requiring(onnxruntime='"1.32.0\\n"'), "like 1.32.0"),
@@ -389,12 +406,12 @@ def test_the_environment_names_the_data_folder(
     [
         ("slots = 2\n".encode("utf-16"), "UTF-16"),
         ("slots = 2\n".encode("utf-16-be"), "UTF-16"),
-        ("a = 1\n# für\n".encode("latin-1"), "line 2: a character is not in UTF-8"),
-        (b"slots = 1\nslots = 2\n", "line 2, 'slots = 2': it stands there twice"),
-        (b"[energy]\n[meter]\n[energy]\n", "line 3, '[energy]': this section stands there twice"),
+        ("a = 1\n# für\n".encode("latin-1"), "line 2: invalid UTF-8"),
+        (b"slots = 1\nslots = 2\n", "line 2, 'slots = 2': duplicate key"),
+        (b"[energy]\n[meter]\n[energy]\n", "line 3, '[energy]': duplicate section"),
         (b"log_level = debug\n", "line 1, 'log_level = debug': text needs straight quotes"),
         ("log_level = “info”\n".encode(), "straight quotes"),
-        (b"slots: 1\n", "a line is written like slots = 1"),
+        (b"slots: 1\n", "expected key = value"),
         (b"slots = 1\0\n", "line 1"),
         (b"a=" + b"[" * 5000 + b"]" * 5000, ""),
     ],
@@ -418,13 +435,13 @@ def test_a_mark_of_utf_8_and_other_line_ends_are_no_mistake(folder: Path) -> Non
 @pytest.mark.parametrize(
     ("text", "place", "what"),
     [
-        ("slot = 1", "line 1, slot", "do you mean slots?"),
-        ("disc_mb = 100", "line 1, disc_mb", "do you mean disk_mb?"),
-        ("[enregy]", "line 1, enregy", "do you mean energy?"),
+        ("slot = 1", "line 1, slot", "did you mean slots?"),
+        ("disc_mb = 100", "line 1, disc_mb", "did you mean disk_mb?"),
+        ("[enregy]", "line 1, enregy", "did you mean energy?"),
         ("[energy]\nmax_cpu_celcius = 80", "line 2, energy.max_cpu_celcius", "max_cpu_celsius?"),
-        ("[meter]\nidle = 5.0", "line 2, meter.idle", "do you mean idle_w?"),
+        ("[meter]\nidle = 5.0", "line 2, meter.idle", "did you mean idle_w?"),
         ("[energy]\nslots = 2", "line 2, energy.slots", "belongs above the first [section]"),
-        ("wibble = 1", "line 1, wibble", "there are: network"),
+        ("wibble = 1", "line 1, wibble", "valid keys: network"),
     ],
 )
 def test_the_key_that_was_meant_is_suggested(

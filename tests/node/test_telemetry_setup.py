@@ -24,7 +24,7 @@ from p2pfleet.config.toml_file import ConfigError
 from p2pfleet.core.model.energy import Preferences
 from p2pfleet.core.model.metering import MeterConfig
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from p2pfleet.node.telemetry_setup import OpenSources, read_sources, tell_house, unheard
+from p2pfleet.node.telemetry_setup import OpenSources, read_sources, run_home_assistant, unheard
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
@@ -87,7 +87,7 @@ def test_a_replay_stands_alone_and_brings_its_clock(folder: Path, metering: Mete
     day = folder / "day.jsonl"
     day.write_text('{"utc_ms": 1767571200000, "is_in_park": true}\n')
     replay = '[[telemetry]]\nkind = "replay"\nfile = "day.jsonl"\nrate = 60.0\n'
-    with pytest.raises(ConfigError, match="stands alone"):
+    with pytest.raises(ConfigError, match="must be the only source"):
         configured(folder, replay + TESLA)
     found = opened(configured(folder, replay), metering)
     assert found.rate == 60
@@ -107,7 +107,7 @@ def test_this_machine_is_asked_without_a_section_if_a_preference_needs_it(
 def test_what_no_source_tells_is_named_with_its_preference(folder: Path) -> None:
     vehicle = '[energy]\nbased_on = "vehicle"\n'
     [bare] = unheard(configured(folder, vehicle))
-    assert "No [[telemetry]] tells of a car" in bare
+    assert "No [[telemetry]] section reports on a car" in bare
     evcc = unheard(configured(folder, vehicle + TESLA.replace("teslamate", "evcc")))
     assert any("energy.never_wake_vehicle needs is_awake" in one for one in evcc)
     [left] = unheard(configured(folder, vehicle + TESLA))
@@ -152,7 +152,7 @@ async def _house(folder: Path, port: int, metering: Metering) -> dict[str, Any]:
         async with trio.open_nursery() as nursery:
             await nursery.start(controller.run)
             nursery.start_soon(
-                tell_house, Discovery(port=port), folder, controller, metering, lambda: 7
+                run_home_assistant, Discovery(port=port), folder, controller, metering, lambda: 7
             )
             await until(lambda: seen.get("state", {}).get("units") == 7)
             # What the broker kept of an earlier node may come before this one is connected.

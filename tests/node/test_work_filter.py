@@ -13,7 +13,7 @@ from p2pfleet.core.events import ChoiceMade, Event
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.state.volunteer.fair_share import FairShare
-from p2pfleet.node.work_filter import TURNS_FILE, WORK_FILE, FilterChange, WorkFilter, wish_of
+from p2pfleet.node.work_filter import TURNS_FILE, WORK_FILE, FilterChange, WorkFilter, parse_change
 
 PAULA, PETER = PeerId(b"\1" * 32), PeerId(b"\2" * 32)
 CONFIGURED = Choice(deny=(PETER,), shares=((PETER, 3),))
@@ -29,10 +29,10 @@ def changed(folder: Path, *wishes: FilterChange) -> tuple[Choice, Choice, FairSh
 
     async def main() -> tuple[Choice, Choice, FairShare]:
         turns = FairShare()
-        chooser = WorkFilter(CONFIGURED, folder, turns)
-        await chooser.load()
-        for wish in wishes:
-            await chooser.change(wish, tell)
+        work_filter = WorkFilter(CONFIGURED, folder, turns)
+        await work_filter.load()
+        for change in wishes:
+            await work_filter.change(change, tell)
         last = told[-1]
         assert isinstance(last, ChoiceMade)
         assert turns.weights == last.choice.weights
@@ -78,7 +78,7 @@ def test_what_cannot_be_meant_is_refused_and_changes_nothing(
     tmp_path: Path, params: dict[str, Any], word: str
 ) -> None:
     with pytest.raises(P2pfleetError, match=word) as refused:
-        changed(tmp_path, wish_of(params))
+        changed(tmp_path, parse_change(params))
     assert refused.value.code == ExitCode.USAGE
     assert not (tmp_path / WORK_FILE).exists()
 
@@ -87,7 +87,7 @@ def test_what_cannot_be_meant_is_refused_and_changes_nothing(
 @pytest.mark.parametrize("text", ["{", '{"shares": {"somebody": 2}}', '{"x": {"ahead_ms": 0}}'])
 def test_a_damaged_file_says_what_to_do(tmp_path: Path, name: str, text: str) -> None:
     (tmp_path / name).write_text(text)
-    with pytest.raises(P2pfleetError, match="Remove") as damaged:
+    with pytest.raises(P2pfleetError, match="Delete") as damaged:
         trio.run(WorkFilter(CONFIGURED, tmp_path, FairShare()).load)
     assert damaged.value.code == ExitCode.DAMAGED
 
@@ -95,13 +95,13 @@ def test_a_damaged_file_says_what_to_do(tmp_path: Path, name: str, text: str) ->
 def test_what_publishers_are_owed_is_known_after_a_restart(tmp_path: Path) -> None:
     async def main() -> None:
         turns = FairShare()
-        chooser = WorkFilter(CONFIGURED, tmp_path, turns)
-        await chooser.load()
+        work_filter = WorkFilter(CONFIGURED, tmp_path, turns)
+        await work_filter.load()
         for peer in (PAULA, PETER):
             turns.enter(peer)
         turns.end(turns.begin(PAULA), 90_000.0)
         with trio.move_on_after(0.01):
-            await chooser.run()
+            await work_filter.run()
         again = FairShare()
         await WorkFilter(CONFIGURED, tmp_path, again).load()
         assert again.accounts == turns.accounts

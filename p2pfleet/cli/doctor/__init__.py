@@ -1,1 +1,1 @@
-"""What ``p2pfleet doctor`` looks at: one function a question, each with one :class:`Finding`."""
+"""The checks of ``p2pfleet doctor``: one function per check, each returning findings."""

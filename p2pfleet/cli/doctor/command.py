@@ -1,4 +1,4 @@
-"""``doctor``: whether this machine can volunteer, and what to do where it cannot."""
+"""The ``doctor`` command: run all checks and print the findings with their remedies."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ ANSWER_S = 5.0
 @common
 @click.pass_obj
 def doctor(output: Output, place: DataDir) -> None:
-    """Examine everything that a volunteer needs, and say what to do about what is wrong.
+    """Check that this machine can volunteer, and suggest a fix for each problem.
 
-    It works before any node runs; with one it looks at that node, and knows more. The sandbox is
-    tried out: --json lists each of its properties.
+    Works without a running node; with one, it checks that node too. The sandbox is tested, and
+    --json lists each of its properties.
 
-    Exits with 1 if there is a problem, with 0 if there are only warnings.
+    Exits with 1 if there is a problem, and with 0 if there are only warnings.
     """
     import trio
 
-    patient, found = _patient(place)
-    sandbox, more = trio.run(_examine, patient)
+    context, found = _context(place)
+    sandbox, more = trio.run(_examine, context)
     found += more
     fit = all(one.level != "problem" for one in found)
     output.result(
@@ -43,15 +43,15 @@ def doctor(output: Output, place: DataDir) -> None:
             "fit": fit,
             "checks": msgspec.to_builtins(found),
             "sandbox": sandbox,
-            "running": patient.status is not None,
+            "running": context.status is not None,
         },
-        _lines(found, patient),
+        _lines(found, context),
     )
     if not fit:
         raise SystemExit(ExitCode.FAILED)
 
 
-def _patient(place: DataDir) -> tuple[CheckContext, list[Finding]]:
+def _context(place: DataDir) -> tuple[CheckContext, list[Finding]]:
     """What there is to examine; a configuration that does not hold is the first finding."""
     from p2pfleet.node.telemetry_setup import read_sources
 
@@ -86,7 +86,7 @@ def _ask(folder: Path) -> tuple[dict[str, Any] | None, list[Finding]]:
         return None, [Finding("node", "problem", error.message, error.advice)]
 
 
-async def _examine(patient: CheckContext) -> tuple[dict[str, Any], list[Finding]]:
+async def _examine(context: CheckContext) -> tuple[dict[str, Any], list[Finding]]:
     """Everything, in the order in which it is told; whatever waits, waits at the same time."""
     import trio
 
@@ -97,28 +97,28 @@ async def _examine(patient: CheckContext) -> tuple[dict[str, Any], list[Finding]
 
     async def try_sandbox() -> None:
         # The running node's own word counts: a service may be denied what this shell is not.
-        sandbox.update(await _look() if patient.status is None else patient.status["sandbox"])
+        sandbox.update(await _look() if context.status is None else context.status["sandbox"])
 
     async def ask_bootstrap() -> None:
-        answering.append(await network.bootstrap(patient))
+        answering.append(await network.bootstrap(context))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(try_sandbox)
         nursery.start_soon(ask_bootstrap)
     return sandbox, [
-        _sandbox(sandbox, patient),
-        installation.folder(patient),
-        *installation.agreement(patient),
-        *installation.versions(patient),
-        machine.clock(patient),
-        machine.disk(patient),
-        *((machine.memory(patient),) if patient.volunteers else ()),
-        machine.descriptors(patient),
+        _sandbox(sandbox, context),
+        installation.folder(context),
+        *installation.agreement(context),
+        *installation.versions(context),
+        machine.clock(context),
+        machine.disk(context),
+        *((machine.memory(context),) if context.volunteers else ()),
+        machine.descriptors(context),
         *answering,
-        network.peers(patient),
-        network.reachability(patient),
-        *(sensors.sensors(patient) if patient.volunteers else ()),
-        *((machine.meter(patient),) if patient.volunteers else ()),
+        network.peers(context),
+        network.reachability(context),
+        *(sensors.sensors(context) if context.volunteers else ()),
+        *((machine.meter(context),) if context.volunteers else ()),
     ]
 
 
@@ -130,17 +130,17 @@ async def _look() -> dict[str, Any]:
         return sandbox_view(executors.strangers.report)
 
 
-def _sandbox(sandbox: dict[str, Any], patient: CheckContext) -> Finding:
+def _sandbox(sandbox: dict[str, Any], context: CheckContext) -> Finding:
     grade = sandbox["grade"]
     seen = f"grade {grade}{': ' if sandbox['reason'] else ''}{sandbox['reason']}"
     if grade == "A":
-        return Finding("sandbox", "ok", f"{seen}, strangers' models are locked in")
-    if not patient.volunteers:
-        return Finding("sandbox", "ok", f"{seen} This node runs no strangers' work anyway.")
+        return Finding("sandbox", "ok", f"{seen}, untrusted models are isolated")
+    if not context.volunteers:
+        return Finding("sandbox", "ok", f"{seen} This node runs no untrusted jobs.")
     return Finding("sandbox", "warning" if grade == "B" else "problem", seen, sandbox["advice"])
 
 
-def _lines(found: Sequence[Finding], patient: CheckContext) -> list[str]:
+def _lines(found: Sequence[Finding], context: CheckContext) -> list[str]:
     lines = []
     for one in found:
         lines.append(f"{one.level:<9}{one.check:<15}{' '.join(one.seen.split())}")
@@ -148,9 +148,9 @@ def _lines(found: Sequence[Finding], patient: CheckContext) -> list[str]:
             lines.append(f"{'':<24}-> {one.advice}")
     problems = sum(one.level == "problem" for one in found)
     if problems:
-        last = f"{problems} to mend before this machine can volunteer."
-    elif not patient.volunteers:
-        last = "Nothing is in this node's way."
+        last = f"{problems} to fix before this machine can volunteer."
+    elif not context.volunteers:
+        last = "No problems found."
     else:
-        last = "This machine can run strangers' work."
+        last = "This machine can run untrusted jobs."
     return [*lines, "", last]

@@ -1,4 +1,4 @@
-"""What a look at one thing came to, and what was known before."""
+"""The input and result types of the doctor's checks."""
 
 from __future__ import annotations
 

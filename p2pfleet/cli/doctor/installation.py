@@ -1,4 +1,4 @@
-"""What is installed, and the data folder: versions, owners, permissions."""
+"""Checks of the installation: versions, the agreement, and data folder permissions."""
 
 from __future__ import annotations
 
@@ -20,41 +20,41 @@ IDENTITY_FILE = "identity.key"
 _PIN = re.compile(r"\s*libp2p(?:\[[^]]*\])?\s*==\s*([0-9.]+)")
 
 
-def versions(patient: CheckContext) -> list[Finding]:
+def versions(context: CheckContext) -> list[Finding]:
     """One finding for the whole, or one for each that does not fit."""
     have = {name: _installed(name) for name in ("onnxruntime", "libp2p")}
     found = [
-        Finding("versions", "problem", f"{name} is not installed", "Install p2pfleet again.")
+        Finding("versions", "problem", f"{name} is not installed", "Reinstall p2pfleet.")
         for name, installed in have.items()
         if installed is None
     ]
-    status, config = patient.status, patient.config
+    status, config = context.status, context.config
     asked = None if config is None else config.network.requirement
     runtime = have["onnxruntime"]
     if asked is not None and runtime and not version_at_least(runtime, asked.onnxruntime):
-        seen = f"the network asks for onnxruntime {asked.onnxruntime}, here it is {runtime}"
+        seen = f"the network requires onnxruntime {asked.onnxruntime}, but {runtime} is installed"
         found.append(Finding("versions", "problem", seen, "Upgrade p2pfleet."))
     pinned = next(filter(None, map(_PIN.match, _requirements())), None)
     if pinned is not None and have["libp2p"] not in (None, pinned[1]):
-        seen = f"libp2p is {have['libp2p']}, and p2pfleet was tried with {pinned[1]}"
-        found.append(Finding("versions", "warning", seen, "Install p2pfleet again."))
+        seen = f"libp2p {have['libp2p']} is installed, but p2pfleet was tested with {pinned[1]}"
+        found.append(Finding("versions", "warning", seen, "Reinstall p2pfleet."))
     if status is not None and status.get("upgrade"):
         found.append(Finding("versions", "warning", status["upgrade"], "Upgrade p2pfleet."))
     if status is not None and status["version"] != __version__:
-        seen = f"the node that runs is p2pfleet {status['version']}, installed is {__version__}"
-        found.append(Finding("versions", "warning", seen, "Stop the node and start it again."))
+        seen = f"the running node is p2pfleet {status['version']}, but {__version__} is installed"
+        found.append(Finding("versions", "warning", seen, "Restart the node."))
     seen = ", ".join(f"{name} {installed}" for name, installed in have.items())
     python = platform.python_version()
     return found or [Finding("versions", "ok", f"p2pfleet {__version__}, {seen}, Python {python}")]
 
 
-def agreement(patient: CheckContext) -> list[Finding]:
+def agreement(context: CheckContext) -> list[Finding]:
     """Whether somebody agreed that this machine runs strangers' work, if that is needed; a node
     that runs has asked."""
-    if patient.status is not None or patient.config is None or may_start(patient.config):
+    if context.status is not None or context.config is None or may_start(context.config):
         return []
-    seen = "nobody has agreed that this machine runs strangers' work"
-    advice = f"Run: p2pfleet agreement accept{folder_option(patient.folder)}"
+    seen = "the volunteer agreement has not been accepted"
+    advice = f"Run: p2pfleet agreement accept{folder_option(context.folder)}"
     return [Finding("agreement", "problem", seen, advice)]
 
 
@@ -72,11 +72,11 @@ def _requirements() -> list[str]:
         return []
 
 
-def folder(patient: CheckContext) -> Finding:
+def folder(context: CheckContext) -> Finding:
     """Whether the data folder and the key in it are their owner's only."""
     from p2pfleet.adapters.store.identity import load_identity
 
-    name, place = "data folder", patient.folder
+    name, place = "data folder", context.folder
     begin = f"Run: p2pfleet init{folder_option(place)}"
     try:
         status = place.stat()
@@ -97,8 +97,8 @@ def folder(patient: CheckContext) -> Finding:
         strange = _of_others(place, status.st_uid)
         if strange is not None:
             return Finding(
-                name, "problem", f"{strange} does not belong to the folder's owner, who cannot use "
-                "it", f"Run: sudo chown -R --reference={place} {place}/",
+                name, "problem", f"{strange} is not owned by the folder's owner, who cannot use it",
+                f"Run: sudo chown -R --reference={place} {place}/",
             )  # fmt: skip
     except FileNotFoundError:
         return Finding(name, "warning", f"{place} does not exist yet", begin)
@@ -109,9 +109,9 @@ def folder(patient: CheckContext) -> Finding:
         )  # fmt: skip
     if stat.S_IMODE(status.st_mode) & 0o077:
         return Finding(
-            name, "warning", f"others may look into {place}", f"Run: chmod 700 {place}"
+            name, "warning", f"{place} is accessible to other users", f"Run: chmod 700 {place}"
         )  # fmt: skip
-    return Finding(name, "ok", f"{place}, readable for its owner only")
+    return Finding(name, "ok", f"{place}, accessible only to its owner")
 
 
 def _of_others(place: Path, owner: int) -> Path | None:

@@ -1,4 +1,4 @@
-"""The machine below the node: clock, disk, memory, file descriptors, meter."""
+"""Checks of the host: clock, disk, memory, file descriptors and energy meter."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ _TIME_ERROR = 5  # linux/timex.h
 _SET_CLOCK = "Run: timedatectl set-ntp true   (or install chrony)."
 
 
-def clock(patient: CheckContext) -> Finding:
+def clock(context: CheckContext) -> Finding:
     """By what its peers say; without any, whether the system sets the clock by itself."""
-    told = {} if patient.status is None else patient.status.get("clock", {})
+    told = {} if context.status is None else context.status.get("clock", {})
     if told.get("warning"):
         fault, _, advice = str(told["warning"]).partition(": ")
         return Finding("clock", "problem", fault, f"{advice[:1].upper()}{advice[1:]}.")
     if told.get("ahead_ms") is not None:
-        return Finding("clock", "ok", "it agrees with those of the node's peers")
+        return Finding("clock", "ok", "agrees with the peers' clocks")
     synchronised = _synchronised()
     if synchronised is None:
-        return Finding("clock", "unknown", "this system does not say whether it is set")
+        return Finding("clock", "unknown", "the system does not report whether it is synchronised")
     if synchronised:
-        return Finding("clock", "ok", "the system keeps it right")
+        return Finding("clock", "ok", "synchronised by the system")
     return Finding(
         "clock", "warning",
-        "the system does not set it; two minutes wrong, and others ignore this node", _SET_CLOCK,
+        "not synchronised; peers ignore a node whose clock is off by two minutes", _SET_CLOCK,
     )  # fmt: skip
 
 
@@ -46,61 +46,63 @@ def _synchronised() -> bool | None:
     return None if state < 0 else state != _TIME_ERROR
 
 
-def disk(patient: CheckContext) -> Finding:
+def disk(context: CheckContext) -> Finding:
     """Whether what the owner grants is there."""
-    config, status = patient.config, patient.status
+    config, status = context.config, context.status
     granted_mb = DISK_MB if config is None else config.disk_mb
     used_mb = 0.0 if status is None else status["limits"].get("disk_used_mb", 0.0)
-    there = next(one for one in (patient.folder, *patient.folder.parents) if one.exists())
+    there = next(one for one in (context.folder, *context.folder.parents) if one.exists())
     free_mb = shutil.disk_usage(there).free // MIB
-    seen = f"{free_mb} MiB free where {there} is; the node may use {granted_mb} MiB"
+    seen = f"{free_mb} MiB free at {there}; the node may use {granted_mb} MiB"
     seen += f" and uses {used_mb:g}" if status is not None else ""
     if free_mb < LEAST_FREE_MB:
         return Finding(
             "disk", "problem", seen,
-            f"Free {LEAST_FREE_MB} MiB there at least, or choose another --data-dir.",
+            f"Make at least {LEAST_FREE_MB} MiB available there, or choose another --data-dir.",
         )  # fmt: skip
     if free_mb < granted_mb - used_mb:
         return Finding(
             "disk", "warning", seen,
-            f"Free some, or lower disk_mb in node.toml to {max(64, int(free_mb + used_mb) // 2)}.",
+            "Free some space, or lower disk_mb in node.toml to "
+            f"{max(64, int(free_mb + used_mb) // 2)}.",
         )  # fmt: skip
     return Finding("disk", "ok", seen)
 
 
-def memory(patient: CheckContext) -> Finding:
+def memory(context: CheckContext) -> Finding:
     """Whether as many units as the owner grants fit in at a time."""
     import psutil
 
     total_mb = psutil.virtual_memory().total // MIB
-    config = patient.config
+    config = context.config
     slots, unit_mb = (1, 2048) if config is None else (config.slots, config.memory_mb)
     seen = f"{total_mb} MiB; a unit may use {unit_mb} MiB, {slots} at a time"
     if slots * unit_mb <= total_mb * 0.9:
         return Finding("memory", "ok", seen)
     return Finding(
         "memory", "warning", seen,
-        f"Lower memory_mb in node.toml to {max(64, int(total_mb * 0.8) // slots)}, or slots.",
+        f"Lower memory_mb in node.toml to {max(64, int(total_mb * 0.8) // slots)}, or use fewer "
+        "slots.",
     )  # fmt: skip
 
 
-def descriptors(patient: CheckContext) -> Finding:
+def descriptors(context: CheckContext) -> Finding:
     """How many files and connections the node may hold open."""
-    status = patient.status
+    status = context.status
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     seen = ""
     if status is not None:
         most = _limit_of(status["pid"], most)
         seen = f"; the node holds {status.get('open_files', 'some')}"
     if most == resource.RLIM_INFINITY:
-        return Finding("open files", "ok", "as many as it wants")
+        return Finding("open files", "ok", "unlimited")
     seen = f"{most} at a time{seen}"
     if most >= FEW_DESCRIPTORS:
         return Finding("open files", "ok", seen)
     return Finding(
         "open files", "warning" if most >= TOO_FEW_DESCRIPTORS else "problem", seen,
         f"Run 'ulimit -n {FEW_DESCRIPTORS}' before p2pfleet, or set LimitNOFILE={FEW_DESCRIPTORS} "
-        "in its service.",
+        "in its service unit.",
     )  # fmt: skip
 
 
@@ -114,19 +116,19 @@ def _limit_of(process: int, otherwise: int) -> int:
         return otherwise
 
 
-def meter(patient: CheckContext) -> Finding:
+def meter(context: CheckContext) -> Finding:
     """By what the energy of units is known: the running node's method, else what there would be."""
     from p2pfleet.energy.usage import METHODS
 
-    told: Method | None = None if patient.status is None else patient.status.get("meter")
-    method, config = told or _method_here(), patient.config
+    told: Method | None = None if context.status is None else context.status.get("meter")
+    method, config = told or _method_here(), context.config
     if method != "calibrated":
         return Finding("meter", "ok", METHODS[method])
     if config is not None and None not in (config.meter.idle_w, config.meter.full_w):
-        return Finding("meter", "ok", "none; energy is reckoned with the watts in node.toml")
+        return Finding("meter", "ok", "none; energy is estimated from the wattages in node.toml")
     return Finding(
-        "meter", "warning", "none that this user can read: energy is a rough guess",
-        "Set idle_w and full_w under [meter] in node.toml (nodes/energy.md).",
+        "meter", "warning", "none readable by this user; energy is a rough estimate",
+        "Set idle_w and full_w under [meter] in node.toml (docs/volunteering/energy.md).",
     )  # fmt: skip
 
 

@@ -1,4 +1,4 @@
-"""The way to the others: whether somebody answers, who is there, and whether they can come here."""
+"""Checks of connectivity: bootstrap addresses, connected peers and inbound reachability."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ _GREETING = b"\x13/multistream/1.0.0\n"
 _ADDRESS = re.compile(r"/(?:ip4|ip6|dns|dns4|dns6)/([^/]+)/tcp/([0-9]+)/")
 
 
-async def bootstrap(patient: CheckContext) -> Finding:
+async def bootstrap(context: CheckContext) -> Finding:
     """Whether the addresses that a newcomer starts from answer. Dials them, for three seconds."""
-    config = patient.config
+    config = context.config
     if config is None:
-        return Finding("bootstrap", "unknown", "no network is known yet")
+        return Finding("bootstrap", "unknown", "no network is configured yet")
     if not config.bootstrap:
         if "bootstrap" in config.roles:
-            return Finding("bootstrap", "ok", "none, as this node is one itself")
+            return Finding("bootstrap", "ok", "none; this is a bootstrap node")
         return Finding(
-            "bootstrap", "warning", "the network file names no address to start from",
-            "Ask who runs the network for one, and put it into network.toml; without any, only "
+            "bootstrap", "warning", "the network file has no bootstrap address",
+            "Ask the network's operator for one and add it to network.toml. Without one, only "
             "nodes on the same LAN are found.",
         )  # fmt: skip
     asked = config.bootstrap[:MOST_DIALLED]
@@ -39,11 +39,11 @@ async def bootstrap(patient: CheckContext) -> Finding:
         return Finding("bootstrap", "ok", seen)
     seen = f"{seen} ({'; '.join(silent)[:300]})"
     # Who was in the network before finds the others by its address book.
-    known = patient.status is not None or (patient.folder / "node.sqlite").exists()
+    known = context.status is not None or (context.folder / "node.sqlite").exists()
     return Finding(
         "bootstrap", "warning" if known else "problem", seen,
-        "Check that this machine is online and that its firewall lets it dial out; then ask who "
-        "runs the network for a newer network.toml.",
+        "Check that this machine is online and that its firewall allows outbound connections; "
+        "then ask the network's operator for a current network.toml.",
     )  # fmt: skip
 
 
@@ -66,13 +66,13 @@ async def dial(addresses: Sequence[str], encrypted: bool) -> list[str]:
                     while len(heard) < len(_GREETING) and (part := await stream.receive_some(64)):
                         heard += part
                     if not heard.startswith(_GREETING):
-                        found[number] = "something else than a node answers there"
+                        found[number] = "the service at this address is not a p2pfleet node"
                         return
                 found[number] = ""
         except trio.BrokenResourceError:
-            found[number] = "it hangs up"
+            found[number] = "the connection was closed"
         except OSError as error:
-            found[number] = error.strerror or "the name is not known, or nothing listens there"
+            found[number] = error.strerror or "unknown host name, or nothing is listening"
 
     with trio.move_on_after(DIAL_S):
         async with trio.open_nursery() as nursery:
@@ -81,46 +81,45 @@ async def dial(addresses: Sequence[str], encrypted: bool) -> list[str]:
     return found
 
 
-def peers(patient: CheckContext) -> Finding:
+def peers(context: CheckContext) -> Finding:
     """Who is connected."""
-    if patient.status is None:
-        begin = f"Start one: p2pfleet run{folder_option(patient.folder)}"
-        return Finding("peers", "unknown", "no node runs here", begin)
-    outside = patient.status["network"].get("outside")
+    if context.status is None:
+        begin = f"Start one: p2pfleet run{folder_option(context.folder)}"
+        return Finding("peers", "unknown", "no node is running", begin)
+    outside = context.status["network"].get("outside")
     if outside:
         return Finding(
             "peers", "problem", str(outside),
-            "Ask who runs the network for an invitation: p2pfleet network join FILE",
+            "Ask the network's operator for an invitation, then run: p2pfleet network join FILE",
         )  # fmt: skip
-    count = patient.status["peers"]
+    count = context.status["peers"]
     if count:
         return Finding("peers", "ok", f"{count} connected")
     return Finding(
-        "peers", "warning", f"nobody, after {patient.status['uptime_s']:.0f} s",
-        "Wait a minute; if it stays so, look at 'bootstrap', and at 'p2pfleet peers --banned'.",
+        "peers", "warning", f"none connected after {context.status['uptime_s']:.0f} s",
+        "Wait a minute. If none connects, see the 'bootstrap' check and 'p2pfleet peers --banned'.",
     )  # fmt: skip
 
 
-def reachability(patient: CheckContext) -> Finding:
+def reachability(context: CheckContext) -> Finding:
     """Whether others can dial this node, as they found when they tried."""
     name = "reachability"
-    if patient.status is None:
-        return Finding(name, "unknown", "only a running node finds out, from its peers")
-    addresses = patient.status["addresses"]
-    reachable = patient.status.get("reachable")
+    if context.status is None:
+        return Finding(name, "unknown", "can be tested only while a node is running")
+    addresses = context.status["addresses"]
+    reachable = context.status.get("reachable")
     relayed = any("/p2p-circuit" in address for address in addresses)
     if reachable:
-        return Finding(name, "ok", "others can dial this node")
+        return Finding(name, "ok", "peers can dial this node")
     if all(map(on_loopback, addresses)):
-        return Finding(name, "ok", "it listens on this machine only, as a local testnet does")
+        return Finding(name, "ok", "listening on loopback only, as on a local testnet")
     if reachable is None:
-        return Finding(name, "unknown", "its peers have not tried yet")
+        return Finding(name, "unknown", "no peer has tested it yet")
     if relayed:
-        return Finding(name, "ok", "behind a router; others come through a relay")
+        return Finding(name, "ok", "behind NAT; peers connect through a relay")
     return Finding(
         name, "warning",
-        "nobody can dial this node, and no relay carries for it: it meets only those that it "
-        "can dial itself",
-        "Take a fixed port in listen (node.toml) and forward it in your router, or leave relay on "
+        "peers cannot dial this node and it has no relay, so it has outbound connections only",
+        "Set a fixed port in listen (node.toml) and forward it on your router, or keep relay = "
         '"auto".',
     )  # fmt: skip

@@ -1,4 +1,4 @@
-"""What the energy policy is told by: the sources, and how old is what it needs of them."""
+"""Checks of telemetry: the configured sources, and the age of the readings the policy needs."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from p2pfleet.core.rules.energy.missing_sensors import lacking
 JUST_S = 20.0
 
 
-def sensors(patient: CheckContext) -> list[Finding]:
+def sensors(context: CheckContext) -> list[Finding]:
     """One finding for the configuration, and one for each source and preference with trouble."""
     from p2pfleet.node.telemetry_setup import source_name, unheard
 
-    config = patient.config
+    config = context.config
     if config is None:
         return [Finding("sensors", "unknown", "nothing is configured yet")]
     lacks = [
-        Finding("sensors", "problem" if patient.volunteers else "warning", *_parted(sentence))
+        Finding("sensors", "problem" if context.volunteers else "warning", *_parted(sentence))
         for sentence in unheard(config)
     ]
     if lacks:
         return lacks
-    names = ", ".join(map(source_name, config.sources)) or "this machine's own"
-    found = _silent(patient)
-    return found or [Finding("sensors", "ok", f"{names}; {_ages(patient)}")]
+    names = ", ".join(map(source_name, config.sources)) or "local sensors"
+    found = _silent(context)
+    return found or [Finding("sensors", "ok", f"{names}; {_ages(context)}")]
 
 
 def _parted(sentence: str) -> tuple[str, str]:
@@ -32,9 +32,9 @@ def _parted(sentence: str) -> tuple[str, str]:
     return seen, advice
 
 
-def _silent(patient: CheckContext) -> list[Finding]:
+def _silent(context: CheckContext) -> list[Finding]:
     """What of the running node's sources is in trouble, and what was said too long ago."""
-    config, status = patient.config, patient.status
+    config, status = context.config, context.status
     if status is None or config is None:
         return []
     if status.get("uptime_s", JUST_S) < JUST_S:
@@ -45,9 +45,11 @@ def _silent(patient: CheckContext) -> list[Finding]:
         ages = [heard[name] for name in names if name in heard]
         if ages and min(ages) <= config.energy.stale_after_s:
             continue
-        what = f"was last told {duration(min(ages))} ago" if ages else "was never told"
+        what = f"was last reported {duration(min(ages))} ago" if ages else "was never reported"
         seen = f"{' or '.join(names)} {what}; the node pauses without it"
-        advice = f"See whether its source runs, or set energy.{preference} = false in node.toml."
+        advice = (
+            f"Check that its source is running, or set energy.{preference} = false in node.toml."
+        )
         found.append(Finding("sensors", "warning", seen, advice))
     # A source may lack what nobody asked for.
     return found + [
@@ -57,13 +59,13 @@ def _silent(patient: CheckContext) -> list[Finding]:
     ]
 
 
-def _ages(patient: CheckContext) -> str:
+def _ages(context: CheckContext) -> str:
     """How old what the policy needs is."""
-    assert patient.config is not None
-    needed = sorted({name for _, names in lacking(patient.config.energy) for name in names})
+    assert context.config is not None
+    needed = sorted({name for _, names in lacking(context.config.energy) for name in names})
     if not needed:
-        return "no preference needs any"
-    if patient.status is None:
-        return f"needed are {', '.join(needed)}; a running node knows how old they are"
-    heard: dict[str, float] = patient.status.get("heard_s", {})
+        return "the policy needs no sensors"
+    if context.status is None:
+        return f"the policy needs {', '.join(needed)}; start the node to check their age"
+    heard: dict[str, float] = context.status.get("heard_s", {})
     return ", ".join(f"{name} {duration(heard[name])} ago" for name in needed if name in heard)

@@ -1,4 +1,4 @@
-"""``network``: make a network file, look at one, and ask something of its nodes."""
+"""The ``network`` commands that create, show and update a network file."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ from p2pfleet.node.data_dir import DataDir
 FILE = click.Path(path_type=Path, dir_okay=False)
 owners_folder = click.option(
     "--data-dir", type=click.Path(path_type=Path, file_okay=False), metavar="DIR",
-    help="The owner's data folder (default: P2PFLEET_DATA_DIR, else the platform's).",
+    help="The owner's data folder (default: P2PFLEET_DATA_DIR, or the platform's data folder).",
 )  # fmt: skip
 
 
 @click.group()
 def network() -> None:
-    """The file by which nodes find each other and know what they agree on."""
+    """Create, inspect, administer or join a network."""
 
 
 for command in (members, invite, join):
@@ -49,32 +49,36 @@ for command in (members, invite, join):
 
 @network.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("file", type=FILE)
-@click.option("--name", required=True, help="Small letters, digits, dots and dashes.")
-@click.option("--testnet", is_flag=True, help="For trying things: nodes may be told to misbehave.")
+@click.option("--name", required=True, help="Lowercase letters, digits, dots and dashes.")
+@click.option(
+    "--testnet", is_flag=True, help="Create a test network, whose nodes can be told to lie."
+)
 @click.option(
     "--owned", is_flag=True,
-    help="This folder's identity becomes the owner, who may sign requirements.",
+    help="Make this data folder's identity the owner, who can sign requirements.",
 )  # fmt: skip
 @click.option(
     "--puzzle-bits", type=click.IntRange(0, MAX_PUZZLE_BITS), metavar="N",
-    help="Work in every identity; one more doubles it, 0 asks for none"
-    f" (default: {DEFAULT_BITS}, some seconds; with --testnet or --closed 0).",
+    help="Proof of work for each identity; each bit doubles it, 0 disables it (default: "
+    f"{DEFAULT_BITS}, a few seconds; 0 with --testnet or --closed).",
 )  # fmt: skip
 @click.option(
     "--votes-a-subnet", type=click.IntRange(0, MAX_VOTES_A_SUBNET), metavar="N",
-    help="Answers to one unit that count from one /24 (IPv4) or /48 (IPv6); 0 for any number"
-    f" (default: {DEFAULT_VOTES_A_SUBNET}; with --testnet or --closed 0).",
+    help="Maximum votes per unit from one /24 (IPv4) or /48 (IPv6); 0 means no limit (default: "
+    f"{DEFAULT_VOTES_A_SUBNET}; 0 with --testnet or --closed).",
 )  # fmt: skip
 @click.option(
     "--closed", is_flag=True,
-    help="Only members take part, whom the owner lists or invites; implies --owned. Connections"
-    " are encrypted with a new swarm key as well.",
+    help="Admit only members that the owner lists or invites; implies --owned. Connections are "
+    "also encrypted with a new swarm key.",
 )  # fmt: skip
 @click.option(
     "--swarm-key", "swarm_key_file", type=FILE,
-    help="With --closed: take the key in this file (libp2p's swarm.key) instead of a new one.",
+    help="With --closed: use the key in this file (libp2p swarm.key format) instead of a new one.",
 )  # fmt: skip
-@click.option("--bootstrap", multiple=True, metavar="ADDR", help="A node to start from.")
+@click.option(
+    "--bootstrap", multiple=True, metavar="ADDR", help="A bootstrap address; may be repeated."
+)
 @owners_folder
 @common
 @click.pass_obj
@@ -91,10 +95,10 @@ def create(
     bootstrap: tuple[str, ...],
     data_dir: Path | None,
 ) -> None:
-    """Write a new network to FILE; hand it to everybody who is to take part."""
+    """Create a network and write it to FILE; give that file to every participant."""
     if file.exists():
         raise P2pfleetError(
-            f"{file} exists already.", "Choose another name, or remove it.", ExitCode.USAGE
+            f"{file} already exists.", "Choose another name, or remove it.", ExitCode.USAGE
         )
     if swarm_key_file is not None and not closed:
         raise P2pfleetError(
@@ -118,8 +122,8 @@ def create(
         raise
     if owner is not None and not fits(found.terms, owner):
         output.note(
-            "The owner's key is older than the network and does not fit its puzzle. It signs "
-            "requirements all the same; a node of this network needs another --data-dir."
+            "The owner's key predates the network and does not fit its puzzle. It can still sign "
+            "requirements, but a node on this network needs another --data-dir."
         )
     _show(output, file, found)
 
@@ -129,7 +133,7 @@ def create(
 @common
 @click.pass_obj
 def show(output: Output, file: Path) -> None:
-    """Show what the network in FILE agrees on, and check its owner's signature."""
+    """Show the parameters of the network in FILE and verify its owner's signature."""
     _show(output, file, load_network(file))
 
 
@@ -137,15 +141,15 @@ def show(output: Output, file: Path) -> None:
 @click.argument("file", type=FILE)
 @click.option(
     "--onnxruntime", required=True, metavar="VERSION",
-    help="Below this version a node runs no strangers' work.",
+    help="The minimum onnxruntime version for running untrusted jobs.",
 )  # fmt: skip
 @owners_folder
 @common
 @click.pass_obj
 def require(output: Output, file: Path, onnxruntime: str, data_dir: Path | None) -> None:
-    """Ask something of every node of the network in FILE, signed by its owner.
+    """Add an owner-signed requirement for all nodes to the network in FILE.
 
-    A node that starts with the new FILE tells all others, who tell each other.
+    A node that starts with the updated FILE spreads the requirement to the other nodes.
     """
     from p2pfleet.runtime.crypto.requirements import with_requirement
 
@@ -160,17 +164,18 @@ def require(output: Output, file: Path, onnxruntime: str, data_dir: Path | None)
 @click.argument("addresses", metavar="[ADDR]...", nargs=-1)
 @click.option(
     "--data-dir", type=click.Path(path_type=Path, file_okay=False), metavar="DIR",
-    help="The data folder of the running node (default: P2PFLEET_DATA_DIR, else the platform's).",
+    help="The running node's data folder (default: P2PFLEET_DATA_DIR, or the platform's data "
+    "folder).",
 )  # fmt: skip
 @common
 @click.pass_obj
 def add_bootstrap(
     output: Output, file: Path, addresses: tuple[str, ...], data_dir: Path | None
 ) -> None:
-    """Add addresses to start from to FILE: each ADDR, or those of the running node.
+    """Add bootstrap addresses to FILE: each ADDR, or those of the running node.
 
-    Every node that others can reach serves as a start, without being told to. The network stays
-    the same; hand the new FILE to whoever wants to join.
+    Any reachable node can serve as a bootstrap node without further configuration. The network id
+    does not change; give the updated FILE to new participants.
     """
     from p2pfleet.adapters.control.client import ControlClient
 
@@ -180,8 +185,8 @@ def add_bootstrap(
         status = ControlClient(folder).call("status")
         if status["network"]["id"] != found.id.hex():
             raise P2pfleetError(
-                f"The node of {folder} is on another network than that of {file}.",
-                "Name the network file of that node, or another node with --data-dir.",
+                f"The node in {folder} is on a different network from {file}.",
+                "Use that node's network file, or select another node with --data-dir.",
                 ExitCode.USAGE,
             )
         addresses = tuple(one for one in status["told"] if check_bootstrap(one) is None)
@@ -189,12 +194,14 @@ def add_bootstrap(
             addresses = tuple(one for one in addresses if not on_loopback(one))
         if not addresses:
             raise P2pfleetError(
-                "That node listens nowhere that others could dial.",
-                "Name its addresses: p2pfleet network add-bootstrap FILE ADDR",
+                "The node has no address that other machines can dial.",
+                "Give the address explicitly: p2pfleet network add-bootstrap FILE ADDR",
             )
     wrong = [problem for one in addresses if (problem := check_bootstrap(one)) is not None]
     if wrong:
-        raise P2pfleetError(wrong[0] + ".", "A node prints its addresses.", ExitCode.USAGE)
+        raise P2pfleetError(
+            wrong[0] + ".", "A node prints its addresses at startup.", ExitCode.USAGE
+        )
     together = tuple(dict.fromkeys((*addresses, *found.bootstrap)))[:MAX_BOOTSTRAP]
     after = msgspec.structs.replace(found, bootstrap=together)
     save_network(file, after)
@@ -207,15 +214,16 @@ def _swarm_key(file: Path) -> bytes:
             return parse_swarm_key(stream.read(MAX_SWARM_KEY_FILE_BYTES).decode("utf-8"))
     except (OSError, UnicodeDecodeError, Malformed) as error:
         raise P2pfleetError(
-            f"{file} holds no swarm key: {getattr(error, 'strerror', None) or error}.",
-            "It has three lines: /key/swarm/psk/1.0.0/, /base16/, and 64 hexadecimal digits.",
+            f"{file} contains no swarm key: {getattr(error, 'strerror', None) or error}.",
+            "A key file has three lines: /key/swarm/psk/1.0.0/, /base16/, and 64 hexadecimal "
+            "digits.",
             ExitCode.USAGE,
         ) from error
 
 
 def _closed_text(found: NetworkFile) -> str:
     if not found.parameters.closed:
-        return "no: anybody may take part"
+        return "no: anyone can join"
     key = "with" if found.swarm_key is not None else "without"
     return f"yes, {key} a swarm key (p2pfleet network members list)"
 
@@ -250,7 +258,7 @@ def _show(output: Output, file: Path, found: NetworkFile) -> None:
         "network": f"{found.parameters.name} ({found.id.hex()[:8]})",
         "testnet": "yes" if found.parameters.testnet else "no",
         "owner": document["owner"] or "nobody",
-        "puzzle": f"{bits} bits: {2**bits:,} tries an identity, on average" if bits else "none",
+        "puzzle": f"{bits} bits: {2**bits:,} attempts per identity on average" if bits else "none",
         "closed": _closed_text(found),
         "requires": "nothing" if asked is None else f"onnxruntime {asked.onnxruntime} or newer",
         "bootstrap": ", ".join(found.bootstrap) or "none",

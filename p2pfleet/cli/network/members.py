@@ -1,4 +1,4 @@
-"""``network members``, ``network invite`` and ``network join``: who belongs to a closed network."""
+"""Membership of a closed network: ``network members``, ``invite`` and ``join``."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
 FILE = click.Path(path_type=Path, dir_okay=False)
 FOLDER = click.Path(path_type=Path, file_okay=False)
-_RELOADED = "the running node of this folder tells the others now"
-_TELL = "a node that starts with this file tells the others"
+_RELOADED = "the running node is sending the updated list to the other members"
+_TELL = "start a node with this file to send the updated list to the other members"
 
 
 def signer_of(data_dir: Path | None, existing: bool = False) -> Signer:
@@ -41,7 +41,7 @@ def signer_of(data_dir: Path | None, existing: bool = False) -> Signer:
     if existing and not os.path.lexists(file):
         raise P2pfleetError(
             f"There is no identity in {file.parent}.",
-            "Name the data folder of the network's owner with --data-dir.",
+            "Give the network owner's data folder with --data-dir.",
             ExitCode.USAGE,
         )
     return Signer(load_or_create_identity(file))
@@ -54,7 +54,7 @@ def folder_of(data_dir: Path | None) -> Path:
 
 _owner = click.option(
     "--data-dir", type=FOLDER, metavar="DIR",
-    help="The owner's data folder (default: P2PFLEET_DATA_DIR, else the platform's).",
+    help="The owner's data folder (default: P2PFLEET_DATA_DIR, or the platform's data folder).",
 )  # fmt: skip
 
 
@@ -63,23 +63,23 @@ _owner = click.option(
 
 @click.group()
 def members() -> None:
-    """The list of a closed network's members, signed by its owner."""
+    """Manage the owner-signed member list of a closed network."""
 
 
 @members.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("file", type=FILE)
 @click.argument("peer", nargs=-1, required=True)
-@click.option("--name", default="", help="What to call it, for people; one peer only.")
+@click.option("--name", default="", help="A display name; only with a single PEER.")
 @_owner
 @common
 @click.pass_obj
 def add(
     output: Output, file: Path, peer: tuple[str, ...], name: str, data_dir: Path | None
 ) -> None:
-    """Make each PEER a member of the network in FILE."""
+    """Add each PEER to the members of the network in FILE."""
     if name and len(peer) > 1:
         raise P2pfleetError(
-            "One name cannot be that of several peers.", "Add them one by one.", ExitCode.USAGE
+            "--name applies to a single peer.", "Add named peers one at a time.", ExitCode.USAGE
         )
     _change(output, file, data_dir, lambda _, entries: [_entry(one, name) for one in peer])
 
@@ -91,10 +91,10 @@ def add(
 @common
 @click.pass_obj
 def remove(output: Output, file: Path, who: tuple[str, ...], data_dir: Path | None) -> None:
-    """Remove each WHO (a peer, its name in the list, or an invitation's key) from the network.
+    """Remove each WHO (a peer id, a member's name, or an invitation key) from the network.
 
-    Whoever is removed is disconnected as soon as the others hear of it. An invitation that is
-    removed admits nobody, those whom it had admitted included.
+    Members disconnect a removed peer as soon as they receive the updated list. Removing an
+    invitation also removes every peer that joined with it.
     """
 
     def removed(owner: PeerId, entries: dict[PeerId, MemberEntry]) -> list[MemberEntry]:
@@ -105,15 +105,15 @@ def remove(output: Output, file: Path, who: tuple[str, ...], data_dir: Path | No
             named = [one for one in entries.values() if one.name == text and one.admitted]
             if len(named) > 1:
                 raise P2pfleetError(
-                    f"{len(named)} members are called {text!r:.60}.",
-                    "Name the one that is meant by its peer id: p2pfleet network members list",
+                    f"{len(named)} members are named {text!r:.60}.",
+                    "Use the peer id instead; see: p2pfleet network members list",
                     ExitCode.USAGE,
                 )
             entry = named[0] if named else _entry(text, "")
             if entry.peer == owner:
                 raise P2pfleetError(
-                    "The owner of a network always belongs to it.",
-                    "Who has the owner's key can sign whatever it likes; there is no way around.",
+                    "The owner cannot be removed from the network.",
+                    "The owner's key signs the member list, so its holder can always rejoin.",
                     ExitCode.USAGE,
                 )
             known = entries.get(entry.peer, entry)
@@ -127,12 +127,12 @@ def remove(output: Output, file: Path, who: tuple[str, ...], data_dir: Path | No
 @click.argument("file", type=FILE, required=False)
 @click.option(
     "--data-dir", type=FOLDER, metavar="DIR",
-    help="A data folder whose running node is asked, which also knows who was invited.",
+    help="Query the node running in this data folder; its list includes invited members.",
 )  # fmt: skip
 @common
 @click.pass_obj
 def list_(output: Output, file: Path | None, data_dir: Path | None) -> None:
-    """List the members of the network in FILE, or those that a running node knows of."""
+    """List the members of the network in FILE, or those known to a running node."""
     from p2pfleet.runtime.crypto.membership import listed, member_rows
 
     if file is None:
@@ -214,7 +214,7 @@ def _show_rows(output: Output, rows: list[dict[str, Any]], **more: Any) -> None:
         f"{row['peer']}  {row['how'] if row['admitted'] else 'removed':<8}  {row['name']}".rstrip()
         for row in rows
     ]
-    output.result({"members": rows, **more}, lines or ["nobody but the owner"])
+    output.result({"members": rows, **more}, lines or ["no members except the owner"])
 
 
 # ---- invitations -----------------------------------------------------------------------------
@@ -222,16 +222,16 @@ def _show_rows(output: Output, rows: list[dict[str, Any]], **more: Any) -> None:
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("file", type=FILE)
-@click.option("--name", default="", help="What to call the new member, for people.")
+@click.option("--name", default="", help="A display name for the new member.")
 @click.option(
     "--hours", type=click.FloatRange(0, 720, min_open=True), default=24, show_default=True,
-    help="How long it may be used.",
+    help="Hours until the invitation expires.",
 )  # fmt: skip
 @click.option(
     "--uses", type=click.IntRange(1, 256), default=1, show_default=True,
-    help="How many machines may join by it.",
+    help="Number of machines that can join with it.",
 )  # fmt: skip
-@click.option("--output", "target", type=FILE, help="Write it to this file (0600).")
+@click.option("--output", "target", type=FILE, help="Write it to this file (mode 0600).")
 @_owner
 @common
 @click.pass_obj
@@ -244,9 +244,10 @@ def invite(
     target: Path | None,
     data_dir: Path | None,
 ) -> None:
-    """Make an invitation to the closed network in FILE: whoever has its text can join.
+    """Create an invitation to the closed network in FILE.
 
-    Hand it over as you would a password. The new machine takes it with `p2pfleet network join`.
+    Anyone who has the invitation can join, so share it like a password. The new machine uses it
+    with 'p2pfleet network join'.
     """
     from p2pfleet.runtime.crypto.membership import write_invitation
 
@@ -254,8 +255,8 @@ def invite(
     found = load_network(file)
     if not found.bootstrap:
         output.note(
-            f"The network has no bootstrap address, so the new machine will not find it: add one "
-            f"to {file} first, or let it join with --bootstrap."
+            "The network has no bootstrap address, so the new machine cannot find it: add one to "
+            f"{file} first, or join with --bootstrap."
         )
     body, text = write_invitation(
         found,
@@ -278,8 +279,8 @@ def invite(
         write_file(target, text + "\n")
     often = "once" if uses == 1 else f"{uses} times"
     output.note(
-        f"good {often} within {duration(hours * 3600)}; to withdraw it: "
-        f"p2pfleet network members remove {file} {peer_text(body.key)}"
+        f"can be used {often} within {duration(hours * 3600)}; to revoke it: p2pfleet network "
+        f"members remove {file} {peer_text(body.key)}"
     )
     output.result(document, [text if target is None else str(target.absolute())])
 
@@ -287,15 +288,18 @@ def invite(
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("invitation")
 @click.option("--data-dir", type=FOLDER, metavar="DIR", help="The new node's data folder.")
-@click.option("--bootstrap", multiple=True, metavar="ADDR", help="A node to start from.")
+@click.option(
+    "--bootstrap", multiple=True, metavar="ADDR", help="A bootstrap address; may be repeated."
+)
 @common
 @click.pass_obj
 def join(
     output: Output, invitation: str, data_dir: Path | None, bootstrap: tuple[str, ...]
 ) -> None:
-    """Join the closed network of INVITATION: its text, or a file that holds it ("-": stdin).
+    """Join a closed network with INVITATION: its text, or a file containing it ("-" for stdin).
 
-    Makes this folder's identity if there is none. The first member that the node meets lets it in.
+    Creates the data folder's identity if needed. The first member that the node connects to admits
+    it.
     """
     import msgspec
 
@@ -343,9 +347,9 @@ def _text_of(invitation: str) -> str:
             return data.decode("utf-8", "replace")
     except OSError as error:
         raise P2pfleetError(
-            f"{invitation!r:.80} is neither an invitation nor a file that can be read: "
+            f"{invitation!r:.80} is neither an invitation nor a readable file: "
             f"{error.strerror or error}.",
-            "Give the text that `p2pfleet network invite` printed, or the name of its file.",
+            "Give the text that 'p2pfleet network invite' printed, or a file containing it.",
             ExitCode.USAGE,
         ) from error
 

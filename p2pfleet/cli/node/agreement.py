@@ -1,7 +1,7 @@
-"""``agreement``: what volunteering means for this machine, and whether somebody agreed to it.
+"""The ``agreement`` command: informed consent to run other people's jobs.
 
-Nobody's machine runs strangers' work because a program was started: a person is told in plain words
-first, and says yes. The answer is kept in the data folder with the number of the text.
+A volunteer node starts only after its owner has accepted the agreement. The answer is stored in the
+data folder with ``VERSION``, not with the text, so rewording does not invalidate it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from p2pfleet.adapters.store import JsonFile
 
 VERSION: Final = 1
-"""Raised when the text changes in substance: then everybody is asked again."""
+"""Increase when the terms change in substance: every volunteer is then asked again."""
 AGREEMENT_FILE: Final = "agreement.json"
 IP_NOTE: Final = "Other peers see this machine's IP address."
 
@@ -49,24 +49,24 @@ def agreement_text(config: NodeConfig) -> list[str]:
     """What somebody agrees to, with the figures of this machine."""
     folder, where = shlex.quote(str(config.data_dir)), folder_option(config.data_dir)
     watts = cpu_w(config.meter, os.cpu_count() or 1) * config.slots
-    source = "by [meter] in node.toml" if config.meter.full_w else "a guess; [meter] knows better"
-    awake = f", and {config.meter.awake_w:g} W for a car that is awake" * bool(config.meter.awake_w)
+    source = "from [meter] in node.toml" if config.meter.full_w else "a guess; see [meter]"
+    awake = f", plus {config.meter.awake_w:g} W while the car is awake" * bool(config.meter.awake_w)
     daily = config.energy.daily_mb
-    traffic = f"at most {daily:g} MB a day" if daily else "as much as jobs need: no limit is set"
+    traffic = f"at most {daily:g} MB per day" if daily else "with no traffic limit set"
     rows = {
-        "What runs": "Models (ONNX) of people whom you do not know, on their data. The kernel "
-        "locks them in: they see no file, no network and no other program. No lock is perfect.",
-        "Power": f"About {watts:.0f} W more while it computes ({source}){awake}: "
-        f"{(watts + config.meter.awake_w) * 24 / 1000:.2g} kWh in a whole day. node.toml says when "
-        "it may.",
+        "What runs": "ONNX models and data from people you do not know. They run in a kernel "
+        "sandbox with no access to files, the network or other programs. No sandbox is perfect.",
+        "Power": f"About {watts:.0f} W extra while computing ({source}){awake}: "
+        f"{(watts + config.meter.awake_w) * 24 / 1000:.2g} kWh for a full day. node.toml sets "
+        "when it may compute.",
         "Disk": f"Up to {config.disk_mb} MiB in {folder}.",
         "Network": f"Models, data and results, {traffic}.",
-        "Who sees it": "Other peers see this machine's IP address, and that it takes part. "
-        "'p2pfleet privacy' lists all that leaves this machine.",
+        "Privacy": "Other peers see this machine's IP address and that it takes part. "
+        "'p2pfleet privacy' lists everything that leaves this machine.",
         "To pause": f"p2pfleet pause{where}",
-        "To choose": f"p2pfleet work{where}   says for whom it works, and on what",
-        "To end it": f"p2pfleet agreement withdraw{where}",
-        "To remove it": f"Remove the folder {folder}, then: pip uninstall p2pfleet",
+        "To choose": f"p2pfleet work{where}   shows and selects publishers and subjects",
+        "To withdraw": f"p2pfleet agreement withdraw{where}",
+        "To uninstall": f"Delete {folder}, then uninstall p2pfleet (docs/install.md).",
     }
     name = config.network.parameters.name
     lines = [f"This machine is about to volunteer on the network {name}.", ""]
@@ -115,19 +115,18 @@ def settle_agreement(output: Output, config: NodeConfig, agree: bool) -> None:
             why, f"To agree again: p2pfleet agreement accept{where}", ExitCode.USAGE
         )
     if known.version:
-        output.note("What you agreed to has changed. Please read it again.")
+        output.note("The agreement has changed since you accepted it. Please read it again.")
     if not _asks(output):
         raise P2pfleetError(
-            "nobody has agreed yet that this machine runs strangers' work.",
-            f"Read and answer it once: p2pfleet agreement accept{where}   Where there is no "
-            "terminal, the first start takes --agree, or 'agreed = true' in node.toml.",
+            "the volunteer agreement has not been accepted on this machine.",
+            f"Read and accept it with: p2pfleet agreement accept{where}   Without a terminal, "
+            "pass --agree at the first start or set 'agreed = true' in node.toml.",
             ExitCode.USAGE,
         )
     if not ask(output, config):
         raise P2pfleetError(
             "you did not agree, so nothing was started.",
-            "A node that only publishes runs nothing for others: "
-            f"p2pfleet init --profile publisher{where}",
+            f"To only publish jobs: p2pfleet init --profile publisher{where}",
         )
 
 
@@ -163,10 +162,10 @@ def tell_address(output: Output, config: NodeConfig) -> None:
 @common
 @click.pass_context
 def agreement(context: click.Context, place: DataDir) -> None:
-    """Show what volunteering means for this machine, and whether somebody agreed to it."""
+    """Show the volunteer agreement and whether it has been accepted."""
     if context.invoked_subcommand is not None:
         if place != DataDir(None, None):
-            raise click.UsageError("--data-dir and --network belong behind the last word.")
+            raise click.UsageError("put --data-dir and --network after the subcommand.")
         return
     output: Output = context.obj
     config = _config(place)
@@ -175,18 +174,18 @@ def agreement(context: click.Context, place: DataDir) -> None:
 
 
 @agreement.command(epilog=exit_codes())
-@click.option("--yes", is_flag=True, help="Agree without being asked, as in a script.")
+@click.option("--yes", is_flag=True, help="Accept without a prompt, for scripts.")
 @located
 @common
 @click.pass_obj
 def accept(output: Output, place: DataDir, yes: bool) -> None:
-    """Read what volunteering means, and agree to it."""
+    """Read and accept the volunteer agreement."""
     config = _config(place)
     if yes:
         _save(config.data_dir, Agreement(VERSION, True, "--agree", _now_ms(), told=True))
     elif not _asks(output):
         raise P2pfleetError(
-            "there is no terminal on which somebody could be asked.",
+            "there is no terminal for the prompt.",
             "Read it with 'p2pfleet agreement', then add --yes.",
             ExitCode.USAGE,
         )
@@ -201,9 +200,9 @@ def accept(output: Output, place: DataDir, yes: bool) -> None:
 @common
 @click.pass_obj
 def withdraw(output: Output, place: DataDir) -> None:
-    """Take the agreement back: a volunteer that runs stops now, and starts no more.
+    """Withdraw the agreement; the node stops and does not volunteer until you accept again.
 
-    It gives its units back before it ends, so it costs no reputation. Files stay where they are.
+    The node releases its units before it exits, so it loses no reputation. No files are deleted.
     """
     folder = place.folder
     _save(folder, Agreement(VERSION, False, "terminal", _now_ms(), told=True))
@@ -211,9 +210,9 @@ def withdraw(output: Output, place: DataDir) -> None:
     stopped = client.alive() and client.call("status")["slots"] > 0
     if stopped:
         client.call("stop")
-    lines = ["withdrawn: no node of this folder runs strangers' work any more"]
+    lines = ["withdrawn: this data folder no longer runs other people's jobs"]
     if stopped:
-        lines.append("the node that ran here stops now")
+        lines.append("the running node is stopping")
     output.result({"agreed": False, "stopped": stopped}, lines)
 
 
@@ -224,7 +223,7 @@ def _config(place: DataDir) -> NodeConfig:
 def _file(folder: Path) -> JsonFile[Agreement]:
     from p2pfleet.adapters.store import JsonFile
 
-    return JsonFile(folder / AGREEMENT_FILE, Agreement(), "Remove it: you are asked again then.")
+    return JsonFile(folder / AGREEMENT_FILE, Agreement(), "Delete it to be asked again.")
 
 
 def _save(folder: Path, answer: Agreement) -> None:
@@ -251,10 +250,10 @@ def _document(config: NodeConfig, known: Agreement) -> dict[str, Any]:
 
 def _state(known: Agreement) -> str:
     if not known.version:
-        return "nobody has answered yet"
+        return "not accepted yet"
     if not known.agreed:
         return f"withdrawn on {_date(known.at_ms)}"
-    older = "" if known.version == VERSION else ", to an older text: you will be asked again"
+    older = "" if known.version == VERSION else " (an older version: you will be asked again)"
     return f"agreed on {_date(known.at_ms)}{older}"
 
 

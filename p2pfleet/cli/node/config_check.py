@@ -1,4 +1,4 @@
-"""``config check``: every mistake in a configuration, or what it comes to."""
+"""The ``config check`` command: validate the configuration and show its effective values."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from p2pfleet.node.data_dir import DataDir, profile_file
 
 @click.group()
 def config() -> None:
-    """The configuration of a node."""
+    """Check a node's configuration."""
 
 
 @config.command(epilog=exit_codes())
-@click.option("--profile", metavar="FILE", help="Check this file instead of the folder's.")
+@click.option("--profile", metavar="FILE", help="Check this file instead of node.toml.")
 @located
 @common
 @click.pass_obj
 def check(output: Output, place: DataDir, profile: str | None) -> None:
-    """Check node.toml and network.toml; show what they come to, defaults included."""
+    """Validate node.toml and network.toml and show the effective settings."""
     file = profile_file(profile) if profile else None
     from p2pfleet.node.telemetry_setup import read_sources, source_name, unheard
 
@@ -41,6 +41,7 @@ def check(output: Output, place: DataDir, profile: str | None) -> None:
         "network": f"{name} ({found.network.id.hex()[:8]})",
         "puzzle_bits": found.network.parameters.puzzle_bits,
     }
+    del flat["patience"]
     for section in ("energy", "meter", "work"):
         values = flat.pop(section)
         assert isinstance(values, dict)
@@ -57,6 +58,7 @@ def check(output: Output, place: DataDir, profile: str | None) -> None:
 def config_document(found: NodeConfig) -> dict[str, object]:
     """A configuration as JSON has it."""
     document: dict[str, object] = msgspec.structs.asdict(found)
+    document["patience"] = found.timeout_multiplier  # a stable --json field
     document["data_dir"] = str(found.data_dir)
     document["energy"] = energy_document(found.energy, found.departures)
     del document["departures"], document["sources"]

@@ -1,4 +1,4 @@
-"""Commands that ask a running node something, or tell it something."""
+"""Commands that query or control a running node: status, pause, peers and reputation."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def client_of(place: DataDir) -> ControlClient:
 @common
 @click.pass_obj
 def status(output: Output, place: DataDir) -> None:
-    """Show what the running node does, and why if it does nothing."""
+    """Show what the running node is doing, or why it is idle."""
     found: dict[str, Any] = client_of(place).call("status")
     energy = found.get("energy", {})
     if found["paused"]:
@@ -63,7 +63,7 @@ def status(output: Output, place: DataDir) -> None:
     }
     lines = [f"{key:<10}{value}" for key, value in rows.items()]
     if found["paused"] and energy.get("code") in ("unheard", "stale"):
-        lines.insert(3, f"{'to do':<10}'p2pfleet doctor' says what is missing, and what helps")
+        lines.insert(3, f"{'to do':<10}run 'p2pfleet doctor' to see which sensor data is missing")
     if found.get("upgrade"):
         lines.insert(2, f"{'upgrade':<10}{found['upgrade']}")
     if network.get("outside"):
@@ -91,10 +91,10 @@ def limits_text(limits: dict[str, Any]) -> str:
         disk += f" ({limits['disk_used_mb']:g} used)"
     if "custody_mb" in limits:
         disk += (
-            f", {limits['custody_mb']} MiB of that for others ({limits['custody_used_mb']:g} used)"
+            f", {limits['custody_mb']} MiB of that for custody ({limits['custody_used_mb']:g} used)"
         )
     return (
-        f"{limits['memory_mb']} MiB and {limits['unit_cpu_s']} s a unit, {limits['threads']} at "
+        f"{limits['memory_mb']} MiB and {limits['unit_cpu_s']} s per unit, {limits['threads']} at "
         f"a time, {limits['cpu_percent']} % of the time, {disk}"
     )
 
@@ -110,13 +110,13 @@ def sandbox_text(sandbox: dict[str, Any]) -> str:
 
 @click.command(epilog=_TALKS)
 @click.option(
-    "--for", "for_ms", type=parse_duration, metavar="TIME", help="Resume by itself: 2h, 90m."
+    "--for", "for_ms", type=parse_duration, metavar="TIME", help="Resume after TIME: 2h, 90m."
 )
 @located
 @common
 @click.pass_obj
 def pause(output: Output, place: DataDir, for_ms: int | None) -> None:
-    """Stop computing at once; the node stays on the network. It lasts over a restart."""
+    """Stop computing immediately; the node stays on the network. The pause survives a restart."""
     decided = client_of(place).call("pause", for_ms=for_ms)
     until = f"for {duration(for_ms / 1000)}" if for_ms else "until 'p2pfleet resume'"
     output.result({"paused": True, "for_ms": for_ms, "energy": decided}, [f"paused {until}"])
@@ -127,9 +127,9 @@ def pause(output: Output, place: DataDir, for_ms: int | None) -> None:
 @common
 @click.pass_obj
 def finish(output: Output, place: DataDir) -> None:
-    """Finish the units that run, begin no more, and then stop computing."""
+    """Finish the running units, then stop computing."""
     decided = client_of(place).call("finish")
-    lines = [decided["sentence"], "'p2pfleet resume' takes that back"]
+    lines = [decided["sentence"], "undo with 'p2pfleet resume'"]
     output.result({"finishing": True, "energy": decided}, lines)
 
 
@@ -138,7 +138,7 @@ def finish(output: Output, place: DataDir) -> None:
 @common
 @click.pass_obj
 def resume(output: Output, place: DataDir) -> None:
-    """Go on computing, as far as your preferences allow."""
+    """Resume computing, subject to the energy policy."""
     decided = client_of(place).call("resume")
     going_on = decided["action"] != "pause"
     output.result(
@@ -158,27 +158,27 @@ def _banned(output: Output, place: DataDir) -> None:
         for ban in found
     ]  # fmt: skip
     headings = ("banned", "until", "times", "reason")
-    output.result(found, table(headings, rows) if rows else ["nobody is banned"])
+    output.result(found, table(headings, rows) if rows else ["no peer is banned"])
 
 
 @click.command(epilog=_TALKS)
-@click.option("--banned", is_flag=True, help="List whom the node refuses, why, and until when.")
+@click.option("--banned", is_flag=True, help="List bans with their reason and expiry.")
 @click.option(
-    "--unban", metavar="PEER", help="Lift the ban of a peer, or of an address ('--banned' has it)."
+    "--unban", metavar="PEER", help="Lift the ban on a peer id or address (see --banned)."
 )
 @located
 @common
 @click.pass_obj
 def peers(output: Output, place: DataDir, banned: bool, unban: str | None) -> None:
-    """List the peers that the node is connected to, or those that it refuses.
+    """List connected or banned peers.
 
-    A peer is refused after it sent too much that was wrong: for 10 minutes, and longer each time.
+    A peer that sends too many invalid messages is banned for 10 minutes, and for longer each time.
     """
     if unban is not None:
         if banned:
-            raise click.UsageError("--banned and --unban are two questions.")
+            raise click.UsageError("--banned and --unban cannot be combined.")
         client_of(place).call("unban", who=unban)
-        output.result({"unbanned": unban}, [f"{unban} may come again"])
+        output.result({"unbanned": unban}, [f"{unban} is no longer banned"])
         return
     if banned:
         _banned(output, place)
@@ -205,10 +205,10 @@ def peers(output: Output, place: DataDir, banned: bool, unban: str | None) -> No
 @common
 @click.pass_obj
 def reputation(output: Output, place: DataDir, peer: str | None) -> None:
-    """Show what this node's own jobs have shown of every peer, or the whole story of PEER.
+    """Show each peer's reputation from this node's own jobs, or the history of PEER.
 
-    'agreed' counts answers that were certified or found right by this node itself, 'contradicted'
-    all others. With PEER every event that moved its record is listed, with its unit.
+    'agreed' counts answers that were certified or that this node confirmed itself; 'contradicted'
+    counts all others. With PEER, every event that changed its reputation is listed with its unit.
     """
     if peer is not None:
         check_peer(peer)
@@ -219,7 +219,7 @@ def reputation(output: Output, place: DataDir, peer: str | None) -> None:
         (one["peer"], one["agreed"], one["contradicted"], float(one["score"]), one["vote"])
         for one in found
     ]
-    headings = ("peer", "agreed", "contradicted", "score", "vote counts")
+    headings = ("peer", "agreed", "contradicted", "score", "vote weight")
     lines = table(headings, rows) if rows else ["no peer has a record yet"]
     if peer is not None:
         lines += story_lines(found[0])
@@ -229,13 +229,13 @@ def reputation(output: Output, place: DataDir, peer: str | None) -> None:
 def story_lines(record: dict[str, Any]) -> list[str]:
     """What a peer is weighed by, what is proved against it, and every event behind that."""
     lines = [
-        f"checks passed in the class {name!r}: {checks}"
+        f"checks passed in numeric class {name!r}: {checks}"
         for name, checks in record["checks"].items()
     ]
     if record["fault"]:
-        lines.append(f"proved against it: {record['fault']}; it counts for nothing any more")
+        lines.append(f"proven fault: {record['fault']}; its votes no longer count")
     if not record["events"]:
-        return [*lines, "nothing has moved its record yet"]
+        return [*lines, "no events yet"]
     rows = [
         (event["job"][:12], event["unit"], event["event"], event["meaning"])
         for event in record["events"]
@@ -251,6 +251,6 @@ def check_peer(text: str) -> bytes:
         return parse_peer(text)
     except Malformed as error:
         raise P2pfleetError(
-            f"{error}.", "A peer id begins with 12D3KooW; 'p2pfleet peers' shows some.",
+            f"{error}.", "Peer ids start with 12D3KooW; see 'p2pfleet peers'.",
             ExitCode.USAGE,
         ) from error  # fmt: skip

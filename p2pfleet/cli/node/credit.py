@@ -1,4 +1,4 @@
-"""``credit``: what this node earned, by publisher, and the receipts that prove it."""
+"""The ``credit`` command: show credit by publisher, and export or verify its receipts."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ COLUMNS = ("publisher", "kind", "job", "units", "work", "credit", "receipts", "i
 
 
 @click.command(epilog=exit_codes(ExitCode.UNTRUSTED, ExitCode.NO_NODE, ExitCode.DAMAGED))
-@click.option("--csv", "as_csv", is_flag=True, help="One line a job, for a spreadsheet.")
+@click.option("--csv", "as_csv", is_flag=True, help="Print CSV with one row per job.")
 @click.option(
     "--publisher", "publishers", multiple=True, metavar="ID",
-    help="Only what this publisher signed; may be given several times.",
+    help="Only receipts signed by this publisher; may be repeated.",
 )  # fmt: skip
 @click.option(
     "--export", "export", type=FILE, metavar="FILE",
-    help="Write the signed receipts to a new FILE, one a line.",
+    help="Write the signed receipts to a new FILE, one per line.",
 )  # fmt: skip
 @click.option(
     "--verify", "verify", type=FILE, metavar="FILE",
-    help="Check the receipts in FILE, offline; no node has to run.",
+    help="Verify the receipts in FILE offline; no running node is needed.",
 )  # fmt: skip
 @located
 @common
@@ -46,17 +46,17 @@ def credit(
     export: Path | None,
     verify: Path | None,
 ) -> int:
-    """Show what this node has earned, by publisher and job, and what it owes for its own jobs.
+    """Show the credit this node has earned and owes, by publisher and job.
 
-    Credit counts operations of models, with a bonus for quick answers. It is the word of one
-    publisher, so what different publishers gave is never added up. With --verify the exit code is
-    0 only if the publishers are known: named by --publisher, one's own, or trusted in node.toml.
+    Credit counts model operations, with a bonus for fast answers. Each publisher issues its own
+    credit, so amounts from different publishers are never added up. With --verify, the exit code is
+    0 only if every publisher is your own, named with --publisher, or trusted in node.toml.
     """
     modes = sum((as_csv, export is not None, verify is not None))
     if modes > 1 or (as_csv and output.as_json):
         raise P2pfleetError(
-            "--csv, --export and --verify do not go together, nor do --csv and --json.",
-            "Give one of them.",
+            "--csv, --export and --verify exclude each other, as do --csv and --json.",
+            "Use only one of them.",
             ExitCode.USAGE,
         )
     named = [PeerId(check_peer(each)) for each in publishers]
@@ -89,7 +89,7 @@ def _csv(found: dict[str, Any]) -> None:
 
 def _lines(found: dict[str, Any]) -> list[str]:
     if not found["publishers"]:
-        return ["no receipts yet: a publisher signs them while its job runs, and at its end"]
+        return ["no receipts yet: a publisher signs them during its job and when the job ends"]
     lines: list[str] = []
     for publisher in found["publishers"]:
         said = "owed to the volunteers of" if publisher["own"] else "earned from"
@@ -102,7 +102,7 @@ def _lines(found: dict[str, Any]) -> list[str]:
         rows.append(("all", "", *(publisher[name] for name in numbers)))
         lines += table(("job", "name", *numbers), rows)
     if len(found["publishers"]) > 1:
-        lines += ["", "Credit is the word of one publisher: different ones are not added up."]
+        lines += ["", "Credit from different publishers is not added up."]
     return lines[1:]
 
 
@@ -110,7 +110,7 @@ def _export(output: Output, place: DataDir, file: Path, publishers: tuple[str, .
     file = file.expanduser().absolute()
     if file.exists():
         raise P2pfleetError(
-            f"{file} exists already.", "Choose another name, or remove it.", ExitCode.USAGE
+            f"{file} already exists.", "Choose another name, or remove it.", ExitCode.USAGE
         )
     client = client_of(place)
     found = client.call("credit", publishers=list(publishers), export=str(file))
@@ -129,7 +129,7 @@ def _verify(output: Output, file: Path, named: list[PeerId], data_dir: Path | No
     problems = list(checked.problems)
     if named:
         problems += [
-            f"{peer_text(each)} signed some of them and is not named by --publisher"
+            f"{peer_text(each)} signed some receipts but is not named by --publisher"
             for each in checked.sums
             if each not in named
         ]
@@ -145,14 +145,14 @@ def _verify(output: Output, file: Path, named: list[PeerId], data_dir: Path | No
     document["problems"] = problems
     lines = [
         f"{each['publisher']}: {each['credit']} credit for {each['units']} units in "
-        f"{len(each['jobs'])} jobs, by {each['receipts']} receipts"
+        f"{len(each['jobs'])} jobs, from {each['receipts']} receipts"
         for each in view["publishers"]
     ]
-    lines += [f"does not hold: {problem}" for problem in problems]
-    output.result(document, lines or ["no receipt holds"])
+    lines += [f"invalid: {problem}" for problem in problems]
+    output.result(document, lines or ["no valid receipts"])
     if code is ExitCode.UNTRUSTED:
         output.note(
-            "every signature holds; whose keys signed is not checked: anybody can sign receipts "
+            "all signatures are valid, but the signers are not trusted: anyone can sign receipts "
             "with fresh keys. If you know the publishers, name them with --publisher ID."
         )
     return code

@@ -1,18 +1,22 @@
-"""``energy``: what this node used, what it cost, and what each figure rests on."""
+"""The ``energy`` command: energy use and cost, with the method behind each figure."""
 
 from __future__ import annotations
 
 import csv
 import io
 import sys
+import time
+from contextlib import closing
 from typing import Any
 
 import click
 
+from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes, table
+from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.node.data_dir import DataDir
+from p2pfleet.node.data_dir import DataDir, folder_option
 
 # Those of p2pfleet.energy.usage, which is not imported where a node answers.
 DAYS_MAX = 1000
@@ -24,43 +28,58 @@ def _job_text(_: click.Context, __: click.Parameter, value: str | None) -> str |
 
 
 @click.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.DAMAGED))
-@click.option("--csv", "as_csv", is_flag=True, help="For a spreadsheet; no sums over methods.")
+@click.option("--csv", "as_csv", is_flag=True, help="Print CSV, with separate rows per method.")
 @click.option(
     "--days", type=click.IntRange(1, DAYS_MAX), default=WEEK, show_default=True, metavar="N",
-    help="The last N days by this machine's calendar, today included.",
+    help="Cover the last N days in local time, including today.",
 )  # fmt: skip
 @click.option(
-    "--job", "job", metavar="ID", callback=_job_text, help="Only this job, and its units."
+    "--job", "job", metavar="ID", callback=_job_text, help="Show only this job and its units."
 )
 @located
 @common
 @click.pass_obj
 def energy(output: Output, place: DataDir, as_csv: bool, days: int, job: str | None) -> int:
-    """Show the energy that this node used, by day, job and unit.
+    """Show this node's energy use by day, job and unit.
 
-    Each figure says by which method it came about, and whether it was measured or is an estimate;
-    different methods are not added up. Cost, CO2 and the sun's part are shown as far as they are
-    known. The running node is asked; where none runs, the data folder is read.
+    Each figure names its method and whether it is measured or estimated; figures from different
+    methods are not added up. Cost, CO2 and solar share are shown where known. The data comes from
+    the running node, or from the data folder if no node is running.
     """
     if as_csv and output.as_json:
         raise P2pfleetError(
-            "--csv and --json do not go together.", "Give one of them.", ExitCode.USAGE
+            "--csv and --json cannot be combined.", "Use only one of them.", ExitCode.USAGE
         )
-    from p2pfleet.adapters.control.client import ControlClient
-
-    client = ControlClient(place.folder)
-    found: dict[str, Any]
-    if client.alive():
-        found = client.call("energy", days=days, job=job)
-    else:
-        from p2pfleet.cli.node.energy_offline import energy_offline
-
-        found = energy_offline(place, days, job)
+    found = read_energy(place, days, job)
     if as_csv:
         _csv(found)
     else:
         output.result(found, lines_of(found))
     return ExitCode.OK
+
+
+def read_energy(place: DataDir, days: int, job: str | None) -> dict[str, Any]:
+    """Return ``ledger_view`` from the running node, or from the data folder if none is running."""
+    client, folder = client_of(place), place.folder
+    if client.alive():
+        return dict(client.call("energy", days=days, job=job))
+    if not (folder / "node.sqlite").is_file():
+        raise P2pfleetError(
+            f"No node is running in {folder}, and no energy was ever metered there.",
+            f"Start one with: p2pfleet run{folder_option(folder)}",
+            ExitCode.NO_NODE,
+        )
+    from p2pfleet.adapters.store import SqliteStore, lock_data_dir
+    from p2pfleet.cli.jobs.stored_job import find_stored_job
+    from p2pfleet.energy.usage import ledger_view
+    from p2pfleet.runtime.power.metering import local_day
+
+    meter = load_config(None, data_dir=folder, network=place.network).meter
+    advice = "Run 'p2pfleet energy' without --job to list the jobs that used energy."
+    with lock_data_dir(folder), closing(SqliteStore.open(folder / "node.sqlite")) as store:
+        found = None if job is None else find_stored_job(store, job, advice)
+        today = local_day(time.time_ns() // 1_000_000)
+        return ledger_view(store.energy, meter, today, days=days, job=found)
 
 
 def _csv(found: dict[str, Any]) -> None:
@@ -93,16 +112,16 @@ def lines_of(found: dict[str, Any]) -> list[str]:
         lines += ["", "by unit:", *_table(found, "units", "unit")]
     left_out = found["left_out"]
     if left_out["jobs"]:
-        lines.append(f"({left_out['jobs']} more jobs are not shown; ask with fewer --days)")
+        lines.append(f"({left_out['jobs']} more jobs are not shown; use a smaller --days)")
     if left_out["units"]:
         lines.append("(more units are not shown)")
     return lines + _foot(found)
 
 
 def _foot(found: dict[str, Any]) -> list[str]:
-    lines = ["", "what this rests on:", *(f"- {each}" for each in found["assumptions"])]
+    lines = ["", "assumptions:", *(f"- {each}" for each in found["assumptions"])]
     if found["method"] is not None:
-        lines += ["", f"metered now: {found['method']}"]
+        lines += ["", f"current method: {found['method']}"]
         lines += [f"- {each}" for each in found["missing"]]
     return lines
 

@@ -1,4 +1,4 @@
-"""``identity``: who this node is, and how it moves to another machine."""
+"""The ``identity`` commands: show, export and import the node's key."""
 
 from __future__ import annotations
 
@@ -27,24 +27,21 @@ if TYPE_CHECKING:
 IDENTITY_FILE = "identity.key"
 LEAST_PASSPHRASE = 10
 ONE_PLACE = (
-    "One identity must not run in two places: two nodes that sign different answers under one name "
-    "are a proven fault, and cost it everything, everywhere."
+    "An identity must not run in two places: if two nodes sign different answers with one key, "
+    "that is a proven fault and every peer stops trusting the identity."
 )
-LOST = (
-    "What others know of it (reputation, credit) stays with the old identity, and so do the jobs "
-    "that it published."
-)
+LOST = "Its reputation, credit and published jobs stay with the old identity."
 FILE = click.Path(path_type=Path, dir_okay=False)
 
 _passphrase_file = click.option(
     "--passphrase-file", metavar="FILE",
-    help="Take the passphrase from the one line of FILE instead of asking for it.",
+    help="Read the passphrase from FILE (one line) instead of prompting.",
 )  # fmt: skip
 
 
 @click.group()
 def identity() -> None:
-    """The node's secret key: who it is on the network."""
+    """Show, export or import the node's identity key."""
 
 
 @identity.command(epilog=exit_codes(ExitCode.DAMAGED))
@@ -52,7 +49,7 @@ def identity() -> None:
 @common
 @click.pass_obj
 def show(output: Output, place: DataDir) -> None:
-    """Show the peer id, and what belongs to it. Nothing of it is secret."""
+    """Show the peer id, key file and network. The output contains no secrets."""
     from p2pfleet.adapters.store.identity import load_identity, peer_of
 
     folder = place.folder
@@ -78,7 +75,8 @@ def show(output: Output, place: DataDir) -> None:
 @click.argument("file", type=FILE)
 @click.option(
     "--move", is_flag=True,
-    help="Take the key out of this data folder: no node starts there until it is imported back.",
+    help="Remove the key from this data folder; no node can start there until it is imported "
+    "again.",
 )  # fmt: skip
 @_passphrase_file
 @located
@@ -89,8 +87,8 @@ def export(
 ) -> None:
     """Write the identity to FILE, encrypted with a passphrase, for a backup or another machine.
 
-    The network file goes along, with the key of a closed network and the node's membership there.
-    Jobs, results and records of others stay.
+    The export includes the network file and, for a closed network, its swarm key and this node's
+    membership. It does not include jobs, results or other peers' reputation.
     """
     from p2pfleet.adapters.store import lock_data_dir
     from p2pfleet.adapters.store.identity import give_up_identity, load_identity, peer_of
@@ -104,18 +102,20 @@ def export(
         with lock_data_dir(folder):  # not from under a running node
             write_export(file, _gathered(folder), passphrase)
             if peer_of(read_export(file, passphrase).seed) != peer_of(load_identity(key)):
-                raise P2pfleetError(f"{file} does not hold what was written.", "Try another disk.")
+                raise P2pfleetError(
+                    f"{file} reads back with different contents.", "Try another disk."
+                )
             give_up_identity(key)
-        output.note(f"{folder} cannot run any more until the identity is imported back.")
+        output.note(f"No node can run in {folder} until the identity is imported again.")
     else:
         write_export(file, _gathered(folder), passphrase)
-        output.note(f"{ONE_PLACE} With --move this folder lets go of it.")
+        output.note(f"{ONE_PLACE} Use --move to remove it from this folder.")
     output.result(
         {"peer": peer, "file": str(file.absolute()), "moved": move},
         [
             f"peer id   {peer}",
             f"file      {file}",
-            f"there     p2pfleet identity import {shlex.quote(file.name)}",
+            f"import    p2pfleet identity import {shlex.quote(file.name)}",
         ],
     )
 
@@ -139,9 +139,7 @@ def _gathered(folder: Path) -> Export:
 
 @identity.command("import", epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("file", type=FILE)
-@click.option(
-    "--replace", is_flag=True, help="Take the place of another identity; its files are set aside."
-)
+@click.option("--replace", is_flag=True, help="Replace an existing identity and archive its files.")
 @_passphrase_file
 @located
 @common
@@ -149,9 +147,9 @@ def _gathered(folder: Path) -> Export:
 def import_(
     output: Output, place: DataDir, file: Path, replace: bool, passphrase_file: str | None
 ) -> None:
-    """Make this machine's node the one whose identity is in FILE.
+    """Import the identity in FILE into this machine's data folder.
 
-    Without --data-dir it becomes the default folder's, or that of its network.
+    Without --data-dir, it goes to the default data folder, or to the folder for its network.
     """
     from p2pfleet.adapters.store import lock_data_dir
     from p2pfleet.adapters.store.identity import peer_of, put_identity
@@ -162,8 +160,8 @@ def import_(
     found = read_export(file, _passphrase(passphrase_file, new=False))
     if found.exported_ms > time.time_ns() // 10**6:
         raise P2pfleetError(
-            "this machine's clock is behind that of the one which exported the identity.",
-            "Set it first (timedatectl set-ntp true): what the node signs now has to be newer.",
+            "this machine's clock is behind the time at which the identity was exported.",
+            "Set the clock first (timedatectl set-ntp true): new signatures need later timestamps.",
         )
     peer = peer_of(found.seed)
     with _network_of(found, place) as (network, folder):
@@ -176,7 +174,7 @@ def import_(
             _put(folder / ADMISSION_FILE, found.admission)
             _put(folder / MACHINE_FILE, found.machines)
     if aside is not None:
-        output.note(f"The identity of before, and its jobs, are in {aside}. {LOST}")
+        output.note(f"The previous identity and its jobs were moved to {aside}. {LOST}")
     output.note(ONE_PLACE)
     where = folder_option(folder)
     go_on = f"p2pfleet {'run' if (folder / NODE_FILE).exists() else 'init'}{where}"
@@ -213,8 +211,8 @@ def _check_network(folder: Path, network: NetworkFile | None, peer: Any) -> None
         return
     if (network is not None and known.id != network.id) or not fits(known.terms, peer):
         raise P2pfleetError(
-            f"{folder} belongs to the network {known.parameters.name!r}, for which this identity "
-            "was not made.",
+            f"{folder} belongs to the network {known.parameters.name!r}, and this identity was "
+            "not created for that network.",
             "Choose another --data-dir.",
             ExitCode.USAGE,
         )
@@ -237,8 +235,8 @@ def _make_way(folder: Path, peer: str, replace: bool) -> Path | None:
         return None
     if not replace:
         raise P2pfleetError(
-            f"{folder} has another identity already, {before}. {LOST}",
-            "Choose another --data-dir for the imported one, or give --replace to set that aside.",
+            f"{folder} already has another identity, {before}. {LOST}",
+            "Import into another --data-dir, or use --replace to archive the existing identity.",
             ExitCode.USAGE,
         )
     aside = folder / f"identity-{before[-8:]}-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}"
@@ -270,9 +268,9 @@ def _passphrase(file: str | None, *, new: bool) -> str:
         text = click.prompt("Passphrase", hide_input=True, confirmation_prompt=new, err=True)
     if new and len(text) < LEAST_PASSPHRASE:
         raise P2pfleetError(
-            f"the passphrase has less than {LEAST_PASSPHRASE} characters.",
-            "Take a longer one, such as five words: whoever gets the file can try as often as they "
-            "like.",
+            f"the passphrase has fewer than {LEAST_PASSPHRASE} characters.",
+            "Use a longer one, such as five words: anyone with the file can make unlimited "
+            "guesses.",
             ExitCode.USAGE,
         )
     return text

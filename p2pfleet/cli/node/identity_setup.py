@@ -1,4 +1,4 @@
-"""Makes the identity of a data folder before it is needed, so that whoever waits hears why."""
+"""Create a data folder's identity, reporting progress while its puzzle is solved."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ def make_identity(output: Output, folder: Path, network: NetworkFile) -> bytes:
         expected = 2**bits * seconds / drawn
         if not said:
             output.note(
-                f"making an identity that fits the network {network.parameters.name}: about "
-                f"{duration(max(1.0, expected))}, more or less by chance; it is done only once"
+                f"generating an identity for the network {network.parameters.name}: about "
+                f"{duration(max(1.0, expected))} on average; this happens only once"
             )
         elif seconds - said >= _SAY_EVERY_S:
-            output.note(f"still making the identity, for {duration(seconds)} now")
+            output.note(f"still generating the identity ({duration(seconds)} so far)")
         else:
             return
         said = seconds

@@ -1,4 +1,4 @@
-"""``init``: a data folder, an identity, and a configuration to start from."""
+"""The ``init`` command: create a data folder with an identity and a configuration."""
 
 from __future__ import annotations
 
@@ -29,12 +29,11 @@ from p2pfleet.node.data_dir import (
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.option(
     "--profile", type=click.Choice(PROFILES), default="volunteer", show_default=True,
-    help="What kind of node this will be.",
+    help="The kind of node to set up.",
 )  # fmt: skip
 @click.option(
     "--agree", is_flag=True,
-    help="Agree to run strangers' work, where there is no terminal ('p2pfleet agreement' says what "
-    "that means).",
+    help="Accept the volunteer agreement without a prompt (read it with 'p2pfleet agreement').",
 )  # fmt: skip
 @located
 @common
@@ -42,10 +41,8 @@ from p2pfleet.node.data_dir import (
 def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
     """Set up a data folder: identity, network and configuration.
 
-    For a volunteer it tells what that means for this machine, and asks whether you agree.
-
-    With --network the folder belongs to that network. The identity is made once and never
-    replaced; back it up.
+    For a volunteer, this shows the volunteer agreement and asks you to accept it. With --network,
+    the folder joins that network. The identity is created once and never replaced; back it up.
     """
     from p2pfleet.adapters.store import peer_of
     from p2pfleet.resources import resource_path
@@ -73,13 +70,13 @@ def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
     if not network.bootstrap and profile != "bootstrap":
         output.note(
             f"The network has no bootstrap address yet: add one to {folder / 'network.toml'}, or "
-            "give one with --bootstrap. Without any, only nodes that know yours will find it."
+            "pass one with --bootstrap. Without one, only nodes that know this node's address can "
+            "find it."
         )
     if profile == "vehicle":
         output.note(
-            f"Before that, uncomment a [[telemetry]] section in {folder / NODE_FILE}: without one "
-            "the node does not know the car, and stays paused. 'p2pfleet config check' says what "
-            "lacks."
+            f"First uncomment a [[telemetry]] section in {folder / NODE_FILE}: without data from "
+            "the car, the node stays paused. 'p2pfleet config check' lists what is missing."
         )
     offer_agreement(output, folder, agree)
     output.result(

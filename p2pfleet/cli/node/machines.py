@@ -1,4 +1,4 @@
-"""``machines``: all machines of one owner, in one table."""
+"""The ``machines`` commands: the status of all of an owner's machines in one table."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ class Listing(click.Group):
 
 @click.group(cls=Listing)
 def machines() -> None:
-    """Your machines, shown together: each tells the others how it does, and nobody else.
+    """Show the status of all your machines in one table.
 
-    Without a command it is 'list'.
+    A machine reports its status only to the machines added on it. The default command is 'list'.
     """
 
 
@@ -40,9 +40,9 @@ def machines() -> None:
 @common
 @click.pass_obj
 def list_(output: Output, place: DataDir) -> None:
-    """Show this machine and the others that you added, and when each was seen last.
+    """List this machine and the ones you added, and when each was last seen.
 
-    Where no node runs here, it is what they said last.
+    If no node is running here, their last stored reports are shown.
     """
     client = client_of(place)
     if client.alive():
@@ -52,7 +52,7 @@ def list_(output: Output, place: DataDir) -> None:
         from p2pfleet.node.own_machines import machine_view
 
         found = [machine_view(one, "unasked") for one in MachineFile(place.folder).load()]
-        output.note("No node runs here: nobody was asked.")
+        output.note("No node is running here; showing the last stored reports.")
     totals = _totals(found)
     output.result({"machines": found, "totals": totals}, _lines(found, totals))
 
@@ -64,17 +64,18 @@ def list_(output: Output, place: DataDir) -> None:
 @common
 @click.pass_obj
 def add(output: Output, place: DataDir, name: str, peer: str) -> None:
-    """Call the machine with the peer id PEER ('p2pfleet identity show' there) NAME here.
+    """Add the machine with peer id PEER under the name NAME.
 
-    It may ask this one from now on. To be told by it, add this machine there as well.
+    Run 'p2pfleet identity show' on that machine to get its peer id. Once added, it can query this
+    machine. To see its status here, add this machine there as well.
     """
     client = client_of(place)
     if client.alive():
         me = client.call("machine_add", name=name, peer=peer)["me"]
     else:
         me = _changed(place, name, peer)
-    output.note(f"On {name}, if it is not done yet:  p2pfleet machines add NAME {me}")
-    output.result({"added": name, "peer": peer, "me": me}, [f"{name} is one of your machines"])
+    output.note(f"If you have not done so yet, run on {name}:  p2pfleet machines add NAME {me}")
+    output.result({"added": name, "peer": peer, "me": me}, [f"{name} was added to your machines"])
 
 
 @machines.command(epilog=_CODES)
@@ -83,13 +84,13 @@ def add(output: Output, place: DataDir, name: str, peer: str) -> None:
 @common
 @click.pass_obj
 def remove(output: Output, place: DataDir, name: str) -> None:
-    """Let NAME hear nothing from this machine any more."""
+    """Remove NAME and stop reporting this machine's status to it."""
     client = client_of(place)
     if client.alive():
         client.call("machine_remove", name=name)
     else:
         _changed(place, name, None)
-    output.result({"removed": name}, [f"{name} hears nothing from this machine any more"])
+    output.result({"removed": name}, [f"{name} was removed and can no longer query this machine"])
 
 
 def _changed(place: DataDir, name: str, peer: str | None) -> str:
@@ -128,7 +129,7 @@ def _lines(found: list[dict[str, Any]], totals: dict[str, Any]) -> list[str]:
     headings = ("machine", "units", "credit", "kWh", "version", "seen", "state")
     lines = table(headings, rows)
     if len(found) == 1:
-        lines += ["", "Add your others: p2pfleet machines add NAME PEER"]
+        lines += ["", "Add your other machines: p2pfleet machines add NAME PEER"]
     return lines
 
 
@@ -141,9 +142,9 @@ def _figures(report: dict[str, Any] | None) -> tuple[object, ...]:
 
 def _state(one: dict[str, Any]) -> str:
     if one["state"] == "silent":
-        return "it does not know this machine: run 'p2pfleet machines add' there"
+        return "it has not added this machine: run 'p2pfleet machines add' there"
     if one["report"] is None:
-        return "never met yet"
+        return "not seen yet"
     report = one["report"]
     said = str(report["sentence"] or "computing")
     return said if one["state"] == "here" else f"away; last: {said}"

@@ -1,4 +1,4 @@
-"""``policy preview``: when this machine would have computed, on a day that was recorded."""
+"""The ``policy preview`` command: replay recorded telemetry through the energy policy."""
 
 from __future__ import annotations
 
@@ -24,27 +24,27 @@ MADE_UP = "commuter"
 
 @click.group()
 def policy() -> None:
-    """When this machine may compute."""
+    """Preview the energy policy, which decides when this machine computes."""
 
 
 @policy.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.option(
     "--day", "days", multiple=True, metavar="FILE",
-    help="A recorded day; several in their order. Without it: what this node recorded in the past "
-    f"week. '{MADE_UP}' is a made-up one, to try.",
+    help="A recorded day; repeat in chronological order (default: this node's recordings of the "
+    f"past week). '{MADE_UP}' is a built-in synthetic day.",
 )  # fmt: skip
 @click.option(
     "--profile",
     metavar="NAME|FILE",
-    help="The preferences of this profile instead of the folder's.",
+    help="Use this profile's preferences instead of the data folder's.",
 )
 @click.option(
     "--set", "changes", multiple=True, metavar="KEY=VALUE",
-    help="Try another preference, like min_soc_pct=50 or max_price_per_kwh=0.3; false is off.",
+    help="Override a preference, e.g. min_soc_pct=50 or max_price_per_kwh=0.3; false disables it.",
 )  # fmt: skip
 @click.option(
     "--output", "file", type=click.Path(path_type=Path, dir_okay=False), metavar="FILE",
-    help="Draw it as well: FILE.svg, or FILE.png if a program for that is installed.",
+    help="Also draw a chart: FILE.svg, or FILE.png if an SVG converter is installed.",
 )  # fmt: skip
 @located
 @common
@@ -57,14 +57,14 @@ def preview(
     changes: tuple[str, ...],
     file: Path | None,
 ) -> None:
-    """Show when this machine would have computed, and why not in between.
+    """Show when this machine would have computed, and why it would have paused.
 
-    What was recorded is told to the rule that decides in a running node, with the preferences of
-    node.toml. Nothing is changed by it, and nothing leaves the machine.
+    Recorded telemetry is replayed through the policy that a running node uses, with the preferences
+    in node.toml. Nothing is changed, and nothing leaves the machine.
     """
     from p2pfleet.adapters.telemetry.recorded_lines import moments
     from p2pfleet.cli.picture_file import check_picture, save_picture
-    from p2pfleet.config.preferences import load_wishes
+    from p2pfleet.config.preferences import load_preferences
     from p2pfleet.energy.preview.replay import preview as previewed
     from p2pfleet.energy.preview.summary import headline, preview_view
 
@@ -72,11 +72,11 @@ def preview(
         check_picture(file)
     own = place.folder / "node.toml"
     chosen = profile_file(profile) if profile else own if own.exists() else None
-    wishes = load_wishes(chosen, changes)
+    preferences = load_preferences(chosen, changes)
     paths = _days(days, place)
-    pace = _pace(place, wishes)
-    found = previewed(moments(paths), wishes, pace)
-    view = preview_view(found, wishes, pace)
+    pace = _pace(place, preferences)
+    found = previewed(moments(paths), preferences, pace)
+    view = preview_view(found, preferences, pace)
     if chosen is None:
         view["warnings"].append(
             f"There is no {own}, so nothing limits this machine; try --profile vehicle."
@@ -84,7 +84,7 @@ def preview(
     if file is not None:
         from p2pfleet.energy.preview.chart import picture
 
-        save_picture(file, picture(found, headline(view), wishes.meter.currency))
+        save_picture(file, picture(found, headline(view), preferences.meter.currency))
         view["picture"] = str(file)
     output.result(view, lines_of(view, headline(view)))
 
@@ -101,29 +101,24 @@ def _days(named: tuple[str, ...], place: DataDir) -> list[Path]:
     found = recorded_days(place.folder / FOLDER)
     if not found:
         raise P2pfleetError(
-            f"Nothing was recorded in {place.folder / FOLDER} yet.",
-            "A node writes down what its sensors say while it runs, unless heard_days is 0 in "
-            f"node.toml. Until then look at a made-up day: --day {MADE_UP}",
+            f"No telemetry has been recorded in {place.folder / FOLDER} yet.",
+            "A running node records its sensor readings unless heard_days is 0 in node.toml. To "
+            f"try a synthetic day, use --day {MADE_UP}",
             ExitCode.USAGE,
         )
     return found
 
 
-def _pace(place: DataDir, wishes: OwnerPreferences) -> Pace:
+def _pace(place: DataDir, preferences: OwnerPreferences) -> Pace:
     """What computing takes here, by the ledger of energy if there is one."""
-    from p2pfleet.adapters.control.client import ControlClient
-    from p2pfleet.cli.node.energy_offline import STORE_FILE, energy_offline
+    from p2pfleet.cli.node.energy import read_energy
     from p2pfleet.energy.preview.summary import pace_of
 
-    client, ledger = ControlClient(place.folder), None
     try:
-        if client.alive():
-            ledger = client.call("energy", days=WEEK, job=None)
-        elif (place.folder / STORE_FILE).is_file():
-            ledger = energy_offline(place, WEEK, None)
+        ledger = read_energy(place, WEEK, None)
     except P2pfleetError:
         ledger = None  # a guess will do, and is told to be one
-    return pace_of(ledger, wishes)
+    return pace_of(ledger, preferences)
 
 
 def lines_of(view: dict[str, Any], headline: str) -> list[str]:
@@ -131,7 +126,7 @@ def lines_of(view: dict[str, Any], headline: str) -> list[str]:
     begin, end = (datetime.datetime.fromisoformat(view[name]) for name in ("from", "until"))
     lines = [f"from {begin:%A %d %B %H:%M} to {end:%A %d %B %H:%M}, local time:", headline]
     if view["wear"]:
-        lines.append(f"wear of the battery: {view['wear']:.2g} {view['currency']}".rstrip())
+        lines.append(f"battery wear: {view['wear']:.2g} {view['currency']}".rstrip())
     rows = [
         (
             f"{datetime.datetime.fromisoformat(span['from']):%a %H:%M}",
@@ -141,16 +136,16 @@ def lines_of(view: dict[str, Any], headline: str) -> list[str]:
         )
         for span in view["spans"]
     ]
-    lines += ["", *table(("from", "for", "does", "why"), rows[:ROWS_SHOWN])]
+    lines += ["", *table(("from", "for", "action", "why"), rows[:ROWS_SHOWN])]
     if len(rows) > ROWS_SHOWN:
-        lines.append(f"({len(rows) - ROWS_SHOWN} more lines are not shown; --json has all)")
+        lines.append(f"({len(rows) - ROWS_SHOWN} more lines are not shown; --json lists all)")
     if view["reasons"]:
         sums = [(row["code"], row["pauses"], _length(row["minutes"])) for row in view["reasons"]]
-        lines += ["", *table(("paused for", "times", "in all"), sums)]
-    lines += ["", "what this rests on:", *(f"- {each}" for each in view["assumptions"])]
+        lines += ["", *table(("paused for", "times", "total"), sums)]
+    lines += ["", "assumptions:", *(f"- {each}" for each in view["assumptions"])]
     lines += [f"warning: {each}" for each in view["warnings"]]
     if "picture" in view:
-        lines += ["", f"drawn in {view['picture']}"]
+        lines += ["", f"chart saved to {view['picture']}"]
     return lines
 
 

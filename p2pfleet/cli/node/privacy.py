@@ -1,4 +1,4 @@
-"""``privacy``: what leaves this machine, to whom, why, and how to switch it off."""
+"""The ``privacy`` command: what leaves this machine, to whom, why, and how to turn it off."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ _WIDTH = 100
 
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
-@click.option("--publisher", is_flag=True, help="Show what publishing a job tells instead.")
+@click.option("--publisher", is_flag=True, help="Show what publishing a job discloses instead.")
 @located
 @common
 @click.pass_obj
 def privacy(output: Output, place: DataDir, publisher: bool) -> None:
-    """Show what leaves this machine, to whom, why, and how to switch it off.
+    """Show what leaves this machine, to whom, why, and how to turn it off.
 
-    With the values that the node tells now, if it runs.
+    If a node is running, the values it currently sends are included.
     """
     values = _values(place)
     entries = [one for one in DISCLOSURES if one.publishing is publisher]
@@ -111,7 +111,7 @@ def _lines(
             lines += _wrapped("  - ", f"{service['to']}: {service['what']}")
         lines.append("")
     lines.append(
-        "What never leaves this machine, but to services and machines of your own that you named:"
+        "Never leaves this machine, except to services and own machines that you configured:"
     )
     lines.append("")
     for what in NEVER:

@@ -1,4 +1,4 @@
-"""``run``: a node in the foreground."""
+"""The ``run`` command: run a node in the foreground."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ if TYPE_CHECKING:
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.option(
     "--profile", metavar="FILE",
-    help="The configuration, or the name of a profile (default: node.toml of the data folder).",
+    help="A configuration file or profile name (default: node.toml in the data folder).",
 )  # fmt: skip
 @click.option("--listen", metavar="ADDR", multiple=True, help="Listen on ADDR; may be repeated.")
 @click.option(
     "--bootstrap", metavar="ADDR", multiple=True,
-    help="Another address to start looking for the network; may be repeated.",
+    help="An additional bootstrap address; may be repeated.",
 )  # fmt: skip
-@click.option("--slots", type=click.IntRange(0, 1024), help="How many units to run at once.")
+@click.option("--slots", type=click.IntRange(0, 1024), help="Number of units to run at once.")
 @click.option(
     "--agree", is_flag=True,
-    help="Agree to run strangers' work, at a first start without a terminal ('p2pfleet agreement' "
-    "says what that means).",
+    help="Accept the volunteer agreement at the first start without a prompt (read it with "
+    "'p2pfleet agreement').",
 )  # fmt: skip
 @located
 @common
@@ -57,10 +57,10 @@ def run(
 ) -> None:
     """Run a node until SIGINT or SIGTERM.
 
-    Its addresses stand on standard error, and with --json in a document on standard output as soon
-    as it is ready. Killing it loses nothing: it goes on where it stood.
+    Once ready, the node prints its addresses on standard error, and with --json as a document on
+    standard output. Killing it is safe: it resumes from its stored state.
 
-    The first start of a volunteer tells what that means for this machine, and asks.
+    A volunteer's first start shows the volunteer agreement and asks you to accept it.
     """
     from p2pfleet.node.telemetry_setup import read_sources
 
@@ -111,15 +111,15 @@ def run_node(
                 config,
                 serve,
                 liar=liar,
-                stop_note=lambda: output.note("stopping (again: at once)"),
+                stop_note=lambda: output.note("stopping (interrupt again to force)"),
                 until=stdin_ended if while_stdin else None,
             ).torn
     except KeyboardInterrupt:
         pass  # it came before there was anything to stop
     if torn:
         raise P2pfleetError(
-            "the node did not close in time and was left where it stood.",
-            "Nothing is lost; if it happens again, please report it with the end of its log.",
+            "the node did not shut down in time and was terminated.",
+            "No data is lost. If this happens again, report it with the end of the node's log.",
         )
     output.note("stopped")
 

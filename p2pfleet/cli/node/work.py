@@ -1,4 +1,4 @@
-"""``work``: for whom this node works, and for whom not."""
+"""The ``work`` commands: choose which publishers and subjects this node works for."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ _peer_argument = click.argument("peer", metavar="PEER", callback=_peer)
 @common
 @click.pass_context
 def work(context: click.Context, place: DataDir) -> None:
-    """Show for whom the running node works, on what, and why not for others; or change it.
+    """Show or change which publishers and subjects the running node works for.
 
-    Whatever you change holds at once and over a restart, and goes before node.toml. Units of a job
-    that is not wanted any more are given back, which costs the node no reputation. What a job is
-    for is its publisher's word.
+    Changes apply immediately, survive a restart and override node.toml. Units of excluded jobs are
+    released at no cost to reputation. A job's subject and purpose are stated by its publisher and
+    are not verified.
     """
     if context.invoked_subcommand is None:
         _show(context.obj, client_of(place).call("work"))
     elif place != DataDir(None, None):
-        raise click.UsageError("--data-dir and --network belong behind the last word.")
+        raise click.UsageError("put --data-dir and --network after the subcommand.")
 
 
 @work.command(epilog=_TALKS)
@@ -49,7 +49,7 @@ def work(context: click.Context, place: DataDir) -> None:
 @common
 @click.pass_obj
 def allow(output: Output, place: DataDir, peer: str) -> None:
-    """Work for PEER, whatever its jobs are about."""
+    """Accept jobs from PEER, whatever their subject."""
     _change(output, place, peer=peer, allowed=True)
 
 
@@ -59,7 +59,7 @@ def allow(output: Output, place: DataDir, peer: str) -> None:
 @common
 @click.pass_obj
 def deny(output: Output, place: DataDir, peer: str) -> None:
-    """Do no work for PEER any more."""
+    """Refuse all jobs from PEER."""
     _change(output, place, peer=peer, allowed=False)
 
 
@@ -70,7 +70,10 @@ def deny(output: Output, place: DataDir, peer: str) -> None:
 @common
 @click.pass_obj
 def share(output: Output, place: DataDir, peer: str, weight: int) -> None:
-    """Give PEER as much time as WEIGHT others get who have 1, while all have work."""
+    """Set PEER's share of compute time to WEIGHT (default: 1).
+
+    Shares apply while several publishers have work waiting.
+    """
     _change(output, place, peer=peer, share=weight)
 
 
@@ -80,29 +83,29 @@ def share(output: Output, place: DataDir, peer: str, weight: int) -> None:
 @common
 @click.pass_obj
 def strangers(output: Output, place: DataDir, answer: str) -> None:
-    """Say whether to work for publishers whom you did not allow by name."""
+    """Choose whether to work for publishers that are not on the allow list."""
     _change(output, place, strangers=answer == "yes")
 
 
 @work.command(epilog=_TALKS)
 @click.option(
     "--only", metavar="WORD", multiple=True, type=click.Choice(SUBJECTS),
-    help="Work on this subject, and on no other that is not named as well.",
+    help="Work only on this subject; may be repeated.",
 )  # fmt: skip
 @click.option(
     "--not", "not_", metavar="WORD", multiple=True, type=click.Choice(SUBJECTS),
-    help="Do no work on this subject.",
+    help="Exclude this subject; may be repeated.",
 )  # fmt: skip
 @located
 @common
 @click.pass_obj
 def subjects(output: Output, place: DataDir, only: tuple[str, ...], not_: tuple[str, ...]) -> None:
-    """Choose subjects; without an option, all of them.
+    """Choose the subjects to work on; with no options, accept all subjects.
 
-    Publishers whom you allowed by name are not asked for theirs.
+    The subject filter does not apply to publishers on the allow list.
     """
     if set(only) & set(not_):
-        raise click.UsageError("a subject is either wanted or not.")
+        raise click.UsageError("a subject cannot be in both --only and --not.")
     _change(output, place, subjects=only, not_subjects=not_)
 
 
@@ -112,19 +115,19 @@ def subjects(output: Output, place: DataDir, only: tuple[str, ...], not_: tuple[
 @common
 @click.pass_obj
 def reset(output: Output, place: DataDir, peer: str | None) -> None:
-    """Take back what you said of PEER, or all that you said: node.toml holds again."""
+    """Undo your changes for PEER, or all changes, and return to the settings in node.toml."""
     _change(output, place, peer=peer, reset=True)
 
 
-def _change(output: Output, place: DataDir, **wish: Any) -> None:
-    _show(output, client_of(place).call("choose", **wish))
+def _change(output: Output, place: DataDir, **change: Any) -> None:
+    _show(output, client_of(place).call("choose", **change))
 
 
 def _show(output: Output, found: dict[str, Any]) -> None:
     lines = [_everybody(found), ""]
     publishers = [
         (
-            one["peer"], {True: "yes", False: "no", None: "as a stranger"}[one["allowed"]],
+            one["peer"], {True: "yes", False: "no", None: "unlisted"}[one["allowed"]],
             one["share"], one["jobs"], duration(one["core_s"]),
         )
         for one in found["publishers"]
@@ -140,14 +143,14 @@ def _show(output: Output, found: dict[str, Any]) -> None:
         for job in found["jobs"]
     ]  # fmt: skip
     columns = ("job", "name", "subject", "purpose", "licence", "publisher", "units claimed here")
-    lines += table(columns, jobs) if jobs else ["there is no job of others on the network"]
+    lines += table(columns, jobs) if jobs else ["no jobs from other publishers"]
     output.result(found, lines)
 
 
 def _everybody(found: dict[str, Any]) -> str:
     if not found["strangers"]:
-        return "this node works only for publishers whom you allowed"
-    text = f"on {', '.join(found['subjects'])}" if found["subjects"] else "on everything"
+        return "this node works only for publishers on the allow list"
+    text = f"on {', '.join(found['subjects'])}" if found["subjects"] else "on all subjects"
     if found["not_subjects"]:
-        text += f" but {', '.join(found['not_subjects'])}"
-    return f"this node works for everybody whom you did not deny, {text}"
+        text += f" except {', '.join(found['not_subjects'])}"
+    return f"this node works for every publisher not on the deny list, {text}"

@@ -139,11 +139,11 @@ def test_only_the_owner_changes_the_list_and_the_list_is_not_changed_by_hand(
         (("members", "add", "FILE", "nobody"), "cannot be listed"),
         (("members", "add", "FILE", BOB, "--name", "n" * 41), "cannot be listed"),
         (("members", "add", "FILE", BOB, "--name", "a\nb"), "cannot be listed"),
-        (("members", "add", "FILE", BOB, CAROL, "--name", "two"), "One name"),
+        (("members", "add", "FILE", BOB, CAROL, "--name", "two"), "a single peer"),
         (("members", "remove", "FILE", "nobody"), "cannot be listed"),
         (("invite", "FILE", "--uses", "0"), "uses"),
         (("invite", "FILE", "--hours", "721"), "hours"),
-        (("invite", "FILE", "--name", "n" * 41), "is no name"),
+        (("invite", "FILE", "--name", "n" * 41), "not a valid member name"),
     ],
 )
 def test_what_is_wrong_is_said_and_changes_nothing(
@@ -157,7 +157,7 @@ def test_what_is_wrong_is_said_and_changes_nothing(
 
 def test_the_owner_cannot_be_removed(done: Run, refused: Run, file: Path, owner: Path) -> None:
     me = done("show", file)["owner"]
-    assert "always belongs" in refused("members", "remove", file, me, "--data-dir", owner)
+    assert "owner cannot be removed" in refused("members", "remove", file, me, "--data-dir", owner)
 
 
 def test_an_open_network_has_no_members_and_no_invitations(
@@ -205,7 +205,7 @@ def test_what_is_no_invitation_is_refused(
         "p2pfleet-invitation-1:",
         "p2pfleet-invitation-1:" + "A" * 99,
     ):
-        assert "no invitation" in refused("join", wrong, "--data-dir", folder)
+        assert "not a valid invitation" in refused("join", wrong, "--data-dir", folder)
     assert "neither" in refused("join", tmp_path / "missing", "--data-dir", folder)
     assert not folder.exists()
 

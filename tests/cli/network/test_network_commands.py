@@ -42,7 +42,7 @@ def test_addresses_to_start_from_are_added_in_front_of_those_that_are_there(
         assert shown["bootstrap"] == [other, HOME]
     assert load_network(tmp_path / "n.toml").id == before.id
     wrong = invoke("network", "add-bootstrap", "n.toml", "/ip4/1.2.3.4/udp/1", "--json")
-    assert "is no node's address" in refused(wrong, ExitCode.USAGE)
+    assert "is not a node address" in refused(wrong, ExitCode.USAGE)
 
 
 def test_a_running_node_s_private_addresses_stay_out_of_the_file(
@@ -58,7 +58,7 @@ def test_a_running_node_s_private_addresses_stay_out_of_the_file(
         return invoke("network", "add-bootstrap", "n.toml", "--data-dir", home, "--json")
 
     hidden = written([room, self], [self])
-    assert "listens nowhere that others could dial" in refused(hidden, ExitCode.FAILED)
+    assert "no address that other machines can dial" in refused(hidden, ExitCode.FAILED)
     assert document(written([room, street, self], [street]))["bootstrap"] == [street]
     assert document(written([self], [self]))["bootstrap"] == [self, street]
 
@@ -123,7 +123,7 @@ def test_work_is_asked_for_unless_it_is_a_testnet_or_somebody_says_otherwise(
         )
         found[made["id"]] = made["puzzle_bits"]
     assert list(found.values()) == [DEFAULT_BITS, 0, 3, 2], "four networks, each with its own id"
-    assert "18 bits: 262,144 tries" in invoke("network", "show", "0.toml").stdout
+    assert "18 bits: 262,144 attempts" in invoke("network", "show", "0.toml").stdout
     assert "puzzle    none" in invoke("network", "show", "1.toml").stdout
     for bits in (-1, 41, "many"):
         refused = invoke("network", "create", "x.toml", "--name", "n", "--puzzle-bits", bits)
@@ -148,7 +148,7 @@ def test_an_owner_signs_with_a_key_that_does_not_fit(invoke: Invoke, tmp_path: P
 def test_a_file_that_is_there_is_not_made_again(invoke: Invoke, owned: Path) -> None:
     before = owned.read_bytes()
     said = refused(invoke("network", "create", owned, "--name", "x", "--json"), ExitCode.USAGE)
-    assert "exists already" in said
+    assert "already exists" in said
     assert owned.read_bytes() == before
 
 
@@ -186,7 +186,7 @@ def test_what_the_owner_asks_for_is_signed_and_each_time_newer(invoke: Invoke, o
 )
 def test_a_version_that_is_none_is_not_asked_for(invoke: Invoke, owned: Path, version: str) -> None:
     before = owned.read_bytes()
-    assert "no version" in refused(require(invoke, owned, version), ExitCode.USAGE)
+    assert "not a valid version" in refused(require(invoke, owned, version), ExitCode.USAGE)
     assert owned.read_bytes() == before
 
 

@@ -155,7 +155,7 @@ def test_on_a_terminal_a_person_is_asked(earnest: Path, word: str, agrees: bool)
     finally:
         os.close(ours)
         os.close(theirs)
-    assert "people whom you do not know" in shown
+    assert "people you do not know" in shown
     assert "Do you agree?" in shown
     assert (done.returncode == 0) == agrees
     assert answer(earnest).agreed == agrees
@@ -166,7 +166,7 @@ def test_init_sets_the_folder_up_where_nobody_can_be_asked_and_says_what_is_miss
 ) -> None:
     done = invoke("init")
     assert done.exit_code == 0
-    assert "nobody has agreed yet" in done.stderr
+    assert "has not been accepted" in done.stderr
     assert (home / "node.toml").exists()
     assert invoke("run").exit_code == ExitCode.USAGE
 

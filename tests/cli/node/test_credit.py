@@ -130,7 +130,7 @@ def test_receipts_are_exported_by_the_node_to_a_new_file(
     Path(file).write_text("mine")
     refused = invoke("credit", "--export", file, "--json")
     assert refused.exit_code == ExitCode.USAGE
-    assert "exists already" in document(refused)["error"]["message"]
+    assert "already exists" in document(refused)["error"]["message"]
     assert Path(file).read_text() == "mine"
 
 
@@ -224,21 +224,24 @@ ELSEWHERE = NetworkId(sha256(b"elsewhere"))
 @pytest.mark.parametrize(
     ("second", "why"),
     [
-        (receipt(), "stands there twice"),
-        (receipt(credit=46), "stands there twice"),
+        (receipt(), "duplicate receipt"),
+        (receipt(credit=46), "duplicate receipt"),
         (receipt(number=5), "only the last one counts"),
         (receipt(number=3), "only the last one counts"),
         (receipt(CAROL, publisher=CAROL), "its own job"),
         (receipt(CAROL, publisher=BOB), "another publisher"),
-        (receipt(CAROL, network=ELSEWHERE), "another network"),
-        (receipt(CAROL, work=31), "no multiple"),
-        (receipt(CAROL, credit=29), "what its work can earn"),
-        (receipt(CAROL, credit=61), "what its work can earn"),
-        (receipt(CAROL, work=33, credit=33), "worth something else"),
+        (receipt(CAROL, network=ELSEWHERE), "different network"),
+        (receipt(CAROL, work=31), "not a multiple"),
+        (receipt(CAROL, credit=29), "outside the range"),
+        (receipt(CAROL, credit=61), "outside the range"),
+        (receipt(CAROL, work=33, credit=33), "work per unit differs"),
         (altered(receipt(CAROL), signature=bytes(64)), "signature"),
         (altered(receipt(CAROL), body=receipt(CAROL, credit=46).body), "signature"),
-        (BOB.seal(Receipt(NETWORK, JOB, PAULA.peer, CAROL.peer, 1, 3, 30, 45, 0)), "somebody else"),
-        (closure(JOB), "no receipt"),
+        (
+            BOB.seal(Receipt(NETWORK, JOB, PAULA.peer, CAROL.peer, 1, 3, 30, 45, 0)),
+            "the signer is not the peer",
+        ),
+        (closure(JOB), "not a receipt"),
     ],
 )
 def test_what_does_not_hold_is_named_by_its_line(

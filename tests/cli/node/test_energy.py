@@ -112,7 +112,7 @@ def test_what_is_not_known_is_none_and_never_nothing(found: dict[str, Any]) -> N
 
 def test_every_method_that_was_used_and_every_assumption_is_named(found: dict[str, Any]) -> None:
     said = "\n".join(found["assumptions"])
-    assert "rapl: the processor's own counter" in said
+    assert "rapl: the processor's energy counter" in said
     assert "configured: seconds awake" in said
     assert "a guess" in said
     assert "9000 EUR for a pack of 60 kWh" in said
@@ -132,7 +132,7 @@ def test_a_running_node_is_asked(invoke: Invoke, node: FakeNode, found: dict[str
     assert "0.0500 (of 50 %)" in shown.stdout
     assert "0.5000 kWh" in shown.stdout
     assert "3600.000 J" in shown.stdout
-    assert "what this rests on:" in shown.stdout
+    assert "assumptions:" in shown.stdout
     assert document(invoke("energy", "--json", "--days", 3, "--job", JOB.hex())) == found
     assert node.of("energy")[-1] == {"days": 3, "job": JOB.hex()}
 

@@ -168,7 +168,7 @@ def test_a_wrong_passphrase_and_a_damaged_file_change_nothing(
         (tmp_path / "bad").write_bytes(damaged)
         refused = invoke("identity", "import", "bad", "--passphrase-file", words)
         assert refused.exit_code != 0
-        assert "made a mistake" not in refused.stderr
+        assert "Internal error" not in refused.stderr
     assert not home.exists()
 
 

@@ -24,7 +24,7 @@ def test_a_machine_is_added_shown_as_it_was_last_and_removed(invoke: Invoke, hom
     added = invoke("machines", "add", "car", OTHER)
     assert added.exit_code == 0, added.output
     assert f"p2pfleet machines add NAME {me}" in added.stderr
-    assert "never met yet" in invoke("machines").stdout
+    assert "not seen yet" in invoke("machines").stdout
     MachineFile(home).save([OwnMachine("car", parse_peer(OTHER), 1_700_000_000_000, REPORT)])
     told = document(invoke("machines", "--json"))
     assert told["machines"][0]["report"]["credit"] == 70
@@ -57,11 +57,11 @@ def test_a_machine_is_not_its_own_companion_and_there_are_not_too_many(
     invoke: Invoke, home: Path
 ) -> None:
     me = document(invoke("init", "--json"))["peer"]
-    assert "this machine itself" in invoke("machines", "add", "me", me).stderr
+    assert "this machine's own" in invoke("machines", "add", "me", me).stderr
     many = [OwnMachine(str(n), PeerId(bytes([n]) * 32)) for n in range(MAX_MACHINES)]
     MachineFile(home).save(many)
     assert invoke("machines", "add", "more", OTHER).exit_code == ExitCode.USAGE
-    assert "There are: 0, 1" in invoke("machines", "remove", "more").stderr
+    assert "Known machines: 0, 1" in invoke("machines", "remove", "more").stderr
     (home / "machines.json").write_text("[{}]")
     damaged = invoke("machines")
     assert damaged.exit_code == ExitCode.DAMAGED

@@ -65,7 +65,7 @@ def test_init_never_touches_a_folder_that_is_set_up(invoke: Invoke, home: Path) 
     before = {path: path.read_bytes() for path in home.iterdir()}
     result = invoke("init", "--profile", "publisher", "--json")
     assert result.exit_code == ExitCode.FAILED
-    assert "set up already" in document(result)["error"]["message"]
+    assert "already set up" in document(result)["error"]["message"]
     assert {path: path.read_bytes() for path in home.iterdir()} == before
 
 
@@ -88,9 +88,9 @@ def test_an_identity_fits_the_network_and_the_person_who_waits_is_told(
         assert result.exit_code == 0, result.output
         assert fits(asking.terms, parse_peer(document(result)["peer"]))
         told += result.stderr
-        if "making an identity" in told:
+        if "generating an identity" in told:
             break
-    assert "making an identity that fits the network asking: about 1 s" in told
+    assert "generating an identity for the network asking: about 1 s" in told
 
 
 def test_an_interrupted_search_leaves_nothing_half_and_is_begun_again(
@@ -156,7 +156,7 @@ def test_a_folder_that_cannot_be_made_is_explained(invoke: Invoke, tmp_path: Pat
     (tmp_path / "file").write_text("")
     result = invoke("init", "--data-dir", tmp_path / "file" / "below")
     assert result.exit_code == ExitCode.FAILED
-    assert "cannot be made" in result.stderr
+    assert "cannot be created" in result.stderr
 
 
 def test_config_check_reports_every_mistake_at_once(invoke: Invoke, home: Path) -> None:

@@ -33,7 +33,7 @@ def working(node: FakeNode) -> None:
 
 def test_publishers_and_jobs_are_shown_with_why_not(invoke: Invoke) -> None:
     shown = invoke("work").stdout
-    assert "everybody whom you did not deny, on everything but climate" in shown
+    assert "not on the deny list, on all subjects except climate" in shown
     assert "no: its publisher is denied here" in shown
     assert "\x1b" not in shown
     assert document(invoke("work", "--json")) == WORK
