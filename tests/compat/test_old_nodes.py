@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import subprocess
-import tarfile
 from pathlib import Path
 
 import numpy as np
@@ -16,20 +14,8 @@ from tests.e2e.local import COMMAND, affine_model, inputs
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
-RELEASE = "163c5ea"
 CHECKOUT = Path(__file__).parents[2]
 UNITS = 60
-
-
-@pytest.fixture(scope="module")
-def old(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("release")
-    archive = subprocess.run(
-        ["git", "archive", RELEASE], cwd=CHECKOUT, capture_output=True, check=True
-    )
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(folder, filter="data")
-    return folder
 
 
 def run(code: Path, *arguments, codes=(0,)) -> str:

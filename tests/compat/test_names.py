@@ -1,0 +1,44 @@
+"""Every command, flag, configuration key, API name and import path of a release still exists."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.compat import surface
+
+RELEASES = pytest.mark.parametrize(
+    "file", sorted(Path(__file__).parent.glob("data/*/names.json")), ids=lambda p: p.parent.name
+)
+
+
+@RELEASES
+@pytest.mark.parametrize("kind", ["commands", "keys", "api"])
+def test_no_released_name_is_missing(file: Path, kind: str) -> None:
+    released = set(json.loads(file.read_text())[kind])
+    assert len(released) > 200
+    assert sorted(released - set(getattr(surface, kind)())) == []
+
+
+@RELEASES
+def test_every_released_import_works(file: Path) -> None:
+    released = json.loads(file.read_text())["imports"]
+    assert len(released) > 200
+    assert [name for name in released if not surface.exists(name)] == []
+
+
+def test_an_old_path_gives_the_same_objects_and_is_loaded_on_demand() -> None:
+    program = """
+import sys, p2pfleet
+assert {name for name in sys.modules if "p2pfleet." in name} == {"p2pfleet._compat"}
+import p2pfleet.runtime.private_jobs
+from p2pfleet.runtime.crypto import private_jobs
+assert p2pfleet.runtime.private_jobs.JobLock is private_jobs.JobCipher
+assert p2pfleet.runtime.private_jobs.Purpose is private_jobs.Purpose
+assert private_jobs.__spec__.name == "p2pfleet.runtime.crypto.private_jobs"
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

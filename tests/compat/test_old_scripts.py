@@ -1,0 +1,59 @@
+"""Run the examples of release 0.1.0, unchanged, against this code."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
+
+CHECKOUT = Path(__file__).parents[2]
+
+
+def python(folder: Path, *arguments: object) -> str:
+    """Run in ``folder``, which has no package ``p2pfleet`` that could shadow this one."""
+    done = subprocess.run(
+        [sys.executable, *map(str, arguments)],
+        env=os.environ | {"PYTHONPATH": str(CHECKOUT), "XDG_CACHE_HOME": str(CHECKOUT / ".cache")},
+        cwd=folder, capture_output=True, text=True, timeout=300, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize(("number", "printed"), [(0, "1797 images, 99.7%"), (1, "1000 of 1000")])
+def test_readme_example(old: Path, tmp_path: Path, number: int, printed: str) -> None:
+    examples = re.findall(r"```python\n(.*?)```", (old / "README.md").read_text(), re.DOTALL)
+    assert len(examples) == 2
+    assert printed in python(tmp_path, "-c", examples[number])
+
+
+def test_scikit_learn_script(old: Path, tmp_path: Path) -> None:
+    assert "1000 of 1000" in python(tmp_path, old / "nodes/publisher/scikit_learn.py")
+
+
+@pytest.mark.parametrize(
+    ("command", "key", "value"),
+    [
+        ("seti/search.py --nodes 2", "units", 8),
+        ("train-digits/train.py --rounds 3", "same_to_the_bit", True),
+        ("filetypes/identify.py --files 40 --nodes 2", "ok", True),
+        ("embed/embed.py --nodes 2", "ok", True),
+    ],
+)
+def test_job_script(old: Path, tmp_path: Path, command: str, key: str, value: object) -> None:
+    script, *words = command.split()
+    document = json.loads(python(tmp_path, old / "testnet/jobs" / script, *words, "--json"))
+    assert document[key] == value
+    assert len(document.get("hits", ())) == (7 if "seti" in script else 0)
+
+
+@pytest.mark.parametrize("job", ["seti", "train-digits"])
+def test_make_script(old: Path, tmp_path: Path, job: str) -> None:
+    python(tmp_path, old / "testnet/jobs" / job / "make.py", "--check")
