@@ -1,4 +1,4 @@
-"""How each ``make.py`` ends: it writes its files, or compares them with those that lie there."""
+"""Write the files that a ``make.py`` generates, or compare them with those on disk."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ import numpy as np
 
 
 def write_or_check(folder: Path, files: Mapping[str, bytes]) -> int:
-    """Write ``files`` (by name) to ``folder``, or compare them if the argument is ``--check``.
+    """Write ``files`` to ``folder``, or compare them if the argument is ``--check``.
 
-    The exit code: 1 if one differs.
+    Returns the exit code: 1 if a file differs.
     """
     if sys.argv[1:] == ["--check"]:
         differing = [
             name for name, data in files.items() if not _is_same((folder / name).read_bytes(), data)
         ]
-        print(f"differs: {', '.join(differing)}" if differing else "all files are as made here")
+        print(f"differs: {', '.join(differing)}" if differing else "all files are up to date")
         return 1 if differing else 0
     for name, data in files.items():
         (folder / name).parent.mkdir(exist_ok=True)
@@ -29,7 +29,7 @@ def write_or_check(folder: Path, files: Mapping[str, bytes]) -> int:
 
 
 def _is_same(one: bytes, other: bytes) -> bool:
-    """Whether two files say the same: versions of zlib write the same arrays in other bytes."""
+    """Compare ``.npz`` files by their arrays, because zlib versions compress differently."""
     if one == other or not one.startswith(b"PK"):
         return one == other
     with np.load(io.BytesIO(one)) as arrays, np.load(io.BytesIO(other)) as others:

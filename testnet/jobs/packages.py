@@ -1,27 +1,26 @@
-"""What a job's script fetches for itself, since p2pfleet does without it: packages from PyPI, and
-published models."""
+"""Download the PyPI packages and published models that only the examples need."""
 
 from __future__ import annotations
 
 import importlib
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 from platformdirs import user_cache_path
 
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet import P2pfleetError
 
 HUB = "huggingface_hub==2.8.0"
-PATIENCE_S = 900
+TIMEOUT_S = 900
 
 
 def fetch(package: str, *, needs: bool = False) -> Path:
-    """The folder of ``package`` ("name==version"), in the user's cache folder.
+    """Install ``package`` ("name==version") in the user's cache folder and return its folder.
 
-    Its modules can be imported afterwards, behind those that are installed. Nothing else is fetched
-    with it unless ``needs`` says that it comes with all that it needs. Raises
-    :class:`P2pfleetError`.
+    The folder is appended to ``sys.path``, so installed packages take precedence. With ``needs``,
+    its dependencies are installed too. Raises :class:`P2pfleetError`.
     """
     folder = user_cache_path("p2pfleet") / package.replace("==", "-")
     done = folder / ".whole"
@@ -31,13 +30,13 @@ def fetch(package: str, *, needs: bool = False) -> Path:
         command += [] if needs else ["--no-deps"]
         command += ["--only-binary", ":all:", "--target", str(folder), package]
         try:
-            subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=True)
+            subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=True)
             done.touch()
         except (OSError, subprocess.SubprocessError) as error:
             said = getattr(error, "stderr", None) or str(error)
             raise P2pfleetError(
                 f"{package} cannot be fetched: {said.strip().rpartition(chr(10))[2][:300]}",
-                "The script needs pip, and access to the package index that it is configured for.",
+                "The script needs pip and access to a package index.",
             ) from error
     if str(folder) not in sys.path:
         sys.path.append(str(folder))
@@ -45,16 +44,24 @@ def fetch(package: str, *, needs: bool = False) -> Path:
     return folder
 
 
+def require(package: str, *, needs: bool = False) -> None:
+    """Fetch ``package`` ("name==version") unless some version of it is installed."""
+    if find_spec(package.partition("==")[0]) is None:
+        fetch(package, needs=needs)
+
+
 def fetch_from_hub(model: str, name: str) -> Path:
-    """A file of a published model, from Hugging Face's hub or from its client's cache here. Raises
-    :class:`P2pfleetError`."""
+    """Return a file of a model from the Hugging Face Hub or its local cache.
+
+    Raises :class:`P2pfleetError`.
+    """
     fetch(HUB, needs=True)
     from huggingface_hub import hf_hub_download
 
     try:
         return Path(hf_hub_download(model, name))
-    except Exception as error:  # of several libraries below
+    except Exception as error:  # raised by several libraries
         raise P2pfleetError(
             f"{name} of {model} cannot be fetched: {str(error).partition(chr(10))[0][:300]}",
-            "The script needs Hugging Face's model hub for it, once.",
+            "The first run needs access to the Hugging Face Hub.",
         ) from error

@@ -195,7 +195,7 @@ def test_the_files_are_those_that_the_script_makes() -> None:
     done = subprocess.run(
         [sys.executable, JOB / "make.py", "--check"], capture_output=True, text=True, check=False
     )
-    assert (done.returncode, done.stdout) == (0, "all files are as made here\n"), done.stderr
+    assert (done.returncode, done.stdout) == (0, "all files are up to date\n"), done.stderr
 
 
 # ---- files and pictures --------------------------------------------------------------------------
@@ -219,17 +219,17 @@ def _changed(data: bytes, key: bytes, value: bytes) -> bytes:
     ("damage", "sentence"),
     [
         (lambda data: b"", "ends within its header"),
-        (lambda data: b"\x89HDF\r\n\x1a\n" + bytes(100), "is no filterbank file"),
+        (lambda data: b"\x89HDF\r\n\x1a\n" + bytes(100), "not a filterbank file"),
         (lambda data: data[:40], "ends within its header"),
         (lambda data: data[:-4], "fewer than 16 spectra"),
         (lambda data: data + bytes(4), "more than 16 spectra"),
-        (lambda data: data.replace(b"tsamp", b"tsimp"), "has the field 'tsimp'"),
+        (lambda data: data.replace(b"tsamp", b"tsimp"), "field 'tsimp'"),
         (lambda data: _changed(data, b"nbits", b"\x03\0\0\0"), "values of 3 bits"),
         (lambda data: _changed(data, b"nchans", b"\xff\xff\xff\x7f"), "2147483647 channels"),
         (lambda data: _changed(data, b"nifs", b"\x02\0\0\0"), "several polarisations"),
-        (lambda data: _changed(data, b"foff", bytes(8)), "neither how wide"),
-        (lambda data: _changed(data, b"tsamp", b"\0\0\0\0\0\0\xf0\x7f"), "neither how wide"),
-        (lambda data: data[:-4] + b"\0\0\xc0\x7f", "no numbers"),
+        (lambda data: _changed(data, b"foff", bytes(8)), "invalid foff, tsamp"),
+        (lambda data: _changed(data, b"tsamp", b"\0\0\0\0\0\0\xf0\x7f"), "invalid foff, tsamp"),
+        (lambda data: data[:-4] + b"\0\0\xc0\x7f", "NaN"),
     ],
 )
 def test_a_file_that_does_not_fit_is_refused_with_a_sentence(
@@ -253,7 +253,7 @@ def test_coarse_channels_are_searched_one_by_one_and_have_to_fit() -> None:
     observation.power[:, 6000:] *= 5
     found = search(cut(observation, 25.0, 4000, coarse=2))
     assert [(hit.channel, hit.drift) for hit in found] == [(2000, 90), (9000, -90)]
-    with pytest.raises(P2pfleetError, match="not 7 coarse channels"):
+    with pytest.raises(P2pfleetError, match="into 7 equal"):
         list(cut(observation, 25.0, coarse=7))
 
 

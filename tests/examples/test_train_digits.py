@@ -29,7 +29,7 @@ def test_the_models_are_as_they_are_made_here() -> None:
     done = subprocess.run(
         [sys.executable, HERE / "make.py", "--check"], capture_output=True, text=True, check=False
     )
-    assert done.stdout == "all files are as made here\n", done.stderr
+    assert done.stdout == "all files are up to date\n", done.stderr
 
 
 def test_the_gradients_are_those_of_the_loss() -> None:
@@ -79,8 +79,8 @@ def test_volunteers_with_other_processors_agree_about_gradients(tmp_path: Path) 
     program = (
         "import sys, numpy as np\n"
         "from pathlib import Path\n"
-        "from p2pfleet.jobs.submit.local_model import OwnModel\n"
-        "step = OwnModel(Path(sys.argv[1]).read_bytes())\n"
+        "from p2pfleet.jobs.submit.local_model import LocalModel\n"
+        "step = LocalModel(Path(sys.argv[1]).read_bytes())\n"
         "for file in sys.argv[2:]:\n"
         "    np.savez(file + '.out', **step.run(dict(np.load(file))))\n"
     )

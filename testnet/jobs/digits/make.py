@@ -1,15 +1,15 @@
-"""Makes everything in this folder: the images, the labels, and the model that reads them.
+"""Generate the images, the labels and the model of the digits job.
 
     python make.py            write digits.npz, labels.npy and digits.onnx beside this file
-    python make.py --check    make them in memory and compare with the files that are here
+    python make.py --check    compare the generated files with those on disk
 
-Needs numpy, onnx and scikit-learn (extra ``sklearn``); onnxruntime runs the finished
-model once more, so that the accuracy printed is that of the file and not of the training.
+Needs numpy, onnx and scikit-learn (extra ``sklearn``). The printed accuracy is that of the finished
+ONNX file, run with onnxruntime.
 
-The network is trained in float64 and then written down in whole numbers: 8-bit weights, and
-activations from 0 to 255, carried in float32 tensors. Every product and every sum in it is a whole
-number below 2**24, which float32 holds exactly in whatever order it is added up. So the answers
-are the same on every processor, and a job may compare them byte for byte.
+The network is trained in float64 and then quantised: 8-bit weights and activations from 0 to 255,
+stored in float32 tensors. Every product and sum is an integer below 2**24, which float32 represents
+exactly in any order of addition. Outputs are therefore identical on every processor, and a job can
+compare them byte for byte.
 """
 
 from __future__ import annotations
@@ -255,7 +255,7 @@ def make() -> dict[str, bytes]:
     right = read == labels
     print(f"all {len(right)} images:         {right.mean():.2%} right, {(~right).sum()} wrong")
     print(f"first {TRAINED_ON}, trained on:   {right[:TRAINED_ON].mean():.2%}")
-    print(f"last {len(right) - TRAINED_ON}, never seen:     {right[TRAINED_ON:].mean():.2%}")
+    print(f"last {len(right) - TRAINED_ON}, held out:       {right[TRAINED_ON:].mean():.2%}")
 
     packed, plain = io.BytesIO(), io.BytesIO()
     np.savez(packed, image=images)

@@ -1,6 +1,6 @@
-"""Finds functions of Python by what they do, with sentence embeddings that volunteers compute.
+"""Search Python's standard library by meaning, with embeddings computed by volunteers.
 
-python embed.py                                  ten questions, volunteers started here
+python embed.py                                  ten questions, local volunteers
 python embed.py "delete a folder" --network NETWORK.toml
 """
 
@@ -20,32 +20,26 @@ from numpy.typing import NDArray
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))
 
-from certified import Place, outputs_of, placed, publish, run, write_units
-from encoder import encoder
-from packages import fetch, fetch_from_hub
+from packages import fetch, fetch_from_hub, require
+from shared import DAMAGED, FAILED, OK, Options, common_options, compute, note, run, table
 
-from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.reading import read_rows
-from p2pfleet.adapters.inputs.safetensors_file import open_safetensors
-from p2pfleet.cli.options import common
-from p2pfleet.cli.output import Output, table
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet import Job, P2pfleetError
 
 TOKENIZER = "tokenizers==0.22.2"
+ONNX, SAFETENSORS = "onnx==1.23.2", "safetensors==0.8.0"
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 SHA256 = {
     "model.safetensors": "53aa51172d142c89d9012cce15ae4d6cc0ca6895895114379cacb4fab128d9db",
     "tokenizer.json": "be50c3628f2bf5bb5e3a7f17b1f74611b2561a3a27eeab05e5aa30f411572037",
 }
-"""The files that this was written for: a model hub gives the newest."""
-MAX_WEIGHTS_BYTES = 2**28
+"""The expected results are for these files; the hub serves the newest version."""
 HEADS = 12
 TEXTS, TOKENS = 16, 48
-"""Of a work unit: so many texts, of so many tokens at most."""
+"""Texts per work unit, and the maximum number of tokens per text."""
 
 PUBLISHED = ("The weather is lovely today.", "It's so sunny outside!", "He drove to the stadium.")
 SIMILARITIES = (0.6660, 0.1046, 0.1411)
-"""Of the first and second, first and third, second and third of them, by the model's authors."""
+"""Cosine similarities of the pairs (0, 1), (0, 2) and (1, 2), from the model's authors."""
 
 MODULES = (
     "builtins", "bisect", "copy", "getpass", "glob", "gzip", "heapq", "itertools", "json", "math",
@@ -68,13 +62,11 @@ QUESTIONS = (
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.argument("questions", nargs=-1)
-@placed("embeddings")
-@common
-@click.pass_obj
-def embed(output: Output, questions: tuple[str, ...], place: Place) -> int:
-    """Say which functions of Python do what the QUESTIONS ask for.
+@common_options("embeddings")
+def embed(questions: tuple[str, ...], options: Options) -> int:
+    """Find the Python functions that best match each of the QUESTIONS.
 
-    Exit code 0 only if the embeddings are as the model's authors have them.
+    Exits 0 only if the embeddings reproduce the similarities that the model's authors published.
     """
     questions = questions or QUESTIONS
     functions = described_functions()
@@ -82,16 +74,17 @@ def embed(output: Output, questions: tuple[str, ...], place: Place) -> int:
     files = model_files()
     tokens = tokenize(files["tokenizer.json"], texts)
     units = [{"tokens": tokens[start : start + TEXTS]} for start in range(0, len(tokens), TEXTS)]
-    place, number = write_units(place, units)
-    model = place.folder / "encoder.onnx"
-    model.write_bytes(encoder(read_weights(files["model.safetensors"]), HEADS, TEXTS, TOKENS))
-    output.note(f"{len(texts)} texts in {number} units")
-    job = publish(
-        output, place, model, "--tolerance", "--name", "embed", "--subject", "machine-learning",
-        "--purpose", "finds functions by what they do", "--licence", "Apache-2.0",
-        "--lease-s", "120",
+    model = build_model(files["model.safetensors"])
+    options.make_folder()
+    (options.folder / "encoder.onnx").write_bytes(model)
+    note(f"{len(texts)} texts in {len(units)} units")
+    job = Job(
+        options.folder / "encoder.onnx", units, name="embed", subject="machine-learning",
+        purpose="finds functions by what they do", licence="Apache-2.0", tolerance=True,
+        lease_s=120,
     )  # fmt: skip
-    found = np.concatenate([outputs["embedding"] for outputs in outputs_of(place, number)])
+    job_id, outputs = compute(options, job)
+    found = np.concatenate([unit["embedding"] for unit in outputs])
     known, asked, described = np.split(
         found[: len(texts)], [len(PUBLISHED), len(PUBLISHED) + len(questions)]
     )
@@ -104,38 +97,41 @@ def embed(output: Output, questions: tuple[str, ...], place: Place) -> int:
         for question, row in zip(questions, asked, strict=True)
     }
     document = {
-        "ok": right, "job": job["id"], "units": number, "texts": len(texts), "answers": answers,
-        "folder": str(place.folder),
+        "ok": right, "job": job_id, "units": len(units), "texts": len(texts), "answers": answers,
+        "folder": str(options.folder),
     }  # fmt: skip
-    output.result(document, report(answers, right))
-    return ExitCode.OK if right else ExitCode.FAILED
+    options.show(document, report(answers, right))
+    return OK if right else FAILED
 
 
 def model_files() -> dict[str, Path]:
-    """The weights and the vocabulary, from Hugging Face's hub or from its cache here."""
+    """Fetch the weights and the vocabulary, and check their hashes."""
     fetch(TOKENIZER)
     found = {}
     for name, sha256 in SHA256.items():
         file = fetch_from_hub(MODEL, name)
         if hashlib.sha256(file.read_bytes()).hexdigest() != sha256:
             raise P2pfleetError(
-                f"{file} is not what the authors of {MODEL} had published in 2025.",
-                "If it is not damaged, they have changed it: the right answers may differ.",
-                ExitCode.DAMAGED,
+                f"{file} differs from the file that {MODEL} had in 2025.",
+                "Delete it and retry. If the model was updated, update SHA256 and SIMILARITIES.",
+                DAMAGED,
             )
         found[name] = file
     return found
 
 
-def read_weights(file: Path) -> dict[str, Array]:
-    """The arrays of a file of safetensors, by name."""
-    with file.open("rb") as stream:
-        arrays = open_safetensors(stream, file.stat().st_size, lambda _names: None)
-        return read_rows(arrays, None, MAX_WEIGHTS_BYTES)
+def build_model(weights: Path) -> bytes:
+    """Build the ONNX model from a safetensors file."""
+    require(ONNX, needs=True)
+    require(SAFETENSORS)
+    from encoder import encoder
+    from safetensors.numpy import load_file
+
+    return encoder(load_file(weights), HEADS, TEXTS, TOKENS)
 
 
 def described_functions() -> dict[str, str]:
-    """Functions that come with Python, and what their documentation says first."""
+    """Map standard library functions to the first paragraph of their docstring."""
     found = {}
     for name in MODULES:
         module = importlib.import_module(name)
@@ -151,7 +147,7 @@ def described_functions() -> dict[str, str]:
 
 
 def tokenize(vocabulary: Path, texts: Sequence[str]) -> NDArray[np.int32]:
-    """int32 [texts, TOKENS], filled up with texts of nothing to whole units."""
+    """Return int32 [texts, TOKENS], padded with empty texts to a whole number of units."""
     from tokenizers import Tokenizer
 
     tokenizer = Tokenizer.from_file(str(vocabulary))
@@ -165,19 +161,23 @@ def tokenize(vocabulary: Path, texts: Sequence[str]) -> NDArray[np.int32]:
 def nearest(
     question: NDArray[np.float32], described: NDArray[np.float32], names: Sequence[str]
 ) -> list[dict[str, Any]]:
-    """The three functions whose description is most similar, the best first."""
+    """Return the three functions with the most similar description, best first."""
     similar = described @ question
     return [
-        {"function": names[place], "similarity": round(float(similar[place]), 3)}
-        for place in np.argsort(-similar, kind="stable")[:3]
+        {"function": names[index], "similarity": round(float(similar[index]), 3)}
+        for index in np.argsort(-similar, kind="stable")[:3]
     ]
 
 
 def report(answers: dict[str, list[dict[str, Any]]], right: bool) -> list[str]:
-    """What a person reads."""
+    """Format the answers as a table."""
     rows = [(question, *(one["function"] for one in found)) for question, found in answers.items()]
-    same = "as the model's authors have them" if right else "NOT as the model's authors have them"
-    return [*table(("question", "best", "second", "third"), rows), "", f"embeddings: {same}"]
+    same = "match" if right else "DO NOT match"
+    return [
+        *table(("question", "best", "second", "third"), rows),
+        "",
+        f"embeddings {same} the published similarities",
+    ]
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A sentence encoder (BERT, mean over the tokens) as an ONNX graph, made of its weights alone."""
+"""Build the ONNX graph of a sentence encoder (BERT with mean pooling) from its weights."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-
-from p2pfleet.adapters.sandbox.inside.onnx_writer import Attribute, Node, write_model
+from onnx import NodeProto, TensorProto, helper, numpy_helper
 
 Array = NDArray[Any]
+OPSET, IR_VERSION = 20, 9
 EPSILON = 1e-12
 HIDDEN = np.float32(-1e9)
-"""Added to the attention that padding would get."""
+"""Added to the attention scores of padding tokens."""
 
 
 class _Graph:
     """Nodes, each named by its number, and constants."""
 
     def __init__(self) -> None:
-        self.nodes: list[Node] = []
+        self.nodes: list[NodeProto] = []
         self.constants: dict[str, Array] = {}
 
     def keep(self, value: Any, kind: Any = np.float32) -> str:
@@ -28,9 +28,9 @@ class _Graph:
         self.constants[name] = np.array(value, kind, order="C")
         return name
 
-    def add(self, operator: str, *inputs: str, output: str = "", **attributes: Attribute) -> str:
+    def add(self, operator: str, *inputs: str, output: str = "", **attributes: Any) -> str:
         name = output or f"n{len(self.nodes)}"
-        self.nodes.append(Node(operator, inputs, (name,), attributes))
+        self.nodes.append(helper.make_node(operator, inputs, [name], **attributes))
         return name
 
 
@@ -60,26 +60,26 @@ def encoder(weights: Mapping[str, Array], heads: int, texts: int, length: int) -
     is_token = add("Cast", add("Greater", "tokens", keep(0, np.int32)), to=1)
     absent = add("Sub", keep(1), shaped(is_token, texts, 1, 1, length))
     hidden = add("Mul", absent, keep(HIDDEN))
-    places = weights["embeddings.position_embeddings.weight"][:length]
+    positions = weights["embeddings.position_embeddings.weight"][:length]
     x = add("Gather", keep(weights["embeddings.word_embeddings.weight"]), "tokens")
-    x = add("Add", x, keep(places + weights["embeddings.token_type_embeddings.weight"][0]))
+    x = add("Add", x, keep(positions + weights["embeddings.token_type_embeddings.weight"][0]))
     x = normal(x, "embeddings.LayerNorm")
     layer = 0
     while f"encoder.layer.{layer}.output.dense.weight" in weights:
         at = f"encoder.layer.{layer}"
-        asked = linear(x, *(f"{at}.attention.self.{part}" for part in ("query", "key", "value")))
-        parted = shaped(asked, texts, length, 3, heads, width // heads)
-        parted = add("Transpose", parted, perm=(2, 0, 3, 1, 4))
-        query, key, value = (add("Gather", parted, keep(i, np.int64)) for i in range(3))
+        qkv = linear(x, *(f"{at}.attention.self.{part}" for part in ("query", "key", "value")))
+        split = shaped(qkv, texts, length, 3, heads, width // heads)
+        split = add("Transpose", split, perm=(2, 0, 3, 1, 4))
+        query, key, value = (add("Gather", split, keep(i, np.int64)) for i in range(3))
         scores = add("MatMul", query, add("Transpose", key, perm=(0, 1, 3, 2)))
         scores = add("Div", scores, keep(np.sqrt(width // heads)))
-        shares = add("Softmax", add("Add", scores, hidden), axis=-1)
-        seen = add("Transpose", add("MatMul", shares, value), perm=(0, 2, 1, 3))
-        seen = linear(shaped(seen, texts, length, width), f"{at}.attention.output.dense")
-        x = normal(add("Add", x, seen), f"{at}.attention.output.LayerNorm")
-        thought = add("Gelu", linear(x, f"{at}.intermediate.dense"))
-        thought = linear(thought, f"{at}.output.dense")
-        x = normal(add("Add", x, thought), f"{at}.output.LayerNorm")
+        attention = add("Softmax", add("Add", scores, hidden), axis=-1)
+        context = add("Transpose", add("MatMul", attention, value), perm=(0, 2, 1, 3))
+        context = linear(shaped(context, texts, length, width), f"{at}.attention.output.dense")
+        x = normal(add("Add", x, context), f"{at}.attention.output.LayerNorm")
+        inner = add("Gelu", linear(x, f"{at}.intermediate.dense"))
+        inner = linear(inner, f"{at}.output.dense")
+        x = normal(add("Add", x, inner), f"{at}.output.LayerNorm")
         layer += 1
 
     axis = keep([1], np.int64)
@@ -89,5 +89,13 @@ def encoder(weights: Mapping[str, Array], heads: int, texts: int, length: int) -
     mean = add("Div", total, count)
     size = add("Max", add("ReduceL2", mean, axis, keepdims=1), keep(EPSILON))
     add("Div", mean, size, output="embedding")
-    tokens = {"tokens": np.empty((texts, length), np.int32)}
-    return write_model(graph.nodes, tokens, {"embedding": "float32"}, graph.constants)
+    info = helper.make_tensor_value_info
+    body = helper.make_graph(
+        graph.nodes,
+        "encoder",
+        [info("tokens", TensorProto.INT32, [texts, length])],
+        [info("embedding", TensorProto.FLOAT, [texts, width])],
+        [numpy_helper.from_array(array, name) for name, array in graph.constants.items()],
+    )
+    opsets = [helper.make_opsetid("", OPSET)]
+    return helper.make_model(body, opset_imports=opsets, ir_version=IR_VERSION).SerializeToString()

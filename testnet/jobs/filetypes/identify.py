@@ -1,9 +1,9 @@
-"""Tells of what type files are from their bytes alone, on volunteers' machines.
+"""Identify file types from their contents, on volunteers' machines.
 
-    python identify.py               files that came with Python, by volunteers started here
+    python identify.py               the standard library's files, local volunteers
     python identify.py FOLDER --network NETWORK.toml
 
-Holds every certified answer against what the package magika itself says of the file.
+Every certified result is compared with that of the magika package, run locally.
 """
 
 from __future__ import annotations
@@ -22,18 +22,16 @@ from numpy.typing import NDArray
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))
 
-from certified import Place, outputs_of, placed, publish, run, write_units
 from magika_package import FileModel, find_model
+from shared import FAILED, OK, USAGE, Options, common_options, compute, note, run, table
 
-from p2pfleet.cli.options import common
-from p2pfleet.cli.output import Output, table
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet import Job, P2pfleetError
 
 BATCH = 32
 SUFFIX_FILES = 40
-"""Of each suffix so many files are taken at most, so that rare types are not lost among others."""
+"""Maximum number of files per suffix, so that common types do not crowd out rare ones."""
 SEEN_MAX = 200_000
-SCORE_APART = 1e-4
+SCORE_TOLERANCE = 1e-4
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
@@ -42,47 +40,41 @@ SCORE_APART = 1e-4
 )
 @click.option(
     "--files", "wanted", default=512, show_default=True, type=click.IntRange(1, 100_000),
-    help="How many files at most.",
+    help="Maximum number of files.",
 )  # fmt: skip
-@placed("filetypes")
-@common
-@click.pass_obj
-def identify(
-    output: Output,
-    folder: Path | None,
-    wanted: int,
-    place: Place,
-) -> int:
-    """Tell of what type the files in FOLDER are (default: those that came with Python).
+@common_options("filetypes")
+def identify(folder: Path | None, wanted: int, options: Options) -> int:
+    """Identify the types of the files in FOLDER (default: Python's standard library).
 
-    Exit code 0 only if every answer is what the package magika says.
+    Exits 0 only if every result agrees with the magika package.
     """
     model = find_model()
     folder = folder or Path(sysconfig.get_path("stdlib"))
     files, rows = chosen(model, folder, wanted)
     starts = range(0, len(rows), BATCH)
-    batches = ({"bytes": np.stack(rows[start : start + BATCH])} for start in starts)
-    place, units = write_units(place, batches)
-    output.note(f"{len(files)} files in {units} units")
-    job = publish(
-        output, place, model.file, "--tolerance", "--name", "filetypes", "--subject",
-        "machine-learning", "--purpose", "tells of what type files are", "--licence", "Apache-2.0",
+    units = [{"bytes": np.stack(rows[start : start + BATCH])} for start in starts]
+    options.make_folder()
+    note(f"{len(files)} files in {len(units)} units")
+    job = Job(
+        model.file, units, name="filetypes", subject="machine-learning",
+        purpose="identifies file types", licence="Apache-2.0", tolerance=True,
     )  # fmt: skip
-    scores = np.concatenate([outputs["target_label"] for outputs in outputs_of(place, units)])
+    job_id, outputs = compute(options, job)
+    scores = np.concatenate([unit["target_label"] for unit in outputs])
     found = [model.labels[best] for best in scores.argmax(axis=1)]
     differing = differences(files, found, scores.max(axis=1))
     document = {
         "ok": not differing,
-        "job": job["id"],
-        "units": units,
+        "job": job_id,
+        "units": len(units),
         "files": {
             str(file.relative_to(folder)): label for file, label in zip(files, found, strict=True)
         },
         "differing": differing,
-        "folder": str(place.folder),
+        "folder": str(options.folder),
     }
-    output.result(document, report(files, found, differing))
-    return ExitCode.OK if not differing else ExitCode.FAILED
+    options.show(document, report(files, found, differing))
+    return OK if not differing else FAILED
 
 
 def chosen(
@@ -103,20 +95,20 @@ def chosen(
             break
     if not files:
         raise P2pfleetError(
-            f"{folder} holds no file that can be read and has {model.smallest} bytes or more.",
-            "Name another folder.",
-            ExitCode.USAGE,
+            f"{folder} contains no readable file of at least {model.smallest} bytes.",
+            "Choose another folder.",
+            USAGE,
         )
     return files, rows
 
 
 def _regular_files(folder: Path) -> Iterator[Path]:
     seen = 0
-    for place, folders, names in os.walk(folder):
+    for parent, folders, names in os.walk(folder):
         folders[:] = sorted(set(folders) - {"site-packages", "dist-packages"})
         for name in sorted(names):
             seen += 1
-            file = Path(place, name)
+            file = Path(parent, name)
             if file.is_file() and not file.is_symlink():
                 yield file
         if seen > SEEN_MAX:
@@ -136,21 +128,21 @@ def _features(model: FileModel, file: Path) -> NDArray[np.int32] | None:
 def differences(
     files: Sequence[Path], found: Sequence[str], scores: NDArray[np.float32]
 ) -> list[dict[str, Any]]:
-    """Where the package itself, with the same model in this process, says something else."""
+    """List the files for which magika, run in this process, gives another result."""
     from magika import Magika
 
-    said = Magika().identify_paths(list(files))
+    local = Magika().identify_paths(list(files))
     return [
         {"file": str(file), "found": label, "magika": str(own.prediction.dl.label)}
-        for file, label, score, own in zip(files, found, scores, said, strict=True)
-        if label != str(own.prediction.dl.label) or abs(score - own.score) > SCORE_APART
+        for file, label, score, own in zip(files, found, scores, local, strict=True)
+        if label != str(own.prediction.dl.label) or abs(score - own.score) > SCORE_TOLERANCE
     ]
 
 
 def report(
     files: Sequence[Path], found: Sequence[str], differing: Sequence[dict[str, Any]]
 ) -> list[str]:
-    """What a person reads: for each suffix the types that were found."""
+    """Format a table of the types found for each suffix."""
     types: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for file, label in zip(files, found, strict=True):
         types[file.suffix or "(none)"][label] += 1
@@ -158,7 +150,7 @@ def report(
         (suffix, labels.total(), ", ".join(f"{n} {label}" for label, n in labels.most_common(4)))
         for suffix, labels in sorted(types.items())
     ]
-    same = "all as magika says itself" if not differing else f"{len(differing)} NOT as magika says"
+    same = f"{len(differing)} DIFFER from magika" if differing else "all agree with magika"
     return [*table(("suffix", "files", "types"), rows), "", f"{len(files)} files, {same}"]
 
 

@@ -1,4 +1,4 @@
-"""The package magika, which brings the model: the installed one, or a copy fetched on demand."""
+"""Find the model in the magika package, which is downloaded if it is not installed."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
-from packages import fetch
+from packages import require
 
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet import P2pfleetError
 
 PACKAGE = "magika==1.0.3"
 MODEL_SHA256 = "fe2d2eb49c5f88a9e0a6c048e15d6ffdf86235519c2afc535044de433169ec8c"
@@ -20,25 +20,25 @@ MODEL_SHA256 = "fe2d2eb49c5f88a9e0a6c048e15d6ffdf86235519c2afc535044de433169ec8c
 
 @dataclass(frozen=True)
 class FileModel:
-    """The model's file, and what its answers and its input mean."""
+    """The model file, its labels, and the layout of its input."""
 
     file: Path
     labels: tuple[str, ...]
     begin: int
-    """So many bytes of the beginning of a file come first in the input, then ``end`` of its end."""
+    """The input is the first ``begin`` bytes of a file, then its last ``end`` bytes."""
     end: int
     block: int
-    """Only in so many bytes of either is looked for them."""
+    """Bytes read from each end of the file, before whitespace is stripped."""
     padding: int
-    """Stands where a file has no byte."""
+    """The token that pads short files."""
     smallest: int
-    """Files with fewer bytes than this are not for the model."""
+    """Shorter files are skipped."""
 
     def features(self, data_begin: bytes, data_end: bytes) -> NDArray[np.int32] | None:
-        """A file as the model's input, int32 [begin + end]; None if it says too little.
+        """Return the model input for a file, int32 [begin + end], or None if it is too short.
 
-        ``data_begin`` and ``data_end`` are its first and last ``block`` bytes. Spaces and line ends
-        around it do not count.
+        ``data_begin`` and ``data_end`` are its first and last ``block`` bytes. Leading and trailing
+        whitespace is ignored.
         """
         found = np.full(self.begin + self.end, self.padding, np.int32)
         first = data_begin.lstrip()[: self.begin]
@@ -52,9 +52,8 @@ class FileModel:
 
 
 def find_model() -> FileModel:
-    """The model in the package; whatever imports ``magika`` afterwards finds the same package."""
-    if find_spec("magika") is None:
-        fetch(PACKAGE)
+    """Find the model by its hash. A later ``import magika`` loads the same package."""
+    require(PACKAGE)
     spec = find_spec("magika")
     assert spec is not None
     assert spec.origin is not None
@@ -62,8 +61,8 @@ def find_model() -> FileModel:
         if hashlib.sha256(file.read_bytes()).hexdigest() == MODEL_SHA256:
             return _described(file)
     raise P2pfleetError(
-        "The installed magika brings another model than this job is made for.",
-        f"Install {PACKAGE}, or none: then the script fetches it for itself.",
+        "The installed magika has a different model from the one that this example expects.",
+        f"Install {PACKAGE}, or uninstall magika so that the script fetches that version.",
     )
 
 

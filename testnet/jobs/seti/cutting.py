@@ -1,7 +1,7 @@
-"""An observation cut into work units, and the hits of all units put together again.
+"""Split an observation into work units, and map their hits back to its channels.
 
-A unit is a piece of the band with a margin on both sides: as far as a signal may drift, and as far
-as the next stronger hit may be. Each hit belongs to the one unit in whose middle it begins.
+A unit is a slice of the band with a margin on each side: the maximum drift plus the distance within
+which a stronger hit suppresses a weaker one. A hit belongs to the unit in whose core it starts.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from observation import ROWS, Observation, Power
+from observation import ROWS, USAGE, Observation, Power
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet import P2pfleetError
 
 BLOCKS = 25
-"""The model tries drifts in blocks of 15 channels, so many towards each side."""
+"""Number of 15-channel blocks of drift that the model tries in each direction."""
 REACH = BLOCKS * (ROWS - 1)
 """The largest drift that is searched for, in channels over the whole observation: 3.83 Hz/s for
 channels of 2.79 Hz and 16 spectra of 18.25 s."""
 APART = 784
-"""Of hits that begin less than so many channels apart only the strongest is told. turbo_seti takes
+"""Of hits that start closer than this many channels, only the strongest is kept. turbo_seti uses
 twice the number of drift steps up to its limit, which is this for 4 Hz/s."""
 MARGIN = REACH + APART
 UNIT_CHANNELS = 32_768
@@ -38,8 +38,7 @@ class Noise:
 
 @dataclass(frozen=True)
 class Unit:
-    """``arrays`` are the model's inputs; channel 0 of them is ``first`` in the observation (and may
-    lie before its begin)."""
+    """The model's inputs. Their channel 0 is channel ``first`` of the observation (may be < 0)."""
 
     first: int
     arrays: dict[str, NDArray[Any]]
@@ -65,8 +64,8 @@ def noise_of(power: Power) -> Noise:
     deviation = np.float32(sums[(sums >= low) & (sums <= high)].std())
     if not deviation > 0:
         raise P2pfleetError(
-            "There is no noise in the observation, so nothing can be held against it.",
-            "Look at the file: a receiver that works is never silent.",
+            "The observation has no noise, so a signal-to-noise ratio cannot be computed.",
+            "Check the file: data from a working receiver always has noise.",
         )
     return Noise(np.float32(median), deviation)
 
@@ -83,9 +82,9 @@ def cut(
     width, rest = divmod(observation.power.shape[1], coarse)
     if rest or width < 2:
         raise P2pfleetError(
-            f"{observation.power.shape[1]} channels are not {coarse} coarse channels of one width.",
-            "Say how many coarse channels the file holds.",
-            ExitCode.USAGE,
+            f"{observation.power.shape[1]} channels do not divide into {coarse} equal parts.",
+            "Set --coarse-channels to the number of coarse channels in the file.",
+            USAGE,
         )
     for number in range(coarse):
         start = number * width
@@ -93,8 +92,7 @@ def cut(
         noise = noise_of(band)
         middle = width // 2
         band[:, middle] = (band[:, middle - 1] + band[:, middle + 1]) / 2
-        # Beyond the ends lies what the noise is on average: who drifts out of the band gains and
-        # loses nothing there.
+        # Pad with the noise median, so that a line which leaves the band is not biased.
         ends = ((0, 0), (MARGIN, MARGIN))
         padded = np.pad(band, ends, constant_values=noise.median / ROWS)
         for first in range(0, width, unit_channels):
@@ -111,6 +109,6 @@ def cut(
 
 
 def hits_of(first: int, outputs: Mapping[str, NDArray[Any]]) -> list[Hit]:
-    """The hits that the outputs of a unit tell of, where channel 0 is ``first``."""
+    """Convert the outputs of the unit that starts at channel ``first`` to hits."""
     found = zip(outputs["channel"], outputs["drift"], outputs["snr"], strict=True)
     return [Hit(first + int(channel), int(drift), float(ratio)) for channel, drift, ratio in found]

@@ -1,19 +1,19 @@
-"""Makes what lies in this folder: the model, and a small observation cut into units.
+"""Generate the model, and a small observation split into units.
 
     python make.py            write seti.onnx and sample/ beside this file
-    python make.py --check    make them in memory and compare with the files that are here
+    python make.py --check    compare the generated files with those on disk
 
 Needs numpy and onnx.
 
-The model adds the 16 spectra up along every line of up to 375 channels' drift, to both sides, by
-Taylor's tree: sums of 2 spectra, from those sums of 4, of 8, of 16, where lines that run together
-share what they have in common. A drift is ``15 * block + line``: a block shifts spectrum ``r`` by
-``block * r`` channels, and the tree adds 0 to 15 to that. One turn of a loop is one block, so the
-graph stays small. It keeps the best sum of each channel, and from which block it is; which line it
-was is looked up at the end, for the few channels that are hits.
+The model sums the 16 spectra along every line that drifts by up to 375 channels in either
+direction. It uses Taylor's tree: sums of 2 spectra, then of 4, 8 and 16, with partial sums shared
+between lines. A drift is ``15 * block + line``: a block shifts spectrum ``r`` by ``block * r``
+channels, and the tree adds 0 to 15 more. Each loop iteration handles one block, which keeps the
+graph small. The loop keeps each channel's best sum and its block; the line is recovered at the end,
+only for the channels that are hits.
 
-Every sum is of two float32 numbers in a fixed order, which all processors round alike: no operator
-adds up more than two, and so a job may compare the answers byte for byte.
+Every addition has two float32 operands and a fixed order. All processors round it the same way, so
+a job can compare outputs byte for byte.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ SAMPLE_CHANNELS, SAMPLE_UNIT, SAMPLE_SNR = 12_288, 4096, 25.0
 SAMPLE_TONES = (
     Tone(1500, 40, 60.0),
     Tone(4000, 300, 80.0),  # goes on in the next unit
-    Tone(6000, 0, 30.0),  # stands still, as what stands on Earth does: no hit
+    Tone(6000, 0, 30.0),  # no drift, like a source on Earth: not a hit
     Tone(7700, -7, 35.0),
     Tone(9000, -351, 50.0),
     Tone(11800, 120, 40.0),

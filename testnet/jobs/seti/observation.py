@@ -1,7 +1,7 @@
-"""An observation: what a radio telescope received, by time and frequency, and its file.
+"""Read, write and synthesise radio observations: power by time and frequency.
 
-The file is a SIGPROC filterbank (``.fil``): what Breakthrough Listen publishes, ``setigen`` makes
-and ``turbo_seti`` searches. :func:`synthesise` makes an observation without any of them.
+The file format is SIGPROC filterbank (``.fil``), which Breakthrough Listen publishes, ``setigen``
+writes and ``turbo_seti`` searches. :func:`synthesise` needs none of them.
 """
 
 from __future__ import annotations
@@ -16,10 +16,13 @@ from typing import Any, BinaryIO
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet import P2pfleetError
+
+USAGE = 2
+"""The exit code for invalid input."""
 
 ROWS = 16
-"""Spectra in an observation: the model adds up so many."""
+"""Number of spectra in an observation."""
 STEP_HZ = 2.7939677238464355
 ROW_S = 18.253611008
 FIRST_MHZ = 6095.214842353016
@@ -63,11 +66,11 @@ class Observation:
         return self.step_hz / ((len(self.power) - 1) * self.row_s)
 
     def mhz(self, channel: float) -> float:
-        """Where a channel lies."""
+        """The frequency of a channel."""
         return self.first_mhz + channel * self.step_hz / 1e6
 
 
-# ---- made up -----------------------------------------------------------------------------------
+# ---- synthesis ---------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -102,7 +105,7 @@ def synthesise(channels: int, tones: Sequence[Tone], seed: int = 0) -> Observati
 
 
 def read_filterbank(file: Path) -> Observation:
-    """The observation in a ``.fil``. Raises :class:`P2pfleetError` if it is none that fits."""
+    """Read a ``.fil`` file. Raises :class:`P2pfleetError` if it is invalid or unsupported."""
     try:
         with file.open("rb") as stream:
             header = _header(stream)
@@ -117,21 +120,21 @@ def read_filterbank(file: Path) -> Observation:
         raise P2pfleetError(
             f"{file} cannot be read: {error.strerror or error}.", "Check its name and permissions."
         ) from error
-    except _Unfit as unfit:
-        raise P2pfleetError(f"{file} {unfit}.", unfit.advice, ExitCode.USAGE) from None
+    except _BadFile as bad:
+        raise P2pfleetError(f"{file} {bad}.", bad.advice, USAGE) from None
     if len(data) != size:
         more = "more" if len(data) > size else "fewer"
         raise P2pfleetError(
             f"{file} holds {more} than {ROWS} spectra of {channels} channels.",
-            f"The model adds up {ROWS} spectra: cut the file into pieces of as many.",
-            ExitCode.USAGE,
+            f"Split the file into pieces of {ROWS} spectra each.",
+            USAGE,
         )
     power = np.frombuffer(data, dtype).reshape(ROWS, channels).astype(np.float32)
     if not np.isfinite(power).all():
         raise P2pfleetError(
-            f"{file} holds values that are no numbers.",
-            "Put the mean of their neighbours in their place.",
-            ExitCode.USAGE,
+            f"{file} contains NaN or infinite values.",
+            "Replace them with the mean of their neighbours.",
+            USAGE,
         )
     return Observation(power, header["fch1"], header["foff"] * 1e6, header["tsamp"])
 
@@ -156,10 +159,10 @@ def write_filterbank(file: Path, observation: Observation) -> None:
     file.write_bytes(b"".join(parts) + observation.power.astype("<f4").tobytes())
 
 
-class _Unfit(Exception):
+class _BadFile(Exception):
     """What is wrong with a file, as the end of a sentence, and what to do about it."""
 
-    def __init__(self, clause: str, advice: str = "Name a SIGPROC filterbank file (.fil).") -> None:
+    def __init__(self, clause: str, advice: str = "Give a SIGPROC filterbank file (.fil).") -> None:
         super().__init__(clause)
         self.advice = advice
 
@@ -171,23 +174,23 @@ def _word(text: str) -> bytes:
 def _read_word(stream: BinaryIO) -> str:
     (length,) = _number(stream, "<i")
     if not 0 < length <= WORD_BYTES_MAX:
-        raise _Unfit("is no filterbank file")
+        raise _BadFile("is not a filterbank file")
     data = stream.read(length)
     if len(data) < length:
-        raise _Unfit("ends within its header")
+        raise _BadFile("ends within its header")
     return data.decode("ascii", "replace")
 
 
 def _number(stream: BinaryIO, kind: str) -> tuple[Any, ...]:
     data = stream.read(struct.calcsize(kind))
     if len(data) < struct.calcsize(kind):
-        raise _Unfit("ends within its header")
+        raise _BadFile("ends within its header")
     return struct.unpack(kind, data)
 
 
 def _header(stream: BinaryIO) -> dict[str, Any]:
     if _read_word(stream) != "HEADER_START":
-        raise _Unfit("is no filterbank file")
+        raise _BadFile("is not a filterbank file")
     found: dict[str, Any] = {}
     while (key := _read_word(stream)) != "HEADER_END":
         if key in TEXTS:
@@ -197,9 +200,9 @@ def _header(stream: BinaryIO) -> dict[str, Any]:
         elif key in INTEGERS:
             (found[key],) = _number(stream, "<i")
         else:
-            raise _Unfit(f"has the field {key[:20]!r} in its header, which SIGPROC does not know")
+            raise _BadFile(f"has the unknown header field {key[:20]!r}")
         if stream.tell() > HEADER_BYTES_MAX:
-            raise _Unfit("has a header without an end")
+            raise _BadFile(f"has a header of more than {HEADER_BYTES_MAX} bytes")
     return found
 
 
@@ -207,14 +210,14 @@ def _checked(header: dict[str, Any]) -> int:
     """How many channels the file has, once its header says all that is needed."""
     for key in ("nchans", "nbits", "fch1", "foff", "tsamp"):
         if key not in header:
-            raise _Unfit(f"does not say its {key}")
+            raise _BadFile(f"has no {key} in its header")
     if header.get("nifs", 1) != 1:
-        raise _Unfit("holds several polarisations", "Write their sum, one value a channel.")
+        raise _BadFile("holds several polarisations", "Sum them to one value per channel.")
     if header["nbits"] not in (8, 16, 32):
-        raise _Unfit(f"has values of {header['nbits']} bits", "Write them as 8, 16 or 32 bits.")
+        raise _BadFile(f"has values of {header['nbits']} bits", "Write them as 8, 16 or 32 bits.")
     if not 0 < header["nchans"] <= CHANNELS_MAX:
-        raise _Unfit(f"claims to have {header['nchans']} channels")
+        raise _BadFile(f"declares {header['nchans']} channels; the limit is {CHANNELS_MAX}")
     places = (header["foff"], header["tsamp"], header["fch1"])
     if not (all(map(math.isfinite, places)) and header["foff"] and header["tsamp"] > 0):
-        raise _Unfit("says neither how wide a channel is nor how long a spectrum took")
+        raise _BadFile("has an invalid foff, tsamp or fch1 in its header")
     return int(header["nchans"])

@@ -1,4 +1,4 @@
-"""Pictures of hits: the spectrogram around each, with its line marked, as one SVG."""
+"""Draw the spectrogram around each hit, with its drift line marked, as one SVG."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def waterfall(observation: Observation, noise: Noise, hits: Sequence[Hit], title
         f"<title>{escape(title)}</title>",
         f'<rect width="{width}" height="{height}" fill="#FFFFFF"/>',
         _text(GAP, 28, title, size=17, weight="bold"),
-        _text(GAP, 47, f"{subtitle}; between the marks lies the line that was found", fill=SOFT),
+        _text(GAP, 47, f"{subtitle}; each signal is between the dashed lines", fill=SOFT),
     ]
     for number, hit in enumerate(shown):
         row, column = divmod(number, COLUMNS)

@@ -1,11 +1,11 @@
-"""Makes everything in this folder: a model that computes for a while, and 1500 small inputs.
+"""Generate a model that takes a steady amount of CPU time, and 1,500 small inputs.
 
     python make.py    write steady.onnx and steady.npz beside this file
 
-Needs numpy and onnx. Each unit is a row of 128 whole numbers. The model makes 4096 equal rows of it
-and multiplies them again and again by a matrix of -1, 0 and 1, clipped to whole numbers below
-101: about a fifth of a second of one processor. All sums stay below 2**24, which float32 holds
-exactly, so the answers are the same on every processor.
+Needs numpy and onnx. Each unit is a row of 128 integers. The model repeats it 4,096 times,
+multiplies the result 150 times by a matrix of -1, 0 and 1, and clips to [-100, 100] after each
+step. That takes about 0.2 s on one core. All sums stay below 2**24, which float32 represents
+exactly, so outputs are identical on every processor.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The loss of each round as a picture (SVG)."""
+"""Plot the loss of each round as an SVG."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is trained, on what, and how well it reads in the end."""
+"""The training data, the initial parameters, the training plan and the evaluation."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfleet import Adam
-from p2pfleet.jobs.submit.local_model import LocalModel
 
 Array = NDArray[Any]
 Arrays = dict[str, Array]
@@ -20,15 +19,14 @@ DIGITS = HERE.parent / "digits"
 TRAINED_ON = 1500
 SEED = 1
 MOVES = ((0, 0), (0, 1), (0, -1), (1, 0), (-1, 0))
-"""Each image is learned where it is, and moved by a pixel in four directions."""
+"""Augmentation: each image is used as it is and shifted by one pixel in four directions."""
 
 PLAN: dict[str, Any] = {"optimizer": Adam(0.04), "units": 20, "units_a_round": 4}
 """A round is 1,500 images, a fifth of all, in units of 375."""
 
 
 def digits() -> tuple[Arrays, Arrays]:
-    """Images (uint8 [n, 1, 8, 8]) and labels (int64 [n]): 7,500 to learn, and the 297 that the
-    training never sees."""
+    """Return 7,500 training and 297 held-out images (uint8 [n, 1, 8, 8]) with int64 labels."""
     images = np.load(DIGITS / "digits.npz")["image"]
     labels = np.load(DIGITS / "labels.npy")
     padded = np.pad(images[:TRAINED_ON], ((0, 0), (0, 0), (1, 1), (1, 1)))
@@ -40,15 +38,18 @@ def digits() -> tuple[Arrays, Arrays]:
     return learned, {"image": images[TRAINED_ON:], "label": labels[TRAINED_ON:]}
 
 
+def _reader() -> Any:
+    import onnxruntime  # after p2pfleet, which turns its telemetry off
+
+    return onnxruntime.InferenceSession(HERE / "reader.onnx", providers=["CPUExecutionProvider"])
+
+
 def first_parameters() -> Arrays:
-    """Biases of zero; weights drawn evenly, as wide as keeps the scale of what passes through
-    (K. He and others, 2015). The same with every version of numpy."""
-    signature = LocalModel((HERE / "reader.onnx").read_bytes()).signature
-    shapes = {spec.name: spec.shape for spec in signature.inputs if spec.name != "image"}
+    """Return zero biases and He-uniform weights, identical for every version of numpy."""
+    shapes = {spec.name: spec.shape for spec in _reader().get_inputs() if spec.name != "image"}
     source = np.random.Philox(key=np.array([SEED, 0], np.uint64))
     found = {}
-    for name, shape in shapes.items():
-        size = [axis or 0 for axis in shape]
+    for name, size in shapes.items():
         if len(size) == 1:
             found[name] = np.zeros(size, np.float32)
             continue
@@ -59,7 +60,6 @@ def first_parameters() -> Arrays:
 
 
 def share_read(parameters: Mapping[str, Array], held_out: Arrays) -> float:
-    """The share of these images that are read as labelled."""
-    reader = LocalModel((HERE / "reader.onnx").read_bytes())
-    read = reader.run({"image": held_out["image"], **parameters})["read"]
+    """Return the accuracy on ``held_out``."""
+    (read,) = _reader().run(["read"], {"image": held_out["image"], **parameters})
     return float(np.mean(read == held_out["label"]))

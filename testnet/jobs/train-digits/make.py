@@ -1,9 +1,9 @@
-"""Writes the two models of this folder, forwards and backwards, operator by operator.
+"""Generate the training and inference models, with an explicit backward pass.
 
     python make.py            write train-step.onnx and reader.onnx beside this file
-    python make.py --check    make them in memory and compare with the files that are here
+    python make.py --check    compare the generated files with those on disk
 
-Needs the package onnx, and nothing that knows how to differentiate.
+Needs the onnx package, but no automatic differentiation.
 """
 
 from __future__ import annotations

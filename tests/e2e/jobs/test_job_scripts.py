@@ -15,13 +15,14 @@ import pytest
 
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.resources import resource_path
+from tests.e2e.local import p2pfleet
 
 sys.path.append(str(Path(__file__).parents[3] / "testnet" / "jobs" / "seti"))
 
 from observation import Tone, synthesise, write_filterbank
 
 CACHE = Path(__file__).parents[3] / ".cache"
-PATIENCE_S = 240
+TIMEOUT_S = 240
 
 
 def script(job: str, name: str, *arguments: str | Path) -> tuple[int, Any, str]:
@@ -31,7 +32,7 @@ def script(job: str, name: str, *arguments: str | Path) -> tuple[int, Any, str]:
         env=os.environ | {"XDG_CACHE_HOME": str(CACHE)},
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=TIMEOUT_S,
         check=False,
     )
     assert done.stdout, done.stderr
@@ -52,10 +53,12 @@ def test_search_finds_the_signals_of_a_file_and_draws_them(tmp_path: Path) -> No
     assert json.loads((folder / "hits.json").read_text()) == document["hits"]
     assert (folder / "hits.svg").read_text().count("<image") == 3
     assert "night.fil" in (folder / "hits.svg").read_text()
+    verified = p2pfleet("verify", folder / "results")
+    assert verified.returncode == 0, verified.stderr
 
 
 @pytest.mark.e2e
-def test_whoever_interrupts_a_search_finds_no_process_of_it_left(tmp_path: Path) -> None:
+def test_an_interrupted_search_leaves_no_process(tmp_path: Path) -> None:
     folder = tmp_path / "found"
     search = resource_path("testnet", "jobs", "seti", "search.py")
     with subprocess.Popen(
@@ -63,22 +66,18 @@ def test_whoever_interrupts_a_search_finds_no_process_of_it_left(tmp_path: Path)
         stderr=subprocess.PIPE, text=True, start_new_session=True,
     ) as process:  # fmt: skip
         assert process.stderr is not None
-        said = []
+        said, started = [], []
         for line in process.stderr:
             said.append(line)
             if "units settled" in line:
+                started = psutil.Process(process.pid).children(recursive=True)
                 os.killpg(process.pid, signal.SIGINT)
                 break
         said += process.stderr.readlines()
         assert process.wait(60) == ExitCode.INTERRUPTED, said
-    assert any("The job is kept" in line for line in said)
     assert any("error: interrupted." in line for line in said)
-    left = [
-        one.info["cmdline"]
-        for one in psutil.process_iter(["cmdline"])
-        if any(str(folder) in word for word in one.info["cmdline"] or ())
-    ]
-    assert not left
+    assert len(started) >= 2, "the volunteers were running"
+    assert not psutil.wait_procs(started, timeout=10)[1]
 
 
 @pytest.mark.e2e
@@ -98,7 +97,7 @@ def test_volunteers_learn_what_one_process_learns_although_one_lies(tmp_path: Pa
     [
         (["none.fil"], "none.fil cannot be read"),
         (["--snr", "0"], "'--snr'"),
-        (["--picture", "hits.gif"], "neither in .svg nor in .png"),
+        (["--picture", "hits.gif"], ".svg or .png"),
         (["--output", "."], "is not empty"),
     ],
 )
