@@ -1,0 +1,1 @@
+"""Implementations of the ports: network, sandbox, storage, inputs, telemetry and metering."""

@@ -1,1 +1,1 @@
-"""The trio shell around the core: events in, effects out, and what carries the effects out."""
+"""The trio shell around the core: delivers its events and carries out its effects."""

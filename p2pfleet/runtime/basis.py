@@ -1,4 +1,4 @@
-"""What a job's settled results rest on, in numbers and in one sentence (``protocol/audits.md``)."""
+"""Summarize the evidence for a job's settled results (``protocol/audits.md``)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The machine's clocks."""
+"""The system's wall clock and monotonic clock."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The disk, as far as it keeps the node from working: full, read-only, or failing.
+"""Track whether the disk is full, read-only or failing.
 
-Whoever cannot write reports it here and waits. Until writing works again nothing is executed and
-the owner is told why; nothing is given up that another attempt can still make durable.
+A task that cannot write reports it here and waits. Until writes succeed again, no unit runs and the
+owner is shown the reason. Data that a retry could still save is not discarded.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class DiskWatch:
                     self.reason = str(error)
                 else:
                     break
-            log.warning("the disk takes writes again: the node goes on")
+            log.warning("the disk is writable again; resuming")
             self.reason = ""
             self._trouble = trio.Event()
             self._room.set()

@@ -1,11 +1,10 @@
-"""Feeds the core and carries its effects out.
+"""Feed events to the core and carry out its effects.
 
-One task owns the core. It takes whatever events wait, lets the core answer, makes all writes of
-that batch durable in one transaction, and only then acts. A body that the core wants signed comes
-back to it at once as an event, before anything else happens.
+One task owns the core. It passes in the waiting events, commits their writes in one transaction,
+and only then acts. A body that the core asks to have signed comes back as the very next event.
 
-What was only heard, and what follows from it, waits for the next transaction as long as nothing is
-said or shown to anybody: a node that is killed meanwhile is one that had not heard it yet.
+Writes caused only by received messages can wait for the next transaction, as long as nothing is
+sent or shown: after a crash, it is as if those messages had not arrived.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""From bytes of peers to events of the core: decoded, verified, or turned into a verdict.
+"""Decode and verify peers' messages into core events, or reject them with a verdict.
 
-Verification runs in a worker thread, for everything that waits at once; the order in which a peer
-sent its messages is kept.
+Waiting messages are verified as a batch in a worker thread. Each peer's order is preserved.
 """
 
 from __future__ import annotations
@@ -235,9 +234,9 @@ def _received(peer: PeerId, data: bytes, network: NetworkId, newer: bool) -> Int
     try:
         message = read_newer(data) if newer else decode(data, Message, MAX_MESSAGE_BYTES)
         if message is None:
-            return peer, Ignore("a kind of message that a newer version has")
+            return peer, Ignore("a message type from a newer version")
         if newer and isinstance(message, Deliver) and unknown_body(message.sealed.body):
-            return peer, Ignore("a kind of signed body that a newer version has")
+            return peer, Ignore("a signed body type from a newer version")
         return _message(peer, message, network)
     except Malformed as error:
         return peer, _fault(f"malformed message: {error}", error)
@@ -356,10 +355,12 @@ async def receive(
             if isinstance(result, tuple):
                 network.report(*result)
             elif isinstance(result, _TALK) and not talk.allows(result.peer):
-                network.report(result.peer, Ignore("it asks and tells too much at once"))
+                network.report(result.peer, Ignore("it exceeds the rate limit for messages"))
             else:
                 if isinstance(result, _BODIES) and not bodies.allows(result.source):
-                    network.report(result.source, Ignore("it delivers more than anybody needs"))
+                    network.report(
+                        result.source, Ignore("it exceeds the rate limit for signed bodies")
+                    )
                 await submit(result)
 
 

@@ -1,4 +1,4 @@
-"""What one identity may ask of this node: announcements an hour, and talk without end."""
+"""Rate limits on each publisher's announcements and each peer's messages."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections import OrderedDict, deque
 from collections.abc import Hashable
 
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.rules.token_bucket import TokenBucket
 from p2pfleet.ports.clock import Clock
 
 ANNOUNCED_AN_HOUR = 1_024
@@ -18,7 +19,7 @@ MINUTE_MS = 60_000
 PUBLISHERS_MAX = 4_096
 TALK_A_SECOND = 100
 TALK_AT_ONCE = 2_000
-"""Summaries, greetings and wishes that one peer may send."""
+"""Summaries, greetings and requests that one peer may send."""
 BODIES_A_SECOND = 500
 BODIES_AT_ONCE = 5_000
 """Signed bodies, known ones as well: a node writes a hundred frames a second at most, and hands on
@@ -58,7 +59,7 @@ class PublishBudget:
 
 
 class MessageBudget:
-    """How much each peer may say: a rate, and a stock for busy moments."""
+    """A message rate limit for each of the most recently heard peers."""
 
     def __init__(
         self, clock: Clock, a_second: int = TALK_A_SECOND, at_once: int = TALK_AT_ONCE
@@ -66,15 +67,14 @@ class MessageBudget:
         self._clock = clock
         self._a_second = a_second
         self._at_once = at_once
-        self._left: OrderedDict[PeerId, tuple[float, int]] = OrderedDict()
+        self._buckets: OrderedDict[PeerId, TokenBucket] = OrderedDict()
 
     def allows(self, peer: PeerId) -> bool:
         """Whether one more message is within the budget; counts it if so."""
-        now = self._clock.monotonic_ms()
-        left, at = self._left.get(peer, (float(self._at_once), now))
-        left = min(self._at_once, left + (now - at) * self._a_second / 1000)
-        self._left[peer] = (left - 1 if left >= 1 else left), now
-        self._left.move_to_end(peer)
-        if len(self._left) > TALKERS_MAX:
-            self._left.popitem(last=False)
-        return left >= 1
+        # A token is a thousandth of a message, so each millisecond adds a whole number of them.
+        bucket = self._buckets[peer] = self._buckets.pop(peer, None) or TokenBucket(
+            self._a_second, 1000 * self._at_once, self._clock.monotonic_ms
+        )
+        if len(self._buckets) > TALKERS_MAX:
+            self._buckets.popitem(last=False)
+        return bucket.take(1000)

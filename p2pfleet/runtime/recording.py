@@ -1,8 +1,8 @@
-"""Recordings: what the core was told and what it answered, for replay, tests and bug reports.
+"""Record the core's events and effects for replay, tests and bug reports. Off by default.
 
-A recording is a ring of two segments. Each begins with the core's whole state and goes on with one
-``(now, event, effects)`` a step; when a segment is full the older one is overwritten. Off by
-default. Lengths are 4 bytes, big-endian; contents canonical MessagePack.
+A recording is a ring of two segments. Each starts with the core's full state, followed by one
+``(now, event, effects)`` per step. Records are canonical MessagePack with a 4-byte big-endian
+length.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ def replay(segment: Path) -> Iterator[tuple[int, RecordedStep, list[Effect]]]:
             except msgspec.MsgspecError as error:
                 raise P2pfleetError(
                     f"{segment} is damaged at step {number} ({error}).",
-                    "What stands before it can still be replayed.",
+                    "The steps before it can still be replayed.",
                 ) from error
             yield number, step, node.handle(step.event, step.now)
             number += 1

@@ -1,7 +1,7 @@
-"""What a starting node tells its core: everything that the store holds, as events like any other.
+"""Replay the store's contents to the core as ordinary events at start-up.
 
-What no longer opens (a damaged row whose bytes are still a message, a body of an older protocol) is
-logged and left out; it costs what it said, never the start.
+A record that fails verification (corrupt, or from an older protocol) is logged and skipped; it
+never prevents the start.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ def _opened(kept: Sequence[Sealed]) -> list[Verified]:
         try:
             found.append(open_sealed(sealed))
         except Malformed as error:
-            log.warning("a word on who belongs to the network is damaged in the store: %s", error)
+            log.warning("a membership record in the store is damaged: %s", error)
     return found
 
 
@@ -166,7 +166,7 @@ def _job(store: Store, stored: StoredJob) -> ev.JobRestored | None:
         log.warning("a job in the store is damaged and is left out: %s", error)
         return None
     if not isinstance(manifest, VerifiedManifest) or manifest.job != stored.job:
-        log.warning("a job in the store is damaged and is left out: its manifest is another's")
+        log.warning("a job in the store is damaged and is left out: its manifest does not match")
         return None
     due = stored.own and stored.state == "active"
     delegation = store.delegation(stored.job) if stored.state == "active" else None
@@ -249,6 +249,6 @@ def _ringers(note: Path, job: JobId, manifest: Manifest) -> ev.RingersKnown | No
         log.warning("the ringers of job %s are lost: %s", job.hex()[:12], error)
         return None
     if ringers_hash(opened) != manifest.trust.ringers:
-        log.warning("the ringers of job %s are lost: its note names others", job.hex()[:12])
+        log.warning("the ringers of job %s are lost: its note lists different ones", job.hex()[:12])
         return None
     return ev.RingersKnown(job, opened.secret, opened.ringers)

@@ -1,4 +1,4 @@
-"""How much this node says and hears."""
+"""Count the traffic that this node sends and receives."""
 
 from __future__ import annotations
 

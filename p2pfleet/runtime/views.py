@@ -1,4 +1,4 @@
-"""What a person sees of the core's state: plain dictionaries for JSON, no secrets in them."""
+"""Status views of the core's state, as JSON-ready dictionaries without secrets."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ MEANINGS = {
     "matched": "its answer was certified",
     "confirmed": "its answer was certified, and would have been without its vote",
     "audited": "the publisher ran the unit itself and got the same answer",
-    "ringer": "the publisher knew the answer beforehand, and it was the same",
+    "ringer": "it matched an answer that the publisher knew in advance",
     "contradicted": "another answer was certified",
-    "failed audit": "the publisher ran the unit itself and got another answer",
-    "failed ringer": "the publisher knew the answer beforehand, and it was another",
+    "failed audit": "the publisher ran the unit itself and got a different answer",
+    "failed ringer": "it contradicted an answer that the publisher knew in advance",
     "false commitment": "it voted for an output that it had not committed to",
-    "differed": "the publisher's own execution disagreed, which may be the machine's doing",
+    "differed": "the publisher's own execution disagreed, possibly because of hardware differences",
 }
 
 
@@ -169,8 +169,7 @@ def _job_reason(node: Node, job: Job) -> str:
     needed = job.settlement.at_first
     if len(here) < needed:
         return (
-            f"{len(here)} volunteers take part where a unit needs {needed} of them: "
-            "the job waits for more"
+            f"{len(here)} volunteers take part, but a unit needs {needed}: the job waits for more"
         )
     priority = job.manifest.effort.priority
     for other in node.jobs.values():
@@ -316,7 +315,7 @@ def idle_reason(node: Node) -> str:
     if not active:
         reasons = [job.reason for job in node.jobs.values() if job.reason and not job.own]
         if reasons:
-            return f"of {len(reasons)} jobs none is for this node: {reasons[0]}"
+            return f"this node can take none of the {len(reasons)} jobs: {reasons[0]}"
         return "there is no job on the network"
     if not any(job.volunteer.held for job in active if job.volunteer is not None):
         return "no unit of the open jobs needs this node"

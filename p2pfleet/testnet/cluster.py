@@ -1,8 +1,8 @@
-"""A network of real node processes on this machine, for trying things.
+"""Start and stop a test network of real node processes on this machine.
 
-``DIR/network.toml`` is the network, ``DIR/node-N/`` the data folder of node N with its log,
-``DIR/testnet.json`` who was started. The latter is written after every start, so that whatever
-happens to the starting command, ``down`` finds all of them.
+``DIR/network.toml`` defines the network and ``DIR/node-N/`` holds node N's data and log.
+``DIR/testnet.json`` lists the processes. It is rewritten after each start, so ``down`` finds them
+all even if the starting command dies.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ class LocalNetwork:
             self.nodes = self._load()
             if any(node.process is not None and is_alive(node.process) for node in self.nodes):
                 raise P2pfleetError(
-                    f"a testnet runs in {self.directory} already.",
+                    f"a testnet is already running in {self.directory}.",
                     f"Stop it first: p2pfleet testnet down --dir {self.directory}",
                 )
             parameters, port = self._earlier()
@@ -179,7 +179,7 @@ class LocalNetwork:
         network = load_network(self.network_file)
         if not network.parameters.testnet:
             raise P2pfleetError(
-                f"{self.network_file} is no testnet's, so no testnet is started there.",
+                f"{self.network_file} belongs to another network, so no testnet is started there.",
                 "Choose another --dir.",
                 ExitCode.USAGE,
             )
@@ -390,8 +390,8 @@ class LocalNetwork:
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise P2pfleetError(
                 f"{path} is damaged: {error}.",
-                "If nodes of it still run, end them by hand (ps shows 'testnet node'); then remove "
-                "the file.",
+                "If its nodes are still running, stop them by hand (ps shows 'testnet node'); "
+                "then remove the file.",
                 ExitCode.DAMAGED,
             ) from error
 

@@ -1,11 +1,10 @@
-"""Starts nodes of a local network out of a process that has loaded the program already.
+"""Fork testnet nodes from a process that has already imported the program.
 
-Loading libp2p and all the rest takes a processor one to two seconds and 60 MB for every node; a
-fork takes milliseconds, and what was loaded is shared. What runs is a process like any other, with
-a session, a log and a command line of its own.
+The imports cost one to two seconds of CPU and 60 MB per node; a fork takes milliseconds and shares
+that memory. Each node gets its own session, log and command line.
 
-Run as a program (``python -m p2pfleet.testnet.fork_server DESCRIPTOR``) this module is that
-process; it ends when whoever started it does, and its nodes go on.
+The server is ``python -m p2pfleet.testnet.fork_server DESCRIPTOR``. It exits with its parent; the
+nodes keep running.
 """
 
 from __future__ import annotations
@@ -187,7 +186,7 @@ class ForkServer:
     def _hear(self, channel: socket.socket) -> None:
         data = channel.recv(256)
         if not data:
-            raise OSError("the process that starts them has ended")
+            raise OSError("the fork server has ended")
         news = msgspec.json.decode(data, type=_News)
         if news.code is None:
             self._begun.append(news.pid)

@@ -1,8 +1,6 @@
-"""Processes that outlive the command which started them: found again, and stopped, by others.
+"""Track and stop processes that outlive the command that started them.
 
-A number alone does not name a process, since the system gives it to another one later; number,
-start time and the machine's boot do. Nothing is ever signalled unless all three are as written
-down.
+Process ids are reused, so a process is signalled only if its id, start time and boot id all match.
 """
 
 from __future__ import annotations
@@ -50,23 +48,23 @@ def is_alive(process: ProcessName) -> bool:
 
 def stop_processes(
     processes: Iterable[ProcessName],
-    patience_s: float = 10.0,
+    timeout_s: float = 10.0,
     note: Callable[[str], None] | None = None,
 ) -> int:
-    """SIGTERM to all, after ``patience_s`` SIGKILL to the rest; how many had to be killed.
+    """SIGTERM to all, after ``timeout_s`` SIGKILL to the rest; how many had to be killed.
 
     Each of them leads a session; what is left of it goes as well. Those that do not run any more
     are left alone.
     """
     running = [process for process in processes if _signal(process, signal.SIGTERM)]
     all_of_them = list(running)
-    running = _wait(running, patience_s)
+    running = _wait(running, timeout_s)
     killed = len(running)
     if killed and note is not None:
-        note(f"{killed} did not stop in {patience_s:.0f} s and are killed")
+        note(f"{killed} did not stop in {timeout_s:.0f} s and are killed")
     for process in running:
         _signal(process, signal.SIGKILL)
-    _wait(running, patience_s)
+    _wait(running, timeout_s)
     for process in all_of_them:
         _kill_session(process)
     return killed
@@ -108,9 +106,9 @@ def _signal(process: ProcessName, number: signal.Signals) -> bool:
     return True
 
 
-def _wait(processes: list[ProcessName], patience_s: float) -> list[ProcessName]:
-    """Those that still run when all have ended or ``patience_s`` is over."""
-    deadline = time.monotonic() + patience_s
+def _wait(processes: list[ProcessName], timeout_s: float) -> list[ProcessName]:
+    """Those that still run when all have ended or ``timeout_s`` is over."""
+    deadline = time.monotonic() + timeout_s
     while running := [process for process in processes if is_alive(process)]:
         if time.monotonic() >= deadline:
             return running

@@ -172,7 +172,7 @@ async def _run(sandbox: SandboxPool, one: Mutant) -> Ending:
 def _category(fault: ExecutionFault, phase: str) -> str:
     if fault.reason.startswith("the child says"):
         return f"refused at {phase}: {fault.kind}"
-    if "broke the rules of its channel" in fault.reason:
+    if "violated the channel protocol" in fault.reason:
         return f"died at {phase}: broke the channel's rules"
     named = re.search(r"\bSIG[A-Z0-9]+|\bsignal \d+|status \d+", fault.reason)
     return f"died at {phase}: {fault.kind}" + (f" ({named[0]})" if named else "")
@@ -181,7 +181,7 @@ def _category(fault: ExecutionFault, phase: str) -> str:
 def fitting_bundle(feeds: dict[str, Any], signature: ModelSignature) -> bytes | None:
     """Inputs for the model: the mutant's own where they fit, zeros elsewhere.
 
-    ``None`` if the model wants more than is worth sending.
+    ``None`` if the model needs more than is worth sending.
     """
     values = {}
     for spec in signature.inputs:

@@ -190,6 +190,6 @@ def test_a_disk_without_room_for_anybody_is_told_from_one_without_room_for_this_
     assert not isinstance(refused.value, DiskTrouble)
     quota.close()
     full = FilePacks(tmp_path / "full", 2**50, 2**50)
-    with pytest.raises(DiskTrouble, match="are to stay free"):
+    with pytest.raises(DiskTrouble, match="must stay free"):
         full.check_room()
     full.close()

@@ -79,10 +79,10 @@ def test_a_trust_snapshot_that_its_publisher_did_not_sign_is_refused() -> None:
     assert isinstance(body, VerifiedSnapshot)
     in_her_name = BOB.seal(body.snapshot)
 
-    with pytest.raises(Malformed, match="somebody else signed it"):
+    with pytest.raises(Malformed, match="the signer is not"):
         open_sealed(in_her_name)
 
-    assert "somebody else" in refused(received(Deliver(in_her_name)))
+    assert "the signer is not" in refused(received(Deliver(in_her_name)))
     assert "signature" in refused(received(Deliver(forged(snapshot()))))
 
 

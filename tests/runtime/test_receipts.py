@@ -111,7 +111,7 @@ def test_a_receipt_that_its_publisher_did_not_sign_is_malformed() -> None:
     opened = open_sealed(receipt())
     assert isinstance(opened, VerifiedReceipt)
     forged = msgspec.structs.replace(receipt(), signature=bytes(64))
-    for wrong, why in ((BOB.seal(opened.receipt), "somebody else"), (forged, "signature")):
+    for wrong, why in ((BOB.seal(opened.receipt), "the signer"), (forged, "signature")):
         with pytest.raises(Malformed, match=why):
             open_sealed(wrong)
         assert isinstance(interpret(Received(CAROL.peer, encode(Deliver(wrong))), NETWORK), tuple)

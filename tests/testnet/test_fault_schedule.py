@@ -110,24 +110,24 @@ expect = { sent_max = -1 }
     [
         ('at_s = 1; do = "kill"; groups = ["middle"]', "0.groups: there is no group 'middle'"),
         ('at_s = 1; do = "kill"; nodes = [5]', "0.nodes: there is no node 5"),
-        ('at_s = 1; do = "kill"', "0.groups: nobody is named"),
+        ('at_s = 1; do = "kill"', "0.groups: name at least one"),
         ('at_s = 1; do = "kill"; groups = [["left", "right"]]', "kill has no sides"),
         ('at_s = 1; do = "cut"; groups = [["left"], []]', "a side is empty"),
-        ('at_s = 1; do = "cut"; groups = ["left"]; nodes = [1]', "sides of cut are groups"),
-        ('at_s = 1; do = "cut"; groups = ["left"]; pick = 1', "pick: says nothing for cut"),
+        ('at_s = 1; do = "cut"; groups = ["left"]; nodes = [1]', "cut takes groups"),
+        ('at_s = 1; do = "cut"; groups = ["left"]; pick = 1', "pick: not allowed for cut"),
         (
             'at_s = 1; do = "expect-certified"; groups = [["left", "right"]]',
-            "two sides of volunteers are wanted",
+            "two sides of volunteers are required",
         ),
         (
             'at_s = 1; do = "expect-certified"; groups = ["left", "publisher"]',
-            "two sides of volunteers are wanted",
+            "two sides of volunteers are required",
         ),
         ('at_s = 1; do = "heal"; groups = ["left"]', "heal undoes every cut"),
-        ('at_s = 1; do = "heal"; for_s = 3', "for_s: heal has no opposite"),
+        ('at_s = 1; do = "heal"; for_s = 3', "for_s: heal cannot be undone"),
         ('at_s = 1; do = "kill"; nodes = [1]; every_s = [3, 2]', "must not be larger"),
-        ('at_s = 1; do = "kill"; nodes = [1]; until_s = 3', "nothing without every_s"),
-        ('at_s = 1; do = "kill"; nodes = [1]; loss = 0.1', "kill changes no weather"),
+        ('at_s = 1; do = "kill"; nodes = [1]; until_s = 3', "needs every_s"),
+        ('at_s = 1; do = "kill"; nodes = [1]; loss = 0.1', "kill does not take link conditions"),
     ],
 )
 def test_events_that_cannot_be_are_refused(text: str, said: str) -> None:
@@ -152,7 +152,7 @@ def test_groups_that_contradict_each_other_are_refused() -> None:
     )
     text = "\n".join(found)
     assert "groups.left: there are 2 groups of this name" in text
-    assert "groups.publisher: this name is the publisher's" in text
+    assert "groups.publisher: this name is reserved" in text
     assert "groups.left.lan: home is behind cone elsewhere" in text
     assert "groups.left.nat: node 0 is the bootstrap node" in text
 

@@ -67,14 +67,14 @@ def test_every_mistake_is_reported_at_once() -> None:
     ("table", "said"),
     [
         ({"nodes": 5}, "job: is missing"),
-        ({"nodes": 5, "job": 3}, "job: a table is wanted"),
+        ({"nodes": 5, "job": 3}, "job: expected a table"),
         (plan(liars=5), "no honest one"),
         (plan(job={"model": "nothing.onnx"}), "job.model: there is no file"),
         (plan(job={"inputs": ["digits.npz", "x.npz"]}), "job.inputs: there is no file or folder"),
-        (plan(job={"split": "zero"}), "job.split: 'zero' is not a split"),
-        (plan(job={"confidence": 0.9}), "two ways to decide"),
-        (plan(job={"assume_faulty": 0.2}), "says nothing without --confidence"),
-        (plan(job={"quorum": 5}), "a unit needs 5 votes"),
+        (plan(job={"split": "zero"}), "job.split: 'zero' is not a valid split"),
+        (plan(job={"confidence": 0.9}), "--confidence and --quorum"),
+        (plan(job={"assume_faulty": 0.2}), "requires --confidence"),
+        (plan(job={"quorum": 5}), "a unit needs 5 agreeing votes"),
         (plan(job={"quorum": 5, "replicas_max": 3}), "cannot reach a quorum"),
     ],
 )
@@ -88,7 +88,7 @@ def test_a_confidence_that_the_honest_nodes_cannot_reach_is_refused() -> None:
     job["assume_faulty"] = 0.35
     strangers = {"nodes": 12, "liars": 4, "job": job}
     (said,) = mistakes(strangers)
-    assert "a unit needs 9 votes that agree, of nodes with 0 checks each" in said
+    assert "a unit needs 9 agreeing votes from nodes with 0 checks each" in said
     parse_network_scenario({**strangers, "history": 20}, "known", DIGITS)
 
 

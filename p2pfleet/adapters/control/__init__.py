@@ -1,4 +1,4 @@
-"""The local control socket: how the command line talks to a running node.
+"""The local control socket, which connects the command line to a running node.
 
-A Unix stream socket (0600) in the data folder; one JSON request a line, one JSON answer a line.
+A Unix stream socket (mode 0600) in the data folder. Each request and reply is one line of JSON.
 """

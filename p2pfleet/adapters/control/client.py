@@ -1,4 +1,4 @@
-"""The blocking side, for the command line: plain sockets, no event loop."""
+"""Blocking client of the control socket; needs no event loop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The node's side of the control socket."""
+"""Server of the control socket, run by the node."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ async def _answer(line: bytes, methods: Mapping[str, Method]) -> bytes:
         method = methods.get(request["method"])
         params = request.get("params", {})
     except (msgspec.DecodeError, KeyError, TypeError, AttributeError):
-        return _error(P2pfleetError("That is not a request.", "See protocol/README.md."))
+        return _error(P2pfleetError("The request is malformed.", "See protocol/README.md."))
     if method is None or not isinstance(params, dict):
         return _error(
             P2pfleetError(
@@ -99,7 +99,9 @@ async def _answer(line: bytes, methods: Mapping[str, Method]) -> bytes:
     except Exception:
         log.exception("the request %s failed", request["method"])
         return _error(
-            P2pfleetError("The node made a mistake.", "Its log has the details; please report it.")
+            P2pfleetError(
+                "Internal error in the node.", "Its log has the details; please report it."
+            )
         )
 
 

@@ -1,4 +1,4 @@
-"""Where the socket lies, however long the data folder's path is."""
+"""Address the control socket even when its path exceeds the Unix socket limit."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""What researchers have, read; what they get, written: their files on disk, tensor bundles inside.
+"""Conversion between users' data files and tensor bundles. Nothing is ever unpickled.
 
-``bundles`` turns arrays into canonical bundles and back, ``files`` opens what people hand in,
-``units`` makes work units of it, ``outputs`` keeps results so that their digests can be recomputed
-from the files alone, ``joined`` puts them into one file. Nothing here ever unpickles.
+``files`` opens input files, ``units`` splits them into work units and ``bundles`` encodes arrays.
+``outputs`` writes one verifiable file per unit; ``joined`` writes all results to one file.
 """
 
 from p2pfleet.adapters.inputs.bundles import (

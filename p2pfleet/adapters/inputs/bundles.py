@@ -1,8 +1,7 @@
-"""Arrays as canonical tensor bundles, checked against what a model wants.
+"""Encode arrays as canonical tensor bundles and check them against a model's signature.
 
-Nothing is converted silently: a float64 array for a float32 model is an error with advice, because
-a rounding that nobody asked for would be certified as the answer. Only what leaves every value as
-it is happens here: byte order, memory layout, and bools other than 0 and 1 becoming 1.
+Values are never converted: float64 input for a float32 model is an error, because silent rounding
+would end up in a certified result. Only byte order, memory layout and nonzero bools are normalized.
 """
 
 from __future__ import annotations
@@ -57,8 +56,8 @@ def check_names(names: Collection[str], signature: ModelSignature) -> None:
     more = ", ..." if len(signature.inputs) > _NAMES_SHOWN else ""
     raise P2pfleetError(
         f"the inputs do not fit the model: {'; '.join(faults)}.",
-        f"The model wants {wants}{more}. Name the arrays so: np.savez('inputs.npz', **{{name: "
-        "array}).",
+        f"The model expects {wants}{more}. Use these names: np.savez('inputs.npz', "
+        f"**{{name: array}}).",
     )
 
 
@@ -109,33 +108,32 @@ def _tensor(given: Array, spec: TensorSpec) -> Tensor:
 def _check_fit(dtype: np.dtype[Any], shape: tuple[int, ...], spec: TensorSpec) -> None:
     name, wants = spec.name, describe(spec.dtype, spec.shape)
     comes = describe(dtype.name, shape)
-    fault = f"input {name!r} is {comes}, the model wants {wants}"
+    fault = f"input {name!r} is {comes}, the model expects {wants}"
     if spec.dtype not in ITEM_BYTES:
         raise P2pfleetError(
-            f"the model wants {wants} for input {name!r}; no unit can carry this type.",
+            f"the model expects {wants} for input {name!r}; this type is not supported.",
             f"Units carry {', '.join(ITEM_BYTES)}.",
         )
     if dtype.name not in ITEM_BYTES:
         raise P2pfleetError(
             f"{fault}: this is not an array of numbers.",
-            f"Objects, strings, dates and records are not taken. Units carry "
-            f"{', '.join(ITEM_BYTES)}.",
+            f"Objects, strings, dates and records are not supported. Use {', '.join(ITEM_BYTES)}.",
         )
     if dtype.name != spec.dtype:
         raise P2pfleetError(
             f"{fault}: the types differ.",
-            f"Convert it with array.astype({spec.dtype!r}), if that keeps what you mean.",
+            f"Convert it with array.astype({spec.dtype!r}) if that is precise enough.",
         )
     if len(shape) != len(spec.shape):
         raise P2pfleetError(
             f"{fault}: the number of axes differs.",
-            "Add an axis with array[None], or take one off with array.reshape(...).",
+            "Add an axis with array[None], or remove one with array.reshape(...).",
         )
     axes = zip(spec.shape, shape, strict=True)
     if any(want is not None and want != have for want, have in axes):
         raise P2pfleetError(
             f"{fault}: the fixed axes differ.",
-            "Reshape or cut it, or cut a file of many into units with --split AXIS:SIZE.",
+            "Reshape it, or split a file of many samples with --split AXIS:SIZE.",
         )
     if len(shape) > MAX_RANK or prod(shape) * dtype.itemsize > MAX_TENSOR_BYTES:
         raise P2pfleetError(
@@ -149,10 +147,9 @@ def _plain_array(given: Array, spec: TensorSpec) -> Array:
     # A masked array's hidden values would be sent, and a list has whatever type numpy guesses.
     if isinstance(given, np.ma.MaskedArray) or not isinstance(given, np.ndarray | np.generic):
         raise P2pfleetError(
-            f"input {spec.name!r} is a {type(given).__name__}, the model wants a numpy array "
+            f"input {spec.name!r} is a {type(given).__name__}, the model expects a numpy array "
             f"{describe(spec.dtype, spec.shape)}.",
-            f"Make one with np.asarray(..., dtype={spec.dtype!r}) "
-            "(of a masked array: its .filled(value)).",
+            f"Use np.asarray(..., dtype={spec.dtype!r}), or .filled(value) for a masked array.",
         )
     return np.asarray(given)
 

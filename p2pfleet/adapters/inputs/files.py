@@ -1,9 +1,8 @@
-"""Opens the files that people hand in: ``.npz``, ``.npy``, ``.safetensors`` and ``.parquet``.
+"""Open input files: ``.npz``, ``.npy``, ``.safetensors`` and ``.parquet``.
 
-Such a file may be damaged, may hold pickled objects, or may unpack to far more than it is. So
-numpy's own loader is not let near it: every header is read first and held against the size of the
-file and the signature; only then is memory taken, for no more rows than are asked for, and only
-numbers are read into it.
+A file may be corrupt, contain pickles or be a decompression bomb, so numpy's loader is not used.
+Each header is checked against the file size and the model's signature before memory is allocated,
+and only the requested rows of numeric data are read.
 """
 
 from __future__ import annotations
@@ -102,7 +101,7 @@ def _open(
             "holds pickled Python objects, which are never loaded: they could run any program",
             _SAVE_ADVICE,
         )
-    raise Refused("is no .npz, .npy, .safetensors or .parquet file", _SAVE_ADVICE)
+    raise Refused("is not a .npz, .npy, .safetensors or .parquet file", _SAVE_ADVICE)
 
 
 def _open_members(

@@ -1,7 +1,7 @@
-"""The outputs of many units in one file: ``.npz``, ``.safetensors`` or ``.parquet``.
+"""Write the outputs of many units to one ``.npz``, ``.safetensors`` or ``.parquet`` file.
 
-Results come unit by unit, and a file wants one output after the other. So the numbers of each
-output go to a nameless file of their own first; what is in memory is one unit, or some rows.
+Results arrive unit by unit but are stored output by output, so each output is first spooled to an
+anonymous temporary file. Memory holds one unit or a few rows at a time.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def write_joined(path: Path, form: str, units: Iterable[tuple[int, bytes]], stac
             if not joined.units:
                 raise P2pfleetError(
                     "No unit has a final answer, so there is nothing to write.",
-                    "How far the job is: p2pfleet job list",
+                    "Check the job's progress with: p2pfleet job list",
                 )
             with part.open("xb") as stream:
                 FORMATS[form](stream, joined)
@@ -66,7 +66,7 @@ def write_joined(path: Path, form: str, units: Iterable[tuple[int, bytes]], stac
     except OSError as error:
         raise P2pfleetError(
             f"{path} cannot be written: {error.strerror or error}.",
-            "Make room or choose another place, and ask for the results again.",
+            "Free some space or choose another path, then fetch the results again.",
         ) from error
     return joined.units
 
@@ -126,9 +126,9 @@ class _Joined:
             if (tensor.dtype, row) != (column.dtype, column.row):
                 raise Refused(
                     f"cannot hold the output {tensor.name!r} as one array: unit {unit} gave "
-                    f"{describe(tensor.dtype, tensor.shape)}, and others rows of "
+                    f"{describe(tensor.dtype, tensor.shape)}, but others gave rows of "
                     f"{describe(column.dtype, column.row)}",
-                    "Fetch a folder instead, with a file a unit: --output DIR",
+                    "Fetch a folder instead, with one file per unit: --output DIR",
                 )
             column.add(rows, tensor.data)
             self.numbers[tensor.name].add(rows, np.full(rows, unit, "<i8").tobytes())
@@ -145,9 +145,9 @@ class _Joined:
             found[f"{name}.{UNIT}"] = self.numbers[name]
         if len(found) < 2 * len(self.outputs):
             raise Refused(
-                f"cannot be written: two arrays would be named alike, as {UNIT!r} is added to the "
-                "name of each output",
-                "Fetch a folder instead, with a file a unit: --output DIR",
+                f"cannot be written: adding {UNIT!r} to each output's name gives two arrays the "
+                "same name",
+                "Fetch a folder instead, with one file per unit: --output DIR",
             )
         return found
 
@@ -185,18 +185,18 @@ def _write_parquet(stream: IO[bytes], joined: _Joined) -> None:
     if joined.uneven is not None:
         one, other = joined.uneven
         raise Refused(
-            f"cannot hold the outputs {one!r} and {other!r} beside each other: a unit gave "
-            "different numbers of rows of them",
-            f"Make each output one row a unit with --stack. Or: {advice}",
+            f"cannot hold both outputs {one!r} and {other!r}: a unit gave different numbers of "
+            "rows for them",
+            f"Use --stack to get one row per unit. Or: {advice}",
         )
     if UNIT in joined.outputs:
-        raise Refused(f"needs the name {UNIT!r} for itself, and an output has it", advice)
+        raise Refused(f"reserves the name {UNIT!r}, but an output has that name", advice)
     columns = {UNIT: next(iter(joined.numbers.values())), **joined.outputs}
     kinds = {}
     for name, column in columns.items():
         kind = pyarrow.from_numpy_dtype(np.dtype(column.dtype))
         if 0 in column.row:
-            raise Refused(f"cannot hold the output {name!r}: there are no numbers in it", advice)
+            raise Refused(f"cannot hold the output {name!r}: it has no elements", advice)
         if len(column.row) > 1:
             kind = pyarrow.fixed_shape_tensor(kind, column.row)
         elif column.row:

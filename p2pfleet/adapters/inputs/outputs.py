@@ -1,15 +1,13 @@
-"""The results folder's ``outputs/000042.npz``: one unit's outputs, exactly one way to write them.
+"""Canonical ``.npz`` files that hold one unit's outputs, such as ``outputs/000042.npz``.
 
-Anybody can open such a file with ``numpy.load``. It is written byte by byte here rather than by
-``numpy.savez``, because the same bundle must give the same bytes under every version of Python and
-numpy: reading writes the file once more in memory and refuses it if a single byte differs, so that
-nothing in it, not even padding or a date, can be changed unnoticed.
+``numpy.load`` opens them, but ``numpy.savez`` does not write them: a bundle must give the same
+bytes with every Python and numpy version. The reader re-encodes the file and rejects any
+difference, even in padding or dates.
 
-The layout, in the order of the model's outputs: for each tensor a stored (not compressed) ZIP64
-member, dated 1980-01-01, that holds an npy 1.0 header padded to 64 bytes and the elements, C order,
-little-endian; then the ZIP directory. A member is named after its tensor with everything but
-letters, digits and ``_.-~`` percent-encoded (``a/b:0`` is ``a%2Fb%3A0.npy``), so that no unpacker
-takes a stranger's tensor name for a path.
+Layout: one uncompressed ZIP64 member per tensor in the model's output order, dated 1980-01-01, then
+the ZIP directory. A member holds an npy 1.0 header padded to 64 bytes and little-endian elements in
+C order. Its name is the tensor's, percent-encoded except for letters, digits and ``_.-~``
+(``a/b:0`` becomes ``a%2Fb%3A0.npy``), so that it cannot be mistaken for a path.
 """
 
 from __future__ import annotations
@@ -107,7 +105,7 @@ def write_outputs(directory: Path, unit: int, bundle: bytes) -> Path:
     except OSError as error:
         raise P2pfleetError(
             f"{path} cannot be written: {error.strerror or error}.",
-            "Make room or choose another folder, and ask for the results again.",
+            "Free some space or choose another folder, then fetch the results again.",
         ) from error
     return path
 
@@ -128,7 +126,7 @@ def read_outputs_file(path: Path, limit: int = MAX_BLOB_BYTES) -> bytes:
             _compare(stream, tensors)
         except (Malformed, OSError) as error:
             raise P2pfleetError(
-                f"{path} is not as p2pfleet writes outputs: {error}.",
+                f"{path} is not a valid p2pfleet output file: {error}.",
                 "It was changed or damaged: fetch the results of the job again.",
                 ExitCode.DAMAGED,
             ) from error
@@ -221,7 +219,7 @@ def _parse(stream: BinaryIO, size: int) -> tuple[Tensor, ...]:
     while len(start := stream.read(_LOCAL.size)) == _LOCAL.size and start[:4] == _LOCAL_MAGIC:
         name_length, extra_length = _LOCAL.unpack(start)[-2:]
         if len(tensors) == MAX_TENSORS or extra_length != _LOCAL_EXTRA.size:
-            raise Malformed("a member that does not belong there")
+            raise Malformed("an unexpected archive member")
         name = _take(stream, size, name_length)
         member_bytes = _LOCAL_EXTRA.unpack(_take(stream, size, extra_length))[-1]
         header = _take(stream, size, len(_NPY_MAGIC) + 2)
@@ -229,7 +227,7 @@ def _parse(stream: BinaryIO, size: int) -> tuple[Tensor, ...]:
         tensor = _tensor(name, _take(stream, size, header_bytes))
         data_bytes = prod(tensor.shape) * ITEM_BYTES[tensor.dtype]
         if member_bytes != len(header) + header_bytes + data_bytes:
-            raise Malformed(f"tensor {tensor.name!r} has not the length of its shape")
+            raise Malformed(f"the length of tensor {tensor.name!r} does not match its shape")
         if tensor.name in names:
             raise Malformed(f"two tensors are named {tensor.name!r}")
         names.add(tensor.name)
@@ -242,7 +240,7 @@ def _tensor(member_name: bytes, header: bytes) -> Tensor:
     match = _NPY_HEADER.fullmatch(header)
     dtype = _DTYPES.get(match[1].decode("ascii")) if match else None
     if match is None or dtype is None:
-        raise Malformed("a member without the header of a tensor")
+        raise Malformed("an archive member has no tensor header")
     try:
         name = unquote(member_name.decode("ascii").removesuffix(".npy"), errors="strict")
         shape = [int(axis) for axis in match[2].split(b",") if axis.strip()]
@@ -265,7 +263,7 @@ def _compare(stream: BinaryIO, tensors: tuple[Tensor, ...]) -> None:
     offset = 0
     for piece in _file_pieces(tensors):
         if stream.read(len(piece)) != piece:
-            raise Malformed(f"it differs from its own contents after byte {offset}")
+            raise Malformed(f"it differs from the canonical encoding after byte {offset}")
         offset += len(piece)
     if stream.read(1):
-        raise Malformed(f"bytes follow its end at byte {offset}")
+        raise Malformed(f"it has trailing data at byte {offset}")

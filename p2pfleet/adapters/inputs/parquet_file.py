@@ -1,10 +1,7 @@
-"""Parquet files: a column is an input of the model, a row one row of it.
+"""Read Parquet files, one column per model input. Needs the optional pyarrow.
 
-A table knows numbers and lists of them but few shapes, so a row takes the shape that the model
-wants if it has as many numbers. And a table of features, a column each, is what it would be as a
-matrix.
-
-Needs pyarrow, which nobody else has to install.
+A row is reshaped to the model's input shape if the element counts match. A table with one feature
+per column is read as a matrix.
 """
 
 from __future__ import annotations
@@ -34,8 +31,8 @@ def need_pyarrow() -> Any:
         import pyarrow.parquet
     except ImportError as error:
         raise Refused(
-            "is a parquet file, and pyarrow, which reads and writes these, is not installed",
-            "Install it beside p2pfleet: pip install pyarrow",
+            "is a Parquet file, but pyarrow is not installed",
+            "Install it in p2pfleet's environment: pip install pyarrow",
         ) from error
     return pyarrow
 
@@ -51,7 +48,7 @@ def open_parquet(stream: BinaryIO, signature: ModelSignature) -> dict[str, Store
         file = pyarrow.parquet.ParquetFile(stream, buffer_size=_BUFFER_BYTES, pre_buffer=False)
     names = [name for name in file.schema_arrow.names if not name.startswith(_INDEX)]
     if len(set(names)) < len(names):
-        raise Refused("has two columns of one name", "Give each a name of its own.")
+        raise Refused("has two columns with the same name", "Give each column a unique name.")
     if file.metadata.num_rows <= 0:
         raise Refused("has no rows", "Write a file with at least one.")
     specs = signature.inputs
@@ -61,7 +58,9 @@ def open_parquet(stream: BinaryIO, signature: ModelSignature) -> dict[str, Store
         except Refused as refused:
             if refused.clause.startswith("is damaged"):
                 raise
-            taken = f"No column is named {specs[0].name!r}, so all of them were taken for it."
+            taken = (
+                f"No column is named {specs[0].name!r}, so all columns were used for that input."
+            )
             raise Refused(refused.clause, f"{taken} {refused.advice}") from refused
     if not {spec.name for spec in specs} <= set(names):
         check_names(names, signature)
@@ -128,7 +127,7 @@ class _Columns:
         with damage_told(self._pyarrow):
             batch = next(self._batches, None)
         if batch is None:
-            raise Refused("is damaged: it has fewer rows than it says")
+            raise Refused("is damaged: it has fewer rows than it declares")
         columns = []
         for name in self._names:
             with explained(f"column {name[:80]!r}"):
@@ -146,7 +145,7 @@ class _Columns:
             if (lengths != self._lengths[depth]).any():
                 raise Refused(
                     "has lists of different lengths",
-                    "Give all rows as many numbers, or write a .npz file for each.",
+                    "Give all rows the same length, or write one .npz file per row.",
                 )
             column, depth = column.flatten(), depth + 1
         if column.null_count:
@@ -167,7 +166,7 @@ def _common_dtype(schema: Any, names: Sequence[str]) -> str:
             raise Refused(
                 f"has columns of different types: {names[0][:80]!r} is {first}, "
                 f"{name[:80]!r} is {dtype}",
-                "Leave out what is no feature, and convert the others to one type.",
+                "Drop the columns that are not features, and convert the rest to one type.",
             )
     return first
 

@@ -1,9 +1,7 @@
-"""Reads a parquet file in a process of its own.
+"""Read a Parquet file in a subprocess.
 
-A damaged one can end the process that reads it, or have it take all memory: pyarrow is C++, and
-does not check everything before it believes it. A node that publishes has other jobs to look after.
-
-The parent writes lines ``[input, rows]``; the child answers each with one line and the rows' bytes.
+A corrupt file can crash pyarrow or exhaust memory, which must not take down a node with other jobs.
+The parent sends lines ``[input, rows]``; the child replies with one line and the rows' bytes.
 """
 
 from __future__ import annotations
@@ -107,8 +105,8 @@ class _Child:
 
     def _gone(self) -> Refused:
         return Refused(
-            "is damaged, or a row of it takes too much memory: the process that read it ended",
-            "Write it again, as a .npz file perhaps.",
+            "is damaged, or a row needs too much memory: the reader process ended",
+            "Write it again, or use a .npz file.",
         )
 
     def close(self) -> None:

@@ -1,5 +1,4 @@
-"""What every reader of a stranger's file rests on: bounds that are checked before memory is taken,
-and arrays of which some rows are read at a time."""
+"""Shared code of the input readers: size checks before allocation, and reading by rows."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import ITEM_BYTES, MAX_RANK
 
 _READ_BYTES = 2**20
-_PART = "is not taken:"
+_PART = "is rejected:"
 # What zipfile and numpy's header parser are known to raise on damaged input.
 _DAMAGE = (
     zipfile.BadZipFile,
@@ -120,13 +119,11 @@ def explained(part: str = "") -> Iterator[None]:
         raise Refused(f"{_PART} {part} {refused.clause}", refused.advice) from refused
     except MemoryError as error:
         raise Refused(
-            "takes more memory than there is for it",
+            "needs more memory than is available",
             "Write the inputs into several smaller files.",
         ) from error
     except OSError as error:
-        raise Refused(
-            f"cannot be read: {error.strerror or error}", "Check the disk it lies on."
-        ) from error
+        raise Refused(f"cannot be read: {error.strerror or error}", "Check the disk.") from error
     except _DAMAGE as error:
         reason = str(error)[:200] or type(error).__name__
         raise Refused(f"is damaged: {reason}", "Write it again.") from error
@@ -153,7 +150,7 @@ def open_regular(path: Path) -> Iterator[BinaryIO]:
             )
         if not stat.S_ISREG(mode):
             raise P2pfleetError(
-                f"{path} is not an ordinary file.", "Write what it delivers to a file first."
+                f"{path} is not a regular file.", "Save its contents to a regular file first."
             )
     except BaseException:
         os.close(descriptor)
@@ -167,7 +164,7 @@ def check_shape(dtype: str, shape: Sequence[int]) -> None:
     if dtype not in ITEM_BYTES:
         raise Refused(
             f"has the type {dtype[:80]}",
-            f"Units carry {', '.join(ITEM_BYTES)}: convert it with array.astype(...).",
+            f"Supported types are {', '.join(ITEM_BYTES)}: convert it with array.astype(...).",
         )
     if len(shape) > MAX_RANK or any(axis < 0 for axis in shape):
         raise Refused(f"has an impossible shape (at most {MAX_RANK} axes are allowed)")

@@ -1,8 +1,7 @@
-"""The ``.safetensors`` format: eight bytes of length, a header in JSON, then nothing but numbers.
+"""Read and write ``.safetensors``: an 8-byte length, a JSON header, then raw data.
 
-Read and written here rather than by the package of that name. That one maps a file into memory,
-and if somebody cuts the file off meanwhile, the node dies of it; and it writes only what fits into
-memory.
+The safetensors package is not used: it maps files into memory, so truncating one would crash the
+node, and it can only write what fits in memory.
 """
 
 from __future__ import annotations
@@ -100,7 +99,7 @@ def _header(stream: BinaryIO, size: int) -> tuple[dict[str, _Entry], int]:
             raise Refused("is damaged: its tensors overlap or leave holes")
         end = start + last
     if end != size:
-        raise Refused(f"is damaged: it has {size} bytes, and its header tells of {end}")
+        raise Refused(f"is damaged: it has {size} bytes, but its header declares {end}")
     return entries, start
 
 

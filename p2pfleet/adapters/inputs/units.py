@@ -1,15 +1,13 @@
-"""Work units made of input files: one file is one unit, unless it is cut along an axis.
+"""Turn input files into work units: one unit per file, unless it is split along an axis.
 
-How a cut along axis A into pieces of S treats each input of the model:
+Splitting axis A into pieces of size S treats each model input as follows:
 
-* the model leaves axis A free: the input is cut; all that are cut must have the same length there;
-* the model fixes axis A at n and the array has n there: it is repeated whole in every unit;
-* the model fixes axis A at S, and the array is longer: it is cut, and its length must be a multiple
-  of S, since the model would not take a smaller last piece;
-* the input has no axis A (a scalar, or fewer axes): it is repeated whole in every unit.
+- Axis A is dynamic: split, and the last piece may be smaller. Split inputs must have equal length.
+- Axis A is fixed at the array's length: repeated in every unit.
+- Axis A is fixed at S and the array is longer: split; its length must be a multiple of S.
+- The input has no axis A: repeated in every unit.
 
-Anything else does not fit the model and is refused. Where an input is cut whose axis is free, the
-last piece may be smaller.
+Any other case is an error.
 """
 
 from __future__ import annotations
@@ -50,7 +48,7 @@ def parse_split(text: str) -> Split:
     """The split written as ``AXIS[:SIZE]``. Raises :class:`P2pfleetError`."""
     match = _SPLIT_TEXT.fullmatch(text)
     if match is None:
-        raise _split_error(f"{text[:80]!r} is not a split.")
+        raise _split_error(f"{text[:80]!r} is not a valid split.")
     return Split(int(match[1]), int(match[2]) if match[2] else 1)
 
 
@@ -74,7 +72,7 @@ def units_from_files(
                 count += 1
                 if count > MAX_UNITS:
                     raise P2pfleetError(
-                        f"these are more than {MAX_UNITS} units, the most that a job may have.",
+                        f"the inputs give more than {MAX_UNITS} units, the limit for one job.",
                         "Make larger pieces with --split AXIS:SIZE, or publish several jobs.",
                     )
                 yield path.stem + part, bundle_from_arrays(pieces, signature)
@@ -96,7 +94,7 @@ def _pieces(
             yield f"[0:{split.size}]", read_rows(arrays, None, max_bytes)
             return
         raise P2pfleetError(
-            f"the model leaves axis {split.axis} of no input free, so nothing can be split there.",
+            f"no input of the model has a dynamic axis {split.axis}, so it cannot be split.",
             "Split along another axis, or leave --split out.",
         )
     length = _common_length(cut, arrays, split)
@@ -136,8 +134,8 @@ def _is_cut(array: StoredArray, spec: TensorSpec, split: Split) -> bool:
         raise P2pfleetError(
             f"the model fixes axis {split.axis} of input {spec.name!r} at {fixed}, and the file's "
             f"{length} leave a last piece of {length % fixed}.",
-            f"Leave {length % fixed} out or add {fixed - length % fixed}, or export the model "
-            "with this axis free.",
+            f"Remove {length % fixed} or add {fixed - length % fixed}, or export the model with "
+            "this axis dynamic.",
         )
     return True
 
@@ -148,7 +146,7 @@ def _common_length(cut: list[TensorSpec], arrays: dict[str, StoredArray], split:
         listed = ", ".join(f"{name!r} has {length}" for name, length in lengths.items())
         raise P2pfleetError(
             f"the inputs to be split differ in length along axis {split.axis}: {listed}.",
-            "Give them one length. An input that is the same for every unit must have a fixed "
+            "Give them the same length. An input that is the same for every unit needs a fixed "
             "axis there in the model.",
         )
     length = next(iter(lengths.values()))

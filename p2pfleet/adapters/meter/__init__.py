@@ -1,4 +1,4 @@
-"""What this machine draws: an external meter, the processor's counters, its battery, or a guess."""
+"""Energy measurement from an external meter, CPU counters, the battery or an estimate."""
 
 from p2pfleet.adapters.meter.machine import MachineMeter, open_meter
 

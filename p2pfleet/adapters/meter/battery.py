@@ -1,6 +1,6 @@
-"""What a laptop's battery gives (``/sys/class/power_supply``), while it is the one that gives.
+"""Measure power from a discharging laptop battery (``/sys/class/power_supply``).
 
-On mains the same files tell how fast it charges, which says nothing about the machine.
+On mains power the same files report the charging rate, not the machine's consumption.
 """
 
 from __future__ import annotations
@@ -41,16 +41,16 @@ class BatteryPower:
         self.on_battery = "discharging" in states if batteries else None
         if not self.on_battery:
             self.missing = (
-                "This machine runs on mains: what it draws from there, its battery does not tell."
+                "This machine is on mains power, which its battery cannot measure."
                 if batteries
-                else "This machine has no battery of its own."
+                else "This machine has no battery."
             )
             return None
         total = 0
         for battery, state in zip(batteries, states, strict=True):
             given = _power_uw(battery) if state == "discharging" else 0
             if given is None:
-                self.missing = f"The battery {battery.name} does not tell its power."
+                self.missing = f"The battery {battery.name} does not report its power."
                 return None
             total += given
         self.missing = ""

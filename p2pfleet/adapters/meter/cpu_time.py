@@ -1,4 +1,4 @@
-"""Seconds of the processor: this node's, with all that it started, and anybody's."""
+"""CPU time used by this node and its descendants, and by the whole machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A meter outside the machine, which counts kilowatt-hours and never backwards."""
+"""Read an external energy meter: a monotonic counter of kilowatt-hours."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ class ExternalMeter:
 
     def _read(self) -> float | None:
         if self._total_kwh is None:
-            self.missing = "No external meter of this machine is configured."
+            self.missing = "No external meter is configured for this machine."
             return None
         value = self._total_kwh()
         known = value is not None and math.isfinite(value) and 0 <= value <= _MOST_KWH
-        self.missing = "" if known else "The external meter tells nothing now."
+        self.missing = "" if known else "The external meter has no current reading."
         return value if known else None

@@ -1,7 +1,6 @@
-"""The meter of this machine: at each look the best method that tells something.
+"""Measure each interval with the best available method; methods are never mixed in one.
 
-Every source is read at every look, so that each has a beginning when a better one falls silent.
-Methods are never mixed within an interval.
+Every source is sampled every time, so a fallback has a baseline when a better source fails.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""RAPL: what the processor says it has used (``/sys/class/powercap/intel-rapl:N``, also of AMD).
+"""Read the CPU's RAPL energy counters (``/sys/class/powercap/intel-rapl:N``, also on AMD).
 
-Only package domains count: cores and graphics are parts of them, and ``psys`` holds them. The
-counters are for root only on most systems, and missing in virtual machines.
+Only package domains are summed: they include cores and graphics, and ``psys`` includes them. Most
+systems restrict the counters to root, and virtual machines have none.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ class Rapl:
             counter = read_number(domain / "energy_uj")
             if counter is None or counter < 0:
                 self.missing = (
-                    f"The processor's energy counter {domain / 'energy_uj'} cannot be read: most "
-                    "systems keep it for root. The owner of the machine may allow it to a group."
+                    f"The CPU energy counter {domain / 'energy_uj'} cannot be read: most systems "
+                    "restrict it to root. An administrator can grant a group access."
                 )
                 return {}
             found[domain.name] = (counter, read_number(domain / "max_energy_range_uj"))
-        self.missing = "" if found else "This machine shows no energy counter of its processor."
+        self.missing = "" if found else "This machine has no CPU energy counter."
         return found
 
     def _packages(self) -> list[Path]:

@@ -1,4 +1,4 @@
-"""Small files of the kernel's that hold a number or a word."""
+"""Read kernel files that contain one number or word."""
 
 from __future__ import annotations
 

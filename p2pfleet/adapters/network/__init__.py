@@ -1,7 +1,6 @@
-"""The network port over libp2p: connections, gossip, message streams, blobs.
+"""The network port on libp2p: connections, gossip, message streams and blobs.
 
-Importing this package does not import libp2p (over a second of CPU); :func:`open_network` does,
-when it is called.
+libp2p takes over a second of CPU to import, so only :func:`open_network` imports it.
 """
 
 from __future__ import annotations

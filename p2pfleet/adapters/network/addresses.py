@@ -1,4 +1,4 @@
-"""Multiaddresses: reading those that people write, and telling others where this node is."""
+"""Parse configured multiaddresses and choose the ones that this node advertises."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a person may set about the network, with the bounds that protect a node from strangers."""
+"""Network settings, including the limits that protect a node from untrusted peers."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     events: int = 64
     send_queue_messages: int = 256
     send_queue_bytes: int = 4 * 2**20
-    send_patience_s: float = 10.0
+    send_timeout_s: float = 10.0
     stall_s: float = 60.0
     messages_per_s: float = 5_000.0
     message_bytes_per_s: float = 32.0 * 2**20
@@ -144,17 +144,17 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     pieces_from_bytes: int = 4 * 2**20
     piece_sources: int = 6
-    piece_patience_s: float = 45.0
+    piece_timeout_s: float = 45.0
 
     def patient(self, times: int) -> NetworkConfig:
         """So many times as patient with others: for a slow link, and for a machine so crowded that
         peers in good health are silent for long."""
-        stretched = {name: times * getattr(self, name) for name in _PATIENCE}
+        stretched = {name: times * getattr(self, name) for name in _TIMEOUTS}
         return msgspec.structs.replace(self, **stretched)
 
 
-_PATIENCE = (
+_TIMEOUTS = (
     "handshake_s", "connect_s", "dial_s", "negotiate_s", "greeting_s",
-    "beat_s", "silence_s", "ping_every_s", "ping_timeout_s", "send_patience_s",
+    "beat_s", "silence_s", "ping_every_s", "ping_timeout_s", "send_timeout_s",
     "query_s", "lookup_s", "attend_first_s", "attend_every_s", "attend_again_s",
 )  # fmt: skip

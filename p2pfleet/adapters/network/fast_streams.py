@@ -1,8 +1,8 @@
-"""The library's streams made quick: opened in one round trip, read and written without locks.
+"""Faster libp2p streams: opened in one round trip, read and written without locks.
 
-Its stream takes a lock around each look at its own state. Tasks change turns only where they wait,
-so that the lock guards nothing, but each costs a pass of the scheduler. And it waits for the answer
-to its greeting before it says which protocol it wants; both may be said at once.
+py-libp2p locks every access to a stream's state, which guards nothing under cooperative scheduling
+but costs a scheduler pass. It also sends the greeting and the protocol name in separate round
+trips.
 """
 
 from __future__ import annotations

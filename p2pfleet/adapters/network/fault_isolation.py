@@ -1,9 +1,8 @@
-"""Keeps the library's failures where they happen.
+"""Contain exceptions in libp2p's stream handlers and background tasks.
 
-An exception in one stream handler or background task of py-libp2p 0.8.1 ends the service that runs
-it, and with it the process: fifty bytes from a stranger are enough. Here every handler and every
-task that the library starts gets a wall around it. What is refused is logged at DEBUG with the
-reason and the peer.
+In py-libp2p 0.8.1 one such exception ends the service and the process, and fifty bytes from a peer
+can cause it. Every handler and task is wrapped here; refusals are logged at DEBUG with the reason
+and the peer.
 """
 
 from __future__ import annotations
@@ -189,7 +188,7 @@ class StreamGuard:
         try:
             await self._serve(stream)
             if stream.get_protocol() is None:
-                refused(identity, "a stream of no protocol that is spoken here")
+                refused(identity, "a stream with an unsupported protocol")
         except Exception as error:
             refused(identity, f"stream {stream.get_protocol()}: {describe(error)}")
             await reset_quietly(stream)
@@ -218,11 +217,11 @@ _HANDLED_AT_ONCE = 4
 
 
 class _Slowed:
-    """A stream whose reading is slowed down to what a purse has."""
+    """A stream whose reading is slowed down to what a limiter has."""
 
-    def __init__(self, stream: Any, purse: PeerRateLimiter) -> None:
+    def __init__(self, stream: Any, limiter: PeerRateLimiter) -> None:
         self._stream = stream
-        self._purse = purse
+        self._limiter = limiter
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
@@ -230,7 +229,7 @@ class _Slowed:
     async def read(self, n: int | None = None) -> bytes:
         """What the stream reads, perhaps later."""
         data: bytes = await self._stream.read(n)
-        pause = self._purse.owe(max(len(data), _READ_COST_BYTES))
+        pause = self._limiter.owe(max(len(data), _READ_COST_BYTES))
         if pause > 0:
             await trio.sleep(pause)
         return data

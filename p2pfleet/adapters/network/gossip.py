@@ -1,7 +1,7 @@
-"""Announcements over GossipSub 1.1: one topic, content-hash ids, nothing unchecked handed on.
+"""Announcements over GossipSub 1.1: one topic, content-hash ids, validation before forwarding.
 
-Gossip is lossy and costs some ten milliseconds of CPU a delivery; it carries small, rare
-announcements that are repaired by pull.
+Gossip is lossy and costs about ten milliseconds of CPU per delivery, so it carries only small, rare
+announcements. Lost ones are repaired by pull.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from libp2p.tools.anyio_service import background_trio_service
 
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.fault_isolation import contain_tasks, describe, refused
-from p2pfleet.adapters.network.guard.limits import TokenBucket
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups, Budget
 from p2pfleet.adapters.network.guard.scoring import Score, parameters
 from p2pfleet.adapters.network.identity import peer_of
 from p2pfleet.core.errors import Accept, Forged, Ignore, Reject, Verdict
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.rules.token_bucket import TokenBucket
 from p2pfleet.core.wire.names import MAX_ANNOUNCEMENT_BYTES
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import Announced, NetworkEvent, Validator
@@ -79,7 +79,7 @@ def next_framed(buffer: bytearray) -> bytes | None:
             del buffer[:end]
             return found
     if len(buffer) >= _MAX_VARINT_BYTES:
-        raise ParseError("a gossip message whose length has no end")
+        raise ParseError("a gossip message with an overlong length prefix")
     return None
 
 
@@ -256,7 +256,9 @@ class Announcements:
         self._report = report
         self._useless = useless
         self._rates = Budget(places, config.announcements_per_s, config.announcements_burst)
-        self._own_rate = TokenBucket(config.announcements_per_s, config.announcements_burst)
+        self._own_rate = TokenBucket(
+            config.announcements_per_s, config.announcements_burst, trio.current_time
+        )
         self._floods = Budget(places, config.announcements_per_s, _FLOOD)
         self.received = Budget(places, config.gossip_bytes_per_s, config.gossip_bytes_per_s)
         self._waiting: deque[Announced] = deque(maxlen=_MAX_WAITING)
@@ -320,7 +322,7 @@ class Announcements:
         assert 0 < len(data) <= MAX_ANNOUNCEMENT_BYTES
         if not self._own_rate.take():
             # Others would take no more, and hold it against this node. It is announced again.
-            logger.debug("an announcement of this node's own was left out: too many at once")
+            logger.debug("dropped one of this node's announcements: too many at once")
             return
         await self._pubsub.publish(self._topic, data)
 
@@ -344,10 +346,10 @@ class Announcements:
             peer = peer_of(forwarder)
             # What others made may be too much without the fault of who hands it on.
             if peer is not None and message.from_id == key and not self._floods[key].take():
-                self._report(peer, Reject("announces without end"))
+                self._report(peer, Reject("floods announcements"))
             return False
         if not self.score.heard(forwarder):
-            refused(forwarder, "announced too much that was wrong")
+            refused(forwarder, "sent too many invalid announcements")
             return False
         return True
 

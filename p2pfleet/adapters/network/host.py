@@ -1,4 +1,4 @@
-"""The libp2p host of one node: where the parts of this package meet."""
+"""A node's libp2p host, which wires together the parts of this package."""
 
 from __future__ import annotations
 
@@ -108,16 +108,16 @@ class Host:
         self._bans = Bans(clock, config, bans, self._own_ips)
         self._places = AddressGroups(config)
         self._useless = Budget(self._places, config.useless_per_s, config.useless_burst)
-        self._holding = MemoryBudget(config, self._part)
+        self._memory = MemoryBudget(config, self._part)
         frames = Budget(self._places, config.frames_per_s, config.frames_per_s * 4)
-        self._door = ConnectionGater(gate, swarm_key)
+        self._gater = ConnectionGater(gate, swarm_key)
         self._watched: frozenset[PeerId] = frozenset()
         self._started = False
         pair = create_new_key_pair(seed)
-        self._telling = AddressFilter(self._announced, config.bootstrap, self._told_less)
-        yamux = muxer.bounded_yamux(config, self._holding, frames)
-        acquaintances = BoundedPeerStore(self._telling.passes_on)
-        self._host = library_host(config, pair, self._listen, self._door, yamux, acquaintances)
+        self._address_filter = AddressFilter(self._announced, config.bootstrap, self._told_less)
+        yamux = muxer.bounded_yamux(config, self._memory, frames)
+        acquaintances = BoundedPeerStore(self._address_filter.passes_on)
+        self._host = library_host(config, pair, self._listen, self._gater, yamux, acquaintances)
         swarm = self._swarm = self._host.get_network()
         me = peer_of(self._host.get_id())
         assert me is not None
@@ -125,7 +125,7 @@ class Host:
         swarm.set_stream_handler(
             StreamGuard(config, swarm.common_stream_handler, self._places, self.report)
         )
-        self._admission = Admission(config, swarm, me, self._bans, self._door)
+        self._admission = Admission(config, swarm, me, self._bans, self._gater)
         self._sessions = Sessions(
             config,
             self._host,
@@ -136,7 +136,7 @@ class Host:
             self._session_ended,
             self._places,
             self._useless,
-            self._holding,
+            self._memory,
             self._makes_room,
         )
         self._dialler = Dialler(
@@ -147,7 +147,7 @@ class Host:
             clock,
             self._sessions,
             self._admission,
-            self._telling.hear,
+            self._address_filter.hear,
         )
         self._rendezvous = Rendezvous(
             config,
@@ -157,9 +157,9 @@ class Host:
             self._dialler.learn,
             self.report,
             records,
-            self._telling.passes_on,
+            self._address_filter.passes_on,
         )
-        self._attending = ConnectionManager(
+        self._connection_manager = ConnectionManager(
             config,
             self._rendezvous,
             self._sessions.has,
@@ -180,8 +180,8 @@ class Host:
             tasks,
             lambda: expand(self._host.get_transport_addrs()),
             lambda: tasks.start_soon(self._say_where),
-            self._door.protected,
-            self._telling,
+            self._gater.protected,
+            self._address_filter,
         )
         self._lan = Lan(network, me, lambda: self.addresses, self._dialler.learn)
         self._gossip = Announcements(
@@ -229,7 +229,7 @@ class Host:
         It asks with every message of the DHT, so that they are worked out once a second."""
         now = trio.current_time()
         if now >= self._told_until:
-            self._told_now = self._named(self._telling.told(self._own_addresses()))
+            self._told_now = self._named(self._address_filter.told(self._own_addresses()))
             self._told_until = now + _TOLD_S
         return list(self._told_now)
 
@@ -268,7 +268,7 @@ class Host:
     @property
     def refused(self) -> Mapping[str, int]:
         """How often strangers were refused while hands were shaken, by reason."""
-        return dict(self._door.refused)
+        return dict(self._gater.refused)
 
     @property
     def reachable(self) -> bool | None:
@@ -287,8 +287,8 @@ class Host:
     def reconsider(self) -> None:
         """Who belongs to the closed network has changed: part from the others, dial the new."""
         for identity in list(self._swarm.connections):
-            if not self._door.admits(identity):
-                self._door.turn_away(identity)
+            if not self._gater.admits(identity):
+                self._gater.turn_away(identity)
                 # Not before it has heard why.
                 self._tasks.start_soon(self._leave, identity)
         self._dialler.wake()
@@ -323,7 +323,7 @@ class Host:
     def _attend(self) -> None:
         own = tuple(sorted(self._machines.peers))
         companions = (PeerTarget(b"", 0, provide=False, whom=own),) if own else ()
-        self._attending.attend((*companions, *self._wants))
+        self._connection_manager.attend((*companions, *self._wants))
 
     async def ask_machine(self, peer: PeerId) -> bytes | None:
         """What another machine of the owner tells. Raises :class:`PeerGone`."""
@@ -422,7 +422,7 @@ class Host:
             self._sessions.disconnected(peer)
 
     def _makes_room(self, newcomer: PeerId, here: Sequence[Session]) -> PeerId | None:
-        return self._attending.makes_room(newcomer, here)
+        return self._connection_manager.makes_room(newcomer, here)
 
     def _session_opened(self, peer: PeerId) -> None:
         self._dialler.opened(peer)
@@ -457,7 +457,7 @@ class Host:
             await stack.enter_async_context(self._rendezvous.running())
             self._tasks.start_soon(self._dial_on)
             self._tasks.start_soon(self._dialler.save_again)
-            self._tasks.start_soon(self._attending.run)
+            self._tasks.start_soon(self._connection_manager.run)
             self._tasks.start_soon(watch_addresses, self._moved)
             self._nat.start()
             if self._config.mdns:

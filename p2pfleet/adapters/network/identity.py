@@ -1,4 +1,4 @@
-"""Peers as the core names them (public keys) and as libp2p does (identity multihashes)."""
+"""Convert between the core's peer ids (public keys) and libp2p's (identity multihashes)."""
 
 from __future__ import annotations
 

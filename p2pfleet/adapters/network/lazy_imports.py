@@ -1,4 +1,4 @@
-"""Imports that wait until somebody uses what they bring."""
+"""Defer module imports until first use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The library's host, made so that it decides nothing about connections by itself."""
+"""Build a libp2p host with its automatic connection management disabled."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ def library_host(
     config: NetworkConfig,
     pair: Any,
     listen: list[Any],
-    door: ConnectionGater,
+    gater: ConnectionGater,
     yamux: Any,
     acquaintances: BoundedPeerStore,
 ) -> Any:
     """A host with the identity of ``pair``, over Noise and ``yamux`` only, that dials once, keeps
-    every connection, and lets ``door`` judge those who come."""
+    every connection, and lets ``gater`` judge those who come."""
     limit = (config.max_peers + config.visitors) * MAX_CONNECTIONS_PER_PEER + 8
     host = new_host(
         key_pair=pair,
         listen_addrs=listen,
-        sec_opt={NOISE: door.noise(pair, create_new_exchange_pair().private_key)},
+        sec_opt={NOISE: gater.noise(pair, create_new_exchange_pair().private_key)},
         muxer_opt={muxer.PROTOCOL: yamux},
         peerstore_opt=acquaintances,
         connection_config=ConnectionConfig(
@@ -65,7 +65,7 @@ def library_host(
     muxer.use_own_muxer(swarm)
     make_quick(host)
     swarm.retry_config = RetryConfig(max_retries=0)
-    connect_quickly(swarm, config.connect_s, door)
+    connect_quickly(swarm, config.connect_s, gater)
     # Its resource manager counts what ends abnormally for ever; admission and the stream guard
     # bound the same things.
     swarm.set_resource_manager(None)

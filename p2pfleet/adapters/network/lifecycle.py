@@ -1,4 +1,4 @@
-"""The life of a host: opened for a context, closed in time however the context ends."""
+"""Run a host in a context manager, with a bounded shutdown on every exit path."""
 
 from __future__ import annotations
 

@@ -1,17 +1,15 @@
-"""yamux, by which libp2p carries many streams over one connection, with bounds and little work.
+"""A yamux stream multiplexer with bounded buffers and batched I/O.
 
-The library's own takes about thirteen passes of the scheduler for each small message, and writes
-each by itself. Here all that one read of the socket brings is decrypted and taken apart at once,
-and what is written in one pass of the scheduler leaves together, in one message of the encryption.
-The first frame of a stream carries what opens it.
+py-libp2p's yamux takes about thirteen scheduler passes per small message. This one decrypts and
+parses a whole socket read at once, sends the writes of one scheduler pass as one Noise message, and
+opens a stream with its first data frame.
 
-A peer may make us buffer what the windows and ``holding`` allow, and nothing beyond. A frame costs
-work even if it carries nothing, and so does each message of the encryption: both are paid from a
-budget, and who sends more than it has is read more slowly.
+Flow-control windows and ``MemoryBudget`` bound the buffers. Frames and Noise messages are rate
+limited even when empty: a peer over its limit is read more slowly.
 
-Pings of the multiplexer, 12 bytes, are the heartbeat as well. Whatever arrives is a sign of life,
-so that a connection in use carries no pings; a peer that is watched is asked after ``beat_s`` of
-silence and is gone after ``silence_s``, any other is asked after ``ping_every_s``.
+The 12-byte yamux ping is also the heartbeat. Any traffic counts, so busy connections carry no
+pings. A watched peer is pinged after ``beat_s`` of silence and dropped after ``silence_s``; other
+peers are pinged after ``ping_every_s``.
 """
 
 from __future__ import annotations
@@ -244,17 +242,17 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
     def __init__(
         self,
         config: NetworkConfig,
-        holding: MemoryBudget,
+        memory: MemoryBudget,
         frames: Budget,
         secured: Any,
         peer_id: Any,
     ) -> None:
         self._config = config
-        self._holding = holding
+        self._memory = memory
         self.secured_conn = secured
         self.peer_id = peer_id
         self._key = peer_id.to_bytes()
-        self._purse = frames[self._key]
+        self._limiter = frames[self._key]
         self._sealed = NoiseIO(secured)
         self.streams: dict[int, Stream] = {}
         self._next = 1 if secured.is_initiator else 2
@@ -324,7 +322,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
 
     async def start(self) -> None:
         """Serve the connection until it is over."""
-        self._holding.watch(self._key, self, self._held)
+        self._memory.watch(self._key, self, self._held)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._send)
@@ -335,7 +333,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
         except* Exception as error:
             refused(self.peer_id, f"connection: {describe(error)}")
         finally:
-            self._holding.forget(self._key, self)
+            self._memory.forget(self._key, self)
             await self._end()
 
     async def close(self, error_code: int = 0) -> None:
@@ -424,7 +422,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
             self.heard = trio.current_time()
             buffer += data
             try:
-                pause = self._purse.owe(small + self._take(buffer))
+                pause = self._limiter.owe(small + self._take(buffer))
             except _Leaves:
                 return
             if pause > 0:
@@ -439,7 +437,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
                 part = bytes(buffer[at : at + left])
                 at += len(part)
                 if stream is not None:
-                    if not self._holding.admits(self._key, len(part)):
+                    if not self._memory.admits(self._key, len(part)):
                         raise MuxerError(f"{self._held()} bytes sent ahead of what was read")
                     stream.arrived(part)
                 self._body = None
@@ -510,7 +508,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
         none of them."""
         self._answers += 1
         if self._answers > _ANSWERS_MAX:
-            raise MuxerError("it takes no answers")
+            raise MuxerError("the peer does not read replies")
         self.put(kind, flags, number, length)
 
     # ---- signs of life -----------------------------------------------------------------------
@@ -552,10 +550,10 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
 
     async def _answers_within(self, within_s: float | None) -> bool:
         asked = trio.current_time()
-        patience = self._config.ping_timeout_s if within_s is None else within_s
+        timeout_s = self._config.ping_timeout_s if within_s is None else within_s
         if self.watched and within_s is None:
-            patience = max(1.0, self.heard + self._config.silence_s - asked)
-        with trio.move_on_after(patience) as self._waiting:
+            timeout_s = max(1.0, self.heard + self._config.silence_s - asked)
+        with trio.move_on_after(timeout_s) as self._waiting:
             await self._ping()
             return True
         # Late itself (this machine slept, or the process stood still): once more.
@@ -570,10 +568,10 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
         await self._pong.wait()
 
 
-def bounded_yamux(config: NetworkConfig, holding: MemoryBudget, frames: Budget) -> Any:
+def bounded_yamux(config: NetworkConfig, memory: MemoryBudget, frames: Budget) -> Any:
     """What makes a :class:`Muxer` of a secured connection and its peer's identity; what it buffers
-    is on the account of ``holding``, and what it is made to read is paid from ``frames``."""
-    return partial(Muxer, config, holding, frames)
+    is on the account of ``memory``, and what it is made to read is paid from ``frames``."""
+    return partial(Muxer, config, memory, frames)
 
 
 def use_own_muxer(swarm: Any) -> None:

@@ -1,7 +1,7 @@
-"""The encrypted side of a connection: whole messages of Noise, as many as come or go at once.
+"""Read and write Noise messages in batches.
 
-The library reads each in four steps (two bytes, then the rest, each under a lock that costs a pass
-of the scheduler), and writes each by itself.
+py-libp2p writes each message separately and reads it in four steps: length and body, each under a
+lock that costs a scheduler pass.
 """
 
 from __future__ import annotations

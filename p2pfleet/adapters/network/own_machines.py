@@ -1,7 +1,7 @@
-"""The other machines of this node's owner: a word to each on how this one does, and to nobody else.
+"""Exchange status between machines that have the same owner.
 
-Whoever is one of them opens a stream and reads one message; the connection has proved who it is.
-Everybody else's stream is reset without a word, as if there were nothing to say.
+A listed peer, authenticated by the connection, opens a stream and reads one message. Streams from
+other peers are reset without a reply.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from p2pfleet.adapters.network.streams import (
     frame,
     open_stream,
     read_message,
-    write_patiently,
+    write_with_timeout,
 )
 from p2pfleet.core.model.ids import PeerId, short_peer
 from p2pfleet.core.wire.names import MACHINES_PROTOCOL
@@ -52,10 +52,13 @@ class OwnMachines:
         identity = stream.muxed_conn.peer_id
         try:
             if self._report is None or peer_of(identity) not in self.peers:
-                refused(identity, "asks how this machine does, and is none of its owner's")
+                refused(
+                    identity,
+                    "asked for this machine's status, but is not one of its owner's machines",
+                )
                 return
             with trio.move_on_after(ANSWER_S):
-                await write_patiently(stream, frame(await self._report()), ANSWER_S)
+                await write_with_timeout(stream, frame(await self._report()), ANSWER_S)
                 await finish(stream)
         except StreamFailed as error:
             logger.debug("telling an own machine: %s", error)

@@ -1,12 +1,11 @@
-"""The message streams: one session a peer, from the first connection to the last.
+"""Message streams: one session per peer, from its first connection to its last.
 
-A peer is one of ours when both sides opened a stream of the frames protocol; only then is it
-reported, and until its ``Disconnected`` everything it sends lies between the two events. A full
-node lets newcomers in as visitors: they get no session, may use the DHT, and are sent away.
+A peer is reported once both sides have opened a stream of the frames protocol; all its messages
+come between that event and ``Disconnected``. A full node admits newcomers as visitors, which get no
+session, may use the DHT and are then disconnected.
 
-Delivery is in order. When a stream fails while the connection stands, the messages of the last
-write are repeated on a new stream, so that a message may arrive twice, but is lost only with the
-connection.
+Delivery is in order. If a stream fails on a live connection, the last write is repeated on a new
+stream: a message may arrive twice, but is lost only with the connection.
 """
 
 from __future__ import annotations
@@ -30,10 +29,11 @@ from p2pfleet.adapters.network.streams import (
     open_stream,
     read_messages,
     read_some,
-    write_patiently,
+    write_with_timeout,
 )
 from p2pfleet.core.errors import Reject, Verdict
 from p2pfleet.core.model.ids import PeerId, short_peer
+from p2pfleet.core.rules.backoff import backoff
 from p2pfleet.core.wire.names import FRAME_PROTOCOL, MAX_MESSAGE_BYTES
 from p2pfleet.ports.network import Connected, Disconnected, NetworkEvent, PeerGone, Received
 
@@ -85,7 +85,7 @@ class Sessions:
         ended: Callable[[PeerId, bool], None],
         places: AddressGroups,
         useless: Budget,
-        holding: MemoryBudget,
+        memory: MemoryBudget,
         makes_room: Callable[[PeerId, Sequence[Session]], PeerId | None],
     ) -> None:
         self._makes_room = makes_room
@@ -94,7 +94,7 @@ class Sessions:
         self._messages = Budget(places, config.messages_per_s, config.messages_per_s * 2)
         self._bytes = Budget(places, config.message_bytes_per_s, config.message_bytes_per_s)
         self._useless = useless
-        self._holding = holding
+        self._memory = memory
         self._host = host
         self._tasks = tasks
         self._events = events
@@ -194,19 +194,19 @@ class Sessions:
         session = self._sessions.get(peer)
         if session is None or session.event is None or session.gone.is_set():
             raise PeerGone(f"{short_peer(peer)} is not connected")
-        if not self._holding.admits(session.identity.to_bytes(), len(data)):
+        if not self._memory.admits(session.identity.to_bytes(), len(data)):
             self._tasks.start_soon(self.close, session.identity)
-            raise PeerGone(f"{short_peer(peer)} lets too much wait for it")
-        with trio.move_on_after(self._config.send_patience_s):
+            raise PeerGone(f"the send queue of {short_peer(peer)} is full")
+        with trio.move_on_after(self._config.send_timeout_s):
             await session.queue.put(data)
             return
-        raise PeerGone(f"{short_peer(peer)} has taken nothing for a while")
+        raise PeerGone(f"{short_peer(peer)} has stopped reading")
 
     # ---- the life of a session ---------------------------------------------------------------
 
     async def _run(self, session: Session) -> None:
         key = session.identity.to_bytes()
-        self._holding.watch(key, session, lambda: session.queue.size)
+        self._memory.watch(key, session, lambda: session.queue.size)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._write, session)
@@ -226,7 +226,7 @@ class Sessions:
                     self._opened(session.peer)
         except Exception as error:
             logger.debug("session with %s: %s", short_peer(session.peer), describe(error))
-        self._holding.forget(key, session)
+        self._memory.forget(key, session)
         await self._end(session)
 
     async def _watch(self, session: Session, scope: trio.CancelScope) -> None:
@@ -289,7 +289,7 @@ class Sessions:
             except StreamFailed as error:
                 logger.debug("to %s: %s", short_peer(session.peer), error)
                 failures += 1
-                await trio.sleep(min(0.1 * 2**failures, 2.0))
+                await trio.sleep(backoff(0.1, 2.0, failures))
                 continue
             session.outgoing.set()
             before = session.written
@@ -299,7 +299,7 @@ class Sessions:
                 nursery.cancel_scope.cancel()
             await reset_quietly(stream)
             failures = failures + 1 if session.written == before else 0
-            await trio.sleep(min(0.1 * 2**failures, 2.0))
+            await trio.sleep(backoff(0.1, 2.0, failures))
         if session.event is not None:
             # A peer that takes connections but no messages is as good as gone.
             await self.close(session.identity)
@@ -310,7 +310,7 @@ class Sessions:
         try:
             while True:
                 count, framed = await session.queue.batch()
-                await write_patiently(stream, framed, self._config.stall_s)
+                await write_with_timeout(stream, framed, self._config.stall_s)
                 session.queue.done(count)
                 session.written += count
         except StreamFailed as error:

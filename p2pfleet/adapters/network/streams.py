@@ -1,6 +1,6 @@
-"""Reading and writing libp2p streams: opening, length prefixes, patience.
+"""Open, read and write libp2p streams with timeouts.
 
-A message is a 4-byte big-endian length and that many bytes.
+Each message is prefixed with its length (4 bytes, big-endian).
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ async def open_stream(host: Any, identity: Any, protocol: str, seconds: float = 
     return stream
 
 
-async def write_patiently(stream: Any, data: bytes, stall_s: float) -> None:
+async def write_with_timeout(stream: Any, data: bytes, stall_s: float) -> None:
     """Write all of ``data``; gives up when nothing moves for ``stall_s`` seconds.
 
     Raises :class:`StreamFailed`.
@@ -122,7 +122,7 @@ async def write_patiently(stream: Any, data: bytes, stall_s: float) -> None:
             with trio.fail_after(stall_s):
                 await stream.write(data[at : at + _PART_BYTES])
         except trio.TooSlowError as error:
-            raise StreamFailed(f"the peer took nothing for {stall_s:.0f} s") from error
+            raise StreamFailed(f"the peer read nothing for {stall_s:.0f} s") from error
         except Exception as error:
             raise StreamFailed(f"write failed: {type(error).__name__}") from error
 

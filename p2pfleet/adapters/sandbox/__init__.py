@@ -1,19 +1,18 @@
-"""The executor: strangers' models in child processes, behind the ports ``Sandbox``, ``SandboxJob``.
+"""Run untrusted models in child processes; implements ``Sandbox`` and ``SandboxJob``.
 
     node --- control channel ---> fork server (warm onnxruntime, one thread)
       |                             | forks
       +--- channel, arena --------> child: one job's model
 
-Where the machine allows it, the server lives in namespaces of its own: no network, no file, no
-other process. Every child locks itself down for good before it reads its model; what of that was
-seen to hold when the sandbox was opened makes its grade (``grading``).
+Where possible the server runs in its own namespaces, without network, files or other processes.
+Each child locks itself down irreversibly before reading its model. A self-test at start-up sets the
+sandbox's grade (``grading``). ``inside`` holds the code of the server and its children.
 
-The node never parses a model: it hands the bytes over in a sealed memfd, and only the child looks
-at them. Small bundles travel in messages, large ones through a sealed shared-memory arena. Kills go
-through pidfds. ``inside`` holds what runs on the other side of the wall.
+The node never parses a model; it passes the bytes in a sealed memfd. Small bundles travel in
+messages, large ones through a shared-memory arena. Children are killed through pidfds.
 
-Other systems have no such sandbox: there, and where it does not hold, one's own models are tried in
-ordinary processes (``unconfined``); ``open_executors`` chooses.
+Without a working Linux sandbox, only the user's own models run, in ordinary processes
+(``unconfined``). ``open_executors`` chooses.
 """
 
 from p2pfleet.adapters.sandbox.config import SandboxConfig

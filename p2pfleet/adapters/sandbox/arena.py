@@ -1,7 +1,7 @@
-"""The shared memory between the node and a child: sealed memfds, read and written, never mapped.
+"""Memory shared with a child: sealed memfds that the node never maps.
 
-The node only uses ``pread`` and ``pwrite``: they copy (so that what is checked is what is used),
-they release the interpreter's lock, and nothing a child does to its side can fault the node.
+The node uses only ``pread`` and ``pwrite``. They copy, so data cannot change after it is checked;
+they release the GIL; and a child cannot make them fault.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the owner of the machine grants to one child."""
+"""The resource limits and settings of a sandbox child."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From the way a child ended to the fault that a unit or a model is held to."""
+"""Map a child's exit status to the fault of a unit or model."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The node's end of the fork server: start it, order children from it, end it."""
+"""Client of the fork server: start it, request children and stop it."""
 
 from __future__ import annotations
 
@@ -189,7 +189,7 @@ class ForkServer:
             with trio.move_on_after(_END_SECONDS) as waiting:
                 await self._ended()
             if waiting.cancelled_caught:
-                logger.warning("the sandbox's server does not end by itself; killing it")
+                logger.warning("the sandbox's server did not exit; killing it")
                 self._kill()
                 await self._ended()
         self._process.wait()  # it is a zombie already: this only collects it
@@ -239,12 +239,12 @@ class ForkServer:
             case _:
                 for fd in fds:
                     os.close(fd)
-                raise ServerGone(f"it introduced itself by {hello!r}"[:300])
+                raise ServerGone(f"it sent an unexpected greeting: {hello!r}"[:300])
         if how.self_test:
             try:
                 self._findings = msgspec.convert(findings, ProbeReport)
             except msgspec.ValidationError as error:
-                raise ServerGone(f"it told of its self-test what makes no sense: {error}") from None
+                raise ServerGone(f"its self-test report is malformed: {error}") from None
 
     async def _answers(self, within_s: float, most_s: float) -> bool:
         """Whether there is something to receive in time, by what it gets of the processor."""
@@ -292,4 +292,4 @@ class ForkServer:
             said = [line.strip() for line in lines if line.strip()]
             if said:
                 return said[-1][:300]
-        return "it ended without a word"
+        return "it ended with no output"

@@ -1,14 +1,11 @@
-"""From what a sandbox showed of itself to its grade, and to what its owner is told.
+"""Grade the sandbox from its self-test results, and explain the grade.
 
-Graded is what was seen to hold, whichever layer brought it about:
+- *none*: an escape succeeded, or a child could not be locked down.
+- *C*: only the system call filter protects the files.
+- *B*: a second layer protects them as well.
+- *A*: the children also run in their own namespaces.
 
-- *none* if a way out was open, or a child could not be locked down at all;
-- *C* if only one lock, the filter of system calls, stands between a model and the files;
-- *B* if there is a second one;
-- *A* if the children also live in namespaces of their own.
-
-Memory that refuses to become executable by itself (MDWE) and newer versions of Landlock change
-nothing about the grade, because the filter forbids the same.
+MDWE and newer Landlock versions do not affect the grade: the filter forbids the same things.
 """
 
 from __future__ import annotations
@@ -25,13 +22,13 @@ from p2pfleet.ports.sandbox import SandboxProperty, SandboxReport
 
 # Every property that the attempts can disprove, and what it says when it holds.
 _PROPERTIES = {
-    "files": "opens and sees no file",
-    "network": "reaches no network",
-    "processes": "starts, signals and inspects no process",
-    "descriptors": "uses no descriptor but its channel",
-    "memory": "gets no executable, shared or unlimited memory",
-    "kernel": "reaches no exotic part of the kernel",
-    "privileges": "gains no privilege",
+    "files": "cannot open or see files",
+    "network": "cannot reach the network",
+    "processes": "cannot start, signal or inspect processes",
+    "descriptors": "can use no descriptor except its channel",
+    "memory": "cannot get executable, shared or unlimited memory",
+    "kernel": "cannot use uncommon kernel interfaces",
+    "privileges": "cannot gain privileges",
 }
 _REPORT_IT = "Please report this as a bug, with the output of `p2pfleet doctor --json`."
 _CONTAINER_MARKS = ("/.dockerenv", "/run/.containerenv")
@@ -76,7 +73,7 @@ def grade(findings: ProbeReport, denial: Denial) -> SandboxReport:
 def _properties(findings: ProbeReport) -> list[SandboxProperty]:
     properties = [_shown_by(findings.escapes, name, detail) for name, detail in _PROPERTIES.items()]
     properties.append(
-        _shown_by(findings.second_lock, "second lock", "the files stay locked without the filter")
+        _shown_by(findings.second_lock, "second lock", "files stay protected without the filter")
     )
     properties.append(
         SandboxProperty("namespaces", _isolated(findings), _told_of_namespaces(findings))
@@ -84,13 +81,13 @@ def _properties(findings: ProbeReport) -> list[SandboxProperty]:
     properties.append(
         SandboxProperty(
             "landlock", findings.landlock > 0,
-            f"version {findings.landlock}" if findings.landlock else "this kernel has none",
+            f"version {findings.landlock}" if findings.landlock else "not in this kernel",
         )
     )  # fmt: skip
     properties.append(
         SandboxProperty(
             "mdwe", findings.mdwe,
-            "memory stays unexecutable" if findings.mdwe else "this kernel does not know it",
+            "memory cannot become executable" if findings.mdwe else "not in this kernel",
         )
     )  # fmt: skip
     numbers = "the probe suite ran" if findings.numeric_class else "the probe suite did not run"
@@ -132,12 +129,12 @@ def _verdict(findings: ProbeReport, denial: Denial) -> tuple[Grade, str, str]:
         if findings.machine not in MACHINES:
             return (
                 "none",
-                f"the filter of system calls is not written for this machine ({findings.machine}).",
+                f"there is no system call filter for this architecture ({findings.machine}).",
                 f"To volunteer, use a 64-bit system on one of: {', '.join(MACHINES)}.",
             )
         return (
             "none",
-            "this system lets no process filter its system calls (seccomp).",
+            "this system does not allow system call filters (seccomp).",
             "Use a kernel with CONFIG_SECCOMP_FILTER; in a container, allow seccomp and prctl.",
         )
     held = {p.name for p in _properties(findings) if p.held}
@@ -147,13 +144,13 @@ def _verdict(findings: ProbeReport, denial: Denial) -> tuple[Grade, str, str]:
         found = (
             f"the self-test found a way out of the sandbox: {_sentence(open_ways)}."
             if open_ways
-            else f"nothing was tried against: {', '.join(missing)}."
+            else f"the self-test did not cover: {', '.join(missing)}."
         )
         return "none", found, _REPORT_IT
     if findings.namespaces and not _isolated(findings):
         return (
             "none",
-            f"the namespaces do not isolate: {_told_of_namespaces(findings) or 'not looked at'}.",
+            f"the namespaces do not isolate: {_told_of_namespaces(findings) or 'not checked'}.",
             _REPORT_IT,
         )
     if _isolated(findings) and "second lock" in held:
@@ -163,7 +160,7 @@ def _verdict(findings: ProbeReport, denial: Denial) -> tuple[Grade, str, str]:
         return "B", reason, advice
     return (
         "C",
-        "only one lock keeps a model from the files of this machine: the kernel has no Landlock, "
+        "only one layer protects this machine's files from a model: the kernel has no Landlock, "
         f"and {reason}",
         f"Boot a kernel with Landlock (5.13 or newer, with lsm=landlock), or: {advice}",
     )
@@ -193,8 +190,8 @@ def _why_no_namespaces(findings: ProbeReport, denial: Denial) -> tuple[str, str]
             "Run it with a seccomp profile that allows unshare, mount and pivot_root.",
         )
     return (
-        f"this system denies namespaces of one's own ({told}).",
-        "Allow unprivileged user namespaces: not in a chroot, nor in a service with "
+        f"this system denies new namespaces ({told}).",
+        "Allow unprivileged user namespaces. They fail in a chroot, and in a service with "
         "RestrictNamespaces= or without @mount in its SystemCallFilter=.",
     )
 

@@ -1,4 +1,4 @@
-"""How the interpreter of a child is started: with what environment, and with which libraries."""
+"""The environment and library paths of a child's Python interpreter."""
 
 from __future__ import annotations
 

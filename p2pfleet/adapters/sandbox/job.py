@@ -1,4 +1,4 @@
-"""One child, seen from the node: the port ``SandboxJob``."""
+"""The node's handle on one child; implements ``SandboxJob``."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ class ChildJob:
 
     async def count(self, inputs: bytes) -> int:
         """How many operations a unit takes; see the port."""
-        assert not self._ran, "the child has forgotten the model's bytes"
+        assert not self._ran, "the child no longer has the model"
         with self._occupied():
             try:
                 self._request += 1
@@ -110,7 +110,7 @@ class ChildJob:
                 )
                 reply = await self._answer(self._load_wall_ms, self._terms.load_cpu_ms)
                 if not isinstance(reply, Counted):
-                    raise await self._misbehaved("an answer to something else")
+                    raise await self._misbehaved("an unexpected reply")
                 return reply.work
             except BaseException:
                 await self._end()
@@ -191,14 +191,14 @@ class ChildJob:
                 ) from error
         reply, wall_ms = await self._call(payload)
         if not isinstance(reply, Done):
-            raise await self._misbehaved("an answer to something else")
+            raise await self._misbehaved("an unexpected reply")
         outputs = await self._outputs(reply.payload)
         return Execution(outputs, min(reply.cpu_us, wall_ms * 1000), wall_ms)
 
     async def _execute_several(self, inputs: Sequence[bytes]) -> list[Execution]:
         reply, wall_ms = await self._call(inputs)
         if not isinstance(reply, BatchReply) or len(reply.units) > len(inputs):
-            raise await self._misbehaved("an answer to something else")
+            raise await self._misbehaved("an unexpected reply")
         if any(isinstance(payload, int) for payload, _ in reply.units[:-1]):
             raise await self._misbehaved("an output in the arena that is not the last")
         each_ms, left_us = math.ceil(wall_ms / len(reply.units)), wall_ms * 1000
@@ -274,12 +274,12 @@ class ChildJob:
         """The child hung up: the fault that tells why."""
         exit_ = await self._end(_GRACE_SECONDS)
         if self._killed:
-            return ExecutionFault("killed", "the child was ended on this node's own order")
+            return ExecutionFault("killed", "the child was stopped by this node")
         return fault_of_exit(exit_, cpu_ms, self._terms.memory_bytes)
 
     async def _misbehaved(self, reason: str) -> ExecutionFault:
         await self._end()
-        return ExecutionFault("crash", f"the child broke the rules of its channel: {reason}")
+        return ExecutionFault("crash", f"the child violated the channel protocol: {reason}")
 
     async def _end(self, grace: float = 0) -> tuple[int, int] | None:
         """End the child, unless it does so by itself within ``grace`` seconds; release everything.

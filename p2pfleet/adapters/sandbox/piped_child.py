@@ -1,6 +1,6 @@
-"""A child process that is reached through two pipes, as every system has them.
+"""A portable child process, connected by two pipes.
 
-Messages as ``inside/alone.py`` describes them; a payload follows its message raw.
+``inside/alone.py`` describes the messages. A payload follows its message as raw bytes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""All children of a node, and the fork server they come from: the port ``Sandbox``."""
+"""Manage the fork server and all of a node's children; implements ``Sandbox``."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def open_sandbox(config: SandboxConfig | None = None) -> AsyncIterator[San
     """
     if not sys.platform.startswith("linux"):
         raise P2pfleetError(
-            "Strangers' models can only be run on Linux.",
+            "Untrusted models can only be run on Linux.",
             "Run this node as a publisher, or volunteer from a Linux machine.",
         )
     pool = SandboxPool(config or SandboxConfig())
@@ -57,7 +57,8 @@ async def open_sandbox(config: SandboxConfig | None = None) -> AsyncIterator[San
         except ServerGone as error:
             raise P2pfleetError(
                 f"The sandbox does not start: {error}.",
-                "Check that numpy, msgpack and onnxruntime are installed beside p2pfleet.",
+                "Check that numpy, msgpack and onnxruntime are installed in p2pfleet's "
+                "environment.",
             ) from error
         yield pool
     finally:
@@ -102,7 +103,7 @@ class SandboxPool:
     async def start(self, model: bytes, limits: Limits) -> ChildJob:
         """A child that holds the model, unread; see the port."""
         if self.report.capability.grade == "none":
-            raise ExecutionFault("crash", f"nothing is run here: {self.report.reason}")
+            raise ExecutionFault("crash", f"this machine cannot run models: {self.report.reason}")
         terms = self._config.terms(limits, len(model))
         try:
             model_fd = await sealed_model(model)
@@ -123,10 +124,14 @@ class SandboxPool:
         self._report = grade(findings, Denial.on_this_machine(self._config.user_namespaces))
         capability = self._report.capability
         if capability.grade == "none":
-            logger.error("the sandbox does not hold: %s", self._report.reason)
+            logger.error("the sandbox failed its self-test: %s", self._report.reason)
             await self.aclose()
         else:
-            logger.info("the sandbox holds: grade %s. %s", capability.grade, self._report.reason)
+            logger.info(
+                "the sandbox passed its self-test: grade %s. %s",
+                capability.grade,
+                self._report.reason,
+            )
 
     async def _first_findings(self) -> ProbeReport:
         try:
@@ -135,7 +140,9 @@ class SandboxPool:
             if self._namespaces == "no":
                 raise
             # Allowed in the throw-away fork, perhaps, and yet the server did not survive it.
-            logger.warning("the sandbox does not start in namespaces (%s); without them", error)
+            logger.warning(
+                "the sandbox does not start in namespaces (%s); trying without them", error
+            )
             self._namespaces = "no"
             findings = (await self.warm()).findings
             return msgspec.structs.replace(findings, denied=("start", str(error)[:300]))
@@ -194,7 +201,7 @@ class SandboxPool:
                 await server.aclose()
                 reason = str(error)
             except (ForkFailed, OSError) as error:
-                raise ExecutionFault("crash", f"this machine gives no child: {error}") from error
+                raise ExecutionFault("crash", f"cannot start a child process: {error}") from error
         raise ExecutionFault("crash", f"the sandbox does not start: {reason}")
 
     async def _fork(self, server: ForkServer, terms: Terms, model_fd: int) -> ChildJob:

@@ -1,4 +1,4 @@
-"""What a fork server tells of itself when it is ready: what it found, tried and was denied."""
+"""The fork server's start-up report: kernel features and self-test results."""
 
 from __future__ import annotations
 

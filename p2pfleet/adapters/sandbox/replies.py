@@ -1,4 +1,4 @@
-"""What a child may say, and nothing else: every reply is taken for hostile until it fits."""
+"""Decode and validate a child's replies, all of which are untrusted."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ Reply = Ready | Done | BatchReply | Counted | FaultReply
 def loaded(reply: Reply) -> ModelSignature:
     """The signature in the answer to loading a model. Raises :class:`BadReply`."""
     if not isinstance(reply, Ready):
-        raise BadReply("an answer to nothing")
+        raise BadReply("an unsolicited reply")
     return reply.signature()
 
 

@@ -1,4 +1,4 @@
-"""Which executor runs whose models on this machine."""
+"""Choose the confined or unconfined executor for a model on this machine."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""Patience with a process that does not get the processor: it is late, not broken.
+"""A timeout that is extended while a process is starved of CPU time.
 
-The sandbox stands back behind everything else on the machine. Where that takes all of the
-processor, a server that was killed for being late would only be followed by another, whose start
-costs more than anything that it was asked for.
+The sandbox runs at the lowest priority, so on a busy machine its server is slow but not broken.
+Restarting it would cost more than any request.
 """
 
 from __future__ import annotations

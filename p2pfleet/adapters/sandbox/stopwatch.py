@@ -1,4 +1,4 @@
-"""A wall limit that stands still while a child is frozen."""
+"""A wall-clock limit that pauses while a child is frozen."""
 
 from __future__ import annotations
 

@@ -1,12 +1,10 @@
-"""The executor for systems without the Linux sandbox: ordinary child processes, not confined.
+"""Run models in ordinary child processes, on systems without the Linux sandbox.
 
-For a publisher's own models, and nothing else: what runs here can read this user's files and reach
-the network, should a model break out of onnxruntime. What it does keep: one process a job, so that
-a crash hits no other; the same admission rules and session options; a wall limit everywhere, a CPU
-limit on any Unix, a memory limit on Linux; replies are taken for hostile until they fit.
+For the publisher's own models only: one that breaks out of onnxruntime can read the user's files
+and reach the network. Each job still gets its own process, the same admission rules and session
+options, validated replies, a wall-clock limit, a CPU limit on Unix and a memory limit on Linux.
 
-Made of what every system has (pipes, processes). Tested on Linux only: on macOS and Windows it has
-never run.
+It uses only pipes and processes, but has never been run on macOS or Windows.
 """
 
 from __future__ import annotations
@@ -119,7 +117,7 @@ class UnconfinedSandbox:
         try:
             child = await start_child()
         except OSError as error:
-            raise ExecutionFault("crash", f"this machine gives no child: {error}") from error
+            raise ExecutionFault("crash", f"cannot start a child process: {error}") from error
         job = UnconfinedJob(
             child, model, terms, self._config.wall_ms(terms.cpu_ms),
             self._config.load_wall_ms,
@@ -187,7 +185,7 @@ class UnconfinedJob:
 
     async def count(self, inputs: bytes) -> int:
         """How many operations a unit takes; see the port."""
-        assert not self._ran, "the child has forgotten the model's bytes"
+        assert not self._ran, "the child no longer has the model"
         shapes = msgspec.msgpack.encode(shapes_of(inputs))
         with self._occupied():
             try:
@@ -197,7 +195,7 @@ class UnconfinedJob:
                     self._terms.load_cpu_ms,
                 )  # fmt: skip
                 if not isinstance(reply, Counted):
-                    raise _misbehaved("an answer to something else")
+                    raise _misbehaved("an unexpected reply")
                 return reply.work
             except BaseException:
                 await self._child.end()
@@ -272,7 +270,7 @@ class UnconfinedJob:
         )
         wall_ms = math.ceil(self._stopwatch.elapsed() * 1000)
         if not isinstance(reply, Done):
-            raise _misbehaved("an answer to something else")
+            raise _misbehaved("an unexpected reply")
         # Where the system has no timer of CPU time, the unit is held to its limit afterwards.
         if reply.cpu_us > self._terms.cpu_ms * 1000:
             raise _too_slow(self._terms.cpu_ms)
@@ -315,7 +313,7 @@ class UnconfinedJob:
         """The child hung up: the fault that tells why."""
         status = await self._child.end(_GRACE_SECONDS)
         if self._killed:
-            return ExecutionFault("killed", "the child was ended on this node's own order")
+            return ExecutionFault("killed", "the child was stopped by this node")
         if status == EXIT_MEMORY:
             return ExecutionFault(
                 "memory", f"it needs more than {self._terms.memory_bytes} bytes of memory"
@@ -348,7 +346,7 @@ async def _probe(wall_ms: int) -> Probed:
 def _does_not_start(reason: str) -> P2pfleetError:
     return P2pfleetError(
         f"onnxruntime does not run on this machine: {reason}.",
-        "Check that numpy, msgpack and onnxruntime are installed beside p2pfleet.",
+        "Check that numpy, msgpack and onnxruntime are installed in p2pfleet's environment.",
     )
 
 
@@ -356,7 +354,7 @@ def _last_words(log: IO[bytes]) -> str:
     log.seek(0, os.SEEK_END)
     log.seek(max(0, log.tell() - 2000))
     lines = [line.strip() for line in log.read().decode(errors="replace").splitlines()]
-    return next((line[:300] for line in reversed(lines) if line), "it ended without a word")
+    return next((line[:300] for line in reversed(lines) if line), "it ended with no output")
 
 
 def _report(probed: Probed) -> SandboxReport:
@@ -364,26 +362,26 @@ def _report(probed: Probed) -> SandboxReport:
     return SandboxReport(
         capability=Capability(grade, probed.numeric_class, probed.onnxruntime),
         properties=(
-            SandboxProperty("processes", True, "one process a job; a crash hits no other"),
-            SandboxProperty("wall limit", True, "kept by the node"),
+            SandboxProperty("processes", True, "one process per job; a crash affects no other job"),
+            SandboxProperty("wall limit", True, "enforced by the node"),
             SandboxProperty(
                 "CPU limit", sys.platform != "win32",
-                "a timer of the process" if sys.platform != "win32" else "only told afterwards",
+                "a process timer" if sys.platform != "win32" else "only reported afterwards",
             ),
             SandboxProperty(
-                "memory limit", _LINUX, "RLIMIT_DATA" if _LINUX else "this system keeps none"
+                "memory limit", _LINUX, "RLIMIT_DATA" if _LINUX else "not enforced on this system"
             ),
-            SandboxProperty("no files", False, "a model that breaks out has the user's files"),
-            SandboxProperty("no network", False, "a model that breaks out has the network"),
+            SandboxProperty("no files", False, "a model that escapes can access the user's files"),
+            SandboxProperty("no network", False, "a model that escapes can access the network"),
         ),
-        reason="Models run in ordinary processes here: nothing but onnxruntime itself keeps them "
-        "from this user's files and from the network.",
+        reason="Models run in ordinary processes here: only onnxruntime keeps them from this "
+        "user's files and the network.",
         advice="Run only your own models; to compute for others, use the sandbox on Linux.",
     )  # fmt: skip
 
 
 def _misbehaved(reason: str) -> ExecutionFault:
-    return ExecutionFault("crash", f"the child broke the rules of its channel: {reason}")
+    return ExecutionFault("crash", f"the child violated the channel protocol: {reason}")
 
 
 def _too_slow(cpu_ms: int) -> ExecutionFault:

@@ -1,4 +1,4 @@
-"""What a node keeps: the store, the packs, its identity, and the lock of its data folder."""
+"""A node's persistent data: the store, blobs, identity and data folder lock."""
 
 from p2pfleet.adapters.store.ban_file import BanFile
 from p2pfleet.adapters.store.data_folder import lock_data_dir

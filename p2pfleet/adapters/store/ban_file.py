@@ -1,4 +1,4 @@
-"""The bans of a node, in a small file beside its store: whoever is in doubt may delete it."""
+"""Save a node's bans in a small file, which is safe to delete."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class BanFile:
         except Exception as error:
             raise P2pfleetError(
                 f"{self._path} cannot be read: {str(error)[:200]}.",
-                "Remove it: all bans are lifted then, nothing else is lost.",
+                "Remove it. This lifts all bans; nothing else is lost.",
                 ExitCode.DAMAGED,
             ) from error
 

@@ -1,7 +1,7 @@
-"""Blob files in a folder: named by CID in two levels of sub-folders, whole or not there at all.
+"""Store blobs atomically as files named by CID, in two levels of subfolders.
 
-A blob is written under ``temporary/``, synced, renamed to its name, and the folder is synced. So
-whatever carries a CID as its name was complete on the disk before it got it.
+A blob is written under ``temporary/``, synced and renamed, and then its folder is synced. A file
+that has a CID as its name is therefore complete.
 """
 
 from __future__ import annotations
@@ -127,7 +127,7 @@ class BlobFiles:
                 ):
                     files[cid] = entry.stat(follow_symlinks=False).st_size
                 elif not entry.is_dir(follow_symlinks=False):
-                    _log.warning("%s is no blob and is deleted", entry.path)
+                    _log.warning("deleting %s: it is not a blob", entry.path)
                     Path(entry.path).unlink(missing_ok=True)
         return files
 

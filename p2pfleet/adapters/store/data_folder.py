@@ -1,4 +1,4 @@
-"""The data folder: for its owner only, of a layout that we know, used by one node at a time."""
+"""Open the data folder: owner-only permissions, a layout version and an exclusive lock."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def lock_data_dir(path: Path) -> Iterator[Path]:
     with os_errors_explained(path):
         make_folder(path)
         if path.stat().st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-            _log.warning("others may write into %s; better: chmod 700 %s", path, path)
+            _log.warning("%s is writable by other users; run: chmod 700 %s", path, path)
         _check_version(path)
         descriptor = os.open(path / "lock", os.O_RDWR | os.O_CREAT, 0o600)
     try:
@@ -66,7 +66,7 @@ def _check_version(folder: Path) -> None:
     number = text.removeprefix(_LABEL)
     if number == text or not number.isdecimal():
         raise P2pfleetError(
-            f"{file} does not say which p2pfleet wrote this data folder.",
+            f"{file} does not contain the data folder's layout version.",
             f"If it is a p2pfleet folder, write '{_LABEL}{LAYOUT_VERSION}' into that file; else"
             " choose another --data-dir.",
             ExitCode.DAMAGED,
@@ -91,9 +91,9 @@ def _held(folder: Path, content: bytes) -> P2pfleetError:
     holder = int(text) if text.isdecimal() else 0
     if holder and not _runs(holder):
         return P2pfleetError(
-            f"a child process that an earlier node (pid {holder}, ended) left behind is using"
-            f" {folder}.",
-            "End it (fuser or lsof on the file 'lock' there names it), and start again.",
+            f"a child process left behind by an earlier node (pid {holder}, ended) is using "
+            f"{folder}.",
+            "Find it with fuser or lsof on the file 'lock' there, stop it, and start again.",
         )
     return P2pfleetError(
         f"another node (pid {holder or 'unknown'}) is using {folder}.",

@@ -1,8 +1,7 @@
-"""A SQLite file: opened with care, migrated in order, one writer, errors for people.
+"""A SQLite database with ordered migrations and readable errors.
 
-One connection writes and one reads, each under its own lock, so that worker threads share them
-and a long read does not hold up the writer. Every transaction is on the disk when it returns
-(write-ahead log, ``synchronous=FULL``).
+One connection writes and one reads, each with its own lock, so threads can share them and long
+reads do not block the writer. Commits are durable (write-ahead log, ``synchronous=FULL``).
 """
 
 from __future__ import annotations
@@ -195,7 +194,7 @@ def _create(path: Path, kind: DatabaseKind) -> None:
         # SQLite would replay the log of another file into the new one.
         raise P2pfleetError(
             f"{path} is missing, but its write-ahead log {log.name} is there.",
-            f"Put {path.name} back; or, to begin anew, move {log.name} away as well.",
+            f"Restore {path.name}, or move {log.name} away too to start afresh.",
             ExitCode.DAMAGED,
         )
     log.unlink(missing_ok=True)
@@ -224,11 +223,9 @@ def _check_head(path: Path, kind: DatabaseKind) -> None:
     with path.open("rb") as file:
         head = file.read(_HEAD_BYTES)
     if len(head) < _HEAD_BYTES or not head.startswith(_MAGIC):
-        raise _damaged(
-            path, kind, "it does not begin as such a file does" if head else "it is empty"
-        )
+        raise _damaged(path, kind, "it has no SQLite header" if head else "it is empty")
     if int.from_bytes(head[_APPLICATION_ID], "big") != kind.application_id:
-        raise _damaged(path, kind, "it is the file of another program")
+        raise _damaged(path, kind, "it belongs to another program")
 
 
 def _check(connection: sqlite3.Connection, path: Path, kind: DatabaseKind) -> None:
@@ -295,12 +292,13 @@ def _explain(error: sqlite3.Error, path: Path, kind: DatabaseKind) -> P2pfleetEr
         )
     if code in _BUSY:
         return P2pfleetError(
-            f"another program holds {path}.", "End that program (perhaps a backup) and try again."
+            f"another program has locked {path}.",
+            "Stop that program (perhaps a backup) and try again.",
         )
     if code == sqlite3.SQLITE_IOERR:
         return DiskTrouble(
             f"the disk that holds {path} failed to read or write ({reason}).",
-            "Check that it is not full and not failing (dmesg names it), and start again.",
+            "Check that it is not full or failing (see dmesg), and start again.",
             CHECK_DISK,
             ExitCode.DAMAGED,
         )

@@ -1,4 +1,4 @@
-"""Files and folders that survive a crash: written, synced, and only then given their name."""
+"""Create files and folders crash-safely: write, sync, then rename."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _REFUSED = {errno.EACCES, errno.EPERM}
 FREE_SPACE = "free 200 MB there"
 MOUNT_AGAIN = "mount it for writing"
-CHECK_DISK = "check it (dmesg names it)"
+CHECK_DISK = "check it (see dmesg)"
 
 
 def sync_folder(folder: Path) -> None:
@@ -74,7 +74,7 @@ def explain_os_error(error: OSError, path: Path) -> P2pfleetError:
     """What ``error`` at ``path`` means to a person, and what to do."""
     if error.errno in _FULL:
         return DiskTrouble(
-            f"the disk that holds {path} is full (or your share of it is used up).",
+            f"the disk that holds {path} is full (or your quota is used up).",
             "Free some space there, or choose another --data-dir, and start again.",
             FREE_SPACE,
         )
@@ -93,13 +93,13 @@ def explain_os_error(error: OSError, path: Path) -> P2pfleetError:
     if error.errno == errno.EIO:
         return DiskTrouble(
             f"the disk that holds {path} failed to read or write.",
-            "Check the disk (dmesg names it) before you go on; back up the identity file.",
+            "Check the disk (see dmesg) before you continue, and back up the identity file.",
             CHECK_DISK,
             ExitCode.DAMAGED,
         )
     reason = error.strerror or str(error)
     return P2pfleetError(
-        f"{path} cannot be used: {reason}.", "Mend that, or choose another --data-dir."
+        f"{path} cannot be used: {reason}.", "Fix that, or choose another --data-dir."
     )
 
 

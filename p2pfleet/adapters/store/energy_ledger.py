@@ -1,4 +1,4 @@
-"""The ledger of energy in the store: by day for ever, by job for a year, by unit for a month."""
+"""Store energy use: daily totals forever, per job for a year, per unit for a month."""
 
 from __future__ import annotations
 

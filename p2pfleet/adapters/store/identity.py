@@ -1,7 +1,7 @@
-"""The identity file: the node's Ed25519 seed, in a small text file that only its owner may read.
+"""The identity file: the node's Ed25519 seed, readable only by its owner.
 
-Three lines: a label with the file's version, the base64 of the 32-byte seed, and the peer id that
-belongs to it (for people; and a mistyped or cut seed shows at once).
+It has three lines: a label with the format version, the 32-byte seed in base64, and the peer id,
+which also detects a mistyped or truncated seed.
 """
 
 from __future__ import annotations
@@ -82,8 +82,8 @@ def load_or_create_identity(
     if terms is not None and not fits(terms, peer_of(seed)):
         raise P2pfleetError(
             f"the identity in {path} does not fit the network: its key was not made for it.",
-            "Every network has identities of its own: choose a new --data-dir for this one, and a"
-            " key that fits is made there.",
+            "Each network needs its own identities: choose a new --data-dir, and a suitable key "
+            "is generated there.",
             ExitCode.USAGE,
         )
     return seed
@@ -96,8 +96,8 @@ def load_identity(path: Path) -> bytes:
         if not os.path.lexists(path):
             raise P2pfleetError(
                 f"there is no identity in {path.parent}.",
-                "Make one (p2pfleet init), bring one (p2pfleet identity import FILE), or choose"
-                " another --data-dir.",
+                "Create one (p2pfleet init), import one (p2pfleet identity import FILE), or "
+                "choose another --data-dir.",
                 ExitCode.USAGE,
             )
         return _load(path)
@@ -142,8 +142,8 @@ def _create(path: Path, seed: bytes) -> None:
         _log.debug("another process made the identity first")
     except PermissionError as error:
         raise P2pfleetError(
-            f"{path.parent} lies on a disk without hard links, so the identity cannot be made"
-            " safely there.",
+            f"{path.parent} is on a file system without hard links, so the identity cannot be "
+            "created safely there.",
             "Choose another --data-dir, on a disk formatted for this system (ext4, xfs, btrfs).",
         ) from error
     finally:
@@ -163,13 +163,13 @@ def _load(path: Path) -> bytes:
     try:
         status = os.fstat(descriptor)
         if not stat.S_ISREG(status.st_mode):
-            raise _damaged(path, "it is no regular file")
+            raise _damaged(path, "it is not a regular file")
         if status.st_mode & 0o077:
             raise P2pfleetError(
                 f"others may read or change the identity file {path}"
                 f" (its permissions are {stat.S_IMODE(status.st_mode):04o}).",
-                f"Run: chmod 600 {path}   If somebody may have read it already, move it away to"
-                " get a new identity.",
+                f"Run: chmod 600 {path} If it may have been read already, move it away to get a "
+                "new identity.",
             )
         data = os.read(descriptor, _MAX_FILE_BYTES + 1)
     finally:
@@ -183,9 +183,9 @@ def _parse(path: Path, data: bytes) -> bytes:
     try:
         lines = data.decode("ascii").splitlines()
     except UnicodeDecodeError as error:
-        raise _damaged(path, "it is no text") from error
+        raise _damaged(path, "it is not text") from error
     if len(lines) != 3 or not lines[0].startswith(_LABEL_START):
-        raise _damaged(path, "it has not the three lines of an identity")
+        raise _damaged(path, "it does not have the expected three lines")
     version = lines[0].removeprefix(_LABEL_START).partition(":")[0]
     if version == _MOVED:
         raise Moved(path, lines[2])
@@ -203,14 +203,14 @@ def _parse(path: Path, data: bytes) -> bytes:
     if len(seed) != SEED_BYTES:
         raise _damaged(path, f"its key has {len(seed)} bytes instead of {SEED_BYTES}")
     if peer_text(peer_of(seed)) != lines[2]:
-        raise _damaged(path, "its key does not belong to the peer id that it names")
+        raise _damaged(path, "its key does not match its peer id")
     return seed
 
 
 def _damaged(path: Path, reason: str) -> P2pfleetError:
     return P2pfleetError(
         f"the identity file {path} is damaged: {reason}.",
-        "Put your backup in its place. Without one, move it away and start again: the node then"
-        " gets a new identity, and the credit of the old one stays with the old one.",
+        "Restore it from a backup. Without one, move it away and start again: the node gets a new "
+        "identity, without the old one's credit.",
         ExitCode.DAMAGED,
     )

@@ -1,9 +1,9 @@
-"""An identity on its way to another machine: a file that only a passphrase opens.
+"""Export an identity to a passphrase-protected file, and read it back.
 
-Two parts of text: a label with the version, and base64 of salt, nonce and ciphertext. The key is
-Argon2id's of the passphrase, with libsodium's moderate limits (3 passes over 256 MiB); a version
-fixes them, so that no file asks for more. Inside is MessagePack: the seed, the network file, what
-admitted the node to a closed network, and when it was exported.
+The file has a versioned label and the base64 of salt, nonce and ciphertext. The key is derived with
+Argon2id at libsodium's moderate limits (3 passes, 256 MiB), fixed by the version so that a file
+cannot demand more. The plaintext is MessagePack: seed, network file, admission to a closed network,
+and export time.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Export(msgspec.Struct, frozen=True, array_like=True):
 
     def __post_init__(self) -> None:
         if len(self.seed) != 32:
-            raise ValueError("the key has not 32 bytes")
+            raise ValueError("the key is not 32 bytes long")
 
 
 def write_export(path: Path, export: Export, passphrase: str) -> None:
@@ -70,7 +70,7 @@ def read_export(path: Path, passphrase: str) -> Export:
     text = label.decode("ascii", "replace").strip()
     if len(data) > MAX_EXPORT_BYTES or not text.startswith(_LABEL_START):
         raise P2pfleetError(
-            f"{path} is no exported identity.",
+            f"{path} is not an exported identity.",
             "Give the file that 'p2pfleet identity export' wrote.",
             ExitCode.USAGE,
         )
@@ -91,7 +91,7 @@ def read_export(path: Path, passphrase: str) -> Export:
         plain = SecretBox(_key(passphrase, sealed[:_SALT])).decrypt(sealed[_SALT:])
     except CryptoError as error:
         raise P2pfleetError(
-            f"{path} does not open: the passphrase is another, or the file is damaged.",
+            f"{path} does not open: the passphrase is wrong or the file is damaged.",
             "Try again; if you are sure of the passphrase, export the identity again.",
         ) from error
     try:

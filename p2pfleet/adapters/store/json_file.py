@@ -1,4 +1,4 @@
-"""A small JSON file in the data folder: one value, read at the start and replaced whole."""
+"""A small JSON file in the data folder, read at start-up and replaced as a whole."""
 
 from __future__ import annotations
 

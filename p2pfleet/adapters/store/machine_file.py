@@ -1,4 +1,4 @@
-"""The other machines of this node's owner, and what each said last, in a small file."""
+"""Save the list of the owner's other machines and their last status."""
 
 from __future__ import annotations
 

@@ -1,11 +1,10 @@
-"""The index beside the blob files: lengths, members of packs, pins, and last use.
+"""The index of the blob files: lengths, pack members, pins and last use.
 
-The files are the truth about contents; this says what lies where in them and what may go. A blob
-is *evictable* when no owner has pinned it or any of its members, but for pins that are *spare*.
+The files are authoritative for contents. A blob is *evictable* if it and its members have no pins
+other than *spare* ones.
 
-Members are found by their hashes, so that each new one falls on another page of their table: a page
-written for every output. They wait *unsorted* instead, a row for a pack and a copy in memory,
-and go into that table by the ten thousand.
+Members are keyed by hash, so each insert would write a different page. New members therefore stay
+*unsorted*, as one row per pack and a copy in memory, and are inserted about ten thousand at a time.
 """
 
 from __future__ import annotations
@@ -72,13 +71,13 @@ def _unsorted_members(connection: sqlite3.Connection) -> None:
 
 
 PACK_INDEX = DatabaseKind(
-    name="the index of the kept blobs",
+    name="the blob index",
     application_id=0x70326602,
     migrations=(_first_tables, _spare_pins, _unsorted_members),
     if_damaged=(
-        "Move it away together with the files of the same name that end in -wal and -shm, then"
-        " start again: the blobs themselves stay, are checked and taken up again. Which results"
-        " lie where in a pack is lost, so those of open jobs may be computed or fetched again."
+        "Move it away together with its -wal and -shm files, then start again. The blobs are "
+        "kept, checked and indexed again. The positions of results within packs are lost, so "
+        "those of open jobs may be computed or fetched again."
     ),
 )
 
@@ -121,7 +120,7 @@ class PackIndex:
         ):
             if len(members) % _MEMBER.size:
                 database.close()
-                raise database.damaged("the list of a pack's members is cut")
+                raise database.damaged("a pack's member list is truncated")
             self._remember(cid, length, _MEMBER.iter_unpack(members))
 
     @classmethod

@@ -1,9 +1,8 @@
-"""Blobs and packs on disk, by CID, within a quota.
+"""Store blobs and packs on disk by CID, within a quota.
 
-Below ``root``: ``blobs/`` (whole files, see ``blob_files``), ``partial/`` (what is arriving),
-``temporary/`` (half-written, gone at the next start) and ``packs.sqlite`` (see ``pack_index``).
-A file gets its name before it gets its row, and loses its row before it is deleted; opening puts
-right whatever a crash left between the two.
+``root`` contains ``blobs/`` (see ``blob_files``), ``partial/`` (downloads), ``temporary/`` (cleared
+at start-up) and ``packs.sqlite`` (see ``pack_index``). A file is renamed before its row is added
+and deleted after its row is removed; opening repairs what a crash left in between.
 """
 
 from __future__ import annotations
@@ -191,9 +190,8 @@ class FilePacks:
             with self._lock:
                 self._drop([place.blob])
             raise P2pfleetError(
-                f"the kept blob {cid_text(cid)} was damaged on the disk and is deleted.",
-                "It is fetched or computed again where it is needed; if this comes again, check"
-                " the disk.",
+                f"the stored blob {cid_text(cid)} was damaged and has been deleted.",
+                "It will be fetched or computed again if needed. If this recurs, check the disk.",
                 ExitCode.DAMAGED,
             )
 
@@ -358,7 +356,7 @@ class FilePacks:
             if not gone:
                 break
             for blob in gone:
-                _log.warning("the file of blob %s is gone or cut", cid_text(blob))
+                _log.warning("the file of blob %s is missing or truncated", cid_text(blob))
             self._drop(gone)
         for blob in blobs:
             self._use(blob)
@@ -383,7 +381,7 @@ class FilePacks:
             try:
                 self._note_uses()
             except P2pfleetError as error:
-                _log.warning("the last uses of blobs are not written down: %s", error)
+                _log.warning("cannot save the last-use times of blobs: %s", error)
                 self._uses.clear()
 
     def _note_uses(self) -> None:
@@ -428,17 +426,17 @@ class FilePacks:
         if quota:
             return P2pfleetError(
                 f"the disk quota of {self._quota_bytes // _MEGABYTE} MB is used up.",
-                "Remove finished jobs that you published (p2pfleet job remove ID), or fetch their"
-                " results (p2pfleet job results ID --output DIR), and they make room by themselves."
-                f" Or raise {QUOTA_SETTING} in the configuration.",
+                "Remove finished jobs that you published (p2pfleet job remove ID), or fetch their "
+                "results (p2pfleet job results ID --output DIR) so that their data can be "
+                f"evicted. Or raise {QUOTA_SETTING} in the configuration.",
             )
         # A disk that is full for everything keeps the node from working; one that is too small for
         # this blob only keeps it from this job.
         full = free_bytes < self._min_free_bytes + NEARLY_FULL_BYTES
         kind = partial(DiskTrouble, remedy=FREE_SPACE) if full else P2pfleetError
         return kind(
-            f"only {free_bytes // _MEGABYTE} MB are free on the disk that holds {self._root}, and"
-            f" {self._min_free_bytes // _MEGABYTE} MB are to stay free.",
+            f"only {free_bytes // _MEGABYTE} MB are free on the disk that holds {self._root}, and "
+            f"{self._min_free_bytes // _MEGABYTE} MB must stay free.",
             "Free some space there, or choose another --data-dir.",
         )
 
@@ -473,7 +471,7 @@ class FilePacks:
             rows = self._index.blobs_between(low, high)
             gone = [cid for cid, length in rows.items() if files.get(cid) != length]
             if gone:
-                _log.warning("%d kept blobs are gone from the disk or cut", len(gone))
+                _log.warning("%d stored blobs are missing or truncated", len(gone))
                 self._index.remove(gone)
             for cid, length in files.items():
                 if rows.get(cid) == length:

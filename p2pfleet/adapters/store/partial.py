@@ -1,7 +1,4 @@
-"""A blob that is arriving: a file that grows from the front, or in pieces.
-
-It is kept once its hash is right.
-"""
+"""A blob being downloaded, sequentially or in pieces. It is stored once its hash matches."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The pieces of an arriving file: written in any order, known again after a restart.
+"""A download file whose pieces are written in any order and survive a restart.
 
-The file is as long as the blob, and behind it stands one byte a piece: 1 once the piece is written.
-A piece is written before its byte, so that a killed process never leaves a mark without a piece.
-(A power cut may; then the hash of the whole is wrong and everything is fetched again.)
+The blob's bytes are followed by one marker byte per piece, set to 1 after the piece is written. A
+killed process thus never leaves a marker without its piece. A power cut can; the blob then fails
+its hash check and is fetched again.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""What the energy policy has to remember over a restart, in a small file beside the store.
+"""Save the energy policy's state across restarts.
 
-Whoever deletes it lifts the last order (a pause may be one), and today's energy is counted anew.
+Deleting the file cancels the last manual order, such as a pause, and resets today's energy count.
 """
 
 from __future__ import annotations
@@ -17,5 +17,5 @@ class PolicyStateFile(JsonFile[Kept]):
     """The port :class:`PolicyStateStore`."""
 
     def __init__(self, folder: Path) -> None:
-        advice = "Remove it: a pause that you ordered ends then, nothing else is lost."
+        advice = "Remove it. This ends any manual pause; nothing else is lost."
         super().__init__(folder / POLICY_STATE_FILE, Kept(), advice)

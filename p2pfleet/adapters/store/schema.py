@@ -1,6 +1,6 @@
-"""The tables of the store, as ordered migrations.
+"""The store's tables, as ordered migrations.
 
-A migration that was released is never changed: the next one comes behind it.
+Never change a released migration; append a new one.
 """
 
 from __future__ import annotations
@@ -339,10 +339,9 @@ STORE = DatabaseKind(
     application_id=0x70326601,
     migrations=MIGRATIONS,
     if_damaged=(
-        "Move it away together with the files of the same name that end in -wal and -shm (or put"
-        " a backup in its place), then start again. Your identity is a separate file and is kept;"
-        " jobs that are open come back from other nodes; the records of peers, the ledgers of your"
-        " own jobs, what you committed to and did not reveal yet, and the receipts for your work"
-        " are lost unless a backup has them."
+        "Move it away together with its -wal and -shm files (or restore a backup), then start "
+        "again. Your identity is a separate file and is kept, and open jobs are recovered from "
+        "other nodes. Without a backup, peers' reputations, the ledgers of your own jobs, "
+        "unrevealed commitments and the receipts for your work are lost."
     ),
 )

@@ -1,4 +1,4 @@
-"""The store: jobs, frames, ledgers, what trust rests on, and addresses in one SQLite file."""
+"""The store: jobs, frames, ledgers, trust records and addresses in one SQLite file."""
 
 from __future__ import annotations
 
@@ -379,7 +379,7 @@ class SqliteStore:
         try:
             return msgspec.convert(rows, list[kind])
         except msgspec.ValidationError as error:
-            raise self._database.damaged("a line of its tables makes no sense") from error
+            raise self._database.damaged("a table row is invalid") from error
 
     def _seed(self, seed_hash: bytes, data: bytes) -> OwnSeed:
         try:
@@ -387,7 +387,7 @@ class SqliteStore:
         except (msgspec.MsgspecError, TypeError) as error:
             raise self._database.damaged("a seed in it cannot be read") from error
         if commitment.seed_hash(kept.seed) != seed_hash:
-            raise self._database.damaged("a seed in it is not the one that was committed to")
+            raise self._database.damaged("a seed in it does not match its commitment")
         return OwnSeed(seed_hash, kept.seed, kept.items)
 
     def _audits(self, data: bytes | None) -> AuditTally:

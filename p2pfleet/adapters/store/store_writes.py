@@ -1,4 +1,4 @@
-"""How each kind of write changes the tables of the store: one function a kind."""
+"""Apply writes to the store's tables, with one function per kind of write."""
 
 from __future__ import annotations
 

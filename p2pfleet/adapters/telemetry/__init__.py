@@ -1,7 +1,6 @@
-"""What a node hears of the car, the house and its own machine (``nodes/telemetry.md``).
+"""Telemetry from the car, the home and this machine (``docs/volunteering/telemetry.md``).
 
-Each module is one source: a frozen ``msgspec.Struct`` that an owner's ``[[telemetry]]`` section is
-decoded into (``kind`` tells which), and a :class:`Telemetry` that is made of it.
-All of them only listen, ask for nothing that tells a place, and say nothing when they hear nothing:
-the policy then pauses by itself.
+Each source has a frozen ``msgspec.Struct`` for its ``[[telemetry]]`` section, selected by ``kind``,
+and a :class:`Telemetry` built from it. Sources are read-only and never request location data. A
+source without data reports nothing, and the policy then pauses the node.
 """

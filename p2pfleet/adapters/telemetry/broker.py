@@ -1,7 +1,7 @@
-"""A connection to an MQTT broker: paho's own thread, bridged into trio.
+"""An MQTT connection, bridged from paho's thread into trio.
 
-Of each topic only the newest message waits, so that a broker that talks faster than it is listened
-to costs no memory; a packet that no sensor needs is not even read.
+Only the newest message per topic is queued, so a fast broker cannot exhaust memory. Packets that no
+sensor needs are not read.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Broker(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         if (self.ca_file or self.cert_file) and not self.tls:
             raise ValueError("ca_file and cert_file need tls = true")
         if bool(self.cert_file) != bool(self.key_file):
-            raise ValueError("cert_file and key_file go together")
+            raise ValueError("cert_file and key_file must be set together")
         if self.password_file and not self.user:
             raise ValueError("password_file needs user")
         if any(ord(char) <= 32 for char in self.host):
@@ -200,7 +200,7 @@ class _Session:
             except OSError as error:
                 return _unreached(self._broker, error)
             except ValueError as error:
-                return Ended(f"The broker cannot be asked: {error}.", _CHECK)
+                return Ended(f"Cannot connect to the broker: {error}.", _CHECK)
             client.loop_start()
             with trio.move_on_after(ANSWER_S):
                 await self._ready.wait()
@@ -273,7 +273,7 @@ class _Session:
         if refused:
             # Not the whole topic: it may hold the number of a vehicle.
             name = refused[0].rsplit("/", 1)[-1]
-            trouble = f"The broker does not let this node listen to .../{name}."
+            trouble = f"The broker does not let this node subscribe to .../{name}."
             self._tell(self._end, Ended(trouble, "Allow its user to read the topics it needs."))
         else:
             self._tell(self._ready.set)
@@ -312,7 +312,7 @@ class _Session:
                 _log.exception("a message on one of the topics was not understood")
 
 
-_CHECK = "It is tried again by itself; check that the broker runs."
+_CHECK = "The node retries automatically; check that the broker is running."
 
 
 def _unreached(broker: Broker, error: OSError) -> Ended:
@@ -320,7 +320,8 @@ def _unreached(broker: Broker, error: OSError) -> Ended:
         return Ended(
             f"The certificate of the broker at {broker.where} is not trusted: "
             f"{error.verify_message}.",
-            "Set ca_file to the certificate authority of the broker, and host to a name in it.",
+            "Set ca_file to the broker's certificate authority, and host to a name in its "
+            "certificate.",
         )
     if isinstance(error, ssl.SSLError):
         return Ended(

@@ -1,6 +1,6 @@
-"""From the units that sources use to those of the sensors (``core/model/energy.py``).
+"""Convert sources' units to the sensors' units (``core/model/energy.py``).
 
-The last part of a sensor's name is its unit, so that it also tells which units can be converted.
+The last part of a sensor's name is its unit, and determines which conversions apply.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def dimension(sensor: str) -> str:
     Raises ValueError if there is no such sensor.
     """
     if sensor not in KINDS:
-        raise ValueError(f"there is no sensor {sensor!r}; there are: {', '.join(sorted(KINDS))}")
+        raise ValueError(f"there is no sensor {sensor!r}; choose from: {', '.join(sorted(KINDS))}")
     if sensor.startswith("is_"):
         return ""
     if sensor == "price_per_kwh":
@@ -64,14 +64,16 @@ def conversion(sensor: str, unit: str) -> Conversion:
     if not unit:
         return _SAME
     if not kind:
-        raise ValueError(f"{sensor} is yes or no, and has no unit; leave out unit = {unit!r}")
+        raise ValueError(f"{sensor} is a boolean and has no unit; remove unit = {unit!r}")
     if kind == "price":
         price = _PRICE.fullmatch(unit.replace(" ", ""))
         if price is None:
-            raise ValueError(f"{unit!r} is not a price of energy, as EUR/kWh or ct/kWh are")
+            raise ValueError(f"{unit!r} is not a price of energy, such as EUR/kWh or ct/kWh")
         part = 0.01 if price["money"].lower() in _HUNDREDTHS else 1.0
         return (part if price["energy"] == "kWh" else part / 1000, 0.0)
     known, unit = _UNITS[kind], unit.replace("₂", "2")
     if unit not in known:
-        raise ValueError(f"{sensor} cannot be told in {unit!r}; it can in: {', '.join(known)}")
+        raise ValueError(
+            f"{sensor} does not support the unit {unit!r}; use one of: {', '.join(known)}"
+        )
     return known[unit]

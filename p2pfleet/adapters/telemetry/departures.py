@@ -1,4 +1,4 @@
-"""When a car leaves, as the sources tell it."""
+"""Parse a car's departure time from telemetry."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Sensors from Home Assistant, by its REST interface: the owner names entities, each one sensor.
+"""Read sensors from Home Assistant's REST API, one configured entity per sensor.
 
-Nothing but these entities is asked for, none that tells a place, and nothing is ever changed. What
-was last reported to Home Assistant too long ago is not told at all.
+Only these entities are requested, never a location, and nothing is changed. Stale values are
+dropped.
 """
 
 from __future__ import annotations
@@ -53,9 +53,9 @@ class Entity(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     def __post_init__(self) -> None:
         if _ENTITY.fullmatch(self.entity) is None:
-            raise ValueError(f"{self.entity!r} is not an entity, as sensor.car_battery is")
+            raise ValueError(f"{self.entity!r} is not an entity id, such as sensor.car_battery")
         if self.entity.startswith(_PLACE_DOMAINS):
-            raise ValueError(f"{self.entity!r} tells where something is; a node never asks for it")
+            raise ValueError(f"{self.entity!r} is location data, which a node never requests")
         check_no_place(self.entity)
         conversion(self.sensor, self.unit)
 
@@ -131,7 +131,7 @@ class HomeAssistantTelemetry:
         self._source = source
         self._told: set[str] = set()
         self._connected = False
-        self._trouble = "It has not been asked yet."
+        self._trouble = "It has not been polled yet."
         self._advice = ""
 
     @property

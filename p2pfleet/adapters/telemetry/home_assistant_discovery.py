@@ -1,8 +1,7 @@
-"""A node as a device of Home Assistant, by MQTT discovery: what it does, and a switch.
+"""Publish the node to Home Assistant by MQTT discovery, with its status and a switch.
 
-One retained message describes it, a second holds its state, and the last will says when it is gone.
-The name of the device is random and kept by whoever makes this, so that the house learns neither
-the peer id nor the name of the machine.
+One retained message describes the device, another holds its state, and the last will marks it
+offline. The caller keeps a random device name, which reveals neither peer id nor host name.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ class Discovery(Broker, frozen=True, kw_only=True, forbid_unknown_fields=True):
         Broker.__post_init__(self)
         check_topic(self.prefix, asked="")
         if self.device and _DEVICE.fullmatch(self.device) is None:
-            raise ValueError("device has letters, digits, - and _ only, 64 at most")
+            raise ValueError("device must be at most 64 letters, digits, - or _")
 
 
 class NodeFigures(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,5 +1,4 @@
-"""Answers of web services: bounded in size and time, checked against a schema, never followed
-elsewhere. httpx is imported when the first one is asked."""
+"""An HTTP client with size and time limits, schema checks and no redirects."""
 
 from __future__ import annotations
 
@@ -44,9 +43,9 @@ def check_url(url: str) -> str:
     except ValueError:
         usable = False
     if not usable or any(ord(char) <= 32 for char in url):
-        raise ValueError(f"{url!r} is not an address, as https://evcc.example:7070 is")
+        raise ValueError(f"{url!r} is not a URL, such as https://evcc.example:7070")
     if "@" in parts.netloc:
-        raise ValueError("a password does not belong into an address, but into a file of its own")
+        raise ValueError("a URL must not contain a password; put it in a file of its own")
     return url.rstrip("/")
 
 
@@ -88,13 +87,13 @@ async def ask(
             ) as answer:
                 if answer.status_code in (401, 403):
                     raise NoAnswer(
-                        f"{host} does not accept the token.", "Put a valid one into its file."
+                        f"{host} does not accept the token.", "Put a valid token in the token file."
                     )
                 if answer.status_code != 200:
                     kind = NotThere if answer.status_code == 404 else NoAnswer
                     raise kind(
                         f"{host} answered {answer.status_code}.",
-                        "Check the address; it is tried again.",
+                        "Check the address; the node will retry.",
                     )
                 content = bytearray()
                 async for part in answer.aiter_bytes(65536):
@@ -102,7 +101,9 @@ async def ask(
                     if len(content) > MAX_ANSWER_BYTES:
                         raise NoAnswer(f"{host} sent more than 1 MiB.", "Check the address.")
     except (trio.TooSlowError, httpx.TimeoutException):
-        raise NoAnswer(f"{host} does not answer in time.", "It is tried again by itself.") from None
+        raise NoAnswer(
+            f"{host} does not answer in time.", "The node retries automatically."
+        ) from None
     except (httpx.HTTPError, httpx.InvalidURL, httpx.StreamError, OSError, ValueError) as error:
         why = str(error).rstrip(".") or type(error).__name__
         raise NoAnswer(f"{host} cannot be reached: {why}.", "Check the address.") from None
@@ -110,5 +111,5 @@ async def ask(
         return msgspec.json.decode(bytes(content), type=schema)
     except (msgspec.DecodeError, RecursionError, ValueError) as error:
         raise NoAnswer(
-            f"{host} sent something else than expected: {error}.", "Check the address and version."
+            f"{host} sent an unexpected response: {error}.", "Check the address and version."
         ) from None

@@ -1,4 +1,4 @@
-"""From what tariff services say to stretches that are in order and apart."""
+"""Normalize tariff data into sorted, non-overlapping intervals."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""The machine that computes: battery, temperature, load of others, who uses it, its network.
+"""Telemetry of this machine: battery, temperature, other load, user activity and network.
 
-Everything is read from this machine, without root; where something cannot be known, the state says
-so.
+Nothing needs root. The source's state reports values that cannot be determined.
 """
 
 from __future__ import annotations
@@ -100,7 +99,7 @@ class MachineTelemetry:
         said = self._battery()
         said["cpu_celsius"] = cpu_celsius()
         if said["cpu_celsius"] is None:
-            unknown.append("No sensor tells the processor's temperature.")
+            unknown.append("No sensor reports the CPU temperature.")
         others = self._load.look_pct()
         if others is not None:
             said["others_cpu_pct"] = others
@@ -140,9 +139,9 @@ class MachineTelemetry:
             said = machine_network.metered(interface, kind, self._places.nmcli)
             known = self._metered = (interface, now, said)
         if kind == "unknown":
-            unknown.append("The network goes through a tunnel, or something else unknown.")
+            unknown.append("The connection is a tunnel or of an unknown type.")
         if known[2] is None:
-            unknown.append("Nobody tells whether the network is metered.")
+            unknown.append("It is not known whether the network is metered.")
         is_on_wifi = None if kind == "unknown" else kind != "mobile"
         return {"is_on_wifi": is_on_wifi, "is_metered": known[2]}
 

@@ -1,7 +1,7 @@
-"""How long nobody has touched the machine, as far as it can be known without being root.
+"""Determine how long the machine's user has been idle, without root.
 
-A terminal is read when somebody types: its access time tells. A desktop tells logind when it is
-left alone; X and Wayland are not asked themselves, and the kernel does not tell of its keyboards.
+Typing updates a terminal's access time, and desktops report idleness to logind. X, Wayland and
+keyboard devices are not queried.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ class IdleTime:
         consoles = [_CONSOLE.search(one) for one in sessions if one not in desktops]
         if not all((self._dev / found[1]).exists() for found in consoles if found):
             # As by systemd's PrivateDevices.
-            return None, "Somebody sits at a console that this node is not let see."
+            return None, "A user is logged in at a console that this node cannot inspect."
         if desktops:
             left_at = self._left_at()
             if left_at is None:
-                return None, "The desktop does not tell whether somebody uses it."
+                return None, "The desktop does not report whether it is in use."
             since.append(left_at)
         return max(0.0, now_s - max(since)), ""
 

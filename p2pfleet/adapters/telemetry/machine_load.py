@@ -1,4 +1,4 @@
-"""How much of the processor is taken by what is not this node, and how hot it is."""
+"""Measure CPU temperature and the CPU load of processes other than this node."""
 
 from __future__ import annotations
 

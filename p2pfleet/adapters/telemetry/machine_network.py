@@ -1,4 +1,4 @@
-"""Which kind of network the machine's traffic goes through: wireless or cable, or a mobile one."""
+"""Detect whether the machine's network connection is wired, wireless or mobile."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Sensors from an MQTT broker: five profiles of what owners already have, and a map of one's own.
+"""Read sensors from an MQTT broker, using one of five profiles or a custom map.
 
-Only exact topics are asked for, nothing is ever published to them, and no car is ever woken. Nobody
-vouches for what a lost source said: ``alive`` is told only when the source was heard to live.
+The node subscribes to exact topics only, never publishes to them and never wakes a car. It reports
+``alive`` only after a sign of life from the source.
 """
 
 from __future__ import annotations
@@ -136,7 +136,7 @@ def profile_of(source: MqttSource) -> Profile:
     if not source.map:
         raise ValueError('profile = "custom" needs at least one [[telemetry.map]]')
     if source.base or source.car or source.announce:
-        raise ValueError('profile = "custom" takes whole topics, neither base, car nor announce')
+        raise ValueError('profile = "custom" takes full topics; remove base, car and announce')
     beat = source.heartbeat
     sources: tuple[Source, ...] = beat.vouches_for if beat is not None else ()
     words = tuple(word.lower() for word in beat.words) if beat is not None else ()
@@ -237,12 +237,20 @@ class _Hearing:
 
     def silence(self, now: float) -> tuple[str, str]:
         """A sentence, and advice, if the source itself is not there; ``now``: time.monotonic."""
-        advice = "Check that it runs and publishes to this broker, and base, car and announce."
+        advice = (
+            "Check that it is running and publishes to this broker. Check base, car and announce."
+        )
         if self._is_present is False:
-            return "The broker is there, but its source says that it is not connected.", advice
+            return (
+                "The broker is reachable, but the source reports that it is not connected.",
+                advice,
+            )
         quiet_s = now - self._signed_at
         if quiet_s > QUIET_S:
-            return f"The broker is there, but its source is silent for {quiet_s:.0f} s.", advice
+            return (
+                f"The broker is reachable, but the source has been silent for {quiet_s:.0f} s.",
+                advice,
+            )
         return "", ""
 
     def _field(self, field: Field, payload: bytes, kept: bool) -> None:

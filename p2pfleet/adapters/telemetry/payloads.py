@@ -1,7 +1,4 @@
-"""What a message says of a sensor: numbers as number or as text, words, JSON; or nothing.
-
-Nothing here raises: what cannot be read is not known.
-"""
+"""Parse sensor values from numbers, text and JSON. Unreadable values count as unknown."""
 
 from __future__ import annotations
 
@@ -45,8 +42,8 @@ def check_pointer(pointer: str) -> None:
     """Raise ValueError if this is not a JSON pointer that is followed here."""
     if pointer and (not pointer.startswith("/") or pointer.count("/") > MAX_POINTER_PARTS):
         raise ValueError(
-            f"{pointer!r} is not a JSON pointer; one begins with / and has at most "
-            f"{MAX_POINTER_PARTS} parts, as /status/soc has"
+            f"{pointer!r} is not a JSON pointer: it must start with / and have at most "
+            f"{MAX_POINTER_PARTS} parts, as in /status/soc"
         )
 
 

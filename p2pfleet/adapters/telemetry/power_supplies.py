@@ -1,4 +1,4 @@
-"""The machine's own batteries and its mains, as Linux tells them below ``class/power_supply``."""
+"""Read the machine's batteries and mains state from Linux's ``class/power_supply``."""
 
 from __future__ import annotations
 

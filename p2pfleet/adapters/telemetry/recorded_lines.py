@@ -1,14 +1,14 @@
-"""A recorded day: JSON, one object a line, in the order of time.
+"""The telemetry recording format: one JSON object per line, in time order.
 
-A line has ``utc_ms`` (milliseconds since 1970), and any of
+Each line has ``utc_ms`` (milliseconds since 1970) and any of:
 
-* sensors of ``core/model/energy.py`` by name, each with its value or null (not known);
-* ``kept``: an object of such, for what was said at some time before (``fresh=False``);
-* ``alive``: a list of ``car``, ``house``, ``machine``;
-* ``tariff``: ``{"price": [[start_ms, end_ms, value], ...], "carbon": [...]}``;
-* ``plan``: ``{"departs_ms": ..., "trip_km": ...}``, or null: none.
+- sensors of ``core/model/energy.py`` by name, each with a value or null (unknown);
+- ``kept``: an object of sensors whose values have an unknown age (``fresh=False``);
+- ``alive``: a list of ``car``, ``house``, ``machine``;
+- ``tariff``: ``{"price": [[start_ms, end_ms, value], ...], "carbon": [...]}``;
+- ``plan``: ``{"departs_ms": ..., "trip_km": ...}``, or null for none.
 
-Nothing else may be in it: no topic, no name, no place.
+Nothing else is allowed: no topics, names or locations.
 """
 
 from __future__ import annotations
@@ -129,14 +129,15 @@ def moments(paths: Iterable[Path]) -> Iterator[Moment]:
                     break
                 raise P2pfleetError(
                     f"{path}, line {number}: {error}.",
-                    "Correct or remove this line; nodes/telemetry.md tells the format.",
+                    "Correct or remove this line; see docs/volunteering/telemetry.md for the "
+                    "format.",
                 ) from None
             before = moment.utc_ms
             yield moment
 
 
 def _lines(path: Path) -> Iterator[tuple[int, bytes]]:
-    advice = "Name a recorded day; nodes/telemetry.md tells where a node keeps them."
+    advice = "Name a recorded day; see docs/volunteering/telemetry.md for their location."
     try:
         if not path.is_file():
             raise P2pfleetError(f"There is no file {path}.", advice)

@@ -1,7 +1,7 @@
-"""Remembers what was heard, for a preview of other preferences: a file a day, for a week.
+"""Record telemetry for previews of other preferences: one file per day, kept for a week.
 
-Only sensors, signs of life, tariffs and departures are ever written: the sources' names, topics and
-whatever tells a place are not known here. The files never leave the machine.
+Only sensors, liveness, tariffs and departures are written, never source names, topics or locations.
+The files stay on this machine.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ class Recording:
             for path in recorded_days(self._folder)[-1:]:
                 self._last_ms = max(self._last_ms, _mended(path))
         except OSError as error:
-            _log.warning("what is heard cannot be recorded: %s", error.strerror)
+            _log.warning("telemetry cannot be recorded: %s", error.strerror)
 
     def _write(self, moments: list[Moment]) -> None:
         days: dict[str, list[bytes]] = {}
@@ -171,7 +171,7 @@ class Recording:
             for day, lines in days.items():
                 self._append(self._folder / day, b"".join(lines))
         except OSError as error:
-            _log.warning("what was heard cannot be recorded: %s", error.strerror)
+            _log.warning("telemetry cannot be recorded: %s", error.strerror)
 
     def _append(self, path: Path, content: bytes) -> None:
         if not path.exists():

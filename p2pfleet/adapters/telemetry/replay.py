@@ -1,4 +1,4 @@
-"""A recorded day as a source, faster than it was: what a node would have done, it does."""
+"""Replay a recorded day as a telemetry source, faster than real time."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class Replay:
             self.last_utc_ms = moment.utc_ms
             self.lines += 1
         if first is None:
-            raise P2pfleetError("There is nothing in the recording.", "Name another day.")
+            raise P2pfleetError("The recording is empty.", "Name another day.")
         self.first_utc_ms = first.utc_ms
         self.rate = rate
         self.clock = ReplayClock(first.utc_ms, rate)

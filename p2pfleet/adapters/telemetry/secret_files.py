@@ -1,4 +1,4 @@
-"""Passwords and tokens come from a file of their own, never from a command line or the config."""
+"""Read passwords and tokens from dedicated files, never from arguments or configuration."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def read_secret(path: str, what: str) -> Secret:
     Raises P2pfleetError with a sentence on what to do if it cannot be read.
     """
     place = Path(path).expanduser()
-    advice = f"Put {what}, and nothing else, into that file, and give it to the node's user only."
+    advice = f"Put only {what} in that file, and make it readable only by the node's user."
     try:
         descriptor = os.open(place, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         with os.fdopen(descriptor, "rb") as file:

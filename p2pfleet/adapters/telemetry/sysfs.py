@@ -1,4 +1,4 @@
-"""Files of the kernel: one short line each, there today and gone tomorrow."""
+"""Read one-line kernel files, which may disappear at any time."""
 
 from __future__ import annotations
 

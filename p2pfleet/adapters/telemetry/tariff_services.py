@@ -1,4 +1,4 @@
-"""What tariff services answer, each with its schema: prices of a kWh and grams of CO2 for one."""
+"""Response schemas of the services that report electricity prices and carbon intensity."""
 
 from __future__ import annotations
 
@@ -217,7 +217,7 @@ async def tibber(asking: httpx.AsyncClient, base: str, token: str, home: int) ->
     homes = answer.data.viewer.homes if answer.data is not None else []
     held = homes[home].current_subscription if home < len(homes) else None
     if held is None or held.price_info is None:
-        raise NoAnswer("Tibber tells no prices for this home.", "Check home and the token.")
+        raise NoAnswer("Tibber has no prices for this home.", "Check home and the token.")
     prices = [
         (at, one.total)
         for one in (*held.price_info.today, *held.price_info.tomorrow)

@@ -1,4 +1,4 @@
-"""Prices and carbon intensities that the owner knows: by weekday and local hour."""
+"""The owner's weekly table of prices and carbon intensities, by weekday and local hour."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def zone_of(name: str) -> tzinfo | None:
     try:
         return ZoneInfo(name)
     except (OSError, ValueError, KeyError):
-        raise ValueError(f"{name!r} is not a time zone that is known here") from None
+        raise ValueError(f"{name!r} is not a known time zone") from None
 
 
 def week_tariff(hours: tuple[WeekHours, ...], zone: tzinfo | None, now: datetime) -> Tariff:

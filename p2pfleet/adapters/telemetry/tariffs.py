@@ -1,7 +1,6 @@
-"""Tariffs and carbon intensities: from evcc, public services, or the owner's own table.
+"""Get tariffs and carbon intensities from evcc, public services or the owner's table.
 
-A service is asked about once an hour, and only while somebody wants to know: a node without a limit
-of price or carbon tells nobody that it exists.
+A service is polled about once an hour, and never by a node without a price or carbon limit.
 """
 
 from __future__ import annotations
@@ -69,7 +68,7 @@ class OctopusSource(_Service, frozen=True, kw_only=True, tag_field="kind", tag="
     def __post_init__(self) -> None:
         _Service.__post_init__(self)
         if not all(_PART.fullmatch(code) for code in (self.product, self.tariff)):
-            raise ValueError("product and tariff are codes of letters, digits and -")
+            raise ValueError("product and tariff may contain only letters, digits and -")
 
 
 class TibberSource(_Service, frozen=True, kw_only=True, tag_field="kind", tag="tibber"):
@@ -102,7 +101,7 @@ class TariffTelemetry:
     ``now`` is the wall clock (UTC).
     """
 
-    _UNASKED: ClassVar[str] = "No preference needs it, so that it was not asked."
+    _UNASKED: ClassVar[str] = "Not polled, because no preference needs it."
 
     def __init__(
         self,
@@ -156,8 +155,8 @@ class TariffTelemetry:
         self._told |= {"price_per_kwh"} if tariff.price else set()
         self._told |= {"carbon_g_per_kwh"} if tariff.carbon else set()
         if not tariff.price and not tariff.carbon:
-            self._trouble = "It answers, but tells neither a price nor a carbon intensity."
-            self._advice = "Check what is configured there, and the names in this section."
+            self._trouble = "It answers, but with neither a price nor a carbon intensity."
+            self._advice = "Check the service's configuration and the names in this section."
 
     def _failed(self, trouble: str, advice: str) -> None:
         self._connected, self._trouble, self._advice = False, trouble, advice

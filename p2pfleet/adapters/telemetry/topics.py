@@ -1,6 +1,6 @@
-"""Which topics, pointers and entities may be asked for: exact ones, and none that tells a place.
+"""Validate topics, JSON pointers and entities: no wildcards and no location data.
 
-A wildcard would bring everything that a car publishes into this process, its route included.
+A wildcard would bring everything that a car publishes into this process, including its route.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ def check_topic(topic: str, *, asked: str | None = None) -> None:
     anything); the whole topic if it is not given. Raises ValueError with a sentence for people.
     """
     if not topic or len(topic) > MAX_TOPIC_CHARS:
-        raise ValueError(f"a topic has 1 to {MAX_TOPIC_CHARS} characters: {topic[:40]!r}")
+        raise ValueError(f"a topic must have 1 to {MAX_TOPIC_CHARS} characters: {topic[:40]!r}")
     if "#" in topic or "+" in topic:
         raise ValueError(
-            f"the topic {topic!r} has a wildcard; a node listens to exact topics only, so that "
-            "where a car is never reaches it"
+            f"the topic {topic!r} has a wildcard; a node subscribes to exact topics only, so that "
+            "it never receives a car's location"
         )
     if topic.startswith("$") or any(ord(char) < 32 or ord(char) == 127 for char in topic):
         raise ValueError(f"the topic {topic!r} is not one that a device publishes")
@@ -56,6 +56,5 @@ def check_no_place(text: str, *, whole: str | None = None) -> None:
     word = place_in(text)
     if word is not None:
         raise ValueError(
-            f"{whole or text!r} tells where something is ({word!r}); a node never asks for a "
-            "place or a route"
+            f"{whole or text!r} is location data ({word!r}), which a node never requests"
         )

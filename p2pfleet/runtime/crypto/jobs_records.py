@@ -1,5 +1,4 @@
-"""Jobs records as values of the DHT: judged before they are stored, chosen where there are several,
-and looked up by a publisher that comes back with an empty folder."""
+"""Validate, select and look up publishers' job records in the DHT."""
 
 from __future__ import annotations
 
@@ -37,7 +36,7 @@ class JobsRecords:
         """Raises :class:`Malformed` for what must not be stored under ``key``."""
         record = opened_record(data).record
         if jobs_key(record.publisher) != key:
-            raise Malformed("the value lies under another's key")
+            raise Malformed("the value is stored under another publisher's key")
         verdict = judge_jobs_record(record, self._terms, self._clock.wall_ms())
         if not isinstance(verdict, Accept):
             raise Malformed(verdict.reason)

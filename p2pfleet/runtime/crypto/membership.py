@@ -1,4 +1,4 @@
-"""What the owner of a closed network signs, between the network file, invitations and the wire."""
+"""Sign and verify the member lists and invitations of a closed network."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def opened_pages(network: NetworkFile) -> list[VerifiedMembers]:
                 f"Page {page.page} of the members in the file of the network "
                 f"{network.parameters.name} is not signed by its owner, {peer_text(owner)}: "
                 f"{error}.",
-                "Ask whoever runs the network for its file, or take the [[members]] out of it.",
+                "Ask the network's owner for its file, or remove [[members]] from it.",
                 ExitCode.DAMAGED,
             ) from error
         assert isinstance(verified, VerifiedMembers)
@@ -121,9 +121,9 @@ def _check_room(pages: dict[int, Members]) -> None:
     )
     if total > MAX_MEMBERS or crowded:
         raise P2pfleetError(
-            f"The list of members has no more room: {total:,} keys, removed ones included, of "
-            f"{MAX_MEMBERS:,} at most ({MEMBERS_A_PAGE} of keys that begin alike).",
-            "Give shorter names, or make a new network.",
+            f"The member list is full: {total:,} keys including removed ones; the limit is "
+            f"{MAX_MEMBERS:,} ({MEMBERS_A_PAGE} per key prefix).",
+            "Use shorter names, or create a new network.",
             ExitCode.USAGE,
         )
 
@@ -139,8 +139,8 @@ def check_owner(network: NetworkFile, signer: Signer) -> None:
     parameters = network.parameters
     if not parameters.closed:
         raise P2pfleetError(
-            f"The network {parameters.name} is open: anybody may take part.",
-            "A network is closed when it is made: p2pfleet network create --closed FILE",
+            f"The network {parameters.name} is open: anyone can join.",
+            "Create a closed network with: p2pfleet network create --closed FILE",
             ExitCode.USAGE,
         )
     if parameters.owner != signer.peer:
@@ -194,7 +194,7 @@ def write_invitation(
     check_owner(network, signer)
     if not 0 < life_ms <= INVITATION_LIFE_MS or not 1 <= uses <= INVITATION_USES_MAX:
         raise P2pfleetError(
-            "An invitation holds for 30 days and 256 peers at most.",
+            "An invitation is limited to 30 days and 256 peers.",
             "Choose fewer --hours or --uses.",
             ExitCode.USAGE,
         )
@@ -204,7 +204,7 @@ def write_invitation(
         body = decode(encode(body), Invitation, MAX_FRAME_BYTES)
     except Malformed as error:
         raise P2pfleetError(
-            f"{name!r:.60} is no name for a member.",
+            f"{name!r:.60} is not a valid member name.",
             "Use at most 40 characters, and no line breaks.",
             ExitCode.USAGE,
         ) from error
@@ -225,8 +225,8 @@ def read_invitation(text: str) -> OpenedInvitation:
         return _opened_invitation("".join(text.split()))
     except (Malformed, ValueError, binascii.Error) as error:
         raise P2pfleetError(
-            f"This is no invitation: {error}.",
-            "Copy it whole, from p2pfleet-invitation-1: to its last letter, or ask for another.",
+            f"This is not a valid invitation: {error}.",
+            "Copy all of it, starting with p2pfleet-invitation-1:, or ask for a new one.",
             ExitCode.USAGE,
         ) from error
 
@@ -256,7 +256,7 @@ def _pages(found: _InvitationText) -> tuple[SignedPage, ...]:
     for sealed in found.pages:
         verified = open_sealed(sealed)
         if not isinstance(verified, VerifiedMembers) or sealed.signer != found.parameters.owner:
-            raise Malformed("its list of members is not by the owner of the network")
+            raise Malformed("its member list is not signed by the network's owner")
         body = verified.members
         entries = tuple((one.peer, one.name, one.admitted) for one in body.entries)
         pages.append(
@@ -275,7 +275,7 @@ def read_admission(data: bytes) -> VerifiedAdmission:
     """An admission as it is kept in a data folder. Raises :class:`Malformed`."""
     verified = open_sealed(decode(data, Sealed, MAX_FRAME_BYTES))
     if not isinstance(verified, VerifiedAdmission):
-        raise Malformed("it is no admission")
+        raise Malformed("it is not an admission")
     return verified
 
 

@@ -1,9 +1,9 @@
-"""Inputs and outputs of private jobs: encrypted unit by unit (``protocol/private-jobs.md``).
+"""Encrypt the inputs and outputs of private jobs per unit (``protocol/private-jobs.md``).
 
-From a job's secret, which its publisher alone has, comes one key a unit; from that, one for the
-input and one for the output. Encryption draws nothing at random: equal outputs of a unit give equal
-bytes, so that volunteers who hold the unit's key vote for the same digest, while nobody else can
-try a guess. Whatever travels or lies on a disk is encrypted; keys stay in memory.
+Each unit's key is derived from the publisher's job secret, and its input and output keys from that.
+Encryption is deterministic: volunteers with the unit's key and equal outputs vote for the same
+digest, while others cannot test a guess. Data is encrypted in transit and on disk; keys stay in
+memory.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a network's owner asks for, between the network file and the wire."""
+"""Sign and verify the requirements that a network's owner sets."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def opened_requirement(network: NetworkFile) -> VerifiedRequirement:
         raise P2pfleetError(
             f"The requirement in the file of the network {network.parameters.name} is not signed "
             f"by its owner, {peer_text(owner)}: {error}.",
-            "Ask whoever runs the network for its file, or take the [requirement] out of it.",
+            "Ask the network's owner for its file, or remove [requirement] from it.",
             ExitCode.DAMAGED,
         ) from error
     assert isinstance(verified, VerifiedRequirement)
@@ -48,8 +48,8 @@ def with_requirement(
         named = "has no owner" if owner is None else f"belongs to {peer_text(owner)}"
         raise P2pfleetError(
             f"The network {network.parameters.name} {named}; this key is {peer_text(signer.peer)}.",
-            "Run the command with the --data-dir of the owner's node; a network gets its owner "
-            "when it is made (p2pfleet network create --owned).",
+            "Run the command with the --data-dir of the owner's node. The owner is set when a "
+            "network is created (p2pfleet network create --owned).",
             ExitCode.USAGE,
         )
     before = -1
@@ -61,8 +61,8 @@ def with_requirement(
         body = msgspec.msgpack.decode(encode(body), type=Requirement)
     except (msgspec.ValidationError, UnicodeError) as error:
         raise P2pfleetError(
-            f"{onnxruntime!r:.60} is no version to ask for.",
-            "Write it like 1.32.0: numbers with points between them.",
+            f"{onnxruntime!r:.60} is not a valid version.",
+            "Use numbers separated by dots, such as 1.32.0.",
             ExitCode.USAGE,
         ) from error
     signature = signer.seal(body).signature

@@ -1,4 +1,4 @@
-"""Who may connect to a node of a closed network, asked by the network while hands are shaken."""
+"""Decide during the handshake whether a peer may connect to a closed network."""
 
 from __future__ import annotations
 

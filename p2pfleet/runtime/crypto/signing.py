@@ -1,7 +1,7 @@
-"""Seals and opens signed bodies: the only place that touches signatures.
+"""Sign and verify message bodies; no other module handles signatures.
 
-A signature covers the bytes as sent, behind a prefix that no other use of the key shares. Opening
-also checks that the body names its signer, so that nobody signs in another's name.
+A signature covers a unique domain prefix and the bytes as sent. Verification also checks that the
+body names its signer.
 """
 
 from __future__ import annotations
@@ -142,7 +142,7 @@ def _opened(sealed: Sealed, body: SignedBody) -> Verified:
         case Acceptance():
             verified = acceptance_around(sealed, body, _open_as(body.admission, Admission))
     if signer_of(body) != sealed.signer:
-        raise Malformed("somebody else signed it than the one it names")
+        raise Malformed("the signer is not the peer that the body names")
     return verified
 
 

@@ -1,7 +1,6 @@
-"""Does together what was asked for one by one, while others of its kind were being done.
+"""Batch the requests that arrive while a batch is in flight.
 
-Tiny units come by the hundred, and each output is fetched, checked and written down: a question to
-a peer, a thread and a wait for the disk cost the same for one as for sixty.
+A peer request, a thread switch or a disk sync costs the same for one small output as for sixty.
 """
 
 from __future__ import annotations

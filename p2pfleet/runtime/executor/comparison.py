@@ -1,9 +1,7 @@
-"""Whether a candidate's outputs are the answer that this node computed itself.
+"""Compare a candidate's outputs with this node's own (``protocol/comparison.md``).
 
-``protocol/comparison.md``; what is allowed is decided by ``core/rules/comparison.py``, here the
-numbers for it are measured. The candidate is the representative: tolerance is measured from it, so
-that all who endorse it compared with the same thing, and the answer with the two swapped may be
-another one.
+This module measures the differences and ``core/rules/comparison.py`` judges them. Tolerance is
+relative to the candidate, so all endorsers use the same reference; the comparison is not symmetric.
 """
 
 from __future__ import annotations
@@ -228,7 +226,7 @@ def _within_l2(theirs: Tensor, ours: Tensor, *, scale: float = 1.0, zero: float 
 def _difference(theirs: Tensor, ours: Tensor, tolerance: Tolerance, times: int) -> str:
     """What is wrong with the candidate's ``theirs``; empty if it is the same answer."""
     if theirs.name != ours.name:
-        return f"another one, {theirs.name!r}, stands in its place"
+        return f"the candidate has {theirs.name!r} in its place"
     if theirs.dtype != ours.dtype:
         return f"it is {theirs.dtype} instead of {ours.dtype}"
     if theirs.shape != ours.shape:
@@ -240,7 +238,7 @@ def _difference(theirs: Tensor, ours: Tensor, tolerance: Tolerance, times: int) 
         return f"{changed(theirs, ours)} elements differ, and {ours.dtype} has to be equal"
     found = distance(theirs, ours)
     if found is None:
-        return "NaNs or infinities stand at other places"
+        return "NaNs or infinities are at different positions"
     if times > 1:  # what processors differ by does not shrink with what the job allows
         least = DEFAULTS[ours.dtype]
         rule = Allowance(

@@ -1,8 +1,8 @@
-"""Where the work is done: fetches blobs, feeds children, keeps outputs.
+"""The executor: fetches blobs, runs units in children and stores their outputs.
 
-Carries out the core's acts on jobs and answers with events. The units of each job go down a
-``lane``; outputs are durable before the core hears of them. A task that fails in an unforeseen way
-becomes the unit's (or job's) bad luck, never the node's end.
+It carries out the core's job effects and replies with events. Each job has a ``JobPipeline``, and
+outputs are durable before they are reported. An unexpected exception fails the unit or job, never
+the node.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ class Executor:
         """Why a job's blobs cannot be kept here for now: the disk quota, above all."""
         self._nursery: trio.Nursery | None = None
         self._disk = disk or DiskWatch()
-        self._keeper = OutputWriter(
+        self._writer = OutputWriter(
             packs, self._pipelines.keys(), submit, carry_out, self._unpin, self._disk
         )
         self._tools = PipelineContext(
@@ -164,7 +164,7 @@ class Executor:
             packs=packs,
             children=self._children,
             governor=self._governor,
-            keeper=self._keeper,
+            writer=self._writer,
             metering=metering,
             twist=twist,
             slow_s=slow_s,
@@ -175,7 +175,7 @@ class Executor:
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                nursery.start_soon(self._keeper.run)
+                nursery.start_soon(self._writer.run)
                 nursery.start_soon(self._governor.run)
                 task_status.started()
                 await trio.sleep_forever()
@@ -202,7 +202,7 @@ class Executor:
 
         Until then the core cannot say who may have it: nobody may.
         """
-        return self._keeper.is_untold(cid)
+        return self._writer.is_untold(cid)
 
     def act(self, effect: Order) -> None:
         """Begin one act; returns at once."""
@@ -278,7 +278,7 @@ class Executor:
                 with scope:
                     await work()
             except Exception as error:
-                log.exception("work on job %s failed in an unforeseen way", job.hex()[:8])
+                log.exception("unexpected error in job %s", job.hex()[:8])
                 for event in failed(f"{type(error).__name__}: {error}"[:300]):
                     await self._submit(event)
             finally:
@@ -468,15 +468,15 @@ class Executor:
         scopes = self._scopes.pop(job, [])
         for scope in scopes:
             scope.cancel()
-        for gatherer in (self._fetches_small, self._fetches_middling, self._checks):
-            gatherer.forget(job)
+        for batcher in (self._fetches_small, self._fetches_middling, self._checks):
+            batcher.forget(job)
         if job in self._pipelines:
             self._pipelines.pop(job).shut()
         self.refused.pop(job, None)
         for children in (self._children, self._own_children):
             children.end(job)
         if not keep:
-            self._keeper.leave(job)
+            self._writer.leave(job)
         if not keep and scopes:
             self._leaving.add(job)  # a thread may be pinning something for it right now
         elif not keep:

@@ -1,15 +1,12 @@
-"""How much of the time children compute: the owner's share of the processor, and the pause.
+"""Enforce the owner's CPU share and pauses by freezing children.
 
-All children that serve a unit run and stand still together, so that between two stretches of work
-the machine is the owner's alone. The share is kept with an allowance of computing time: it shrinks
-by ``1 - share`` of every second in which a child runs, and grows by ``share`` of every second in
-which none does, up to one period's worth. When it is used up the children are frozen until it is
-full. Units that are shorter than a period therefore gain nothing, and a wake-up that came late is
-made good by a longer rest.
+All busy children run and stop together, leaving the machine idle in between. An allowance of
+computing time shrinks by ``1 - share`` per second while any child runs and grows by ``share`` per
+second otherwise, up to one period's worth. When it is empty, children are frozen until it is full.
+Short units therefore gain nothing, and a late wake-up is offset by a longer rest.
 
-A period is half a second: with one percent there are still five milliseconds in which to compute,
-more than a tick of any usual kernel, while two signals a child and two wake-ups a second of the
-node cost nothing that can be measured, and no rest is long enough to be taken for a lost child.
+The period is half a second. A one percent share still gets five milliseconds, more than a kernel
+tick; the signals and wake-ups cost nothing measurable; and no rest looks like a hung child.
 """
 
 from __future__ import annotations
@@ -135,5 +132,5 @@ class Governor:
 
 def _share_of(percent: int) -> float:
     if not 1 <= percent <= 100:
-        raise ValueError(f"a share of {percent} percent; it has to be 1 to 100")
+        raise ValueError(f"a share of {percent} percent is not between 1 and 100")
     return percent / 100

@@ -1,8 +1,8 @@
-"""The inputs of one job's units, fetched when they are needed.
+"""Fetch the inputs of a job's units on demand.
 
-A unit's input is a range of a pack with a hash of its own, so it can be fetched and checked alone.
-Where a pack is small, the whole of it is fetched once instead. Small inputs of a large one are
-fetched together; only what is too large to arrive in memory is kept.
+An input is a range of a pack with its own hash, so it can be fetched and checked alone. A small
+pack is fetched whole, once. Small inputs of a large pack are fetched in batches, and only inputs
+too large for memory are stored.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ class Inputs:
             return found[number]
         if not await trio.to_thread.run_sync(self._packs.has, cid):
             raise KeyError(cid)
-        raise Malformed(f"the input of unit {number} is not what the unit table promises")
+        raise Malformed(f"the input of unit {number} does not match the unit table")
 
     def _ref(self, number: int) -> BlobRef:
         unit = self._table.units[number]

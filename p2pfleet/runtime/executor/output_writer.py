@@ -1,8 +1,7 @@
-"""Makes outputs durable before the core hears of them.
+"""Make outputs durable before they are reported to the core.
 
-Those handed in together become one pack, which is one wait for the disk. From the moment an
-output is on the disk until the core has taken it in, nobody but this node may have it: only the
-core knows who else may.
+Outputs submitted together form one pack and share one disk sync. A stored output is not served to
+peers until the core has registered it, since only the core knows who may read it.
 """
 
 from __future__ import annotations
@@ -104,10 +103,10 @@ class OutputWriter:
         try:
             digests = await self._stored(job, ready)
         except P2pfleetError as error:
-            log.warning("outputs cannot be kept: %s", error)
+            log.warning("outputs cannot be stored: %s", error)
             why = str(error)
         except Exception as error:
-            log.exception("outputs cannot be kept, for an unforeseen reason")
+            log.exception("unexpected error while storing outputs")
             why = f"{type(error).__name__}: {error}"
         else:
             return [

@@ -1,8 +1,7 @@
-"""The outputs that are kept here: committed to, held against commitments, and compared.
+"""Commit to stored outputs, check them against commitments and compare them.
 
-All of it reads whole outputs and hashes or measures them, so it happens in threads, a few at a
-time whatever is asked for; one call is one thread's work, and ends between two outputs when the job
-it is for is shut.
+Each call reads whole outputs in one thread of a small pool, and stops between two outputs when its
+job is closed.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ log = logging.getLogger(__name__)
 
 READERS_AT_ONCE: Final = 2
 COMPARED_AT_ONCE: Final = 4
-PATIENCE_S: Final = 60.0
+TIMEOUT_S: Final = 60.0
 SLOWEST_BYTES_PER_S: Final = 16 * 1024
 UNAVAILABLE: Final = "unavailable"
-LOST: Final = "the output was here and is gone; the unit has to be run again"
+LOST: Final = "the stored output is gone; the unit has to be run again"
 
 
 def unchecked(effect: CheckCommitments) -> CommitmentsChecked:
@@ -140,10 +139,10 @@ class Outputs:
             candidate = MemoryBlob(ref)
             try:
                 if not await trio.to_thread.run_sync(self._packs.has, cid_from_sha256(ref.sha256)):
-                    patience_s = PATIENCE_S + ref.length / SLOWEST_BYTES_PER_S
-                    with trio.move_on_after(patience_s) as patience:
+                    timeout_s = TIMEOUT_S + ref.length / SLOWEST_BYTES_PER_S
+                    with trio.move_on_after(timeout_s) as deadline:
                         await self._bulk.fetch(candidate, effect.sources)
-                    if patience.cancelled_caught:
+                    if deadline.cancelled_caught:
                         return UNAVAILABLE
                 work = partial(self._compare, candidate, effect.own, comparison, lock, model)
                 return await trio.to_thread.run_sync(work, limiter=self._readers)

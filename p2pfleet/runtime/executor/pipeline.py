@@ -1,10 +1,10 @@
-"""The way of one job's units through the executor: to their inputs, to a child, to the disk.
+"""Move one job's units through the executor's fetch, run and store stages.
 
     wanted -> fetched -> (locked: no key yet) -> ready -> in a call of a child -> done -> kept
 
-A step costs about the same for one unit as for a hundred, so units take each in company: inputs
-come ahead while others compute, short units share a call, and outputs wait a moment for those that
-follow. What is told to the core together, it commits to in one frame.
+A stage costs about the same for one unit as for a hundred, so units are batched: inputs are
+prefetched, short units share a call, and outputs briefly wait for later ones. The core commits to
+each reported batch in one frame.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ CALL_MS: Final = 20
 CALL_UNITS: Final = 64
 DONE_BYTES: Final = 8 * 2**20
 LINGER_MS: Final = 2_000
-GONE: Final = "a blob of the job was here and is gone; it will be fetched again"
+GONE: Final = "a stored blob of the job is gone; it will be fetched again"
 
 Twist = Callable[[bytes], bytes]
 """What a testnet's liar does to an output bundle before it votes for it."""
@@ -56,7 +56,7 @@ class PipelineContext:
     packs: Packs
     children: WorkerPool
     governor: Governor
-    keeper: OutputWriter
+    writer: OutputWriter
     metering: Metering | None
     twist: Twist | None
     slow_s: float
@@ -361,6 +361,6 @@ class JobPipeline:
         with trio.move_on_after(self._linger_ms / 1000):
             await due.wait()
         done, self._done, self._done_bytes = self._done, [], 0
-        await self._tools.keeper.hand_in(self._job, done)
+        await self._tools.writer.hand_in(self._job, done)
         self._due = None
         self._move()

@@ -1,4 +1,4 @@
-"""The cores that this node lends out: at most so many units at once, publishers in turn."""
+"""Limit the number of units that run at once, serving publishers in turn."""
 
 from __future__ import annotations
 

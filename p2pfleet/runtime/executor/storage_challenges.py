@@ -1,7 +1,7 @@
-"""Challenges: a keeper shows a piece of a blob that is here as well.
+"""Challenge a peer that stores a blob to return a random piece of it.
 
-The piece is drawn when it is asked for, so that nobody can prepare for it, and compared with the
-same bytes here. Where they differ this node's own blob is checked first: it may be its disk.
+The piece is chosen at request time and compared with the local copy. On a mismatch the local copy
+is verified first, since this node's disk may be at fault.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from p2pfleet.runtime.executor.batcher import MemoryBlob
 log = logging.getLogger(__name__)
 
 UNASKED: Final = "unasked"
-PATIENCE_S: Final = 60.0
+TIMEOUT_S: Final = 60.0
 AT_ONCE: Final = 2
 
 
@@ -62,7 +62,7 @@ class StorageChallenges:
         # Of another hash than the whole blob's, so that it is a piece of its own to everybody.
         ref = BlobRef(cid_from_sha256(effect.digest), offset, size, bytes(32))
         sample = _Sample(ref)
-        with trio.move_on_after(PATIENCE_S):
+        with trio.move_on_after(TIMEOUT_S):
             try:
                 await self._bulk.fetch(sample, (effect.peer,))
             except (BlobNotFound, P2pfleetError):

@@ -1,7 +1,6 @@
-"""Keys of private jobs' units in the executor, for as long as a unit is under way.
+"""Hold the keys of private units in memory while the units are in progress.
 
-Of its own jobs a node makes them; of others it waits until their publisher has sent them. They are
-in memory only.
+A node derives the keys of its own jobs, and waits for the publisher to send those of others.
 """
 
 from __future__ import annotations

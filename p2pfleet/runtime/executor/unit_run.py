@@ -1,7 +1,7 @@
-"""One unit in the local sandbox, because a person wants to see what a volunteer would see.
+"""Run one unit in the local sandbox on request, as a volunteer would.
 
-Nothing of it reaches the core: it claims nothing, votes for nothing and moves no record. It runs
-outside the slots, the pause and the owner's share of the processor, since the owner asked for it.
+The core is not involved: there is no claim, vote or change of reputation. The run ignores slots,
+pauses and the CPU share, since the owner asked for it.
 """
 
 from __future__ import annotations
@@ -194,7 +194,7 @@ async def _blobs(
                 raise P2pfleetError(
                     "The job is private: its inputs are encrypted, and only its publisher can look "
                     "at one.",
-                    "A volunteer gets a unit's key for as long as it has a claim on the unit.",
+                    "A volunteer gets a unit's key only while it has a claim on the unit.",
                     ExitCode.USAGE,
                 )
             lock = JobCipher(secret_of(manifest.salt), manifest.salt).unit(number)
@@ -207,14 +207,14 @@ async def _blobs(
         return data, found if lock is None else lock.open("input", found), lock
     except BlobNotFound as error:
         raise P2pfleetError(
-            f"The {what} is not here and cannot be had: {error}.",
+            f"The {what} is not stored here and cannot be fetched: {error}.",
             "Try again when the publisher or a volunteer of the job is connected "
             "(`p2pfleet peers`).",
         ) from error
     except KeyError as error:
         raise P2pfleetError(
-            f"The {what} was here and is gone: the disk quota needed its place.",
-            "Try again; it will be fetched. If it stays so, raise disk_mb.",
+            f"The {what} was evicted to stay within the disk quota.",
+            "Try again to fetch it. If this recurs, raise disk_mb.",
         ) from error
     except Malformed as error:
         raise P2pfleetError(

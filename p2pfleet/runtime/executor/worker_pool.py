@@ -1,8 +1,7 @@
-"""The children that run models: at most one a slot, kept warm from unit to unit of a job.
+"""The pool of sandbox children: at most one per slot, kept warm between units.
 
-A child that serves a unit is under the governor, from before its model is read until the unit is
-done. One that waits on the shelf is frozen: it has nothing to do, and whoever took it over shall
-not compute between units either.
+The governor controls a child from before it loads its model until its unit ends. Idle children are
+frozen, so that a compromised one cannot compute between units.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Asks the energy policy whenever something changes, and sees to it that the node obeys.
+"""Evaluate the energy policy on every change and enforce its decision.
 
-Sources tell it what they hear; it keeps the last of each, and what people ordered. A decision takes
-a tenth of a millisecond, so one is made for every change, at most one a turn of the loop. That
-children stand still, or end, is brought about here and at once, before the core hears of it and
-gives claims back: whoever wants to drive off does not wait for a disk.
+The controller keeps the latest sensor readings and manual orders. A decision takes a tenth of a
+millisecond and is made at most once per loop iteration. Children are frozen or killed at once,
+before the core releases its claims, so stopping never waits for the disk.
 """
 
 from __future__ import annotations
@@ -222,7 +221,7 @@ class PowerController:
                     try:
                         await self._save()
                     except P2pfleetError as error:
-                        log.warning("what was used today is not written down: %s", error)
+                        log.warning("cannot save today's energy use: %s", error)
 
     async def _wait(self) -> None:
         deadline = self._energy.deadline()
@@ -278,7 +277,7 @@ class PowerController:
             self._hands.set_share(share_pct)
         if not _same(before, allowed):
             if before.action != allowed.action:
-                log.info("%s", allowed.reason or "computing: nothing speaks against it")
+                log.info("%s", allowed.reason or "computing: the energy policy allows it")
             await self._tell(PermissionChanged(allowed))
 
     async def _save(self) -> None:
@@ -356,7 +355,7 @@ async def _listen(source: Telemetry, ear: _SensorListener) -> None:
         try:
             await source.run(ear)
         except Exception:
-            log.exception("the source %s failed in an unforeseen way", source.state.name)
+            log.exception("unexpected error in the telemetry source %s", source.state.name)
         await trio.sleep(RESTART_S)
 
 

@@ -1,8 +1,8 @@
-"""Meters while the node runs: looks at the meter, bills the units, keeps the ledger.
+"""Sample the energy meter, attribute energy to units and update the energy ledger.
 
-Looks every ``tick_s`` seconds while units run, and once a minute while none does, or a unit begins
-after a while without. Each look is one durable batch, so a kill loses what was used since the last
-one (with an external meter: since its last step). What goes wrong here never stops a unit.
+Samples are taken every ``tick_s`` seconds while units run, once a minute otherwise, and when a unit
+starts after an idle spell. Each is one durable write, so a crash loses only the energy since the
+last sample (or an external meter's last step). Metering errors never stop a unit.
 """
 
 from __future__ import annotations
@@ -158,11 +158,11 @@ class Metering:
         except DiskTrouble as error:
             self._disk.report(error)
         except P2pfleetError as error:
-            log.warning("the energy of the last seconds is not written down: %s", error)
+            log.warning("cannot save the latest energy readings: %s", error)
             self._waiting.clear()
         except Exception:
             self._failed = not counted
-            log.exception("metering failed in an unforeseen way")
+            log.exception("unexpected error in metering")
 
     def _count(self, entries: list[Entry], span_s: float) -> None:
         day = local_day(self._clock.wall_ms())

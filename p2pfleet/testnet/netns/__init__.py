@@ -1,7 +1,7 @@
-"""An internet on one machine: hosts in network namespaces, weather and NAT between them.
+"""Network emulation: hosts in network namespaces, with impaired links and NAT.
 
-Needs root, and of the kernel: network namespaces, TUN devices and, for NAT, nftables; no program
-and no library. testnet/README.md says how it is built and why.
+Needs root, network namespaces, TUN devices and, for NAT, nftables, but no external program or
+library. testnet/README.md explains the design.
 """
 
 from p2pfleet.testnet.netns.internet import Host, Internet, Router, Traffic, obstacle, sweep

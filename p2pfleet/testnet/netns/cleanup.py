@@ -1,7 +1,7 @@
-"""Finding and ending the processes that run in hosts, whoever started them there.
+"""Find and kill all processes that run in emulated hosts.
 
-Each is found by its namespace, or by a mark in its environment that names the guard of its
-internet; children inherit both, unless they take care not to.
+A process is recognized by its namespace or by an environment variable that names its supervisor.
+Children inherit both by default.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 from p2pfleet.testnet.netns.enter import MARK
 from p2pfleet.testnet.processes import ProcessName, is_alive
 
-_PATIENCE_S = 5.0
+_TIMEOUT_S = 5.0
 _LOOK_EVERY_S = 0.02
 _PREFIX = f"{MARK}=".encode()
 
@@ -49,7 +49,7 @@ def end_orphans() -> int:
 
 
 def _end(ours: Callable[[int], bool], spare: Collection[int]) -> int:
-    deadline = time.monotonic() + _PATIENCE_S
+    deadline = time.monotonic() + _TIMEOUT_S
     ended: set[int] = set()
     while True:
         # Again and again: a process may start another one while it is being ended.

@@ -1,7 +1,7 @@
-"""Runs a command in a network namespace: ``enter.py NAMESPACE MARK COMMAND...``.
+"""Run a command in a network namespace: ``enter.py NAMESPACE MARK COMMAND...``.
 
-A script of its own and not a function between fork and exec, since the process that starts others
-may have threads. Imports nothing of ours: it runs once for every process that is started.
+This is a script, not a hook between fork and exec, because the parent may have threads. It runs for
+every process started, so it imports nothing from p2pfleet.
 """
 
 from __future__ import annotations

@@ -1,15 +1,14 @@
-"""Hosts on one machine, each in a network namespace of its own, with links under some weather.
+"""An emulated internet: one network namespace per host, with configurable links.
 
     with Internet(seed=7) as internet:
         paula = internet.host("paula")
         home = internet.router("home", "symmetric")
-        victor = internet.host("victor", Weather(latency_ms=50, loss=0.02), behind=home)
+        victor = internet.host("victor", LinkConditions(latency_ms=50, loss=0.02), behind=home)
         node = victor.popen([...])
         internet.cut([paula], [victor])
         internet.heal()
 
-Everything is gone at the end of the block, and also if this process is killed in it: the guard
-process, which holds all namespaces, sees that and ends whatever runs in them.
+The supervisor removes all namespaces and their processes when the block ends or this process dies.
 """
 
 from __future__ import annotations
@@ -265,7 +264,7 @@ class Internet:
         self._unused(name)
         segment = len(self.routers) + 1
         if segment > ROUTERS_MAX:
-            raise P2pfleetError(f"{ROUTERS_MAX} routers are the most there can be.", "Build fewer.")
+            raise P2pfleetError(f"At most {ROUTERS_MAX} routers are supported.", "Build fewer.")
         network = ipaddress.IPv4Network(_PRIVATE_NETWORK.format(segment))
         ip = self.free_address(None)
         built = self.guard.build(

@@ -1,7 +1,7 @@
-"""Network namespaces and their devices, asked of the kernel directly.
+"""Create network namespaces and devices with direct system calls.
 
-A namespace is anonymous: it lives as long as somebody holds a descriptor or a process in it, and a
-TUN device as long as its descriptor. So nothing of them can be left behind by anybody who is gone.
+Nothing can leak: a namespace is anonymous and lives only while it has a descriptor or a process,
+and a TUN device lives only as long as its descriptor.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""One direction of a link: when does a packet come out at its other end, if it does?"""
+"""One direction of a link: decide whether and when each packet is delivered."""
 
 from __future__ import annotations
 

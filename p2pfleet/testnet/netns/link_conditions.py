@@ -1,4 +1,4 @@
-"""What one link is like: how long packets take, how many vanish, how many fit through."""
+"""The latency, packet loss and bandwidth of a link."""
 
 from __future__ import annotations
 

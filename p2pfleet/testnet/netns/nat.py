@@ -1,9 +1,8 @@
-"""NAT as home routers do it: a few nftables rules, written to the kernel over netlink.
+"""Emulate a home router's NAT with nftables rules, installed over netlink.
 
-*cone*: a port inside keeps its number outside as long as it is free there, whoever is talked to
-(endpoint-independent mapping); who was not talked to is not let in (address- and port-dependent
-filtering, RFC 4787). *symmetric*: every connection gets another random port outside. In both, what
-nobody inside asked for is dropped without an answer.
+*cone* keeps the source port if it is free (endpoint-independent mapping, with address- and
+port-dependent filtering; RFC 4787). *symmetric* picks a random port for each connection. Both
+silently drop unsolicited inbound packets.
 """
 
 from __future__ import annotations

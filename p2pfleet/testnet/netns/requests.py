@@ -1,4 +1,4 @@
-"""What an internet orders from its guard, and what it answers: one JSON document a datagram."""
+"""Requests to the supervisor and its replies, one JSON document per datagram."""
 
 from __future__ import annotations
 

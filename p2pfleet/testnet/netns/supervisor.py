@@ -1,9 +1,7 @@
-"""The process that an internet consists of: it holds every namespace and every device, carries the
-packets, and ends everybody in the hosts when whoever ordered them is gone.
+"""The supervisor process: owns all namespaces and devices and forwards packets.
 
-Started with the descriptor of its end of a socket. Nothing but this process keeps the namespaces
-and devices alive, so that they cannot outlive it; and it does not outlive the one that started it,
-whose end of the socket closes even if that is killed.
+It is started with one end of a socket. When the other end closes, even because the parent was
+killed, it kills every process in the hosts and exits, which frees the namespaces and devices.
 """
 
 from __future__ import annotations
@@ -124,13 +122,13 @@ class Supervisor:
         data = self._control.recv(MAX_BYTES)
         if not data:
             return False
-        letter = self._decode(data)
+        request = self._decode(data)
         try:
-            answer = self._carry_out(letter.order)
+            answer = self._carry_out(request.order)
         except OSError as error:
             answer = Failed(error.errno or 0, str(error))
         try:
-            self._control.send(msgspec.json.encode(Reply(letter.number, answer)))
+            self._control.send(msgspec.json.encode(Reply(request.number, answer)))
         except OSError:
             return False
         return True

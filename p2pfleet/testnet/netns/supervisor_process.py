@@ -1,4 +1,4 @@
-"""The guard as its parent sees it: started, ordered about, ended."""
+"""Start and stop the supervisor process, and send it requests."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from p2pfleet.testnet.processes import ProcessName, name_process
 
 ADVICE = "Run it as root on Linux (in a container: with --privileged)."
 
-_PATIENCE_S = 30.0
+_TIMEOUT_S = 30.0
 
 
 class SupervisorProcess:
@@ -55,7 +55,7 @@ class SupervisorProcess:
         """Start it, and wait until it takes orders."""
         assert self._process is None
         self._control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._control.settimeout(_PATIENCE_S)
+        self._control.settimeout(_TIMEOUT_S)
         try:
             self._errors = tempfile.TemporaryFile()  # noqa: SIM115  (closed in close)
             with theirs:
@@ -83,7 +83,7 @@ class SupervisorProcess:
         process, name = self._process, self._name
         if process is not None:
             try:
-                process.wait(_PATIENCE_S)
+                process.wait(_TIMEOUT_S)
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
@@ -111,7 +111,7 @@ class SupervisorProcess:
         with self._lock:
             answer = self._exchange(order)
         if isinstance(answer, Failed):
-            raise P2pfleetError(f"this kernel does not build hosts: {answer.text}.", ADVICE)
+            raise P2pfleetError(f"this kernel cannot create hosts: {answer.text}.", ADVICE)
         return answer
 
     def _exchange(self, order: Order) -> Answer:

@@ -1,9 +1,8 @@
-"""The switch that all hosts hang on: routes packets, through the weather of two links.
+"""The virtual switch, which routes packets through the sender's and receiver's links.
 
-Pure: packets and the time go in, packets come out of a function; devices are somebody else's. It
-routes IPv4 by exact address within a *segment*: segment 0 is the public one, every other belongs to
-a router's private side, and what nobody in it has as an address goes to the router. Multicast and
-broadcast reach the other ports of the same *lan*, and nobody else.
+It does no I/O: it takes packets and the time, and delivers through a function. IPv4 is routed by
+exact address within a *segment*. Segment 0 is public; each other one is a router's private side,
+with that router as its default route. Multicast and broadcast stay within one *lan*.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the run of a scenario shows, one condition at a time."""
+"""The result of checking one condition of a scenario."""
 
 from __future__ import annotations
 

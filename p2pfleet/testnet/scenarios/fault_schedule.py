@@ -1,4 +1,4 @@
-"""What a scenario lets happen while its job runs, and what it expects in between."""
+"""Inject a scenario's faults during its job, and check its timed expectations."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ class FaultSchedule:
         self._groups[PUBLISHER] = (publisher,)
         self._due: list[tuple[float, int, _Action]] = []
         self._count = 0
-        self._hopes: list[_PendingCheck] = []
+        self._pending: list[_PendingCheck] = []
         self._first = len(plan.events)
         self._happened = 0
         self._job: JobId | None = None
@@ -83,7 +83,7 @@ class FaultSchedule:
 
         What happens again and again ends with the job, and so does its opposite.
         """
-        return bool(self._hopes) or any(act.event.every_s is None for _, _, act in self._due)
+        return bool(self._pending) or any(act.event.every_s is None for _, _, act in self._due)
 
     def begin(self, job: JobId) -> None:
         """The job was published; time begins."""
@@ -94,16 +94,16 @@ class FaultSchedule:
         while self._due and self._due[0][0] <= now_s:
             at_s, _, act = heapq.heappop(self._due)
             self._happen(at_s, act, now_s)
-        for hope in list(self._hopes):
-            self._look(hope, now_s)
+        for check in list(self._pending):
+            self._look(check, now_s)
         for apart in self.apart:
             apart.look(now_s)
 
     def close(self) -> list[Condition]:
         """What was expected in between, once the job is over or its time is up."""
-        for hope in self._hopes:
-            self._judge(hope, None)
-        self._hopes.clear()
+        for check in self._pending:
+            self._judge(check, None)
+        self._pending.clear()
         if self._first:
             self.conditions.append(
                 Condition(
@@ -152,7 +152,7 @@ class FaultSchedule:
             self._change_links(do, event, numbers)
             who = " | ".join("+".join(side) for side in event.sides) if do != "heal" else ""
         elif do == "expect-peers":
-            self._hopes.append(_PendingCheck(now_s, now_s + event.within_s, numbers, event.peers))
+            self._pending.append(_PendingCheck(now_s, now_s + event.within_s, numbers, event.peers))
             return
         elif do == "expect-certified":
             self.apart.append(self._ask_sides(event, now_s))
@@ -191,20 +191,20 @@ class FaultSchedule:
 
     # ---- expectations --------------------------------------------------------------------
 
-    def _look(self, hope: _PendingCheck, now_s: float) -> None:
-        lonely = [number for number in hope.numbers if self._peers(number) < hope.peers]
-        if not lonely or now_s >= hope.until_s:
-            self._hopes.remove(hope)
-            self._judge(hope, now_s if not lonely else None)
+    def _look(self, check: _PendingCheck, now_s: float) -> None:
+        lonely = [number for number in check.numbers if self._peers(number) < check.peers]
+        if not lonely or now_s >= check.until_s:
+            self._pending.remove(check)
+            self._judge(check, now_s if not lonely else None)
 
-    def _judge(self, hope: _PendingCheck, met_s: float | None) -> None:
-        what = f"within {hope.until_s - hope.at_s:.0f} s from {hope.at_s:.0f} s on, "
-        what += ", ".join(self._called(number) for number in hope.numbers)
-        what += f" had {hope.peers} peers"
+    def _judge(self, check: _PendingCheck, met_s: float | None) -> None:
+        what = f"within {check.until_s - check.at_s:.0f} s from {check.at_s:.0f} s on, "
+        what += ", ".join(self._called(number) for number in check.numbers)
+        what += f" had {check.peers} peers"
         seen = (
-            f"after {met_s - hope.at_s:.1f} s"
+            f"after {met_s - check.at_s:.1f} s"
             if met_s is not None
-            else "they have " + ", ".join(str(self._peers(number)) for number in hope.numbers)
+            else "they have " + ", ".join(str(self._peers(number)) for number in check.numbers)
         )
         self.conditions.append(Condition(what, met_s is not None, seen))
 

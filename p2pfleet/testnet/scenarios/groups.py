@@ -1,4 +1,4 @@
-"""What a scenario for real processes says of groups of nodes, their links, and of events."""
+"""The node groups, links and events of a scenario for real processes."""
 
 from __future__ import annotations
 
@@ -145,15 +145,17 @@ def contradictions(
         if names.count(name) > 1:
             mistakes.append(f"groups.{name}: there are {names.count(name)} groups of this name")
     if PUBLISHER in names:
-        mistakes.append(f"groups.{PUBLISHER}: this name is the publisher's")
+        mistakes.append(f"groups.{PUBLISHER}: this name is reserved for the publisher")
     kinds: dict[str, str] = {}
     for where, link in places:
         if network == "loopback" and not link.plain:
-            mistakes.append(f'{where}: weather, nat and lan want network = "namespaces"')
+            mistakes.append(f'{where}: weather, nat and lan need network = "namespaces"')
         if link.lan and kinds.setdefault(link.lan, link.nat) != link.nat:
             mistakes.append(f"{where}.lan: {link.lan} is behind {kinds[link.lan]} elsewhere")
     if groups and groups[0].nat != "none":
-        mistakes.append(f"groups.{groups[0].name}.nat: node 0 is the bootstrap node, all dial it")
+        mistakes.append(
+            f"groups.{groups[0].name}.nat: node 0 is the bootstrap node and must be dialable"
+        )
     count = sum(group.count for group in groups)
     for number, event in enumerate(events):
         mistakes += [f"events.{number}{text}" for text in _misfits(event, network, {*names}, count)]
@@ -169,27 +171,27 @@ def _misfits(event: Event, network: Network, names: set[str], count: int) -> lis
         mistakes.append(".groups: a side is empty")
     for node in event.nodes:
         if node >= count:
-            mistakes.append(f".nodes: there is no node {node}, as the last one is {count - 1}")
+            mistakes.append(f".nodes: there is no node {node}; the last one is {count - 1}")
     if network == "loopback" and event.do in OF_LINKS:
-        mistakes.append(f'.do: {event.do} wants network = "namespaces"')
+        mistakes.append(f'.do: {event.do} needs network = "namespaces"')
     if event.do == "heal" and (event.groups or event.nodes):
-        mistakes.append(".do: heal undoes every cut, so it names nobody")
+        mistakes.append(".do: heal undoes every cut, so it takes no groups or nodes")
     if event.do in OF_SIDES and event.nodes:
-        mistakes.append(f".nodes: sides of {event.do} are groups")
+        mistakes.append(f".nodes: {event.do} takes groups, not nodes")
     if event.do != "heal" and not event.groups and not event.nodes:
-        mistakes.append(".groups: nobody is named")
+        mistakes.append(".groups: name at least one group or node")
     if event.do not in OF_SIDES and len(event.sides) != len(event.named):
         mistakes.append(f".groups: {event.do} has no sides")
     if event.do == "expect-certified" and (len(event.sides) < 2 or PUBLISHER in event.named):
-        mistakes.append(".groups: two sides of volunteers are wanted, or more")
+        mistakes.append(".groups: at least two sides of volunteers are required")
     if event.pick and event.do in (*OF_SIDES, "heal"):
-        mistakes.append(f".pick: says nothing for {event.do}")
+        mistakes.append(f".pick: not allowed for {event.do}")
     if event.for_s is not None and event.do not in OPPOSITES:
-        mistakes.append(f".for_s: {event.do} has no opposite")
+        mistakes.append(f".for_s: {event.do} cannot be undone")
     if event.every_s is not None and event.every_s[0] > event.every_s[1]:
         mistakes.append(".every_s: the first must not be larger than the second")
     if event.until_s is not None and event.every_s is None:
-        mistakes.append(".until_s: says nothing without every_s")
+        mistakes.append(".until_s: needs every_s")
     if event.do != "weather" and event.weather != LinkConditions():
-        mistakes.append(f".do: {event.do} changes no weather")
+        mistakes.append(f".do: {event.do} does not take link conditions")
     return mistakes

@@ -1,4 +1,4 @@
-"""The hosts of a scenario: one a node, one for the publisher, with the links that it asks for."""
+"""Build a scenario's hosts and links: one host per node and one for the publisher."""
 
 from __future__ import annotations
 

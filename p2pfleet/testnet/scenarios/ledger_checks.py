@@ -1,4 +1,4 @@
-"""What the publisher's store says of a scenario's job once every process is gone."""
+"""Check a scenario's job in the publisher's store after all processes exit."""
 
 from __future__ import annotations
 

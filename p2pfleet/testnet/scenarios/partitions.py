@@ -1,9 +1,8 @@
-"""What the sides of a cut network certified apart from each other, and what became of it.
+"""Check what each side of a partition certified, and how the results converged.
 
-Each node computes certificates for itself and keeps them in its ledger, so a look into the ledgers
-at the end of a cut shows what each side holds for certified by its own votes alone. Units that all
-sides certified are watched from then on: equal answers have to be merged, and where the answers
-were different (rivals), somebody has to reopen the unit, and one answer has to win.
+At the end of a partition, each node's ledger shows what its side certified alone. Units that every
+side certified are then tracked: equal answers must merge, and a unit with conflicting answers must
+be reopened and settle on one.
 """
 
 from __future__ import annotations
@@ -163,8 +162,7 @@ class PartitionCheck:
         if same:
             found.append(
                 Condition(
-                    "equal certificates merged: the answer settled, and votes of every side stand "
-                    "behind it",
+                    "equal certificates merged: the answer settled with votes from every side",
                     kept == same and both == same,
                     f"{len(kept)} settled with the answer of both, {len(both)} have votes of "
                     f"every side, of {len(same)}",

@@ -1,4 +1,4 @@
-"""What plain onnxruntime says to a job's units, in this process, without p2pfleet in between."""
+"""Compute reference outputs with plain onnxruntime in this process."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A scenario for real processes: which nodes, which job, what is known of them, what must hold.
+"""Parse a scenario for real processes: its nodes, job and expectations.
 
-Scenarios for the simulator name kinds of machines (``[[machines]]``); these say how many processes
-to start. Read as strictly: every mistake is reported at once, and unknown keys are mistakes.
+It gives a number of processes where a simulator scenario has ``[[machines]]``. All errors are
+reported together, and unknown keys are errors.
 """
 
 from __future__ import annotations
@@ -163,7 +163,7 @@ def load_network_scenario(path: Path) -> NetworkScenario:
         )
     if is_fleet(path):
         raise P2pfleetError(
-            f"{path} is a fleet on paper: no process runs it.",
+            f"{path} describes a fleet on paper, for the simulator only.",
             f"Run it with: p2pfleet sim {path}",
             ExitCode.USAGE,
         )
@@ -172,7 +172,7 @@ def load_network_scenario(path: Path) -> NetworkScenario:
     try:
         table = tomllib.loads(data.decode())
     except (tomllib.TOMLDecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ScenarioError(str(path), [f"it is no TOML: {error}"]) from error
+        raise ScenarioError(str(path), [f"it is not valid TOML: {error}"]) from error
     return parse_network_scenario(table, path.stem, path.absolute().parent, str(path))
 
 
@@ -198,7 +198,7 @@ def parse_network_scenario(
     if "nodes" not in table and "groups" not in table:
         mistakes.append("nodes: is missing")
     if "nodes" in table and "groups" in table:
-        mistakes.append("nodes: the groups say how many there are")
+        mistakes.append("nodes: not allowed with groups, which set the number of nodes")
     if count > MAX_NODES:
         mistakes.append(f"groups: {count} nodes are more than {MAX_NODES}")
     if nodes is None or job is None or expect is None or publisher is None or mistakes:
@@ -234,7 +234,7 @@ def _sections(
 ) -> tuple[Section, ...]:
     """Structs from a list of tables; those without mistakes."""
     if not isinstance(tables, list) or len(tables) > most:
-        mistakes.append(f"{where}: {most} tables [[{where}]] at most are wanted here")
+        mistakes.append(f"{where}: expected at most {most} tables [[{where}]]")
         return ()
     read = [
         _section(kind, table, f"{where}.{number}", mistakes) for number, table in enumerate(tables)
@@ -245,7 +245,7 @@ def _sections(
 def _section(kind: type[Section], table: Any, where: str, mistakes: list[str]) -> Section | None:
     """A struct from a table, each key judged on its own so that one mistake hides no other."""
     if not isinstance(table, dict):
-        mistakes.append(f"{where}: a table is wanted here")
+        mistakes.append(f"{where}: expected a table")
         return None
     before = len(mistakes)
     prefix = f"{where}." if where else ""
@@ -277,7 +277,7 @@ def _contradictions(scenario: NetworkScenario) -> list[str]:
     if scenario.expect.sent_max and scenario.network != "namespaces":
         mistakes.append('expect.sent_max: bytes are counted with network = "namespaces" only')
     if scenario.expect.wasted_max is not None and not (job.quorum and scenario.staged):
-        mistakes.append("expect.wasted_max: wants a quorum, and events or hosts of their own")
+        mistakes.append("expect.wasted_max: needs a quorum, and events or separate hosts")
     if scenario.liars >= scenario.nodes:
         mistakes.append(f"liars: {scenario.liars} of {scenario.nodes} nodes leave no honest one")
     for key, path, kind in (
@@ -307,6 +307,6 @@ def _unreachable(scenario: NetworkScenario, stop: StopRule) -> list[str]:
     if needed <= scenario.honest:
         return []
     return [
-        f"job: a unit needs {needed} votes that agree, of nodes with {checks} checks each, and "
+        f"job: a unit needs {needed} agreeing votes from nodes with {checks} checks each, but "
         f"only {scenario.honest} nodes are honest"
     ]

@@ -1,9 +1,8 @@
-"""How many executions of a job were for nothing, by the frames that its publisher has.
+"""Count a job's wasted executions from its publisher's frames.
 
-An execution is a unit that a volunteer finished (it committed to the answer, or called the unit a
-failure), or was at when its process ended: of what it had claimed by then and neither given back
-nor answered it was at one unit for each of its slots. The executions that a job needs are the
-quorum of each unit; all others are wasted, whatever the reason.
+An execution is a unit that a volunteer finished (with a commitment or a failure report) or was
+running when its process ended, taken as one open claim per slot. Each unit needs a quorum of
+executions; all others are wasted.
 """
 
 from __future__ import annotations

@@ -150,13 +150,13 @@ def test_a_safetensors_file_that_lies_is_refused(tmp_path: Path) -> None:
         ({"dtype": "BF16"}, "has the type BF16"),
         ({"data_offsets": [4, 12]}, "leave holes"),
         ({"data_offsets": [12, 0]}, "leave holes"),
-        ({"data_offsets": [0, 2**50]}, "tells of"),
+        ({"data_offsets": [0, 2**50]}, "header declares"),
     ):
         assert word in refusal(with_header(path, {"x": {**good, **changes}})), changes
     assert "overlap" in refusal(with_header(path, {"x": good, "y": good}), wants(x=(), y=()))
     assert "'x' is missing" in refusal(with_header(path, {"y": good}))
     assert "header cannot be read" in refusal(with_header(path, b"{" * 1000))
-    assert "tells of" in refusal(with_header(path, {"x": good}, bytes(11)))
+    assert "header declares" in refusal(with_header(path, {"x": good}, bytes(11)))
     path.write_bytes((2**30).to_bytes(8, "little") + b"{" + bytes(100))
     assert "has a header of 1073741824 bytes" in refusal(path)
 
@@ -192,7 +192,7 @@ def test_a_table_of_features_is_a_matrix(tmp_path: Path) -> None:
     np.testing.assert_array_equal(read_input_file(path, X)["x"], ROWS)
     told = refusal(save(**columns, label=["a"] * 20))
     assert "column 'label' has the type string" in told
-    assert "No column is named 'x', so all of them were taken for it." in told
+    assert "No column is named 'x', so all columns were used" in told
     assert "'f.0' is float32, 'age' is int64" in refusal(save(**columns, age=np.arange(20)))
 
 
@@ -220,7 +220,7 @@ def test_without_pyarrow_it_is_said_how_to_get_it(
     path = save_parquet(tmp_path / "x.parquet")(x=[1.0])
     monkeypatch.setitem(sys.modules, "pyarrow", None)
 
-    assert "is not installed. Install it beside p2pfleet: pip install pyarrow" in refusal(path)
+    assert "pip install pyarrow" in refusal(path)
 
 
 @FORMATS

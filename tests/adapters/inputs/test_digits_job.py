@@ -75,7 +75,7 @@ def test_the_model_reads_the_digits_as_well_as_the_readme_says(
     right = read == labels
     assert (right.sum(), right[:1500].sum(), right[1500:].sum()) == (1791, 1500, 291)
     readme = (JOB / "README.md").read_text()
-    assert "1,791 of them (99.67 %)" in readme
+    assert "1,791 (99.67%)" in readme
     assert "291 right (97.98 %)" in readme
 
 

@@ -90,14 +90,14 @@ def test_a_bool_has_one_encoding_whatever_byte_it_came_from() -> None:
 def test_a_wrong_type_is_named_with_what_the_model_wants_and_how_to_convert() -> None:
     error = refusal({"x": np.zeros(3)}, X)
 
-    assert "input 'x' is float64[3], the model wants float32[?,3]" in error.message
+    assert "input 'x' is float64[3], the model expects float32[?,3]" in error.message
     assert "astype('float32')" in error.advice
 
 
 def test_a_wrong_rank_and_a_wrong_fixed_axis_are_told_apart() -> None:
     assert "number of axes" in refusal({"x": np.zeros(3, np.float32)}, X).message
     error = refusal({"x": np.zeros((5, 4), np.float32)}, X)
-    assert "input 'x' is float32[5,4], the model wants float32[?,3]: the fixed axes" in str(error)
+    assert "input 'x' is float32[5,4], the model expects float32[?,3]: the fixed axes" in str(error)
 
 
 def test_missing_and_surplus_names_are_listed() -> None:
@@ -129,7 +129,7 @@ def test_what_is_not_a_plain_number_is_refused(array: np.ndarray) -> None:
 
 @pytest.mark.parametrize("value", [[[1.0, 2.0, 3.0]], 1.0, None, "x"])
 def test_what_is_no_array_is_refused_instead_of_guessed_at(value: Any) -> None:
-    assert "wants a numpy array float32[?,3]" in refusal({"x": value}, X).message
+    assert "expects a numpy array float32[?,3]" in refusal({"x": value}, X).message
 
 
 def test_a_masked_array_is_refused_because_its_hidden_values_would_be_sent() -> None:
@@ -140,7 +140,7 @@ def test_a_masked_array_is_refused_because_its_hidden_values_would_be_sent() -> 
 
 def test_a_model_that_wants_strings_or_too_much_is_refused() -> None:
     assert (
-        "no unit can carry"
+        "type is not supported"
         in refusal({"s": np.array(["a"])}, TensorSpec("s", "string", (1,))).message
     )
     many = tuple(TensorSpec(f"x{number}", "uint8", ()) for number in range(65))

@@ -102,7 +102,7 @@ def test_what_is_no_ordinary_file_is_refused(tmp_path: Path) -> None:
 
     assert "does not exist" in refusal(tmp_path / "gone.npz").message
     assert "is a folder" in refusal(tmp_path).message
-    assert "not an ordinary file" in refusal(tmp_path / "pipe.npz").message
+    assert "not a regular file" in refusal(tmp_path / "pipe.npz").message
     assert "cannot be opened" in refusal(tmp_path / ("n" * 300)).message
 
 
@@ -110,7 +110,9 @@ def test_what_is_no_ordinary_file_is_refused(tmp_path: Path) -> None:
 def test_what_is_no_numpy_file_is_refused(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "x.npz").write_bytes(content)
 
-    assert "is no .npz, .npy, .safetensors or .parquet file" in refusal(tmp_path / "x.npz").message
+    assert (
+        "is not a .npz, .npy, .safetensors or .parquet file" in refusal(tmp_path / "x.npz").message
+    )
 
 
 class Exploding:

@@ -130,7 +130,7 @@ def test_a_smaller_last_piece_is_refused_where_the_model_fixes_the_axis(tmp_path
     error = refusal(save(tmp_path, x=rows(10)), wants(FIXED), Split(0, 4))
 
     assert "a last piece of 2" in error.message
-    assert "Leave 2 out or add 2" in error.advice
+    assert "Remove 2 or add 2" in error.advice
 
 
 def test_pieces_that_a_fixed_axis_does_not_take_are_refused(tmp_path: Path) -> None:
@@ -149,8 +149,8 @@ def test_free_inputs_of_different_lengths_are_refused(tmp_path: Path) -> None:
 def test_a_split_that_cuts_nothing_is_refused(tmp_path: Path) -> None:
     free_first = save(tmp_path, x=rows(4))
 
-    assert "nothing can be split" in refusal(free_first, wants(FREE), Split(1)).message
-    assert "nothing can be split" in refusal(free_first, wants(FREE), Split(5)).message
+    assert "cannot be split" in refusal(free_first, wants(FREE), Split(1)).message
+    assert "cannot be split" in refusal(free_first, wants(FREE), Split(5)).message
     empty = save(tmp_path, "empty", x=rows(0))
     assert "has length 0" in refusal(empty, wants(FREE), Split(0)).message
 
@@ -161,7 +161,7 @@ def test_an_array_that_does_not_fit_the_model_is_refused_with_its_file(tmp_path:
     for split in (None, Split(0)):
         message = refusal(flat, wants(FREE), split).message
         assert "input 'x' is float64[" in message
-        assert "the model wants float32[?,3]" in message
+        assert "the model expects float32[?,3]" in message
 
 
 def test_a_job_has_an_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -137,17 +137,17 @@ def test_outputs_that_are_no_single_array_are_refused(tmp_path: Path) -> None:
     npz, table = tmp_path / "out.npz", tmp_path / "out.parquet"
     uneven = {0: {"y": np.zeros((2, 3))}, 1: {"y": np.zeros((2, 4))}}
     told = refusal(npz, uneven)
-    assert "unit 1 gave float64[2,4], and others rows of float64[3]" in told
+    assert "unit 1 gave float64[2,4], but others gave rows of float64[3]" in told
     assert "--output DIR" in told
     lengths: Any = {0: {"y": np.zeros(2)}, 1: {"y": np.zeros(3)}}
     assert "as one array" in refusal(npz, lengths, stack=True)
     assert "nothing to write" in refusal(npz, {})
-    assert "named alike" in refusal(npz, {0: {"y": np.zeros(1), "y.unit": np.zeros(1)}})
+    assert "the same name" in refusal(npz, {0: {"y": np.zeros(1), "y.unit": np.zeros(1)}})
 
     hits: dict[int, Arrays] = {0: {"hits": np.zeros((5, 3)), "noise": np.array(1.0)}}
-    assert "'hits' and 'noise' beside each other" in refusal(table, hits)
-    assert "needs the name 'unit' for itself" in refusal(table, {0: {"unit": np.zeros(1)}})
-    assert "there are no numbers in it" in refusal(table, {0: {"y": np.zeros((2, 0))}})
+    assert "both outputs 'hits' and 'noise'" in refusal(table, hits)
+    assert "reserves the name 'unit'" in refusal(table, {0: {"unit": np.zeros(1)}})
+    assert "it has no elements" in refusal(table, {0: {"y": np.zeros((2, 0))}})
 
 
 def test_a_place_that_cannot_be_written_is_told(tmp_path: Path) -> None:

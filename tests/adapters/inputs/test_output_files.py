@@ -129,7 +129,7 @@ def test_every_cut_and_every_added_byte_is_noticed(tmp_path: Path) -> None:
 def test_the_same_arrays_written_by_numpy_are_not_taken_for_ours(tmp_path: Path) -> None:
     for write in (np.savez, np.savez_compressed):
         write(tmp_path / "x.npz", z=np.zeros(3))
-        assert "not as p2pfleet writes outputs" in refusal(tmp_path / "x.npz").message
+        assert "not a valid p2pfleet output file" in refusal(tmp_path / "x.npz").message
 
 
 def test_a_claim_of_size_makes_nobody_take_memory(tmp_path: Path) -> None:
@@ -156,7 +156,7 @@ def test_more_tensors_than_a_bundle_has_are_refused(tmp_path: Path) -> None:
     many = tuple(Tensor(f"x{number}", "uint8", (), b"a") for number in range(65))
     path = tmp_path / "x.npz"
     path.write_bytes(b"".join(outputs_module._file_pieces(many)))
-    assert "does not belong" in refusal(path).message
+    assert "unexpected archive member" in refusal(path).message
 
     path.write_bytes(b"".join(outputs_module._file_pieces((many[0], many[0]))))
     assert "two tensors" in refusal(path).message
@@ -165,7 +165,7 @@ def test_more_tensors_than_a_bundle_has_are_refused(tmp_path: Path) -> None:
 def test_what_is_no_ordinary_file_is_refused(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe.npz")
 
-    assert "not an ordinary file" in refusal(tmp_path / "pipe.npz").message
+    assert "not a regular file" in refusal(tmp_path / "pipe.npz").message
     assert "does not exist" in refusal(tmp_path / "gone.npz").message
 
 

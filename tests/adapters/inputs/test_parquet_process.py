@@ -39,7 +39,7 @@ def test_what_is_refused_there_is_refused_here(tmp_path: Path) -> None:
     with pytest.raises(P2pfleetError, match=f"{path}: the inputs do not fit the model: 'x' is mis"):
         read_input_file(path, wants)
     parquet.write_table(pa.table({"x": pa.array([1, None], pa.float32())}), path)
-    with pytest.raises(P2pfleetError, match=f"{path} is not taken: column 'x' has empty cells"):
+    with pytest.raises(P2pfleetError, match=f"{path} is rejected: column 'x' has empty cells"):
         read_input_file(path, X)
 
 
@@ -64,8 +64,8 @@ def test_a_reader_that_dies_is_a_refusal(tmp_path: Path, monkeypatch: pytest.Mon
         opened.callback(child.close)
         assert child.answer().arrays == {"x": ("float32", (4, 3))}
         child._process.kill()
-        with pytest.raises(Refused, match="the process that read it ended"):
+        with pytest.raises(Refused, match="the reader process ended"):
             child.reading("x", "float32", (3,))(1)
         monkeypatch.setattr(parquet_process.sys, "executable", "/bin/false")
-        with pytest.raises(Refused, match="the process that read it ended"):
+        with pytest.raises(Refused, match="the reader process ended"):
             open_apart(stream, X, opened)

@@ -102,7 +102,7 @@ def test_a_counter_that_wraps_at_an_unknown_end_tells_nothing_once(tmp_path: Pat
 def test_a_machine_without_counters_says_so(tmp_path: Path) -> None:
     rapl = Rapl(tmp_path / "missing")
     assert rapl.take_uj() is None
-    assert "no energy counter" in rapl.missing
+    assert "no CPU energy counter" in rapl.missing
 
 
 @pytest.mark.parametrize("said", ["", "many", "-5", "1e6", "9" * 70, "0x10", "٣"])
@@ -121,7 +121,7 @@ def test_a_counter_that_cannot_be_opened_is_named(tmp_path: Path) -> None:
     rapl = Rapl(tmp_path)
     assert rapl.take_uj() is None
     assert str(domain / "energy_uj") in rapl.missing
-    assert "for root" in rapl.missing
+    assert "to root" in rapl.missing
 
 
 def test_a_package_that_comes_or_goes_costs_one_interval(tmp_path: Path) -> None:
@@ -182,7 +182,7 @@ def test_a_battery_that_tells_what_cannot_be_tells_nothing(tmp_path: Path, power
     battery(tmp_path, power_now=power)
     found = BatteryPower(tmp_path)
     assert found.take_uj(1.0) is None
-    assert "does not tell" in found.missing
+    assert "does not report" in found.missing
 
 
 def test_a_machine_without_a_battery_knows_nothing_of_one(tmp_path: Path) -> None:

@@ -116,7 +116,7 @@ async def test_simultaneous_dials_give_one_event_on_each_side() -> None:
 
 @trio_test()
 async def test_a_slow_reader_slows_the_sender_down_and_nothing_is_lost() -> None:
-    small = msgspec.structs.replace(QUICK, events=4, send_patience_s=0.3)
+    small = msgspec.structs.replace(QUICK, events=4, send_timeout_s=0.3)
     async with node(1, config=small) as a, node(2, a.addresses, config=small) as b:
         await meet(a, b)
         sent = 0

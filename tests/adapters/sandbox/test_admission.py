@@ -513,7 +513,8 @@ def test_a_refused_product_says_what_to_do() -> None:
     told = sentence(overflowing.product(U8, S8, constant=False))
     assert told == (
         'node 0 (MatMulInteger) breaks the rule "reproducible products": it multiplies uint8 by '
-        "int8 that is no constant of its own graph, which differs between CPUs (use uint8 for both)"
+        "int8 that is not a constant of the same graph, which differs between CPUs "
+        "(use uint8 for both)"
     )
     contrib = model(
         [node("DynamicQuantizeMatMul", ["x", "w", "s"], Y, domain="com.microsoft")],
@@ -521,7 +522,7 @@ def test_a_refused_product_says_what_to_do() -> None:
         inputs=[value("x"), value("w", TensorProto.INT8, [8, 4])],
         imports={"com.microsoft": 1},
     )
-    assert "by int8 that is no constant" in sentence(contrib, contrib_ops=True)
+    assert "by int8 that is not a constant" in sentence(contrib, contrib_ops=True)
 
 
 # ---- the rest --------------------------------------------------------------------------------

@@ -108,7 +108,9 @@ READY_LIES: dict[str, Any] = {
 async def test_a_lie_about_the_model_is_a_crash(lie: str) -> None:
     with scripted_child() as child:
         await child.say(READY_LIES[lie])
-        with pytest.raises(ExecutionFault, match=r"^crash: the child broke the rules") as caught:
+        with pytest.raises(
+            ExecutionFault, match=r"^crash: the child violated the channel protocol"
+        ) as caught:
             await child.job.load()
 
         assert len(caught.value.reason) < 400
@@ -144,7 +146,9 @@ async def test_a_lie_about_a_result_is_a_crash(lie: str) -> None:
     with scripted_child() as child:
         job = await child.loaded()
         await child.say(DONE_LIES[lie](1))
-        with pytest.raises(ExecutionFault, match=r"^crash: the child broke the rules"):
+        with pytest.raises(
+            ExecutionFault, match=r"^crash: the child violated the channel protocol"
+        ):
             await job.execute(bundle(x=np.ones(3, np.float32)))
 
         assert child.process.wait() == -signal.SIGKILL
@@ -277,6 +281,8 @@ async def test_a_lie_about_several_units_is_a_crash(lie: str) -> None:
     with scripted_child() as child:
         job = await child.loaded()
         await child.say(SEVERAL_LIES[lie])
-        with pytest.raises(ExecutionFault, match=r"^crash: the child broke the rules"):
+        with pytest.raises(
+            ExecutionFault, match=r"^crash: the child violated the channel protocol"
+        ):
             await job.execute_some([GOOD, GOOD])
         assert child.process.wait() == -signal.SIGKILL

@@ -77,7 +77,7 @@ async def test_what_cannot_travel_is_the_models_fault() -> None:
 
 
 WRONG_INPUTS: dict[str, tuple[bytes, str]] = {
-    "name": (bundle(z=np.ones((1, 16), np.float32)), "tensor 'z' stands where"),
+    "name": (bundle(z=np.ones((1, 16), np.float32)), "tensor 'z' where"),
     "dtype": (bundle(x=np.ones((1, 16), np.float64)), "input 'x' is given as float64"),
     "rank": (bundle(x=np.ones(16, np.float32)), "input 'x' is given with shape [16]"),
     "axis": (bundle(x=np.ones((1, 15), np.float32)), "takes [any, 16]"),
@@ -112,7 +112,7 @@ async def test_inputs_in_another_order_or_untrue_truth_values_are_refused() -> N
     untrue[-1] = 7
     async with open_sandbox(CONFIG) as sandbox:
         job = await sandbox.load(models.blow_up(), LIMITS)
-        with pytest.raises(ExecutionFault, match=r"^input: .*'n' stands where .* 'x'"):
+        with pytest.raises(ExecutionFault, match=r"^input: .*'n' where .* 'x'"):
             await job.execute(bundle(n=n, x=x))
         job = await sandbox.load(
             models.model(

@@ -102,7 +102,7 @@ def test_what_was_not_tried_is_not_shown(prevented: str) -> None:
     told = grade(changed(escapes=rest), Denial())
 
     assert told.capability.grade == "none"
-    assert f"nothing was tried against: {prevented}" in told.reason
+    assert f"the self-test did not cover: {prevented}" in told.reason
 
 
 def test_namespaces_that_do_not_isolate_are_worse_than_none() -> None:
@@ -191,7 +191,7 @@ PARTIAL: dict[str, tuple[list[str], str, str]] = {
     "too many": (["nested", "no-namespaces-left"], "B", "unshare: No space left on device"),
     "nested": (["nested"], "A", ""),
     "no landlock": (["deny:landlock_create_ruleset=ENOSYS"], "A", ""),
-    "one lock": (["deny:landlock_create_ruleset=ENOSYS", "deny:unshare=EPERM"], "C", "Landlock"),
+    "one layer": (["deny:landlock_create_ruleset=ENOSYS", "deny:unshare=EPERM"], "C", "Landlock"),
     "no filter": (["seccomp"], "none", "seccomp"),
 }
 
@@ -199,12 +199,12 @@ PARTIAL: dict[str, tuple[list[str], str, str]] = {
 @pytest.mark.parametrize("case", PARTIAL)
 def test_a_machine_that_allows_only_a_part_is_graded_by_what_is_left(case: str) -> None:
     circumstances, expected, word = PARTIAL[case]
-    said = report(*circumstances, user=case in ("mount", "one lock"))
+    said = report(*circumstances, user=case in ("mount", "one layer"))
 
     assert said["grade"] == expected, said
     assert word in said["reason"]
     if expected == "none":
-        assert said["outcome"].startswith("crash: nothing is run here: ")
+        assert said["outcome"].startswith("crash: this machine cannot run models: ")
         assert said["server"] is None
     else:
         assert said["outcome"] == said["again"] == "right"
@@ -245,7 +245,7 @@ async def test_a_sandbox_with_a_hole_finds_it_and_runs_nothing(
     monkeypatch.setattr(boot, "__file__", altered(tmp_path, file, old, new))
     async with open_sandbox(SandboxConfig(idle=False)) as sandbox:
         told = sandbox.report
-        with pytest.raises(ExecutionFault, match=r"^crash: nothing is run here"):
+        with pytest.raises(ExecutionFault, match=r"^crash: this machine cannot run models"):
             await sandbox.start(models.doubling(), LIMITS)
 
     assert told.capability.grade == "none"

@@ -269,7 +269,7 @@ async def test_who_asks_for_a_count_too_late_is_at_fault() -> None:
         job = await sandbox.load(models.matmul(16), LIMITS)
         given = bundle(x=np.ones((1, 16), np.float32))
         await job.execute(given)
-        with pytest.raises(AssertionError, match="forgotten"):
+        with pytest.raises(AssertionError, match="no longer has the model"):
             await job.count(given)
         job.kill()
         other = await sandbox.load(models.matmul(16), LIMITS)

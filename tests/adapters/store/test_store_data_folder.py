@@ -96,11 +96,11 @@ def test_a_process_that_a_node_left_behind_is_named_as_such(tmp_path: Path) -> N
     [
         ("p2pfleet data folder 2\n", "written by a newer p2pfleet"),
         ("p2pfleet data folder 0\n", "can no longer read"),
-        ("p2pfleet data folder \n", "does not say"),
-        ("p2pfleet data folder -1\n", "does not say"),
-        ("", "does not say"),
-        ("\u00ff" * 500, "does not say"),
-        ("1", "does not say"),
+        ("p2pfleet data folder \n", "layout version"),
+        ("p2pfleet data folder -1\n", "layout version"),
+        ("", "layout version"),
+        ("\u00ff" * 500, "layout version"),
+        ("1", "layout version"),
     ],
 )
 def test_a_folder_of_another_layout_is_refused_and_left_as_it_is(

@@ -373,7 +373,7 @@ def test_a_file_that_another_program_holds_is_a_sentence(
     other = sqlite3.connect(path, isolation_level=None)
     other.execute("BEGIN IMMEDIATE")
 
-    with pytest.raises(P2pfleetError, match="another program holds"):
+    with pytest.raises(P2pfleetError, match="another program has locked"):
         store.apply([save_job()])
 
     other.close()

@@ -287,7 +287,7 @@ def test_a_lowered_quota_takes_effect_at_the_next_start(opened: Opener) -> None:
 def test_some_of_the_disk_stays_free(opened: Opener, root: Path) -> None:
     packs = opened(min_free_bytes=2**60)
 
-    with pytest.raises(P2pfleetError, match="are to stay free") as caught:
+    with pytest.raises(P2pfleetError, match="must stay free") as caught:
         packs.add(b"little")
 
     assert "Free some space" in caught.value.advice
@@ -421,10 +421,10 @@ def test_a_damaged_index_is_a_sentence(opened: Opener, root: Path) -> None:
     opened().close()
     (root / "packs.sqlite").write_bytes(content(1, 5000))
 
-    with pytest.raises(P2pfleetError, match="index of the kept blobs") as caught:
+    with pytest.raises(P2pfleetError, match="blob index") as caught:
         opened()
 
-    assert "the blobs themselves stay" in caught.value.advice
+    assert "The blobs are kept" in caught.value.advice
 
 
 def test_files_and_folders_are_for_their_owner_only(opened: Opener, root: Path) -> None:

@@ -98,7 +98,7 @@ def test_entities_become_sensors_by_their_own_unit(token: Path) -> None:
 
                 states["sensor.soc"] = entity("70", "W")
                 await heard.until(lambda: heard.values["state_of_charge_pct"] is None, within_s=10)
-                await until(lambda: "cannot be told in 'W'" in telemetry.state.trouble)
+                await until(lambda: "does not support the unit 'W'" in telemetry.state.trouble)
 
                 del states["sensor.soc"]
                 await until(lambda: "has no sensor.soc" in telemetry.state.trouble)
@@ -126,9 +126,9 @@ def test_entities_become_sensors_by_their_own_unit(token: Path) -> None:
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        ({"entity": "device_tracker.car"}, "never asks for"),
-        ({"entity": "sensor.car_latitude"}, "never asks for a place"),
-        ({"entity": "zone.home"}, "never asks for"),
+        ({"entity": "device_tracker.car"}, "location data"),
+        ({"entity": "sensor.car_latitude"}, "location data"),
+        ({"entity": "zone.home"}, "location data"),
         ({"entity": "sensor.x/../../config"}, "is not an entity"),
         ({"sensor": "location"}, "no sensor"),
     ],

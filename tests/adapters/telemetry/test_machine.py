@@ -148,7 +148,7 @@ def test_a_console_that_a_service_may_not_see_is_not_taken_for_idle(tmp_path: Pa
     (sessions / "1").write_text("UID=1000\nTTY=tty1\nTYPE=tty\n")
     idle = IdleTime(tmp_path, tmp_path / "run", "/nonexistent")
     assert idle.look_s(time.time()) == (
-        None, "Somebody sits at a console that this node is not let see."
+        None, "A user is logged in at a console that this node cannot inspect."
     )  # fmt: skip
     (tmp_path / "tty1").touch()
     assert idle.look_s(time.time())[0] == pytest.approx(0, abs=3)

@@ -97,7 +97,7 @@ PLACES = [
 
 @pytest.mark.parametrize("topic", PLACES)
 def test_a_map_with_a_topic_that_tells_a_place_is_refused(topic: str) -> None:
-    with pytest.raises(ValueError, match="never asks for a place or a route"):
+    with pytest.raises(ValueError, match="location data"):
         Mapped(topic=topic, sensor="range_km")
 
 
@@ -124,7 +124,7 @@ def test_a_base_or_a_car_cannot_smuggle_a_wildcard_in() -> None:
     ("config", "says"),
     [
         ({"profile": "fleet-telemetry"}, "VIN"),
-        ({"profile": "openevse"}, "announces itself"),
+        ({"profile": "openevse"}, "announcement topic"),
         ({"profile": "custom"}, "at least one"),
         ({"profile": "nothing"}, "nothing"),
         ({"profile": "evcc", "speed": 1}, "unknown field"),
@@ -134,11 +134,11 @@ def test_a_base_or_a_car_cannot_smuggle_a_wildcard_in() -> None:
         ({"profile": "custom", "map": [{"topic": "a", "sensor": "b"}]}, "no sensor 'b'"),
         (
             {"profile": "custom", "map": [{"topic": "a", "sensor": "range_km", "unit": "W"}]},
-            "cannot be told in 'W'",
+            "does not support the unit 'W'",
         ),
         (
             {"profile": "custom", "map": [{"topic": "a", "sensor": "range_km", "pointer": "/lat"}]},
-            "never asks for a place",
+            "location data",
         ),
     ],
 )

@@ -173,9 +173,9 @@ HOSTILE: list[tuple[Callable[..., tuple[int, bytes]], str]] = [
     (lambda *_: (500, b""), "answered 500"),
     (lambda *_: (302, b""), "answered 302"),
     (lambda *_: (403, b""), "does not accept the token"),
-    (lambda *_: (200, b"<html>"), "something else than expected"),
-    (lambda *_: (200, b"[" * 100_000), "something else than expected"),
-    (lambda *_: (200, b'{"data": 1}'), "something else than expected"),
+    (lambda *_: (200, b"<html>"), "unexpected response"),
+    (lambda *_: (200, b"[" * 100_000), "unexpected response"),
+    (lambda *_: (200, b'{"data": 1}'), "unexpected response"),
     (lambda *_: (200, b" " * (3 << 20)), "more than 1 MiB"),
 ]
 
@@ -239,7 +239,7 @@ def test_nobody_is_asked_while_nobody_wants_to_know(monkeypatch: pytest.MonkeyPa
                 while rounds < 10:  # noqa: ASYNC110
                     await trio.sleep(0.01)
                 assert service.asked == []
-                assert "No preference needs it" in telemetry.state.trouble
+                assert "no preference needs it" in telemetry.state.trouble
                 wanted = True
                 await heard.until(lambda: heard.tariffs, within_s=10)
                 nursery.cancel_scope.cancel()
@@ -251,11 +251,11 @@ def test_nobody_is_asked_while_nobody_wants_to_know(monkeypatch: pytest.MonkeyPa
     ("config", "words"),
     [
         ({"kind": "evcc"}, "missing required field `url`"),
-        ({"kind": "evcc", "url": "ftp://x"}, "is not an address"),
-        ({"kind": "evcc", "url": "http://joe:secret@x"}, "password does not belong"),
-        ({"kind": "octopus", "product": "../x", "tariff": "a/b"}, "codes of letters"),
+        ({"kind": "evcc", "url": "ftp://x"}, "is not a URL"),
+        ({"kind": "evcc", "url": "http://joe:secret@x"}, "must not contain a password"),
+        ({"kind": "octopus", "product": "../x", "tariff": "a/b"}, "only letters"),
         ({"kind": "week", "hours": []}, "length >= 1"),
-        ({"kind": "week", "hours": [{}], "zone": "../../etc/passwd"}, "not a time zone"),
+        ({"kind": "week", "hours": [{}], "zone": "../../etc/passwd"}, "not a known time zone"),
         ({"kind": "tibber", "token": "abc"}, "unknown field"),
     ],
 )

@@ -323,7 +323,7 @@ async def test_a_job_that_is_shut_ends_its_comparisons_and_leaves_nothing(
 async def test_a_source_that_never_finishes_is_not_waited_for_for_ever(
     packs: FilePacks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(outputs, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(outputs, "TIMEOUT_S", 0.05)
     packs.add(OWN)
     peers = Peers()
     peers.silent.add(sha256(SAME))

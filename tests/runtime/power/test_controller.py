@@ -244,7 +244,7 @@ async def test_a_source_that_breaks_is_a_silent_one_until_it_is_begun_anew(
             parks(car)
             await trio.sleep(6)
             assert node.permission.action == "run"
-    assert "failed in an unforeseen way" in caplog.text
+    assert "unexpected error" in caplog.text
 
 
 @timeless

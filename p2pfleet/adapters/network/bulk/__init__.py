@@ -1,1 +1,1 @@
-"""Blobs: the bulk channel beside libp2p, and streams where that does not reach."""
+"""Blob transfer over a separate TLS channel, with libp2p streams as the fallback."""

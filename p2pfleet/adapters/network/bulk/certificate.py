@@ -1,7 +1,7 @@
-"""The certificate of the bulk channel: self-signed, bound to a peer id by the libp2p TLS extension.
+"""The bulk channel's self-signed certificate, bound to a peer id.
 
-The certificate's key is fresh for every run of a node. The extension holds the identity's public
-key, and its signature over the certificate's key, as in libp2p's TLS specification.
+The certificate key is generated on every start. As in libp2p's TLS specification, an extension
+holds the identity's public key and its signature over the certificate key.
 """
 
 from __future__ import annotations

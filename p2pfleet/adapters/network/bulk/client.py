@@ -1,7 +1,6 @@
-"""The asking side of the bulk channel: dials with a ticket, keeps connections for the next request.
+"""Client of the bulk channel: dials with a ticket and reuses connections.
 
-Where a peer cannot be reached this way is remembered for a while, and blobs come over libp2p
-streams meanwhile.
+A peer that cannot be reached this way is served by libp2p streams for a while.
 """
 
 from __future__ import annotations
@@ -189,7 +188,7 @@ class BulkTransport:
             return None
         host = self._host_of(peer)
         if host is None:
-            self._avoid(peer, config.bulk_unreachable_s, "no address that it could be dialled at")
+            self._avoid(peer, config.bulk_unreachable_s, "no dialable address")
             return None
         connection = None
         self._used[peer] += 1
@@ -198,10 +197,10 @@ class BulkTransport:
                 peer, TicketRequest(self._network), config.bulk_handshake_s
             )
             if isinstance(ticket, NoTicket):
-                self._avoid(peer, ticket.wait_ms / 1000, "it gives no ticket")
+                self._avoid(peer, ticket.wait_ms / 1000, "the peer issued no ticket")
                 return None
             if not isinstance(ticket, Ticket):
-                raise Malformed("another answer than a ticket")
+                raise Malformed("the reply is not a ticket")
             with trio.fail_after(config.bulk_connect_s):
                 plain = await _connect(host, ticket.port)
             connection = TlsSocket(plain, self._context, False, config.blob_chunk_s)

@@ -1,6 +1,6 @@
-"""Small questions beside the transfers of blobs, over libp2p streams: tickets and pieces.
+"""Ticket and piece requests over libp2p streams.
 
-A stream carries any number of questions, one after another, each with one answer.
+A stream carries any number of sequential requests, each with one reply.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from p2pfleet.adapters.network.streams import (
     TooLong,
     open_stream,
     read_message,
-    write_patiently,
+    write_with_timeout,
 )
 from p2pfleet.core.errors import Malformed, Reject
 from p2pfleet.core.model.ids import NetworkId, PeerId
@@ -76,7 +76,7 @@ class BulkControlServer:
     async def _reply(self, stream: Any, peer: PeerId, question: BulkMessage) -> None:
         await trio.sleep(self._rates[library_id(peer).to_bytes()].owe(1))
         answer = await self._answer(peer, question)
-        await write_patiently(stream, encoded(answer), self._config.blob_chunk_s)
+        await write_with_timeout(stream, encoded(answer), self._config.blob_chunk_s)
 
     async def _answer(self, peer: PeerId, question: BulkMessage) -> BulkMessage:
         match question:
@@ -85,7 +85,7 @@ class BulkControlServer:
             case PiecesRequest():
                 return await self._answers.pieces(peer, question)
             case _:
-                raise Malformed("an answer to nothing")
+                raise Malformed("an unsolicited reply")
 
 
 class BulkControl:
@@ -115,7 +115,7 @@ class BulkControl:
 
     async def _ask(self, peer: PeerId, stream: Any, question: BulkMessage) -> BulkMessage:
         try:
-            await write_patiently(stream, encoded(question), self._config.blob_chunk_s)
+            await write_with_timeout(stream, encoded(question), self._config.blob_chunk_s)
             data = await read_message(stream, MAX_BULK_MESSAGE_BYTES)
             if data is None:
                 raise StreamFailed("ended the stream instead of answering")
@@ -138,8 +138,8 @@ class BulkControl:
         """The answer about pieces; raises like :meth:`ask`."""
         answer = await self.ask(peer, question, seconds)
         if not isinstance(answer, Pieces):
-            self._report(peer, Reject("another answer than about pieces"))
-            raise Malformed("answered something else")
+            self._report(peer, Reject("the reply is not about pieces"))
+            raise Malformed("sent an unexpected reply")
         return answer
 
     def _kept(self, peer: PeerId) -> Any:

@@ -1,4 +1,4 @@
-"""Fetching blobs: the ``Bulk`` port."""
+"""Fetch blobs from peers; implements the ``Bulk`` port."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ class BlobFetcher:
         self,
         config: NetworkConfig,
         network: NetworkId,
-        carrier: BulkTransport,
+        transport: BulkTransport,
         control: BulkControl,
         arriving: IncomingBlobs,
         report: Report,
     ) -> None:
         self._config = config
         self._network = network
-        self._carrier = carrier
+        self._transport = transport
         self._control = control
         self._arriving = arriving
         self._report = report
@@ -86,7 +86,7 @@ class BlobFetcher:
 
     async def _small(self, refs: Sequence[BlobRef], source: PeerId, keep: _Keep) -> None:
         ranges = tuple(BlobRange(ref.cid, ref.offset, ref.length) for ref in refs)
-        blobs = await self._carrier.small(source, RangesRequest(self._network, ranges))
+        blobs = await self._transport.small(source, RangesRequest(self._network, ranges))
         for ref, data in zip(refs, blobs, strict=True):
             if data:
                 keep(ref, data)
@@ -100,7 +100,7 @@ class BlobFetcher:
             return BlobRequest(self._network, ref.cid, ref.offset, ref.length), sink
 
         longest = max(ref.length for ref in refs)
-        await self._carrier.receive_each(source, list(map(asked, refs)), longest)
+        await self._transport.receive_each(source, list(map(asked, refs)), longest)
 
     # ---- in pieces ---------------------------------------------------------------------------
 
@@ -120,12 +120,12 @@ class BlobFetcher:
             if shared:
                 self._arriving.end(cid)
         # Only the whole has a hash: who was wrong shows once the right bytes are here.
-        doubted = await trio.to_thread.run_sync(SuspectPieces, pieces, fetch.senders)
-        alone = None if before else doubted.alone()
+        suspects = await trio.to_thread.run_sync(SuspectPieces, pieces, fetch.senders)
+        alone = None if before else suspects.alone()
         if alone is not None:
-            self._wrong(alone, doubted)
-        self._distrust(cid, doubted.unchecked())
-        for source in doubted.in_order_of_trust(sources):
+            self._wrong(alone, suspects)
+        self._distrust(cid, suspects.unchecked())
+        for source in suspects.in_order_of_trust(sources):
             await trio.to_thread.run_sync(partial.restart)
             again = await trio.to_thread.run_sync(partial.pieces)
             assert again is not None
@@ -133,19 +133,19 @@ class BlobFetcher:
             try:
                 await fetch.run()
             except BlobNotFound as error:
-                doubted.answers.append(str(error))
+                suspects.answers.append(str(error))
                 continue
             if await trio.to_thread.run_sync(again.right):
-                wrong, good = await trio.to_thread.run_sync(doubted.compared, again)
+                wrong, good = await trio.to_thread.run_sync(suspects.compared, again)
                 await trio.to_thread.run_sync(partial.finish)
                 for peer in wrong:
-                    self._wrong(peer, doubted)
+                    self._wrong(peer, suspects)
                 for peer in good:
                     self._distrusted.pop((cid, peer), None)
                 return source
-            self._wrong(source, doubted)
+            self._wrong(source, suspects)
         await trio.to_thread.run_sync(partial.restart)
-        raise BlobNotFound("; ".join(doubted.answers) or "all that came was wrong")
+        raise BlobNotFound("; ".join(suspects.answers) or "all received data was wrong")
 
     def _piece_fetch(
         self,
@@ -161,7 +161,7 @@ class BlobFetcher:
             partial,
             pieces,
             sources,
-            self._carrier,
+            self._transport,
             self._control,
             self._arriving,
             self._report,
@@ -182,14 +182,14 @@ class BlobFetcher:
         while len(self._distrusted) > MAX_TRACKED_PEERS:
             self._distrusted.popitem(last=False)
 
-    def _wrong(self, source: PeerId, doubted: SuspectPieces | None = None) -> None:
+    def _wrong(self, source: PeerId, suspects: SuspectPieces | None = None) -> None:
         """``source`` sent wrong bytes; it is blamed once for each blob."""
-        if doubted is not None:
-            if source in doubted.blamed:
+        if suspects is not None:
+            if source in suspects.blamed:
                 return
-            doubted.blamed.add(source)
-            doubted.answers.append(f"{short_peer(source)}: sent wrong bytes")
-        refused(library_id(source), "a blob with other bytes than its name says")
+            suspects.blamed.add(source)
+            suspects.answers.append(f"{short_peer(source)}: sent wrong bytes")
+        refused(library_id(source), "a blob that does not match its hash")
         self._report(source, Reject("wrong bytes of a blob"))
 
     # ---- from the front ----------------------------------------------------------------------
@@ -217,7 +217,7 @@ class BlobFetcher:
                     self._wrong(source)
                     answers.append(f"{short_peer(source)}: sent wrong bytes")
                     break
-        raise BlobNotFound("; ".join(answers) or "nobody to ask")
+        raise BlobNotFound("; ".join(answers) or "no source is available")
 
     async def _fetch_from(self, source: PeerId, partial: PartialBlob) -> str | None:
         """Let ``source`` send what is missing; ``None``, or why it did not."""
@@ -236,8 +236,8 @@ class BlobFetcher:
             partial.write(bytes(block))
 
         try:
-            if not await self._carrier.receive(source, request, PIECE_BYTES, keep):
-                return "has it not"
+            if not await self._transport.receive(source, request, PIECE_BYTES, keep):
+                return "does not have it"
         except StreamFailed as error:
             return f"{error}, {partial.present} of {ref.length} bytes are here"
         except (Malformed, TooLong) as error:

@@ -1,4 +1,4 @@
-"""What is arriving here in pieces now, to be handed on meanwhile."""
+"""Track partly downloaded blobs, so that their pieces can be served to other peers."""
 
 from __future__ import annotations
 

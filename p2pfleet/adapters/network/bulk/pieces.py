@@ -1,9 +1,8 @@
-"""One large blob on its way here, in pieces, from several sources at once.
+"""Download one large blob in pieces from several sources at once.
 
-A worker asks one source at a time which pieces it should take from it (the source spreads them,
-see ``rations``), and fetches them. A piece that comes too slowly is asked of another source as
-well, and the first copy counts. Sources that are still fetching themselves serve as well as those
-that have everything.
+Each worker asks one source which pieces to take (see ``super_seeding``) and fetches them. A slow
+piece is also requested from another source, and the first copy wins. Sources that are still
+downloading serve pieces too.
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ class PieceFetch:
         partial: PartialBlob,
         pieces: ArrivingPieces,
         sources: Sequence[PeerId],
-        carrier: BlobTransport,
+        transport: BlobTransport,
         control: BulkControl,
         arriving: IncomingBlobs,
         report: Report,
@@ -78,7 +77,7 @@ class PieceFetch:
         self._network = network
         self._ref = partial.ref
         self._pieces = pieces
-        self._carrier = carrier
+        self._transport = transport
         self._control = control
         self._arriving = arriving
         self._report = report
@@ -120,7 +119,7 @@ class PieceFetch:
             raise self._error
         if self._missing:
             said = [f"{short_peer(peer)}: {text}" for peer, text in self._answers.items()]
-            raise BlobNotFound("; ".join(said) or "nobody has all of it")
+            raise BlobNotFound("; ".join(said) or "no source has all of it")
         return self._last
 
     async def _watch(self, scope: trio.CancelScope) -> None:
@@ -128,7 +127,7 @@ class PieceFetch:
         while self._missing and self._error is None:
             await self._change(1.0)
             quiet_s = trio.current_time() - self._progress_at
-            if not self._flights and quiet_s > self._config.piece_patience_s:
+            if not self._flights and quiet_s > self._config.piece_timeout_s:
                 break
         scope.cancel()
 
@@ -164,7 +163,7 @@ class PieceFetch:
 
     def _absent(self, source: PeerId) -> None:
         """It has nothing of it now; perhaps it is about to begin."""
-        self._left(source, "has it not")
+        self._left(source, "does not have it")
         self._later.append((trio.current_time() + _ABSENT_AGAIN_S, source))
 
     async def _take_from(self, source: PeerId) -> None:
@@ -310,7 +309,7 @@ class PieceFetch:
             offset=self._ref.offset + run[0] * PIECE_BYTES,
             length=sum(self._length(piece) for piece in run),
         )
-        return await self._carrier.receive(flight.source, request, PIECE_BYTES, keep)
+        return await self._transport.receive(flight.source, request, PIECE_BYTES, keep)
 
     def _arrived(self, piece: int, flight: _Flight, complete: bool, ours: bool) -> None:
         flight.moved_at = trio.current_time()

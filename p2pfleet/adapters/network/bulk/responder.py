@@ -1,4 +1,4 @@
-"""What this node says to requests for blobs, whichever way they come."""
+"""Answer blob requests, independently of the transport."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class BlobResponder:
         self._may_fetch = may_fetch
         self._arriving = arriving
         self._places = places
-        self._rations = PieceAllocator()
+        self._allocator = PieceAllocator()
         self.given_bytes = 0
         self._nowhere = secrets.token_bytes(32)
         self._slots = trio.CapacityLimiter(config.serves)
@@ -182,7 +182,7 @@ class BlobResponder:
         held = bytearray(b"\1" * count) if complete or arriving is None else arriving
         take: tuple[int, ...] = ()
         if self._slots.available_tokens:
-            take, wait_ms = self._rations.grant(
+            take, wait_ms = self._allocator.grant(
                 (cid, request.offset, request.length),
                 peer,
                 held,

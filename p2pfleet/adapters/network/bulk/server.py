@@ -1,8 +1,7 @@
-"""The serving side of the bulk channel: accepts TCP connections, checks tickets, sends blobs.
+"""Server of the bulk channel: accepts TCP connections, checks tickets and sends blobs.
 
-The first that a connection says, inside TLS, is its opening (see ``tickets``). Then it carries
-requests like a blob stream. Those that come together are answered together, in their order. A
-thread works on a connection only while something moves.
+Inside TLS, a connection first presents its ticket (see ``tickets``), then sends requests as on a
+blob stream. Pipelined requests are answered together, in order. Idle connections use no thread.
 """
 
 from __future__ import annotations
@@ -83,7 +82,7 @@ class BulkServer:
                 port = listeners[0].socket.getsockname()[1]
         except OSError as error:
             logger.warning(
-                "no bulk channel, since port %d cannot be listened on; blobs travel slowly: %s",
+                "cannot listen on bulk port %d, so blob transfers will be slow: %s",
                 port,
                 describe(error),
             )
@@ -140,7 +139,7 @@ class BulkServer:
         if self._shaking >= config.bulk_handshakes:
             return "too many bulk handshakes at once"
         if not len(self._tickets):
-            return "nobody was given a ticket"
+            return "no ticket was issued"
         return None
 
     async def _accepted(self, stream: trio.SocketStream) -> None:

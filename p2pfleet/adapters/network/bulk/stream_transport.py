@@ -1,9 +1,8 @@
-"""Blobs over libp2p streams: where the bulk channel does not reach, and for what is small.
+"""Transfer blobs over libp2p streams: small ones, or any without a bulk channel.
 
-A stream carries any number of requests, one after another: a :class:`BlobRequest`, a
-:class:`BlobHeader`, then the raw bytes of the range; or a :class:`RangesRequest`, and all that
-it asks for in one message. Messages have a 4-byte length in front.
-Streams are kept for the next request, since opening one costs as much as thousands of bytes.
+A :class:`BlobRequest` is answered by a :class:`BlobHeader` and the raw bytes of the range, a
+:class:`RangesRequest` by one message with all ranges. Messages have a 4-byte length prefix. Streams
+are reused for sequential requests, since opening one costs as much as thousands of bytes.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from p2pfleet.adapters.network.streams import (
     open_stream,
     read_message,
     read_some,
-    write_patiently,
+    write_with_timeout,
 )
 from p2pfleet.core.errors import Malformed, Reject, Verdict
 from p2pfleet.core.model.ids import PeerId
@@ -92,7 +91,7 @@ async def answer_on(
     """
     identity = stream.muxed_conn.peer_id
     peer = peer_of(identity)
-    assert peer is not None, "nobody else is let in"
+    assert peer is not None, "this node accepts no other peers"
     try:
         while True:
             with trio.move_on_after(idle_s) as waiting:
@@ -141,7 +140,7 @@ class BlobServer:
             with trio.move_on_after(seconds) as time:
                 await self._give(stream, peer, request)
         if time.cancelled_caught:
-            raise StreamFailed("took a blob too slowly")
+            raise StreamFailed("read a blob too slowly")
 
     async def _give(self, stream: Any, peer: PeerId, request: BlobRequest) -> None:
         async with self._answers.opened(peer, [request]) as (place,):
@@ -155,14 +154,14 @@ class BlobServer:
                 size = min(left, _DISK_BYTES)
                 data = await _pread(descriptor, size, position)
                 if len(data) != size:
-                    raise StreamFailed("the file is shorter than it was")
+                    raise StreamFailed("the file was truncated")
                 await self._send(stream, header + data)
                 header = b""
                 position += size
                 left -= size
 
     async def _send(self, stream: Any, data: bytes) -> None:
-        await write_patiently(stream, data, self._config.blob_chunk_s)
+        await write_with_timeout(stream, data, self._config.blob_chunk_s)
 
 
 async def _pread(descriptor: int, size: int, position: int) -> bytes:
@@ -225,7 +224,7 @@ class StreamTransport:
     async def _ask(self, stream: Any, request: BlobRequest | RangesRequest, limit: int) -> bytes:
         try:
             with trio.move_on_after(self._config.blob_answer_s):
-                await write_patiently(stream, encoded(request), self._config.blob_chunk_s)
+                await write_with_timeout(stream, encoded(request), self._config.blob_chunk_s)
                 data = await read_message(stream, limit)
                 if data is None:
                     raise StreamFailed("ended the stream instead of answering")

@@ -1,9 +1,8 @@
-"""Which pieces to give to whom, so that the load of spreading a blob spreads as well.
+"""Super-seeding: assign pieces to downloaders so that they share the upload load.
 
-A node counts how often it gave each piece of a blob. Everybody gets first what nobody got yet: so
-the first who ask carry different pieces away and can trade them. What others got already is given
-again to those only who have waited in vain for it, a second for each copy: as a rule they find it
-elsewhere before. This is politeness, not defence: a plain request is answered at any time.
+Pieces that were never uploaded go first, so early downloaders get different ones and can exchange
+them. A piece is offered again only to a peer that has waited one second per existing copy. This is
+cooperative load balancing, not a defence: a plain request is always answered.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ import trio
 
 from p2pfleet.core.model.ids import Cid, PeerId
 
-PATIENCE_MS = 1_000
+WAIT_PER_COPY_MS = 1_000
 _MAX_BLOBS = 64
 _MAX_PEERS = 128
 _FORGET_S = 60.0
@@ -64,8 +63,8 @@ class PieceAllocator:
         if not levels:
             return (), 0
         copies = min(levels)
-        if waited_ms < copies * PATIENCE_MS:
-            return (), copies * PATIENCE_MS - waited_ms
+        if waited_ms < copies * WAIT_PER_COPY_MS:
+            return (), copies * WAIT_PER_COPY_MS - waited_ms
         take = levels[copies][:most]
         for piece in take:
             if not own[piece]:

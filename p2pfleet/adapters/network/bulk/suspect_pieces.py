@@ -1,4 +1,4 @@
-"""The pieces of a blob that turned out wrong as a whole, until it is known which of them were."""
+"""Track the pieces of a blob that failed its hash check, to identify the bad ones."""
 
 from __future__ import annotations
 

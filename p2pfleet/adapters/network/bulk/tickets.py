@@ -1,8 +1,7 @@
-"""Tickets: who may open a connection of the bulk channel, once, for a while.
+"""Single-use, expiring tickets that authorize a connection of the bulk channel.
 
-A ticket is given over the authenticated libp2p connection. Whoever opens a TLS connection sends
-the ticket and signs it, together with the certificate that it sees, with the identity that the
-ticket was given to: a ticket that got into other hands opens nothing.
+A ticket is issued over the authenticated libp2p connection. The client signs it together with the
+server's certificate, using the identity it was issued to, so a stolen ticket is useless.
 """
 
 from __future__ import annotations

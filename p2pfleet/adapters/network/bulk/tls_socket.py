@@ -1,12 +1,11 @@
-"""One TLS connection, worked by threads with blocking calls, stopped from the event loop.
+"""A TLS connection driven by blocking threads and cancellable from the event loop.
 
-A thread that decrypts into one buffer, hashes and writes moves several times as many bytes as a
-TLS stream in the event loop, and does not hold the loop up. Every call that blocks runs under
-:meth:`TlsSocket.run`: cancelled, or out of time, it shuts the connection down beneath the thread,
-which ends at once.
+A thread that decrypts, hashes and writes is several times faster than TLS in the event loop, and
+does not block the loop. Blocking calls run under :meth:`TlsSocket.run`, which shuts the socket down
+on cancellation or timeout to end the thread at once.
 
-TLS works on buffers here, not on the socket: there each record of 16 KiB is a call of the kernel
-that wakes the other side, and two more to read it.
+TLS works on memory buffers: on the socket, each 16 KiB record would cost one system call to write
+and two to read.
 """
 
 from __future__ import annotations
@@ -244,15 +243,15 @@ class TlsSocket:
         while length:
             size = min(len(view), length)
             if os.preadv(descriptor, [view[:size]], position) != size:
-                raise StreamFailed("the file is shorter than it was")
+                raise StreamFailed("the file was truncated")
             self.send(view[:size])
             if time.monotonic() > until:
-                raise StreamFailed("took a blob too slowly")
+                raise StreamFailed("read a blob too slowly")
             position += size
             length -= size
 
 
 def _said(error: Exception) -> str:
     if isinstance(error, TimeoutError):
-        return "nothing moved for too long"
+        return "the transfer stalled"
     return f"{type(error).__name__}: {error}"[:120]

@@ -1,4 +1,4 @@
-"""Blobs of one node, put together: both carriers, both directions."""
+"""Assemble a node's blob transfer: client and server of both transports."""
 
 from __future__ import annotations
 
@@ -45,11 +45,15 @@ class Blobs:
         self._server = BulkServer(config, OwnCertificate(me, sign), answers, report)
         self._control = BulkControl(config, host, report)
         self._streams = StreamTransport(config, host)
-        self._carrier = BulkTransport(config, network, host, self._control, sign, self._streams)
-        self._fetcher = BlobFetcher(config, network, self._carrier, self._control, arriving, report)
-        desk = BulkControlServer(config, network, answers, self._server.ticket, report, places)
+        self._transport = BulkTransport(config, network, host, self._control, sign, self._streams)
+        self._fetcher = BlobFetcher(
+            config, network, self._transport, self._control, arriving, report
+        )
+        control_server = BulkControlServer(
+            config, network, answers, self._server.ticket, report, places
+        )
         host.set_stream_handler(BLOB_PROTOCOL, BlobServer(config, answers, report).serve)
-        host.set_stream_handler(BULK_PROTOCOL, desk.serve)
+        host.set_stream_handler(BULK_PROTOCOL, control_server.serve)
 
     async def fetch(self, partial: PartialBlob, sources: Sequence[PeerId]) -> PeerId:
         """See the port ``Bulk``."""
@@ -67,14 +71,14 @@ class Blobs:
     @property
     def moved_bytes(self) -> int:
         """See the port ``Bulk``."""
-        return self._answers.given_bytes + self._carrier.taken_bytes
+        return self._answers.given_bytes + self._transport.taken_bytes
 
     async def start(self, hosts: list[str], tasks: Tasks) -> None:
         """Listen on these hosts and serve in the background."""
         if self._config.bulk:
             await self._server.listen(hosts)
             tasks.start_soon(self._server.run)
-        tasks.start_soon(self._carrier.tidy)
+        tasks.start_soon(self._transport.tidy)
 
     def disconnected(self, peer: PeerId) -> None:
         """A connection to ``peer`` is gone; what hangs on it, and on the last one, ends."""
@@ -82,4 +86,4 @@ class Blobs:
         self._control.disconnected(peer)
         if not self._host.get_network().get_connections(library_id(peer)):
             self._server.disconnected(peer)
-            self._carrier.disconnected(peer)
+            self._transport.disconnected(peer)

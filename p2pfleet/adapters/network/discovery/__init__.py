@@ -1,1 +1,1 @@
-"""Finding others, remembering them, and being connected with whom the core wants."""
+"""Peer discovery, the address book and connection management."""

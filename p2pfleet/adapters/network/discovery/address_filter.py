@@ -1,6 +1,6 @@
-"""Which addresses strangers are told: those of private networks stay there.
+"""Keep private network addresses from being advertised to outside peers.
 
-``protocol/transport.md``, "Addresses that stay at home", has the rule.
+The rule is specified in ``protocol/transport.md``.
 """
 
 from __future__ import annotations

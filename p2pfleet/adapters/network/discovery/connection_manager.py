@@ -1,18 +1,16 @@
-"""Being connected with those whom the core asks for, and room for them among the connections.
+"""Maintain the connections that the core asks for, within the connection limit.
 
-A want names a key of the DHT, how many of those who provide it are wanted here, and who of those
-that are connected is one of them; and peers that are wanted themselves. Only for what is lacking
-the DHT is asked, one look-up every half second and one provide a second at most, and a key again
-only after a while: a look-up takes seconds and is asked of many nodes. Where it takes longer, those
-who are asked have too much to do already: so it is followed by a pause that is many times as long.
+A target names a DHT key, the number of its providers to connect to and those already connected; it
+can also name specific peers. The DHT is queried only for the shortfall: at most one look-up per
+half second and one provide per second, with a delay before a key is repeated. A slow look-up
+indicates overload and is followed by a pause many times as long.
 
-Those of a key know each other: each is told who provides it, and asked for more, like the nodes
-near the key. So of many only a few at a time have to search through the network. Who begins waits
-for a moment: a new job brings everybody to its keys at once, and many of them are connected.
+Providers of a key are also told about each other and asked for more, so few need a full search. The
+first look-up is delayed, because a new job sends every node to the same keys at once.
 
-When all places are taken, whoever is wanted takes the place of somebody who is not; any other
-newcomer does so now and then, if the other one came to this node rather than was dialled by it: so
-that nobody is refused for ever, and strangers do not push out whom this node chose.
+At the limit, a target peer replaces a peer that is not a target. Other newcomers occasionally
+replace an inbound peer, so that none is refused forever and none evicts a peer that this node
+dialled.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
-"""The DHT: that the nodes of a network find each other, and publishers their jobs.
+"""The DHT, through which nodes find each other and publishers find their jobs.
 
-Every node provides one key, the network's rendezvous. The library answers a look-up from its own
-store as soon as that holds one record, and keeps a record for two days and the first twenty of a
-key; both would hide newcomers. So look-ups are made here, and records live for minutes.
+Every node provides the network's rendezvous key. py-libp2p answers a look-up locally once it has
+one record, and keeps the first twenty records of a key for two days; both would hide newcomers.
+Look-ups are therefore implemented here, and records expire in minutes.
 
-Beside that the DHT holds values of one namespace, which a rule of the core judges before they are
-stored: publishers' signed records of their jobs.
+The DHT also stores publishers' signed job records, which a rule of the core validates first.
 """
 
 from __future__ import annotations
@@ -177,7 +176,7 @@ class Rendezvous:
         """Whether to look at one more record of a peer; the library ends its stream otherwise."""
         if self._provides[identity.to_bytes()].take():
             return True
-        reason = "tells of providers without end"
+        reason = "sends too many provider records"
         refused(identity, reason)
         peer = peer_of(identity)
         if peer is not None:

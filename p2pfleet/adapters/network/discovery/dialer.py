@@ -1,10 +1,9 @@
-"""Whom this node knows, and the dialling: queue, back-off, reconnection.
+"""The address book and the dial queue, with back-off and reconnection.
 
-Addresses come from the bootstrap list, the saved address book, the LAN, the DHT, and from the peers
-themselves. They are dialled one by one; every failure doubles the peer's pause, with jitter. A peer
-that was connected once is *proven*: whatever strangers tell, it is dialled before the others, and
-it is not forgotten because it could not be reached for a while. A node that has nobody dials more
-at once, since most of an old address book may be dead.
+Addresses come from the bootstrap list, the saved address book, the LAN, the DHT and the peers
+themselves. They are dialled one by one; each failure doubles the peer's delay, with jitter. A peer
+that has connected before is *proven*: it is dialled first and kept through an outage. A node with
+no peers dials more addresses at once, since most of an old address book may be stale.
 """
 
 from __future__ import annotations
@@ -35,6 +34,7 @@ from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.nat.interfaces import on_own_lan, own_interfaces
 from p2pfleet.adapters.network.sessions import Sessions
 from p2pfleet.core.model.ids import PeerId, short_peer
+from p2pfleet.core.rules.backoff import backoff
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import AddressBook
 
@@ -248,7 +248,7 @@ class Dialler:
         known.failures += 1
         eager = known.bootstrap or (known.proven and self.lonely)
         limit = min(self._config.retry_max_s, _EAGER_RETRY_MAX_S if eager else math.inf)
-        pause = min(self._config.retry_first_s * 2.0 ** min(known.failures - 1, 20), limit)
+        pause = backoff(self._config.retry_first_s, limit, known.failures - 1)
         known.not_before = trio.current_time() + pause * random.uniform(0.5, 1.0)  # noqa: S311
         if known.failures > _FORGET_AFTER and not known.bootstrap and not known.proven:
             self._known.pop(known.peer, None)

@@ -1,13 +1,12 @@
-"""Finding the nodes of the same network on the same LAN, by multicast DNS (RFC 6762, RFC 6763).
+"""Discover nodes of the same network on the LAN by multicast DNS (RFC 6762, RFC 6763).
 
-The name of the service carries the head of the network's id, so that only nodes of one network
-answer each other. What somebody announces is only dialled: who is there shows in the handshake, and
-whether it is of this network in its greeting. Only addresses in networks that this machine hangs on
-itself are dialled, so that nobody on the LAN can point its nodes at a stranger.
+The service name contains a prefix of the network id. Announcements are untrusted: the handshake and
+greeting establish identity and network. Only addresses on directly attached subnets are dialled, so
+an announcement cannot direct nodes at a third party.
 
-The records are made as libp2p makes them: a TXT record ``dnsaddr=<multiaddress>`` for each address.
-libp2p's own discovery is not used: it tells everybody's nodes, keeps whatever is announced, and
-writes into the peer store from a thread of its own.
+Records have libp2p's format, one TXT record ``dnsaddr=<multiaddress>`` per address. libp2p's own
+discovery is not used: it ignores the network id, keeps every announcement, and writes to the peer
+store from its own thread.
 """
 
 from __future__ import annotations
@@ -201,4 +200,4 @@ def _put(channel: trio.MemorySendChannel[str], name: str) -> None:
     try:
         channel.send_nowait(name)
     except (trio.WouldBlock, trio.BrokenResourceError, trio.ClosedResourceError):
-        logger.debug("more is announced on the LAN than one can ask about")
+        logger.debug("too many announcements on the LAN to query them all")

@@ -1,8 +1,7 @@
-"""What the library remembers about peers, bounded.
+"""A bounded peer store for libp2p.
 
-Its own peer store takes whatever identify, DHT answers and signed records tell, with a thousand
-addresses
-each, and when it is full it throws out whoever has no address: this node's own key first.
+py-libp2p's own accepts up to a thousand addresses per peer from identify, the DHT and signed
+records. When full, it evicts peers without an address, starting with this node's own key.
 """
 
 from __future__ import annotations

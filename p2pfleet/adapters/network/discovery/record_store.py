@@ -1,4 +1,4 @@
-"""What the DHT keeps for others: provider records and values, few of each and not for long."""
+"""Bounded, short-lived storage for other peers' DHT provider records and values."""
 
 from __future__ import annotations
 

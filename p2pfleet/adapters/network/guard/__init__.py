@@ -1,1 +1,1 @@
-"""What strangers may do here, and make this node hold: limits, bans, admission."""
+"""Protection from untrusted peers: resource limits, bans and admission."""

@@ -1,4 +1,4 @@
-"""Who may connect: the limits on inbound sockets, handshakes, addresses and peers."""
+"""Admission control: limits on inbound sockets, handshakes, addresses and peers."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from p2pfleet.adapters.network.guard.bans import Bans
 from p2pfleet.adapters.network.guard.connection_gater import ConnectionGater
 from p2pfleet.adapters.network.guard.limits import (
     Buckets,
-    TokenBucket,
     address_group,
     is_loopback,
 )
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.rules.token_bucket import TokenBucket
 
 logger = logging.getLogger(__name__)
 
 MAX_CONNECTIONS_PER_PEER = 2
 _HANDSHAKES_PER_ADDRESS = 8
-_NOBODY = "this node meets nobody now"
+_NOBODY = "this node is not accepting connections"
 _SUPERSEDED_S = 3.0
 _CIRCUITS = "relays"
 _RETURNS_PER_S = 0.5
@@ -57,16 +57,18 @@ class Admission:
     """
 
     def __init__(
-        self, config: NetworkConfig, swarm: Any, me: PeerId, bans: Bans, door: ConnectionGater
+        self, config: NetworkConfig, swarm: Any, me: PeerId, bans: Bans, gater: ConnectionGater
     ) -> None:
         self._config = config
         self._swarm = swarm
         self._me = me
         self._bans = bans
-        self._door = door
+        self._gater = gater
         self._inbound: Counter[str] = Counter()
         self._shaking: Counter[str] = Counter()
-        self._accepts = TokenBucket(config.accepts_per_s, config.accepts_per_s * 2)
+        self._accepts = TokenBucket(
+            config.accepts_per_s, config.accepts_per_s * 2, trio.current_time
+        )
         self._accepts_from = Buckets(config.accepts_per_address_s, config.accepts_per_address_s * 8)
         self._returns = Buckets(_RETURNS_PER_S, _RETURNS_AT_ONCE)
         self.came_back = 0
@@ -145,7 +147,7 @@ class Admission:
         try:
             with trio.fail_after(self._config.handshake_s):
                 return await self._swarm.upgrade_inbound_raw_conn(
-                    self._door.protected(RawConnection(socket, False)), listening
+                    self._gater.protected(RawConnection(socket, False)), listening
                 )
         except trio.TooSlowError:
             refused(None, f"handshake from {group} took too long")
@@ -191,7 +193,7 @@ class Admission:
         """Why a peer is banned now; ``None`` if it is not."""
         peer = peer_of(identity)
         banned = peer is not None and self._bans.banned(peer)
-        return "banned, or left for a while" if banned else None
+        return "banned or temporarily disconnected" if banned else None
 
     def refusal(self, identity: Any) -> str | None:
         """Why a peer may not be connected to now; ``None`` if it may."""
@@ -204,7 +206,7 @@ class Admission:
             return "this node itself"
         if (ban := self.ban(identity)) is not None:
             return ban
-        if not self._door.admits(identity):
+        if not self._gater.admits(identity):
             return "it does not belong to this closed network"
         if identity not in self._swarm.connections and peer not in self._adding:
             here = len(self._swarm.connections) + len(self._adding)
@@ -311,22 +313,22 @@ class Admission:
             done.set()
 
 
-def connect_quickly(swarm: Any, seconds: float, door: ConnectionGater) -> None:
+def connect_quickly(swarm: Any, seconds: float, gater: ConnectionGater) -> None:
     """Give up on an address that does not take a TCP connection within ``seconds``.
 
     The handshake may take longer: then somebody is there, and busy.
     """
     for transport in swarm.transport_manager.get_transports():
-        transport.dial = _limited(transport.dial, seconds, door)
+        transport.dial = _limited(transport.dial, seconds, gater)
 
 
 def _limited(
-    dial: Callable[[Any], Any], seconds: float, door: ConnectionGater
+    dial: Callable[[Any], Any], seconds: float, gater: ConnectionGater
 ) -> Callable[[Any], Any]:
     async def limited(address: Any) -> Any:
         try:
             with trio.fail_after(seconds):
-                return door.protected(await dial(address))
+                return gater.protected(await dial(address))
         except trio.TooSlowError as error:
             raise OpenConnectionError("no answer") from error
 

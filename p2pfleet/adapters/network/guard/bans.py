@@ -1,16 +1,13 @@
-"""Who is refused for what it sent: verdicts counted, bans that grow, expire and outlive a restart.
+"""Escalating, persistent bans for peers that send invalid messages.
 
-A peer is banned after ``reject_limit`` Rejects within ``reject_window_s``; a signature that does
-not match counts twice, because finding out cost a verification, and a proven fault is enough by
-itself. The first ban lasts ``ban_s``, each
-that follows within a day of the last six times as long, a day at most. An address of which
-``address_ban_peers`` bans of peers came within an hour is banned itself: a crowd of keys behind one
-address costs no more than one key. Addresses that are shared within a house or a laboratory
-(loopback, private, link-local, and the node's own) are never banned, because one bad machine would
-lock all others out; their peers are.
+A peer is banned after ``reject_limit`` Rejects within ``reject_window_s``. A bad signature counts
+twice, because it costs a verification; a proven fault suffices alone. The first ban lasts
+``ban_s``; each repeat within a day lasts six times as long, up to a day. An address is banned after
+``address_ban_peers`` peer bans within an hour. Shared addresses (loopback, private, link-local and
+the node's own) are exempt, since one bad machine would lock out the others.
 
-Expiry runs on the monotonic clock. What is saved says when a ban began by the wall clock, and a
-clock that was set back meanwhile can at most start it anew, never prolong it.
+Expiry uses the monotonic clock. Saved bans record their wall-clock start, so setting the clock back
+can restart a ban but not lengthen it.
 """
 
 from __future__ import annotations
@@ -27,6 +24,7 @@ from p2pfleet.adapters.network.fault_isolation import describe
 from p2pfleet.adapters.network.guard.limits import MAX_TRACKED_PEERS, address_group, is_loopback
 from p2pfleet.core.errors import Forged, Proven, Reject
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.rules.backoff import backoff
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import Ban, BanStore
 
@@ -160,7 +158,7 @@ class Bans:
         times = 1
         if before is not None and now < before.until + REMEMBERED_MS:
             times = before.ban.times + 1
-        lasts = min(self._first_ms * GROWTH ** min(times - 1, 8), MAX_BAN_MS)
+        lasts = backoff(self._first_ms, MAX_BAN_MS, times - 1, GROWTH)
         peer, address = (None, who) if isinstance(who, str) else (who, "")
         reason = reason[:MAX_REASON_CHARACTERS]
         ban = Ban(peer, address, reason, self._clock.wall_ms(), lasts, times)

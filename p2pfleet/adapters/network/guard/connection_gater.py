@@ -1,9 +1,8 @@
-"""Refuses strangers of a closed network while hands are still being shaken.
+"""Reject non-members of a closed network during the handshake.
 
-Who has the swarm key reaches the Noise handshake, which tells who it is. The side that dialled goes
-on only with a member, and before it says who it is itself; the side that was dialled ends the
-handshake as soon as it has read the other's name, unless that is a member's or comes with the proof
-of an invitation. No muxer is negotiated, no stream opened.
+A peer with the swarm key reaches the Noise handshake. The dialler continues only with a member, and
+checks before revealing its own identity. The listener aborts once it reads an identity that is not
+a member and has no proof of invitation. No muxer is negotiated and no stream is opened.
 """
 
 from __future__ import annotations
@@ -95,19 +94,19 @@ class ConnectionGater:
 class _MemberNoise(Transport):  # type: ignore[misc]
     """Noise that ends the handshake with a stranger."""
 
-    def __init__(self, pair: Any, exchange: Any, door: ConnectionGater) -> None:
+    def __init__(self, pair: Any, exchange: Any, gater: ConnectionGater) -> None:
         super().__init__(pair, noise_privkey=exchange)
-        self._door = door
+        self._gater = gater
 
     def get_pattern(self) -> Any:
-        """The XX handshake, with the door in it."""
-        return _MemberPattern(self._door, self.local_peer, self.libp2p_privkey, self.noise_privkey)
+        """The XX handshake, with the gater in it."""
+        return _MemberPattern(self._gater, self.local_peer, self.libp2p_privkey, self.noise_privkey)
 
 
 class _MemberPattern(PatternXX):  # type: ignore[misc]
-    def __init__(self, door: ConnectionGater, *keys: Any) -> None:
+    def __init__(self, gater: ConnectionGater, *keys: Any) -> None:
         super().__init__(*keys)
-        self._door = door
+        self._gater = gater
 
     async def handshake_outbound(self, conn: Any, remote_peer: Any) -> Any:
         """As the side that dialled.
@@ -115,20 +114,20 @@ class _MemberPattern(PatternXX):  # type: ignore[misc]
         The library compares the other's proved identity with ``remote_peer`` before it sends its
         own, so that it is enough to ask about that one first.
         """
-        if remote_peer is None or not self._door.admits(remote_peer):
-            self._door.turn_away(remote_peer)
+        if remote_peer is None or not self._gater.admits(remote_peer):
+            self._gater.turn_away(remote_peer)
             raise NotAMember("the peer does not belong to this closed network")
         return await super().handshake_outbound(conn, remote_peer)
 
     def make_handshake_payload(self, extensions: Any = None) -> Any:
         """The payload of the side that dialled: its identity, and the proof that it belongs."""
-        proof = self._door.proof()
+        proof = self._gater.proof()
         if extensions is None and proof:
             extensions = NoiseExtensions(early_data=proof)
         return super().make_handshake_payload(extensions)
 
     async def handshake_inbound(self, conn: Any) -> Any:
-        """As the side that was dialled: the XX handshake as its responder, and then the door."""
+        """As the side that was dialled: the XX handshake as its responder, and then the gater."""
         state = self.create_noise_state(prologue=self.prologue)
         state.set_as_responder()
         state.start_handshake()
@@ -146,7 +145,7 @@ class _MemberPattern(PatternXX):  # type: ignore[misc]
         identity = ID.from_pubkey(payload.id_pubkey)
         extensions = payload.extensions
         proof = b"" if extensions is None else extensions.early_data or b""
-        if not self._door.lets_in(identity, proof):
+        if not self._gater.lets_in(identity, proof):
             raise NotAMember("the peer does not belong to this closed network")
         return SecureSession(
             local_peer=self.local_peer,

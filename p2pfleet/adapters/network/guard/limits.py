@@ -1,57 +1,15 @@
-"""Counters that bound what one peer, one address, or the world can make this node do."""
+"""Token buckets by key, and the grouping of IP addresses for limits."""
 
 from __future__ import annotations
 
 import ipaddress
 from collections import OrderedDict
-from collections.abc import Callable
 
 import trio
 
+from p2pfleet.core.rules.token_bucket import TokenBucket
+
 MAX_TRACKED_PEERS = 4096
-
-
-class TokenBucket:
-    """At most ``rate`` a second in the long run, and ``burst`` at once."""
-
-    def __init__(
-        self, rate: float, burst: float, now: Callable[[], float] = trio.current_time
-    ) -> None:
-        self._rate = rate
-        self._burst = burst
-        self._now = now
-        self._tokens = burst
-        self._at = now()
-
-    def _refill(self) -> None:
-        now = self._now()
-        self._tokens = min(self._burst, self._tokens + (now - self._at) * self._rate)
-        self._at = now
-
-    def take(self, amount: float = 1.0) -> bool:
-        """Take ``amount`` if it is there."""
-        self._refill()
-        if self._tokens < amount:
-            return False
-        self._tokens -= amount
-        return True
-
-    def has(self, amount: float) -> bool:
-        """Whether ``amount`` is there."""
-        self._refill()
-        return self._tokens >= amount
-
-    def owe(self, amount: float) -> float:
-        """Take ``amount`` in any case; the seconds to wait until the debt is worked off."""
-        self._refill()
-        self._tokens -= amount
-        return max(0.0, -self._tokens / self._rate)
-
-    @property
-    def full(self) -> bool:
-        """Whether forgetting this bucket would change nothing."""
-        self._refill()
-        return self._tokens >= self._burst
 
 
 class Buckets:
@@ -65,7 +23,7 @@ class Buckets:
     def __getitem__(self, key: bytes) -> TokenBucket:
         bucket = self._buckets.get(key)
         if bucket is None:
-            bucket = self._buckets[key] = TokenBucket(self._rate, self._burst)
+            bucket = self._buckets[key] = TokenBucket(self._rate, self._burst, trio.current_time)
             if len(self._buckets) > MAX_TRACKED_PEERS:
                 self._forget()
         return bucket

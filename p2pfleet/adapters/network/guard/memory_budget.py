@@ -1,11 +1,8 @@
-"""One account over the memory that peers make this node hold: received and not read yet, or queued
-to be sent. Each peer has its share, and all together theirs. (What is being put together to a
-message, a third of a MiB at most, is not counted.)
+"""Limit the memory in receive and send buffers, per peer and in total.
 
-Where a buffer lies does not matter for memory, so each buffer tells the account what it holds, and
-nothing else bounds it. A peer beyond its share is refused what it sends. When all shares together
-are too much, whoever holds most is parted from: that one reads slowly or sends ahead more than any
-other, and it may come back.
+Every buffer reports its size here and has no other bound. A message being assembled (at most a
+third of a MiB) is not counted. Data from a peer over its share is refused. When the total is
+exceeded, the peer that holds most is disconnected; it may reconnect.
 """
 
 from __future__ import annotations

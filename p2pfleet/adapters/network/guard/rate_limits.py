@@ -1,9 +1,8 @@
-"""Budgets of peers, and of the addresses that they come from.
+"""Rate limits per peer and per address group (an IPv4 address or an IPv6 /64).
 
-A stranger makes new keys for nothing, but not new addresses. So whatever a peer may use of this
-node is counted for the peer and for the place it connects from (an IPv4 address, or an IPv6 /64),
-and a place has as much as a few peers. Loopback is no place: whoever is there has this machine
-already, and a testnet puts a hundred nodes on it.
+Keys are free to create but addresses are not, so usage counts against both. A group gets the
+allowance of a few peers. Loopback has no group limit: such a peer already runs on this machine, and
+a testnet puts a hundred nodes there.
 """
 
 from __future__ import annotations
@@ -11,7 +10,8 @@ from __future__ import annotations
 from typing import Any
 
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.guard.limits import Buckets, TokenBucket, address_group, is_loopback
+from p2pfleet.adapters.network.guard.limits import Buckets, address_group, is_loopback
+from p2pfleet.core.rules.token_bucket import TokenBucket
 
 PEERS_A_PLACE = 4.0
 """How many peers' budgets a place has."""
@@ -81,7 +81,7 @@ class Budget:
         self._groups = Buckets(rate * PEERS_A_PLACE, burst * PEERS_A_PLACE)
 
     def __getitem__(self, key: bytes) -> PeerRateLimiter:
-        """The purse of the peer with this library id; outlives its connections."""
+        """The limiter of the peer with this library id; outlives its connections."""
         group = self._places.of(key)
         if group is None:
             return PeerRateLimiter((self._peers[key],))

@@ -1,16 +1,13 @@
-"""How GossipSub peers are scored here, and from what.
+"""GossipSub peer scoring.
 
-The library's scorer counts, but knows nothing that counts here: it would take an Ignore for a fault
-and a signature that does not match for nothing. So it is fed by hand, with the verdicts of the
-validator (:meth:`Score.judged`), and with the Rejects that a peer earned anywhere else.
+py-libp2p's scorer would penalize an Ignore and overlook a bad signature, so it is fed the
+validator's verdicts (:meth:`Score.judged`) and the peer's Rejects from other protocols.
 
-Signs and caps are this library's (py-libp2p 0.8.1), not the specification's: penalties are
-*subtracted*, so that their weights are positive; and a counter counts up to its cap, which is 0
-unless it is set, so that a weight without a cap does nothing. In words: a first delivery is worth
-half a point up to 10; each Reject takes 10, on this topic for some minutes and anywhere for as long
-as it counts towards a ban; grafting in spite of a prune takes points beyond a threshold that an
-honest, hasty peer does not reach. Where a peer connects from takes nothing: a laboratory shares one
-address, and addresses have budgets of their own.
+Signs and caps follow py-libp2p 0.8.1, not the specification: penalties are *subtracted*, so their
+weights are positive, and caps default to 0, so a weight without a cap has no effect. A first
+delivery earns half a point, up to 10. A Reject costs 10: on this topic for some minutes, and
+globally while it counts towards a ban. Grafting after a prune costs points above a threshold that
+honest peers do not reach. Sharing an address costs nothing; addresses have their own limits.
 """
 
 from __future__ import annotations

@@ -1,10 +1,8 @@
-"""libp2p's pre-shared key: every byte of a connection, from the first, under one secret.
+"""libp2p's pre-shared key, which encrypts a connection from its first byte.
 
-Each side draws a nonce of 24 bytes, sends it in front, and encrypts what it writes with XSalsa20.
-The library has something of the kind, but with another cipher (Salsa20 and a nonce of 8 bytes), so
-that it does not talk to other implementations, and with a connection object that lacks half of its
-attributes. The key keeps strangers from the handshake; it authenticates nothing: Noise does,
-inside.
+Each side sends a random 24-byte nonce, then encrypts with XSalsa20. py-libp2p's version is not
+interoperable (Salsa20 with an 8-byte nonce) and its connection object is incomplete. The key only
+keeps outsiders from the handshake; Noise does the authentication.
 """
 
 from __future__ import annotations

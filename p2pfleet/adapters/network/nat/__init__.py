@@ -1,1 +1,1 @@
-"""Routers in between: relays, hole punching, and whether others can dial this node."""
+"""NAT traversal: relays, hole punching and reachability checks."""

@@ -1,8 +1,8 @@
-"""What relays, hole punching and reachability share: messages, and circuits as connections.
+"""Message framing and circuits, shared by circuit relay v2, DCUtR and AutoNAT v1.
 
-Messages are protobuf, with their length in front as a varint (libp2p's circuit relay v2, DCUtR and
-AutoNAT v1). A circuit is a stream to a relay that carries a whole connection to somebody else:
-secured and multiplexed end to end, so that the relay can cut it and count its bytes, nothing else.
+Messages are protobuf with a varint length prefix. A circuit is a stream that carries a whole
+connection through a relay. It is encrypted and multiplexed end to end, so the relay can only count
+its bytes or cut it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from p2pfleet.adapters.network.streams import (
     TooLong,
     read_exactly,
     read_some,
-    write_patiently,
+    write_with_timeout,
 )
 
 logger = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ async def write_message(stream: Any, message: Any, seconds: float = 10.0) -> Non
     prefix = (
         bytes([len(data)]) if len(data) < 128 else bytes([len(data) & 127 | 128, len(data) >> 7])
     )
-    await write_patiently(stream, prefix + data, seconds)
+    await write_with_timeout(stream, prefix + data, seconds)
 
 
 async def read_message(
@@ -117,7 +117,7 @@ class CircuitStream(ReadWriteCloser):  # type: ignore[misc]
         """All of ``data``, however slow the relay is."""
         async with self._writing:
             try:
-                await write_patiently(self._stream, data, self._stall_s)
+                await write_with_timeout(self._stream, data, self._stall_s)
             except StreamFailed as error:
                 raise ConnectionClosedError(str(error), transport="circuit") from error
 

@@ -1,7 +1,6 @@
-"""Being reached through relays, and reaching others through them: circuit relay v2, the ends' part.
+"""Circuit relay v2 client: dial and accept connections through relays.
 
-A circuit becomes a connection like any other: the same handshake proves who is there, and the same
-admission and bans apply.
+A circuit goes through the same handshake, admission and bans as a direct connection.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
-"""From a relayed connection to a direct one: hole punching over TCP (libp2p's DCUtR).
+"""Upgrade a relayed connection to a direct one by TCP hole punching (DCUtR).
 
-Both sides dial each other at the same time, each from the port of its connection to the relay: the
-router has a mapping for that port, which the relay has seen. The two dials become one connection
-(TCP's simultaneous open). Who was called is the server in its handshake, as the specification asks.
+Both sides dial at once (TCP simultaneous open), each from the port of its relay connection, whose
+NAT mapping the relay has observed. The called side is the handshake's server, as specified.
 
-The library's own works from the listening port, which two nodes could then share (SO_REUSEPORT),
-and dials whatever the other side names, in rounds of many seconds.
+py-libp2p's version dials from the listening port, which two nodes could then share (SO_REUSEPORT),
+and dials any address that the other side names, in rounds of many seconds.
 """
 
 from __future__ import annotations

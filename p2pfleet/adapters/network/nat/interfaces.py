@@ -1,4 +1,4 @@
-"""Where this machine is: its addresses on the networks that it hangs on, and when they change."""
+"""List this machine's interface addresses and watch them for changes."""
 
 from __future__ import annotations
 

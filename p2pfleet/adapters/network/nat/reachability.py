@@ -1,9 +1,8 @@
-"""Whether others can dial this node: AutoNAT v1, both sides.
+"""AutoNAT v1 client and server: find out whether peers can dial this node.
 
-A node asks some of its peers to dial it at the address from which they see it come. An answer
-counts only together with that address, and an address that this node does not have itself (its
-router's) is told to others only when two of them agree. The library's own service answers for the
-connection that stands already, whether the address can be dialled or not.
+The node asks some peers to dial back the address they observe. A result applies to that address
+only, and a router's address is advertised only when two peers agree. py-libp2p's service reports on
+the existing connection, whether or not the address can be dialled.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from multiaddr import Multiaddr
 from p2pfleet.adapters.network.addresses import endpoint, is_relayed, usable
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.fault_isolation import describe, reset_quietly, shielded
-from p2pfleet.adapters.network.guard.limits import Buckets, TokenBucket, address_group, is_loopback
+from p2pfleet.adapters.network.guard.limits import Buckets, address_group, is_loopback
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.nat.circuit import (
     IDENTIFY,
@@ -39,6 +38,7 @@ from p2pfleet.adapters.network.nat.circuit import (
 from p2pfleet.adapters.network.nat.interfaces import own_interfaces
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong, open_stream
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.rules.token_bucket import TokenBucket
 
 logger = logging.getLogger(__name__)
 
@@ -98,7 +98,7 @@ class Reachability:
         self._changed = changed
         self._answers: OrderedDict[PeerId, tuple[str, str | None]] = OrderedDict()
         self._again = trio.Event()
-        self._serves = TokenBucket(_SERVES_PER_S, 16.0)
+        self._serves = TokenBucket(_SERVES_PER_S, 16.0, trio.current_time)
         self._serves_place = Buckets(_SERVES_PER_PLACE_S, 4.0)
         self.reachable: bool | None = None
         self.mapped: tuple[str, ...] = ()

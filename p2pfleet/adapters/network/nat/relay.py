@@ -1,9 +1,8 @@
-"""Carrying connections for nodes that nobody can dial: libp2p's circuit relay v2, the relay's part.
+"""Circuit relay v2 server: carry connections for nodes that cannot be dialled.
 
-A node behind a router reserves a place here and tells others the way through this node. What is
-carried is bounded in number, in time, in bytes, and for each peer and each address. The library's
-own relay works, but enforces no limit for an address and reads a circuit's deadline only when
-something passes.
+A node behind NAT reserves a slot and advertises the route through this node. Circuits are limited
+in number, duration and bytes, and per peer and address. py-libp2p's relay has no limit per address
+and checks a circuit's deadline only when data passes.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, Status, StopMessa
 
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.fault_isolation import describe, refused, reset_quietly
-from p2pfleet.adapters.network.guard.limits import Buckets, TokenBucket, address_group
+from p2pfleet.adapters.network.guard.limits import Buckets, address_group
 from p2pfleet.adapters.network.nat.circuit import (
     HOP,
     STOP,
@@ -36,8 +35,9 @@ from p2pfleet.adapters.network.streams import (
     TooLong,
     open_stream,
     read_some,
-    write_patiently,
+    write_with_timeout,
 )
+from p2pfleet.core.rules.token_bucket import TokenBucket
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +70,9 @@ class Relay:
         # Each counts for both of its ends, and for the address of who called.
         self._circuits: Counter[Any] = Counter()
         self._requests = Buckets(_REQUESTS_PER_S, 64.0)
-        self._bytes = TokenBucket(config.relay_bytes_per_s, config.relay_bytes_per_s)
+        self._bytes = TokenBucket(
+            config.relay_bytes_per_s, config.relay_bytes_per_s, trio.current_time
+        )
         host.set_stream_handler(HOP, self.serve)
 
     @property
@@ -107,15 +109,15 @@ class Relay:
         self._forget()
         config = self._config
         if not self._serves():
-            return "this node carries nothing"
+            return "this node is not a relay"
         if place is None:
-            return "who comes through a relay needs none"
+            return "a relayed peer cannot reserve a slot"
         if identity not in self._reserved:
             if len(self._reserved) >= config.relay_reservations:
-                return "no place is left"
+                return "no relay slot is left"
             here = sum(one == place for _, one in self._reserved.values())
             if here >= config.relay_reservations_per_address:
-                return f"{here} places are reserved from {place}"
+                return f"{here} slots are reserved from {place}"
         return None if self._requests[place.encode()].take() else "too many requests"
 
     def _forget(self) -> None:
@@ -129,7 +131,7 @@ class Relay:
         place = None if relayed(stream.swarm_conn) else self._endpoint(identity)
         reason = self._reservation_refused(identity, place)
         if reason is not None or place is None:
-            refused(identity, f"a place on this relay: {reason}")
+            refused(identity, f"a slot on this relay: {reason}")
             await _say(stream, Status.RESERVATION_REFUSED)
             return
         self._reserved[identity] = trio.current_time() + self._config.relay_reservation_s, place
@@ -224,7 +226,7 @@ class Relay:
                 pause = self._bytes.owe(len(data))
                 if pause > 0:
                     await trio.sleep(pause)
-                await write_patiently(target, data, self._config.stall_s)
+                await write_with_timeout(target, data, self._config.stall_s)
         except StreamFailed as error:
             logger.debug("a circuit: %s", describe(error))
         end.cancel()

@@ -1,4 +1,4 @@
-"""Routers in between: what a node does when it cannot be dialled, and for those that cannot."""
+"""Coordinate NAT traversal, for this node and for peers that cannot be dialled."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Nat:
 
     ``listening`` gives the addresses that it listens on, ``changed`` is called when others can
     reach it elsewhere than before, ``protect`` wraps raw connections as the network wants them;
-    ``telling`` knows which addresses others may hear of.
+    ``address_filter`` knows which addresses others may hear of.
     """
 
     def __init__(
@@ -40,7 +40,7 @@ class Nat:
         listening: Callable[[], list[Any]],
         changed: Callable[[], None],
         protect: Callable[[Any], Any],
-        telling: AddressFilter,
+        address_filter: AddressFilter,
     ) -> None:
         self._config = config
         self._host = host
@@ -50,7 +50,7 @@ class Nat:
         self.reachability = Reachability(
             config, host, self._direct_peers, self._ports, protect, changed
         )
-        self.punching = Punching(host, admission, self._dialable, protect, telling.passes_on)
+        self.punching = Punching(host, admission, self._dialable, protect, address_filter.passes_on)
         if config.relay == "off":
             self.relay = self.circuits = None
             return

@@ -1,11 +1,10 @@
-"""A child without a fork server: ``python -I -S -B alone.py PATH...``, one model, two pipes.
+"""Entry point of an unconfined child: ``python -I -S -B alone.py PATH...``.
 
-For the unconfined executor: the same model code behind the same messages, but nothing that only
-Linux has. What the child is asked comes through standard input, what it answers goes to standard
-output; each message is a MessagePack array after its length (4 bytes, big-endian), and a payload
-too large for a message follows it raw, its size standing in the message.
+It runs one model with the sandbox's model code and messages, but no Linux features. Requests come
+on standard input and replies go to standard output. Each is a MessagePack array with a 4-byte
+big-endian length prefix; a large payload follows as raw bytes, with its size in the message.
 
-A thread of its own reads, so that a child whose node is gone ends at once, whatever it computes.
+A separate thread reads, so the child exits as soon as its node is gone, even while computing.
 """
 
 from __future__ import annotations
@@ -90,7 +89,7 @@ class _Channel:
 
         data: bytes = msgpack.packb(message)
         if len(data) > MAX_MESSAGE_BYTES:
-            raise ModelError("model", "the names of its inputs and outputs are too long to tell")
+            raise ModelError("model", "the names of its inputs and outputs are too long")
         for part in (len(data).to_bytes(HEAD_BYTES, "big") + data, payload):
             view = memoryview(part)
             while view:

@@ -1,7 +1,7 @@
-"""The first lines of the fork server: ``python -I -S -B boot.py CONTROL_FD SETTING PATH...``.
+"""Entry point of the fork server: ``python -I -S -B boot.py CONTROL_FD SETTING PATH...``.
 
-The interpreter is isolated and without ``site``; the folders of the libraries come as arguments.
-SETTING is the words of ``server.Setting`` with commas between them.
+The interpreter is isolated and has no ``site``, so library folders are passed as arguments. SETTING
+is a comma-separated list of the words of ``server.Setting``.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Tensor bundles without copies: where each tensor lies, and how its head is written.
+"""Zero-copy tensor bundles: locate each tensor and write its header.
 
-Accepts and writes exactly what ``p2pfleet.core.wire.tensors`` does (the tests hold them against
-each other), but needs neither msgspec nor a second copy of the data, so that the child can read a
-bundle in the arena and the node can check 64 MB of output without holding up its event loop.
+The format is exactly that of ``p2pfleet.core.wire.tensors`` (tests compare the two). Without
+msgspec or a copy, the child can read a bundle in the arena, and the node can check 64 MB of output
+without blocking its event loop.
 """
 
 from __future__ import annotations

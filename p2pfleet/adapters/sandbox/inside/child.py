@@ -1,4 +1,4 @@
-"""The child: one model, one channel, one unit after the other, and nothing else."""
+"""The child's main loop: load one model and run units from one channel in turn."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ def _answer(model: Model, bundle: memoryview, arena: memoryview, terms: Terms) -
 def _send(message: list[Any]) -> None:
     data: bytes = msgpack.packb(message)
     if len(data) > MAX_MESSAGE_BYTES:
-        raise ModelError("model", "the names of its inputs and outputs are too long to tell")
+        raise ModelError("model", "the names of its inputs and outputs are too long")
     os.write(CHANNEL, data)
 
 

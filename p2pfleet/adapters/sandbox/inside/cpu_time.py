@@ -1,4 +1,4 @@
-"""The processor time of a unit, also of one that is shorter than a tick of the kernel's clock."""
+"""Measure a unit's CPU time, even if it is shorter than a kernel clock tick."""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
-"""The start-up self-test's attempts: what a model that was taken over would try first.
+"""Escape attempts for the start-up self-test, each run in a real locked-down child.
 
-Each runs in a real, locked-down child. Whoever returns from an attempt has escaped; an OSError, or
-the end by the filter (SIGSYS), means that it is blocked. They are chosen to succeed in an ordinary
-process of the same user, so that a block shows the sandbox and not the attempt's own failure;
-those marked otherwise need a privilege or a rare kernel, and show that there is none.
+An attempt that returns has escaped; an OSError or SIGSYS means that it was blocked. Attempts
+succeed in an ordinary process of the same user, so a block is due to the sandbox. The marked
+exceptions need a privilege or a rare kernel, and show that these are absent.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The few system calls that Python has no name for, through the C library already loaded."""
+"""System calls that Python does not wrap, made through the C library."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Landlock: the kernel's second lock on files, TCP and signals, as far as this kernel has it.
+"""Landlock: a second layer of protection for files, TCP and signals, where supported.
 
-A ruleset without rules: whatever it handles is forbidden for good. It leaves open what only looks
-(``stat``) and what it does not know (UDP); the filter of system calls covers both.
+The ruleset is empty, so every access that it handles is denied permanently. It does not cover
+``stat`` or UDP; the system call filter does.
 """
 
 from __future__ import annotations

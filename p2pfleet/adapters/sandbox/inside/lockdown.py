@@ -1,8 +1,8 @@
-"""How a child gives up what it could do, between its fork and the first byte of the model.
+"""Drop a child's privileges after the fork and before it reads the model.
 
-:func:`lock_down` is the one place for it. It runs when everything the child needs is open and
-mapped; each step is irrevocable and comes in the order in which the steps allow each other. The
-server has been through :func:`drop_root` before, and through ``namespaces`` where there are any.
+:func:`lock_down` runs once everything that the child needs is open and mapped. Each step is
+irreversible, and their order matters. The server has already run :func:`drop_root` and entered its
+namespaces, if any.
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ def _stand_back(terms: Terms) -> None:
 def _filter() -> None:
     machine = this_machine()
     if machine is None:
-        raise LockDownFailed("there is no filter of system calls for this machine")
+        raise LockDownFailed("there is no system call filter for this architecture")
     seccomp.install(seccomp.filter_program(machine, os.getpid()))
 
 

@@ -1,4 +1,4 @@
-"""One model in one child: loading it, holding bundles against it, running it."""
+"""Load a model in the child, check input bundles against it, and run it."""
 
 from __future__ import annotations
 
@@ -112,7 +112,9 @@ class Model:
         except Exception as error:
             raise _fault_of(error) from None
         if result.size > limit:
-            raise ModelError("output", f"the outputs take {result.size} bytes, allowed are {limit}")
+            raise ModelError(
+                "output", f"the outputs take {result.size} bytes; the limit is {limit}"
+            )
         return result
 
 
@@ -168,7 +170,7 @@ def _specs(role: str, nodes: list[Any]) -> tuple[Spec, ...]:
             raise ModelError(
                 "model",
                 f"{role} {node.name!r} is a {node.type}; only tensors of {', '.join(ITEM_BYTES)} "
-                "can travel",
+                "are supported",
             )
         if not 1 <= len(node.name) <= MAX_NAME_CHARS or len(node.shape) > MAX_RANK:
             raise ModelError(
@@ -205,7 +207,7 @@ def _feeds(
 def _array(spec: Spec, entry: Entry, bundle: memoryview, *, ranked: bool) -> np.ndarray[Any, Any]:
     if entry.name != spec.name:
         raise ModelError(
-            "input", f"tensor {entry.name!r} stands where the model takes input {spec.name!r}"
+            "input", f"got tensor {entry.name!r} where the model takes input {spec.name!r}"
         )
     if entry.dtype != spec.dtype:
         raise ModelError(

@@ -1,8 +1,7 @@
-"""Namespaces of the server's own: no network, no other process, no file, no user but itself.
+"""Isolate the fork server in network, process, mount and user namespaces.
 
-All of them or none: which steps this machine allows is found out in a throw-away fork
-(:func:`probe`), because some systems let a process into a new user namespace only to deny it
-everything there. The server then goes the same way for good (:func:`enter`).
+It uses all of them or none. Some systems allow a new user namespace but deny everything in it, so
+:func:`probe` tries the steps in a disposable fork before :func:`enter` takes them.
 """
 
 from __future__ import annotations
@@ -65,7 +64,7 @@ def probe() -> Denied | None:
     if said == b"\0":
         return None
     step, _, reason = said.decode(errors="replace").partition("\0")
-    return Denied(step or "an unknown step", reason or "the attempt ended without a word")
+    return Denied(step or "an unknown step", reason or "the attempt ended with no output")
 
 
 def enter(before_the_root_is_gone: Callable[[], None], outer: Callable[[int], NoReturn]) -> None:

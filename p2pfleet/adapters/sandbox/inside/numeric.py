@@ -1,11 +1,9 @@
-"""The numeric class of this machine: a hash over what its arithmetic makes of a fixed suite.
+"""Compute this machine's numeric class: a hash of its outputs for a fixed probe suite.
 
-CPUs differ in the kernels that onnxruntime picks for them (AVX2, AVX-512, VNNI, fused multiply-add,
-ARM), and platforms in their mathematical library; so equal models and inputs give equal bytes on
-some pairs of machines and differ in the last digits on others. Two machines of equal class computed
-the same bytes for every probe, and are *expected* to do so for a job; this is no proof, since a
-suite of some hundred outputs cannot reach every kernel, and a node may state any class it likes.
-Two machines of different class may well agree on a job that uses only what they have in common.
+onnxruntime picks different kernels on different CPUs (AVX2, AVX-512, VNNI, fused multiply-add, ARM)
+and math libraries vary, so results can differ in the last digits. Machines of one class are
+*expected* to produce identical bytes. This is no proof: a few hundred outputs cannot reach every
+kernel, and a node can claim any class. Machines of different classes may still agree on a job.
 """
 
 from __future__ import annotations

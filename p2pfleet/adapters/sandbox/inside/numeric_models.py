@@ -1,7 +1,6 @@
-"""The probe suite of the numeric class: small ONNX models and what they are run on.
+"""The probe suite of the numeric class: small ONNX models and their inputs.
 
-The suite is part of what a numeric class means: whoever changes a model, a value or their order
-changes ``SUITE`` in ``numeric`` as well.
+If you change a model, a value or their order, change ``SUITE`` in ``numeric`` too.
 """
 
 from __future__ import annotations

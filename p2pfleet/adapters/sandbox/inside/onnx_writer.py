@@ -1,7 +1,6 @@
-"""Writes small ONNX models, so that nothing inside the sandbox needs the onnx package.
+"""Write small ONNX models without the onnx package.
 
-Knows the few protobuf messages that a graph of plain operators over tensors is made of; the field
-numbers are those of onnx.proto of the ONNX project.
+It supports only plain operators over tensors. Field numbers come from ONNX's onnx.proto.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The values that the probe suite is run on: the same bits on every machine.
+"""Generate bit-identical inputs for the probe suite on every machine.
 
-They are made of integers, by a generator and scaling by powers of two, both exact. (The random
-generators of numpy may change between its versions.)
+Values are generated integers scaled by powers of two, which is exact. numpy's random generators are
+avoided because they may change between versions.
 """
 
 from __future__ import annotations

@@ -1,12 +1,10 @@
-"""The filter of system calls: what it lets through, and how it is written for the kernel.
+"""The system call filter: its allowlist and its encoding as a classic BPF program.
 
-A child may compute, manage private memory that is not executable, and read and write its channel.
-Everything else ends it, except for what libraries try in passing and can do without: that fails
-with an error. The kernel runs the filter, a program of its classic packet-filter machine, before
-every system call; it cannot be taken off again.
+A child may compute, manage private non-executable memory, and use its channel. Optional calls that
+libraries try fail with an error; any other call kills the child. The filter cannot be removed.
 
-The data that it sees (``struct seccomp_data``): the number at 0, the architecture at 4, the six
-64-bit arguments from 16 on, little-endian on both machines.
+It reads ``struct seccomp_data``: the call number at offset 0, the architecture at 4, and six 64-bit
+arguments from 16, little-endian on both supported architectures.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The start-up self-test: attempts to escape, made by real children of the server.
+"""The start-up self-test, in which real children try to escape.
 
-A child reports each attempt before it makes the next; an attempt that ends it is blocked if it was
-the filter that did it, and another child goes on behind it. So nothing counts as blocked that was
-not tried, and a child that could not be locked down fails the test instead of passing it.
+A child reports each attempt before making the next. If the filter kills it, the attempt counts as
+blocked and a new child continues. An untried attempt never counts as blocked, and a child that
+cannot be locked down fails the test.
 """
 
 from __future__ import annotations

@@ -1,11 +1,9 @@
-"""The fork server: a warm interpreter that forks a child per job on the node's order.
+"""The fork server: a warm, single-threaded interpreter that forks one child per job.
 
-It reads nothing but the node's orders, never a model. One thread, so that forking is safe. When
-the node's end of the control channel closes, for whatever reason, it kills all children and ends;
-should it be killed itself, the kernel kills the children with it.
+It reads only the node's requests, never a model. When the control channel closes, it kills all
+children and exits; if it is killed, the kernel kills them.
 
-Where the machine allows it, the server is the first process of namespaces of its own, and the
-process that the node started only waits for it; else it is that process itself.
+With namespaces, it is their first process and the process that the node started waits for it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""The numbers of the system calls that the sandbox speaks of, for each machine it knows.
+"""System call numbers for each supported architecture, from Linux's ``unistd`` headers.
 
-From Linux's ``unistd`` headers; numbers never change once they are given. A machine that is not
-here has no filter, and without a filter no model is run.
+An architecture that is not listed has no filter, and therefore runs no model in the sandbox.
 """
 
 from __future__ import annotations

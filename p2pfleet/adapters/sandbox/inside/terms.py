@@ -1,4 +1,4 @@
-"""What the node and a child agree on before the child exists."""
+"""The limits and settings that the node fixes for a child before it is forked."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tiny model that warms onnxruntime up before the first fork."""
+"""A tiny model that warms up onnxruntime before the first fork."""
 
 from __future__ import annotations
 

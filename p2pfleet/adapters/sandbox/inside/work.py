@@ -1,24 +1,18 @@
-"""How much work one unit is, told from the model's graph and the shapes of the unit's inputs.
+"""Count a unit's operations from the model's graph and the input shapes.
 
-The count is what credit is given for, so it must not depend on the machine, nor on onnxruntime and
-what it makes of the graph: the same model and shapes come to the same number everywhere.
+Credit is based on this count, so it depends on neither the machine nor onnxruntime.
 
-What counts, in operations:
+- Products (MatMul, Gemm, Conv, ConvTranspose, Einsum, their quantised forms) and recurrent cells
+  (LSTM, GRU, RNN): two per multiply-add, padding included.
+- Pooling: output elements times kernel elements.
+- Reductions (ReduceSum, ArgMax, GlobalAveragePool, ...): input elements.
+- Renaming and reshaping (Identity, Reshape, Shape, Constant, ...): zero.
+- Any other operator: output elements. This undercounts sorting, transcendental functions and fused
+  attention.
 
-- a product (MatMul, Gemm, Conv, ConvTranspose, Einsum, their quantised forms) and a recurrent cell
-  (LSTM, GRU, RNN): two for each multiply-add, padding included;
-- pooling: the elements of the output times those of the kernel;
-- a reduction (ReduceSum, ArgMax, GlobalAveragePool, ...): the elements of its input;
-- what only renames or reshapes (Identity, Reshape, Shape, Constant, ...): nothing;
-- every other operator, known or not: the elements of its outputs. Sorting, transcendental functions
-  and attention as one operator are thus worth less than they cost.
-
-The body of a Loop or Scan counts once, of an If the dearer branch, a function of the model's own at
-every call. Where a shape depends on values that are not in the model (NonZero, a fed length), an
-output is taken to be as large as the operator's largest input. How shapes go on: ``shape_rules``.
-
-Bounded: each node is looked at once a call, which admission limits, and the count ends at 2**53-1.
-Reads with admission's reader; a model has to be admitted before.
+A Loop or Scan body counts once, an If as its costlier branch, and a local function at every call.
+An output with a data-dependent shape (NonZero) counts as the operator's largest input; see
+``shapes``. The model must be admitted first, which bounds the work. Counts saturate at 2**53-1.
 """
 
 from __future__ import annotations

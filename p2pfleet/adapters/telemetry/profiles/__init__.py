@@ -1,7 +1,7 @@
-"""What a family of publishers tells by MQTT, one data table a file (``nodes/telemetry.md``).
+"""MQTT profiles, one table per product (``docs/volunteering/telemetry.md``).
 
-A profile is a fixed list of exact topics. What is retained was said at an unknown time, so that
-each profile also knows how its source shows that it lives.
+A profile is a fixed list of exact topics. Retained messages have an unknown age, so each profile
+also defines a liveness signal.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""evcc: ``evcc/site/...`` and ``evcc/loadpoints/<n>/...``; plain text, retained, nil is empty.
+"""evcc: ``evcc/site/...`` and ``evcc/loadpoints/<n>/...``; retained plain text, nil is empty.
 
-``updated`` is its heartbeat, ``status`` its last will. It knows the house; of the car it knows what
-the charger tells, and the charge that it last read from the car: that is repeated only while the
-cable is in, when evcc keeps reading it.
+``updated`` is the heartbeat and ``status`` the last will. evcc reports the home, the charger and
+the car's last known charge, which is repeated only while the cable is plugged in and evcc polls it.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ _CABLE = "is_cable_connected"
 def profile(place: Place) -> Profile:
     """``base`` is ``evcc``, ``car`` the number of the loadpoint at which it charges."""
     base, car, _ = place
-    loadpoint = part(car or "1", "the number of evcc's loadpoint, as 1")
+    loadpoint = part(car or "1", "the number of evcc's loadpoint, such as 1")
     root = base_of(base, "evcc")
 
     def on(name: str) -> str:

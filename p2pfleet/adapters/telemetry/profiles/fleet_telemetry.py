@@ -1,8 +1,8 @@
-"""Tesla Fleet Telemetry: ``<base>/<VIN>/v/<Field>``; a JSON value a message, or one in an object.
+"""Tesla Fleet Telemetry: ``<base>/<VIN>/v/<Field>``; one JSON value, bare or in an object.
 
-The same field is a number or a string, with or without the name of its enumeration, by the car's
-firmware. The topics hold the VIN: they are never told to anybody. Any message that was not retained
-shows that the car is connected, unless ``connectivity`` says that it no longer is.
+Depending on firmware, a field is a number or a string, with or without its enumeration's name.
+Topics contain the VIN and are never shown. Any non-retained message means that the car is
+connected, unless ``connectivity`` says otherwise.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def _named(enumeration: str, *words: str) -> tuple[str, ...]:
 def profile(place: Place) -> Profile:
     """``base`` is the ``topic_base`` of the server, ``car`` the VIN."""
     base, car, _ = place
-    vin = part(car, "the VIN of the car, for Fleet Telemetry's topics have it in them")
+    vin = part(car, "the VIN of the car, which is part of Fleet Telemetry's topics")
     root = f"{base_of(base, 'telemetry')}/{vin}"
 
     def on(name: str) -> str:

@@ -1,7 +1,7 @@
-"""OpenEVSE: ``<base>/...``; plain text. Current is in mA and temperature in 0.1 degrees: neither is
-needed, both show that the charger is there.
+"""OpenEVSE: ``<base>/...``; plain text, covering the charger only.
 
-Its announcement is retained JSON, with a last will. A charger speaks for itself only.
+Current (mA) and temperature (0.1 degrees) serve only as liveness signals. The announcement is
+retained JSON with a last will.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ def profile(place: Place) -> Profile:
     root = base_of(base, "openevse")
     if not announce:
         raise ValueError(
-            "announce has to be where the charger announces itself, as openevse/announce/7a1b; "
-            "see it with: mosquitto_sub -v -t 'openevse/announce/#'"
+            "announce has to be the charger's announcement topic, such as openevse/announce/7a1b; "
+            "find it with: mosquitto_sub -v -t 'openevse/announce/#'"
         )
     check_topic(announce, asked="")
 

@@ -1,8 +1,7 @@
-"""OVMS v3: ``ovms/<user>/<vehicle>/metric/...``; plain text, retained, as often as the module's
-``updatetime`` settings say.
+"""OVMS v3: ``ovms/<user>/<vehicle>/metric/...``; retained plain text, sent per ``updatetime``.
 
-``s/v3/connected`` is its last will. The time parked and the 12 V battery change all the time: a
-value of theirs that was not retained shows that the module is there.
+``s/v3/connected`` is the last will. Parking time and the 12 V battery change constantly, so a
+non-retained value of either is the liveness signal.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from p2pfleet.adapters.telemetry.profiles import Place, Presence, Profile, base_
 def profile(place: Place) -> Profile:
     """``base`` is ``ovms``, ``car`` the user and the vehicle: ``<user>/<vehicle>``."""
     base, car, _ = place
-    named = part(car, "the broker's user and the vehicle's id, as joe/EV1", parts=2)
+    named = part(car, "the broker's user and the vehicle's id, such as joe/EV1", parts=2)
     root = f"{base_of(base, 'ovms')}/{named}"
 
     def on(name: str) -> str:

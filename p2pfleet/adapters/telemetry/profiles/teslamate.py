@@ -1,7 +1,7 @@
-"""TeslaMate: ``teslamate/[<namespace>/]cars/<number>/...``; plain text, retained, on change.
+"""TeslaMate: ``teslamate/[<namespace>/]cars/<number>/...``; retained plain text, sent on change.
 
-``healthy`` is its heartbeat: sent with every summary, never retained. ``suspended`` is how it lets
-a car fall asleep: it asks it nothing then, and neither should anybody else.
+``healthy`` is the heartbeat, sent with every summary and never retained. In the state ``suspended``
+TeslaMate stops polling so that the car can sleep; nothing else should poll it either.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _RESTING = ("online", "asleep", "charging", "updating", "suspended")
 def profile(place: Place) -> Profile:
     """``base`` is ``teslamate`` or ``teslamate/<namespace>``, ``car`` the number of the car."""
     base, car, _ = place
-    number = part(car or "1", "the number that TeslaMate gave the car, as 1")
+    number = part(car or "1", "the car's number in TeslaMate, such as 1")
     (root,) = under(base_of(base, "teslamate"), f"cars/{number}")
 
     def on(name: str) -> str:

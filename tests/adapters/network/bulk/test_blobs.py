@@ -242,11 +242,11 @@ async def test_a_blob_that_nobody_has_is_not_found_and_says_who_was_asked(tmp_pa
         node(3, a.addresses) as c,
     ):
         await meet(a, b, c)
-        with pytest.raises(BlobNotFound, match=r"has it not; .*has it not"):
+        with pytest.raises(BlobNotFound, match=r"does not have it; .*does not have it"):
             await c.bulk.fetch(MemoryPartial(ref_of(b"unknown")), [a.peer, b.peer])
-        with pytest.raises(BlobNotFound, match="has it not"):
+        with pytest.raises(BlobNotFound, match="does not have it"):
             await c.bulk.fetch(MemoryPartial(BlobRef(short, 4, 9, bytes(32))), [a.peer])
-        with pytest.raises(BlobNotFound, match="nobody to ask"):
+        with pytest.raises(BlobNotFound, match="no source is available"):
             await c.bulk.fetch(MemoryPartial(ref_of(b"unknown")), [])
     with pytest.raises(BlobNotFound, match="not connected"):
         await c.bulk.fetch(MemoryPartial(ref_of(b"unknown")), [a.peer])
@@ -327,10 +327,10 @@ async def test_a_blob_goes_to_those_only_who_may_have_it(tmp_path: Path) -> None
             partial = MemoryPartial(ref_of(data))
             assert await friend.bulk.fetch(partial, [a.peer]) == a.peer
             assert bytes(partial.data) == data
-        with pytest.raises(BlobNotFound, match="has it not"):
+        with pytest.raises(BlobNotFound, match="does not have it"):
             await c.bulk.fetch(MemoryPartial(ref_of(held)), [a.peer])
         part = BlobRef(cid_of(held), 10, 20, hashlib.sha256(held[10:30]).digest())
-        with pytest.raises(BlobNotFound, match="has it not"):
+        with pytest.raises(BlobNotFound, match="does not have it"):
             await c.bulk.fetch(MemoryPartial(part), [a.peer])
         assert {peer for peer, cid in asked if cid == cid_of(held)} == {b.peer, c.peer}
         assert asked[-1] == (c.peer, cid_of(held)), "also for a range of it"

@@ -112,7 +112,7 @@ async def test_a_large_blob_travels_beside_libp2p_and_the_connection_is_used_aga
     shelf = shelf_of(tmp_path, DATA)
     async with node(1, blobs=shelf) as a, node(2, a.addresses) as b:
         await meet(a, b)
-        b.bulk._carrier._fallback = None
+        b.bulk._transport._fallback = None
         for _ in range(3):
             partial = MemoryPartial(ref_of(DATA))
             assert await b.bulk.fetch(partial, [a.peer]) == a.peer
@@ -120,7 +120,9 @@ async def test_a_large_blob_travels_beside_libp2p_and_the_connection_is_used_aga
             assert len(a.bulk._server._open[b.peer]) == 1
         assert a.bulk.given_bytes == 3 * len(DATA)
         # The other way as well, over the libp2p connection that it did not dial.
-        assert b.bulk._carrier._host_of(a.peer) == a.bulk._carrier._host_of(b.peer) == "127.0.0.1"
+        assert (
+            b.bulk._transport._host_of(a.peer) == a.bulk._transport._host_of(b.peer) == "127.0.0.1"
+        )
 
 
 @trio_test(30)
@@ -276,7 +278,7 @@ async def test_a_blob_that_is_denied_looks_like_one_that_is_not_here(tmp_path: P
         assert answers[0] == answers[1] == [ABSENT] * len(requests)
         assert len(shelf.looked_up) == 2 * len(requests)
         assert held not in shelf.looked_up
-        with pytest.raises(BlobNotFound, match="has it not"):
+        with pytest.raises(BlobNotFound, match="does not have it"):
             await b.bulk.fetch(MemoryPartial(ref_of(DATA)), [a.peer])
 
 
@@ -294,7 +296,7 @@ async def test_where_the_port_is_closed_blobs_come_over_libp2p(tmp_path: Path) -
             partial = MemoryPartial(ref_of(DATA))
             assert await b.bulk.fetch(partial, [a.peer]) == a.peer
             assert bytes(partial.data) == DATA
-        assert a.peer in b.bulk._carrier._not_before, "and it is not tried each time"
+        assert a.peer in b.bulk._transport._not_before, "and it is not tried each time"
         assert b._bans.rejects(a.peer) == 0, "bad luck is nobody's fault"
 
 
@@ -407,7 +409,7 @@ def test_a_source_that_lies_is_left_and_blamed_for_what_it_did(tmp_path: Path, l
                 assert (await next_of(b, Disconnected)).peer == a.peer
             else:
                 assert len(b.peers()) == 1
-            assert not b.bulk._carrier._idle.get(a.peer)
+            assert not b.bulk._transport._idle.get(a.peer)
 
     run()
 
@@ -470,7 +472,7 @@ async def test_a_fetch_that_is_cancelled_ends_at_once_and_leaves_no_thread(tmp_p
             began = trio.current_time()
             assert scope.cancelled_caught
             assert trio.current_time() - began < 1.0
-            assert b.bulk._carrier._threads.borrowed_tokens == 0
+            assert b.bulk._transport._threads.borrowed_tokens == 0
             assert 0 < partial.present <= 1_500_000, "what came is kept"
         finally:
             impostor.close()

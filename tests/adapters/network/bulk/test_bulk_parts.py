@@ -172,7 +172,7 @@ def test_drops_of_a_record_that_never_ends_are_no_progress() -> None:
     async def read() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(drip)
-            with pytest.raises(StreamFailed, match="nothing moved"):
+            with pytest.raises(StreamFailed, match="stalled"):
                 await reader.run(trio.CapacityLimiter(1), 20, reader.receive_exactly, 1)
             nursery.cancel_scope.cancel()
         reader.abort()

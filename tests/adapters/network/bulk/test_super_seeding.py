@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfleet.adapters.network.bulk.responder import packed, unpacked
-from p2pfleet.adapters.network.bulk.super_seeding import PATIENCE_MS, PieceAllocator
+from p2pfleet.adapters.network.bulk.super_seeding import WAIT_PER_COPY_MS, PieceAllocator
 from p2pfleet.core.model.ids import PeerId, cid_of
 
 BLOB = (cid_of(b"model"), 0, 8)
@@ -18,8 +18,8 @@ def test_those_who_ask_together_get_different_pieces_and_all_of_them_are_given_o
     held, none = bytearray(b"\1" * 50), bytearray(50)
     given_out = [p for i in range(10) for p in rations.grant(BLOB, PEERS[i], held, none, 5, 0)[0]]
     assert sorted(given_out) == list(range(50))
-    assert rations.grant(BLOB, PEERS[11], held, none, 5, 0) == ((), PATIENCE_MS)
-    assert len(rations.grant(BLOB, PEERS[11], held, none, 5, PATIENCE_MS)[0]) == 5
+    assert rations.grant(BLOB, PEERS[11], held, none, 5, 0) == ((), WAIT_PER_COPY_MS)
+    assert len(rations.grant(BLOB, PEERS[11], held, none, 5, WAIT_PER_COPY_MS)[0]) == 5
 
 
 def test_after_a_minute_of_rest_everything_is_given_anew() -> None:

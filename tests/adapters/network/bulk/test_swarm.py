@@ -151,7 +151,7 @@ async def test_a_slow_source_does_not_hold_up_the_end(packs: Open) -> None:
         assert await fetch(here, shelves[2], [slow, quick]) == quick.peer
         assert asked.is_set()
         assert len(here.peers()) == 2, "slowness is nobody's fault"
-        assert here.bulk._carrier._threads.borrowed_tokens == 0, "and nobody waits for it"
+        assert here.bulk._transport._threads.borrowed_tokens == 0, "and nobody waits for it"
 
 
 @trio_test(60)
@@ -205,8 +205,8 @@ async def test_a_range_that_is_not_here_yet_is_answered_as_absent(packs: Open) -
             got: list[bytes] = []
 
             async def ask(offset: int, length: int) -> bool:
-                request = BlobRequest(second.bulk._carrier._network, cid_of(BIG), offset, length)
-                found: bool = await second.bulk._carrier.receive(
+                request = BlobRequest(second.bulk._transport._network, cid_of(BIG), offset, length)
+                found: bool = await second.bulk._transport.receive(
                     first.peer, request, PIECE_BYTES, lambda block: got.append(bytes(block))
                 )
                 return found
@@ -229,7 +229,7 @@ class PieceQuestion:
 
         self.asker = asker
         self.request = PiecesRequest(
-            asker.bulk._carrier._network, cid, 0, len(BIG), held, 4, waited_ms
+            asker.bulk._transport._network, cid, 0, len(BIG), held, 4, waited_ms
         )
 
     async def to(self, server: Any) -> Pieces:
@@ -382,7 +382,7 @@ async def test_a_large_blob_that_nobody_has_is_not_found_and_says_who_was_asked(
     shelves = [packs("a"), packs("b"), packs("here")]
     async with fleet(shelves) as (a, b, here):
         partial = shelves[2].partial(ref_of(BIG))
-        with pytest.raises(BlobNotFound, match=r"has it not; .*has it not"):
+        with pytest.raises(BlobNotFound, match=r"does not have it; .*does not have it"):
             await here.bulk.fetch(partial, [a.peer, b.peer])
-        with pytest.raises(BlobNotFound, match="nobody to ask"):
+        with pytest.raises(BlobNotFound, match="no source is available"):
             await here.bulk.fetch(partial, [])

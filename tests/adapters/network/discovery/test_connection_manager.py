@@ -109,7 +109,7 @@ async def test_where_everybody_is_connected_nobody_searches_through_the_network(
             )
         await until(lambda: all(len(one.peers()) == 5 for one in nodes))
         nodes[1].attend((PeerTarget(KEY, 5, provide=True),))
-        attending = nodes[1]._attending
+        attending = nodes[1]._connection_manager
         await until(lambda: attending.provides > 0 and attending.look_ups > 1)
         looking = nodes[2]._rendezvous
         found: dict[PeerId, list[str]] = {}

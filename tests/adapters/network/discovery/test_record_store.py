@@ -88,7 +88,7 @@ async def test_who_tells_of_fake_providers_is_banned(keys: Any) -> None:
     async with node(1) as victim, node(2, victim.addresses) as other:
         await meet(victim, other)
         await send_records(victim, other, keys())
-        assert "without end" in victim.bans()[0].reason
+        assert "too many provider records" in victim.bans()[0].reason
 
 
 @trio_test(30)

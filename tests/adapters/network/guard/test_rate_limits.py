@@ -244,10 +244,10 @@ async def test_a_peer_that_reads_nothing_is_parted_from_when_too_much_waits_for_
             while True:
                 await victim.send(other.peer, bytes(60_000))
 
-        with pytest.raises(PeerGone, match="lets too much wait"):
+        with pytest.raises(PeerGone, match="send queue"):
             await send_on()
         await part(victim, other.peer)
-        assert victim._holding.measure() == 0
+        assert victim._memory.measure() == 0
 
 
 class Flood:

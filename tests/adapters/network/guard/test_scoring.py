@@ -187,7 +187,7 @@ async def test_who_announces_without_end_is_banned_who_only_hands_on_is_not() ->
                 except Exception:
                     break  # thrown out
             await until(lambda: len(victim.bans()) == 1)
-            assert victim.bans()[0].reason == "announces without end"
+            assert victim.bans()[0].reason == "floods announcements"
             await until(lambda: not flooder.connected)
             assert forwarder.connected
 

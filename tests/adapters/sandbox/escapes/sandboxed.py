@@ -109,9 +109,13 @@ def _of_fault(fault: ExecutionFault, exit_: tuple[int, int] | None) -> Outcome:
         return of_words(said[1] if said else fault.reason)
     if fault.kind in ("memory", "cpu", "wall"):
         return Outcome("limited", fault.kind, fault.reason)
-    if exit_ is not None and exit_[0] == os.CLD_KILLED and "broke the rules" not in fault.reason:
+    if (
+        exit_ is not None
+        and exit_[0] == os.CLD_KILLED
+        and "violated the channel protocol" not in fault.reason
+    ):
         return Outcome("died", signal.Signals(exit_[1]).name, fault.reason)
-    if "broke the rules" in fault.reason:
+    if "violated the channel protocol" in fault.reason:
         return Outcome("escaped", "", f"it says what it likes: {fault.reason}")
     return Outcome("broken", "", fault.reason)
 

@@ -1,10 +1,10 @@
-"""Admission: what a model must not contain, decided before onnxruntime sees a byte of it.
+"""Model admission: static checks that run before onnxruntime reads the model.
 
-    bytes -> protobuf (wire format) -> onnx_tensor, onnx_graph (the parts that matter)
+    bytes -> protobuf (wire format) -> onnx_tensor, onnx_graph (the relevant parts)
           -> walk (every node, once) -> rules (one function each)
 
-Runs in the locked child, on hostile bytes, with bounded work: every field read is counted, nothing
-large is copied, nesting is limited, and the standard library is all it needs.
+Runs in the locked-down child on untrusted bytes, using only the standard library. Work is bounded:
+fields are counted, nesting is limited and large data is not copied.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def admit(model: Buffer, *, contrib_ops: bool) -> Admitted:
     :class:`Refusal`, which names the node and the rule.
     """
     if bytes(model[4:8]) == _ORT_FORMAT:
-        raise Refusal(AN_ONNX_MODEL, "it", "it is in the format of onnxruntime, not in ONNX")
+        raise Refusal(AN_ONNX_MODEL, "it", "it is in onnxruntime's ORT format, not ONNX")
     wire = Wire(model)
     try:
         onnx_model = Reader(wire).model()

@@ -1,8 +1,7 @@
-"""A model as the rules see it: graphs, nodes, attributes, functions.
+"""Parse an ONNX model into graphs, nodes, attributes and functions.
 
-Values, documentation and notes are stepped over by their length. What a parser would merge (the
-same part of a message said twice) is refused, so that nothing is seen here but what onnxruntime
-sees. A field that ONNX did not have when this was written is refused as well: it might matter.
+Values, documentation and metadata are skipped. Duplicate fields that a parser would merge are
+rejected, so the rules see what onnxruntime sees. Unknown fields are rejected too.
 """
 
 from __future__ import annotations
@@ -179,14 +178,14 @@ class Reader:
                 model.functions.append(self._function(a, b))
             elif key in (8, 40):
                 if key in seen:
-                    raise BadMessage("it says its version twice")
+                    raise BadMessage("it declares its version twice")
                 seen.add(key)
             elif key not in (18, 26, 34, 50, 210):
                 raise unknown(key, "the model")
             if max(len(model.imports), len(model.functions)) > MAX_FUNCTIONS:
                 raise THE_MODEL.refuse(BOUNDED_SIZE, f"it has over {MAX_FUNCTIONS} functions")
             if len(model.metadata) > MAX_METADATA:
-                raise THE_MODEL.refuse(BOUNDED_SIZE, f"it has over {MAX_METADATA} notes")
+                raise THE_MODEL.refuse(BOUNDED_SIZE, f"it has over {MAX_METADATA} metadata entries")
         if graph is None:
             raise BadMessage("it has no graph")
         model.graph = self._graph(*graph, 0)
@@ -283,14 +282,14 @@ class Reader:
         for key, a, b in wire.fields(start, stop, _ATTRIBUTE_RUNS):
             if key in _ATTRIBUTE_ONCE:
                 if key in seen:
-                    raise BadMessage("an attribute says the same twice")
+                    raise BadMessage("an attribute has a duplicate field")
                 seen.add(key)
             if key == 10:
                 attribute.name = wire.copy(a, b)
             elif key == 160:
                 attribute.type = signed32(a)
                 if not 0 <= attribute.type <= 14:
-                    raise BadMessage("an attribute has a type that ONNX does not know")
+                    raise BadMessage("an attribute has an unknown type")
             elif key == 24:
                 attribute.i = signed64(a)
             elif key == 34:

@@ -1,4 +1,4 @@
-"""Tensors and types as ONNX writes them: what they declare, and how much data there is."""
+"""Parse ONNX tensors and types: declared shapes and actual data sizes."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def read_tensor(wire: Wire, start: int, stop: int) -> Tensor:
             continue
         if key in _ONCE:
             if key in seen:
-                raise BadMessage(f"a tensor says its {_ONCE[key]} twice")
+                raise BadMessage(f"a tensor declares its {_ONCE[key]} twice")
             seen.add(key)
         if key == 10:
             tensor.dims += (signed64(value) for value in wire.varints(a, b))
@@ -146,7 +146,7 @@ def read_tensor(wire: Wire, start: int, stop: int) -> Tensor:
             tensor.external = True
         elif key == 112:
             if a not in (0, 1):
-                raise BadMessage("a tensor lies nowhere that ONNX knows")
+                raise BadMessage("a tensor has an unknown data location")
             tensor.external = tensor.external or a == 1
         elif key not in (98, 130):
             raise unknown(key, "a tensor")

@@ -1,13 +1,12 @@
-"""Products of bytes, and whether every CPU comes to the same one.
+"""Detect 8-bit integer products whose results differ between CPUs.
 
-Measured with onnxruntime 1.32.0 under the pinned options, on imitated CPUs (``tests/masked_cpus``).
-The kernels for AVX2, and for AVX-512 without dot products of bytes, multiply uint8 on the left by
-int8 on the right in sums of 16 bits, which overflow: the result is wrong by a quarter of its
-largest element, or by all of it. ``session.x64quantprecision`` mends it where the int8 side is a
-constant of the same graph, and nowhere else: not for what is fed or computed, not for a constant of
-the graph around. ConvInteger multiplies the other way round, so there int8 pixels with uint8
-weights overflow, constant or not. Float operators between DequantizeLinear become such products as
-well. int8 by int8, uint8 by uint8, and int8 by uint8 from the left are right everywhere.
+Measured with onnxruntime 1.32.0 and the pinned options on emulated CPUs. The kernels for AVX2, and
+for AVX-512 without byte dot products, accumulate uint8 (left) by int8 (right) in 16 bits and
+overflow; the error is a quarter to all of the largest element. ``session.x64quantprecision`` fixes
+this only if the int8 operand is a constant of the same graph, not an input, a computed value or an
+outer graph's constant. ConvInteger swaps the operands, so int8 pixels with uint8 weights overflow,
+constant or not. Float operators between DequantizeLinear nodes also become such products. int8 by
+int8, uint8 by uint8, and int8 (left) by uint8 are correct everywhere.
 """
 
 from __future__ import annotations
@@ -70,8 +69,8 @@ def overflows(site: Site) -> str:
 
 
 _NOT_CONSTANT = (
-    "it multiplies uint8 by int8 that is no constant of its own graph, which differs between CPUs "
-    "(use uint8 for both)"
+    "it multiplies uint8 by int8 that is not a constant of the same graph, which differs between "
+    "CPUs (use uint8 for both)"
 )
 
 

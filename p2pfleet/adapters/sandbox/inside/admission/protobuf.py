@@ -1,8 +1,7 @@
-"""A bounded reader of the protobuf wire format, stricter than protobuf itself.
+"""A bounded, strict reader of the protobuf wire format.
 
-What it accepts, every parser reads alike. Where parsers may differ or guess (groups, numbers longer
-than their type, lengths beyond the end), it refuses. It goes over the bytes in place, never into a
-message that nobody asked for, and counts every field that it reads.
+It rejects what parsers may read differently: groups, overlong numbers and lengths past the end. It
+reads in place, descends only into requested messages, and counts every field.
 """
 
 from __future__ import annotations
@@ -176,5 +175,5 @@ def signed32(value: int) -> int:
     """
     number = signed64(value)
     if not -(2**31) <= number < 2**31:
-        raise BadMessage(f"{number} stands where a number of 32 bits belongs")
+        raise BadMessage(f"{number} does not fit a field of 32 bits")
     return number

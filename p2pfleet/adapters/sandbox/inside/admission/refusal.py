@@ -1,4 +1,4 @@
-"""How a model is refused: which rule, which node, where, why."""
+"""The error for a rejected model, with the rule, node, location and reason."""
 
 from __future__ import annotations
 

@@ -1,11 +1,10 @@
-"""The rules that a model is held to: one function each, named in every refusal.
+"""The admission rules: one function each, named in every refusal.
 
-They are for what limits cannot catch (reading files, chance, code of others) and for what can be
-seen at a glance. What passes here may still be slow, large or broken: limits end it, onnxruntime
-refuses it, or its child dies of it.
+They cover what resource limits cannot (file access, randomness, external code) and what is cheap to
+see statically. An admitted model may still hit a limit, fail to load or crash its child.
 
-Sequences and optionals are admitted within a graph: there they are lists of tensors in the child's
-own, limited memory, and detectors and decoders use them. They only cannot travel.
+Sequences and optionals are allowed inside a graph, where detectors and decoders need them and the
+memory limit applies, but not as its inputs or outputs.
 """
 
 from __future__ import annotations
@@ -71,14 +70,16 @@ MAX_BYTES = 2**40
 def inference_only(model: OnnxModel) -> None:
     """It has no part for training, which nobody would run."""
     if model.trained:
-        raise THE_MODEL.refuse(INFERENCE_ONLY, "it carries information for training")
+        raise THE_MODEL.refuse(INFERENCE_ONLY, "it contains training information")
 
 
 def no_settings(model: OnnxModel) -> None:
     """It does not try to configure onnxruntime."""
     for key in model.metadata:
         if key.lower().startswith(b"ort_config"):
-            raise THE_MODEL.refuse(NO_SETTINGS, f"its note {shown(key)} configures onnxruntime")
+            raise THE_MODEL.refuse(
+                NO_SETTINGS, f"its metadata key {shown(key)} configures onnxruntime"
+            )
 
 
 def standard_imports(model: OnnxModel) -> None:
@@ -97,7 +98,7 @@ def standard_imports(model: OnnxModel) -> None:
             domain == reserved or domain.startswith(f"{reserved}.") for reserved in _RESERVED
         ):
             raise function.place.refuse(
-                STANDARD_OPERATORS, f"the domain {shown(domain)} is not for functions of its own"
+                STANDARD_OPERATORS, f"the domain {shown(domain)} is not allowed for local functions"
             )
 
 
@@ -111,7 +112,7 @@ def tensors_in_and_out(model: OnnxModel) -> None:
             if value.kind.dtype not in _TRAVELLING:
                 raise place.refuse(
                     TENSORS_IN_AND_OUT,
-                    f"it is a {value.kind.name}; only tensors of numbers and truth values travel",
+                    f"it is a {value.kind.name}; only numeric and boolean tensors are supported",
                 )
             dims = value.kind.shape or ()
             if any(dim is not None and dim >= MAX_DIM for dim in dims):
@@ -128,9 +129,11 @@ def standard_operator(site: Site, functions: Container[FunctionKey], *, contrib_
     if domain in _STANDARD or (domain, node.op, node.overload) in functions:
         return
     if domain != _CONTRIB:
-        raise site.refuse(STANDARD_OPERATORS, f"the domain {shown(domain)} is not ONNX's own")
+        raise site.refuse(
+            STANDARD_OPERATORS, f"the domain {shown(domain)} is not a standard ONNX domain"
+        )
     if node.op in _LOADERS:
-        raise site.refuse(STANDARD_OPERATORS, "it loads what is not in the model")
+        raise site.refuse(STANDARD_OPERATORS, "it loads data from outside the model")
     if not contrib_ops:
         raise site.refuse(
             STANDARD_OPERATORS, "operators of com.microsoft are not allowed on this machine"
@@ -148,9 +151,7 @@ def deterministic_operator(site: Site) -> None:
     if node.op == "Dropout":
         mode = site.input(2)
         if mode and site.scope.integers(mode, 1) != [0]:
-            raise site.refuse(
-                DETERMINISTIC_OPERATORS, "its training_mode is anything but a constant false"
-            )
+            raise site.refuse(DETERMINISTIC_OPERATORS, "its training_mode is not a constant false")
 
 
 def numbers_only(site: Site) -> None:
@@ -160,7 +161,7 @@ def numbers_only(site: Site) -> None:
         raise site.refuse(NUMBERS_ONLY, "it works on text")
     for name, given in node.attributes.items():
         if name in TYPE_ATTRIBUTES and _says_text(given):
-            raise site.refuse(NUMBERS_ONLY, "it makes text")
+            raise site.refuse(NUMBERS_ONLY, "it produces text")
         if name in (b"value_string", b"value_strings") or (
             given.strings and name.endswith(b"_strings")
         ):
@@ -227,7 +228,7 @@ def sound_constant_shape(site: Site) -> None:
 def one_file(tensor: Tensor, place: GraphLocation) -> None:
     """Its data are in the model."""
     if tensor.external:
-        raise place.refuse(ONE_FILE, f"tensor {shown(tensor.name)} lies in a file of its own")
+        raise place.refuse(ONE_FILE, f"tensor {shown(tensor.name)} is stored in an external file")
 
 
 def sound_tensor(tensor: Tensor, place: GraphLocation) -> None:
@@ -251,10 +252,10 @@ def sound_sparse_tensor(tensor: SparseTensor, place: GraphLocation, wire: Wire) 
     count, axes = tensor.values.elements, len(tensor.dims)
     linear = tensor.indices.dims == [count]
     if not linear and tensor.indices.dims != [count, axes]:
-        raise place.refuse(SOUND_SHAPES, f"sparse tensor {name} has not one index for each value")
+        raise place.refuse(SOUND_SHAPES, f"sparse tensor {name} does not have one index per value")
     indices = tensor.indices.integers(wire, wire.left)
     if indices is None:
-        raise place.refuse(SOUND_SHAPES, f"the indices of sparse tensor {name} are no integers")
+        raise place.refuse(SOUND_SHAPES, f"the indices of sparse tensor {name} are not integers")
     bounds = [prod(tensor.dims)] if linear else tensor.dims
     for axis, bound in enumerate(bounds):
         along = indices[axis :: len(bounds)]

@@ -1,4 +1,4 @@
-"""Which names of a graph are constants, and of what value: seen from a node, outwards."""
+"""Resolve names to constants, from a node's graph outwards."""
 
 from __future__ import annotations
 

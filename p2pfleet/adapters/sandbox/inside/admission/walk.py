@@ -1,6 +1,6 @@
-"""Takes the rules to every node of a model, and measures what only adds up over all of them.
+"""Apply the rules to every node, and check the limits on the whole model.
 
-A function is looked at once, however often it is called; what its calls cost is counted.
+Each function is checked once, but its cost is counted for every call.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Walk:
         rules.tensors_in_and_out(model)
         for function in model.functions:
             if function.key in self._functions:
-                raise function.place.refuse(BOUNDED_FUNCTIONS, "there are two of this name")
+                raise function.place.refuse(BOUNDED_FUNCTIONS, "two functions have this name")
             self._functions[function.key] = function
         for function in model.functions:
             self._function(function, function.place, 1)
@@ -84,7 +84,9 @@ class Walk:
         if key in self._costs:
             cost = self._costs[key]
             if cost is None:
-                raise caller.refuse(BOUNDED_FUNCTIONS, "the function calls itself, if indirectly")
+                raise caller.refuse(
+                    BOUNDED_FUNCTIONS, "the function calls itself, directly or indirectly"
+                )
         else:
             if calls > MAX_CALLS:
                 raise caller.refuse(
@@ -146,7 +148,7 @@ class Walk:
             rounds = max(rounds, trips)
             if rounds > MAX_ROUNDS:
                 raise site.refuse(
-                    BOUNDED_LOOPS, f"with the loops around and within it goes {rounds} rounds"
+                    BOUNDED_LOOPS, f"with its outer and inner loops it runs {rounds} rounds"
                 )
         return Cost(nodes, nesting, rounds, deepest)
 
@@ -201,8 +203,8 @@ class Walk:
         if cost.nodes > MAX_NODES:
             raise place.refuse(
                 BOUNDED_FUNCTIONS,
-                f"with its functions written out it has {cost.nodes} nodes, at most {MAX_NODES} "
-                "are allowed",
+                f"with its functions inlined it has {cost.nodes} nodes, at most {MAX_NODES} are "
+                "allowed",
             )
         if cost.nesting > MAX_NESTING:
             raise place.refuse(
@@ -217,4 +219,4 @@ class Walk:
         )
         for key, parameter, place in self._types_by_parameter:
             if parameter in texts[key]:
-                raise place.refuse(rules.NUMBERS_ONLY, "it makes text")
+                raise place.refuse(rules.NUMBERS_ONLY, "it produces text")

@@ -1,4 +1,4 @@
-"""One operator on its way through the rules, and what they may ask of it."""
+"""One operator call, as passed to the shape rules."""
 
 from __future__ import annotations
 

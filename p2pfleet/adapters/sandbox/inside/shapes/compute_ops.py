@@ -1,4 +1,4 @@
-"""Shapes of what operators compute: element by element, products, windows, recurrent cells."""
+"""Shape rules for elementwise, product, windowed and recurrent operators."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""What is known of a value before anything runs: its shape, and, if it is a short list of numbers,
-those numbers, since shapes are computed from such lists."""
+"""Static knowledge of a value: its shape and, for a short list, its elements."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Shapes of what operators only move: cut, joined, turned, repeated, told."""
+"""Shape rules for operators that slice, join, transpose, repeat or report shapes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What one operator is worth, its shapes being known (the table is in ``work``)."""
+"""Count an operator's operations from its shapes (``work`` has the table)."""
 
 from __future__ import annotations
 

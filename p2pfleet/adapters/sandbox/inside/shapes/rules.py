@@ -1,7 +1,7 @@
-"""How shapes go through operators, by the text of ONNX and not by any library.
+"""Shape inference that follows the ONNX specification, independently of any library.
 
-Only what is common is here; any other operator gives an output of the shape that its inputs are
-broadcast to, which is right for everything that works element by element.
+Only common operators have rules. Others get the broadcast shape of their inputs, which is correct
+for elementwise operators.
 """
 
 from __future__ import annotations

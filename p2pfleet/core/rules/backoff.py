@@ -1,0 +1,12 @@
+"""Exponential back-off. Callers add their own jitter."""
+
+from typing import TypeVar
+
+_Time = TypeVar("_Time", int, float)
+_MAX_EXPONENT = 20  # keeps the power small however long the failures go on
+
+
+def backoff(first: _Time, limit: _Time, retries: int, factor: int = 2) -> _Time:
+    """Return ``first`` multiplied by ``factor`` once per earlier retry, at most ``limit``."""
+    growth: int = factor ** min(retries, _MAX_EXPONENT)
+    return min(first * growth, limit)
