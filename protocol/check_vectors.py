@@ -1,9 +1,9 @@
-"""Checks ``vectors/`` against the second implementation in ``independent*.py``.
+"""Check ``vectors/`` against the independent implementation in ``independent*.py``.
 
     python protocol/check_vectors.py [FOLDER]
 
-Needs ``msgpack`` and ``pynacl``, and nothing of p2pfleet. Exits 0 when every vector agrees, 1 when
-one does not, 2 when the folder cannot be read.
+Needs ``msgpack`` and ``pynacl``, and imports nothing from p2pfleet. Exits with 0 if every vector
+agrees, 1 if one does not, and 2 if the folder cannot be read.
 """
 
 from __future__ import annotations

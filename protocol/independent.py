@@ -1,8 +1,8 @@
-"""A second implementation of the protocol's rules, small enough to be read in one go.
+"""Independent implementation of the protocol's encoding, identity, job, frame and claim rules.
 
-Built from the chapters beside it on ``msgpack``, ``pynacl`` and the standard library alone: it
-imports nothing of p2pfleet, so that a mistake has to be made twice to stay unnoticed. Which votes
-count, what they amount to and what proves a fault is in ``independent_trust.py``.
+It is written from the chapters, with only ``msgpack``, ``pynacl`` and the standard library. It
+imports nothing from p2pfleet, so a mistake goes unnoticed only if it is made twice. The rules for
+votes, certificates and evidence are in ``independent_trust.py``.
 """
 
 from __future__ import annotations

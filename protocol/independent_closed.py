@@ -1,4 +1,4 @@
-"""``closed-networks.md`` a second time: who belongs, and the cipher of the swarm key."""
+"""Independent implementation of ``closed-networks.md``: membership and the swarm key cipher."""
 
 from __future__ import annotations
 

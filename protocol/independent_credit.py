@@ -1,4 +1,4 @@
-"""The second implementation of ``credit.md``, beside ``independent.py`` and under its rules."""
+"""Independent implementation of ``credit.md``; see ``independent.py``."""
 
 from __future__ import annotations
 

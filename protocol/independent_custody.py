@@ -1,4 +1,4 @@
-"""The second implementation of ``custody.md``, beside ``independent.py`` and under its rules."""
+"""Independent implementation of ``custody.md``; see ``independent.py``."""
 
 from __future__ import annotations
 

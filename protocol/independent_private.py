@@ -1,4 +1,4 @@
-"""``private-jobs.md`` a second time, beside ``independent.py`` and under its rules."""
+"""Independent implementation of ``private-jobs.md``; see ``independent.py``."""
 
 from __future__ import annotations
 

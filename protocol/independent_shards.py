@@ -1,4 +1,4 @@
-"""The second implementation of ``shards.md``, beside ``independent.py`` and under its rules."""
+"""Independent implementation of ``shards.md``; see ``independent.py``."""
 
 from __future__ import annotations
 

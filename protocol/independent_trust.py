@@ -1,5 +1,6 @@
-"""The second implementation of what trust rests on: commitments, sortition, certificates, evidence,
-records. Like ``independent.py``, which it continues, it is built from the chapters alone.
+"""Independent implementation of commitments, sortition, certificates, evidence and reputation.
+
+Like ``independent.py``, it is written from the chapters alone.
 """
 
 from __future__ import annotations

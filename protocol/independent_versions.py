@@ -1,4 +1,4 @@
-"""What nodes of different versions say to each other, from ``transport.md`` alone."""
+"""Independent implementation of the version negotiation in ``transport.md``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Vectors of ``identity.md`` and ``encoding.md``: names, canonical bytes, signatures."""
+"""Vectors for ``identity.md`` and ``encoding.md``: identifiers, canonical bytes, signatures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Vectors of ``closed-networks.md``: pages, invitations, who belongs, and the swarm key."""
+"""Vectors for ``closed-networks.md``: pages, invitations, membership and the swarm key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Vectors of ``credit.md``: what units earn, who earns it, and which receipts are taken."""
+"""Vectors for ``credit.md``: credit per unit, its recipients, and receipt validation."""
 
 from __future__ import annotations
 

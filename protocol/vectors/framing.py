@@ -1,4 +1,4 @@
-"""Vectors of ``frames.md``: which frames of a job are taken, and how they are counted."""
+"""Vectors for ``frames.md``: frame validation and frame budgets."""
 
 from __future__ import annotations
 

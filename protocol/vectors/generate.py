@@ -1,9 +1,9 @@
-"""Writes the vectors anew from p2pfleet's own code, with keys from fixed seeds.
+"""Regenerate the vectors from p2pfleet's own code, with keys from fixed seeds.
 
     python protocol/vectors/generate.py [FOLDER]
 
-The same code gives the same bytes. What stands in the vectors is decided by the chapters: a change
-here that changes a file is a change of the protocol and travels with its chapter.
+The output is deterministic. The chapters define the expected values, so any change to a generated
+file is a protocol change and must be committed together with its chapter.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Vectors of ``custody.md``: who is meant to keep a blob and when, and which jobs records hold."""
+"""Vectors for ``custody.md``: custodian ranks and delays, and validation of jobs records."""
 
 from __future__ import annotations
 

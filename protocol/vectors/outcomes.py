@@ -1,4 +1,4 @@
-"""Vectors of claims, and of the versions in ``volunteers.md``."""
+"""Vectors for ``claims.md``, and for the version comparison in ``volunteers.md``."""
 
 from __future__ import annotations
 

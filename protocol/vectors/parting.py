@@ -1,4 +1,4 @@
-"""Vectors of ``shards.md``: which unit is in which shard, and who serves which."""
+"""Vectors for ``shards.md``: the assignment of units and volunteers to shards."""
 
 from __future__ import annotations
 

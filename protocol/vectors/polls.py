@@ -1,4 +1,4 @@
-"""Vectors of ``certificates.md``: certificates that hold, and every way in which one does not."""
+"""Vectors for ``certificates.md``: valid certificates, and each way to be invalid."""
 
 from __future__ import annotations
 

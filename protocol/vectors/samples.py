@@ -1,4 +1,4 @@
-"""The people, the job and the messages that the vectors are made of."""
+"""Sample identities, job and messages from which the vectors are built."""
 
 from __future__ import annotations
 

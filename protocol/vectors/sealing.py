@@ -1,4 +1,4 @@
-"""Vectors of ``private-jobs.md``: keys, encrypted data, boxes, private tables."""
+"""Vectors for ``private-jobs.md``: keys, ciphertexts, key boxes and private tables."""
 
 from __future__ import annotations
 

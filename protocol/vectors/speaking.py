@@ -1,4 +1,4 @@
-"""Vectors of ``transport.md``: greetings of other versions, and what a newer minor one adds."""
+"""Vectors for ``transport.md``: Hellos of other versions, and minor version additions."""
 
 from __future__ import annotations
 

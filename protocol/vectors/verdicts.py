@@ -1,4 +1,4 @@
-"""Vectors of ``identity.md`` and ``jobs.md``: what is taken, ignored, rejected."""
+"""Vectors for ``identity.md`` and ``jobs.md``: Accept, Ignore and Reject verdicts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Vectors of ``certificates.md``: when votes are enough, and which count together."""
+"""Vectors for ``certificates.md``: stop rules and closed sets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Results folders for tests: jobs with real signatures, written as a publisher's node does it."""
+"""Build results folders with real signatures, as a publisher writes them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The vectors and their independent checker: it agrees, and it would notice if it did not."""
+"""The independent checker agrees with the vectors and detects corrupted ones."""
 
 from __future__ import annotations
 

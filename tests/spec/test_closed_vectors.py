@@ -1,4 +1,4 @@
-"""The vectors of closed networks, against p2pfleet's own code."""
+"""Check p2pfleet against the vectors for closed networks."""
 
 from __future__ import annotations
 

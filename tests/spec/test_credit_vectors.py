@@ -1,4 +1,4 @@
-"""p2pfleet's own code against the vectors of credit, and whether their checker would notice."""
+"""Check p2pfleet against the credit vectors, and that the checker detects corruption."""
 
 from __future__ import annotations
 

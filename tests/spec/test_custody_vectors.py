@@ -1,4 +1,4 @@
-"""The vectors of custody.md against p2pfleet's own rules."""
+"""Check p2pfleet against the vectors for custody.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The vectors of private-jobs.md against p2pfleet's own code."""
+"""Check p2pfleet against the vectors for private-jobs.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is told of a job's energy, held against the vectors, and whether their checker notices."""
+"""Check energy reports against their vectors, and that the checker detects corruption."""
 
 from __future__ import annotations
 

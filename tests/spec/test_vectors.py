@@ -1,6 +1,6 @@
-"""p2pfleet's own code against the vectors of the protocol.
+"""Check p2pfleet against the protocol's vectors.
 
-The other implementation, which knows nothing of this one, is run in ``test_checker.py``.
+``test_checker.py`` runs the independent implementation.
 """
 
 from __future__ import annotations
