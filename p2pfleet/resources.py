@@ -30,9 +30,8 @@ def resource_path(*parts: str) -> Path:
     wanted = "/".join(parts)
     if not parts or parts[0] not in FOLDERS or not all(_is_name(part) for part in parts):
         raise P2pfleetError(
-            f"{wanted!r} does not name data of p2pfleet.",
-            "Name a file below nodes/ or testnet/, without '..'; for a file of your own, give the "
-            "path to it.",
+            f"{wanted!r} is not a bundled resource.",
+            "Name a file under nodes/ or testnet/, without '..'; for your own file, give its path.",
         )
     root = _root()
     path = root.joinpath(*parts)
@@ -60,6 +59,6 @@ def _is_name(part: str) -> bool:
 
 def _advice(folder: Path) -> str:
     if not folder.is_dir():
-        return "Install p2pfleet again, if it ought to be there."
+        return "If it should exist, reinstall p2pfleet."
     there = sorted(path.name for path in folder.iterdir() if not path.name.startswith((".", "_")))
-    return f"There is: {', '.join(there)}." if there else f"{folder.name}/ is empty."
+    return f"Available: {', '.join(there)}." if there else f"{folder.name}/ is empty."

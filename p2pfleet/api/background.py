@@ -1,7 +1,6 @@
-"""A trio program in a thread of its own, for callers that know nothing of trio.
+"""Run a trio program in a background thread for synchronous and asyncio callers.
 
-Theirs may be a script, a notebook, or asyncio; none of them shares its event loop, and signals stay
-theirs. The thread ends when it is told to, or with the interpreter.
+The caller keeps its own event loop and signal handlers. The thread ends on ``stop`` or at exit.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 Resource = TypeVar("Resource")
 Result = TypeVar("Result")
 
-CLOSE_PATIENCE_S = 30.0
+CLOSE_TIMEOUT_S = 30.0
 
 
 class Background(Generic[Resource]):
@@ -47,8 +46,8 @@ class Background(Generic[Resource]):
         """Begin to open the resource, unless that was done; does not wait for it."""
         if self._process != os.getpid():
             raise P2pfleetError(
-                "a client does not survive a fork: its node runs in the process that made it.",
-                "Make a client of its own in this process.",
+                "a client cannot be used after a fork: its node runs in the parent process.",
+                "Create a new client in this process.",
                 ExitCode.USAGE,
             )
         with self._lock:
@@ -100,7 +99,7 @@ class Background(Generic[Resource]):
                 self._soon(scope.cancel)
             raise
 
-    def stop(self, patience_s: float = CLOSE_PATIENCE_S) -> None:
+    def stop(self, timeout_s: float = CLOSE_TIMEOUT_S) -> None:
         """Close the resource, and return when that is done or took too long. Idempotent."""
         with self._lock:
             self._closed = True
@@ -109,7 +108,7 @@ class Background(Generic[Resource]):
             return
         self._soon(self._everything.cancel)
         if thread is not threading.current_thread():
-            thread.join(patience_s)
+            thread.join(timeout_s)
 
     def _soon(self, function: Callable[[], object]) -> bool:
         """Whether the event loop will call it."""
@@ -136,12 +135,12 @@ class Background(Generic[Resource]):
     def _why(self) -> BaseException:
         """Why nothing can be had any more."""
         if self._error is None:
-            return P2pfleetError("the client is closed.", "Make a new one.", ExitCode.USAGE)
+            return P2pfleetError("the client is closed.", "Create a new client.", ExitCode.USAGE)
         if isinstance(self._error, P2pfleetError):
             return self._error
         told = P2pfleetError(
-            f"the client's node made a mistake and ended: {self._error!r}.",
-            "Please report it, with client.log of the data folder; then make a new client.",
+            f"the client's node stopped with an internal error: {self._error!r}.",
+            "Report it with client.log from the data folder, then create a new client.",
         )
         told.__cause__ = self._error
         return told

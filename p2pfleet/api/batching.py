@@ -1,7 +1,6 @@
-"""Many single units that are asked for within a moment become one job.
+"""Batch single units that are submitted in quick succession into one job.
 
-A thousand calls of ``submit`` would otherwise be a thousand manifests, each signed, gossiped, and
-remembered by everybody.
+Otherwise every ``submit`` call would need its own manifest, signed, gossiped and stored by peers.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ Publish = Callable[[Sequence[bytes]], Awaitable[TrioJob]]
 
 
 class PendingUnit:
-    """One unit that somebody waits for: its input bundle, and where its outputs go."""
+    """A submitted unit: its input bundle and the future for its outputs."""
 
     def __init__(self, bundle: bytes, answer: Answer) -> None:
         self.bundle = bundle
@@ -49,24 +48,24 @@ class PendingUnit:
 
 
 class SubmitBatcher:
-    """Wishes for one model on the same terms; ``publish`` makes a job of the input bundles.
+    """Collects units with the same model and terms; ``publish`` turns a batch into a job.
 
-    ``put`` may be called from any thread; ``run`` has to run meanwhile.
+    ``put`` is thread-safe. ``run`` must be running.
     """
 
     def __init__(self, publish: Publish, token: trio.lowlevel.TrioToken) -> None:
         self._publish = publish
         self._token = token
         self._lock = threading.Lock()
-        self._wishes: list[PendingUnit] = []
+        self._pending: list[PendingUnit] = []
         self._filled = trio.Event()
         self._last: TrioJob | None = None
 
     def put(self, bundle: bytes, answer: Answer) -> None:
-        """Wish for one more unit."""
+        """Queue one unit."""
         with self._lock:
-            self._wishes.append(PendingUnit(bundle, answer))
-            first = len(self._wishes) == 1
+            self._pending.append(PendingUnit(bundle, answer))
+            first = len(self._pending) == 1
         if first:
             self._soon(self._notice)
 
@@ -85,85 +84,85 @@ class SubmitBatcher:
                     await self._filled.wait()
                     self._filled = trio.Event()
                     await self._gather()
-                    while wishes := self._take():
-                        await self._begin(wishes, nursery)
+                    while batch := self._take():
+                        await self._begin(batch, nursery)
         finally:
-            for wish in self._take(math.inf):
-                wish.answer.cancel()
+            for item in self._take(math.inf):
+                item.answer.cancel()
             await self._forget(None)
 
     async def _gather(self) -> None:
         """Return when no more come, or the first has waited long enough."""
         with trio.move_on_after(GATHER_MAX_S):
             count = 0
-            while count < len(self._wishes) < UNITS_MAX:
-                count = len(self._wishes)
+            while count < len(self._pending) < UNITS_MAX:
+                count = len(self._pending)
                 await trio.sleep(GATHER_S)
 
     def _take(self, most_bytes: float = BYTES_MAX) -> list[PendingUnit]:
         with self._lock:
             taken, size = 0, 0
-            for wish in self._wishes[: UNITS_MAX if math.isfinite(most_bytes) else None]:
-                size += len(wish.bundle)
+            for item in self._pending[: UNITS_MAX if math.isfinite(most_bytes) else None]:
+                size += len(item.bundle)
                 if taken and size > most_bytes:
                     break
                 taken += 1
-            found, self._wishes = self._wishes[:taken], self._wishes[taken:]
+            found, self._pending = self._pending[:taken], self._pending[taken:]
         return found
 
-    async def _begin(self, wishes: list[PendingUnit], nursery: trio.Nursery) -> None:
+    async def _begin(self, batch: list[PendingUnit], nursery: trio.Nursery) -> None:
         """Publish a job of them. Its first unit is tried before: one that cannot be run must not
         take the others with it, unless they all fail."""
         faults = 0
         try:
-            while wishes := [wish for wish in wishes if not wish.answer.cancelled()]:
+            while batch := [item for item in batch if not item.answer.cancelled()]:
                 try:
-                    job = await self._publish([wish.bundle for wish in wishes])
+                    job = await self._publish([item.bundle for item in batch])
                 except Exception as fault:
-                    error = _told(fault)
+                    error = _as_error(fault)
                     faults += 1
-                    failed = wishes if faults >= FAULTS_IN_A_ROW else wishes[:1]
-                    wishes = wishes[len(failed) :]
-                    await _tell([(wish, error) for wish in failed])
+                    failed = batch if faults >= FAULTS_IN_A_ROW else batch[:1]
+                    batch = batch[len(failed) :]
+                    await _resolve([(item, error) for item in failed])
                     continue
-                nursery.start_soon(self._deliver, job, wishes)
+                nursery.start_soon(self._deliver, job, batch)
                 return
         except trio.Cancelled:
-            for wish in wishes:
-                wish.answer.cancel()
+            for item in batch:
+                item.answer.cancel()
             raise
 
-    async def _deliver(self, job: TrioJob, wishes: Sequence[PendingUnit]) -> None:
+    async def _deliver(self, job: TrioJob, batch: Sequence[PendingUnit]) -> None:
         """Hand out the answers as they become final. The job ends when nobody waits any more."""
-        undecided = set(range(len(wishes)))
+        undecided = set(range(len(batch)))
         waiting = trio.CancelScope()
 
         def look() -> None:
-            if all(wishes[unit].answer.cancelled() for unit in undecided):
+            if all(batch[unit].answer.cancelled() for unit in undecided):
                 waiting.cancel()
 
         def cancelled(answer: Answer) -> None:
             if answer.cancelled():
                 self._soon(look)
 
-        for wish in wishes:
-            wish.answer.add_done_callback(cancelled)
+        for item in batch:
+            item.answer.add_done_callback(cancelled)
         try:
             with waiting:
                 async for result in job.results(final=True):
                     if result.index in undecided:
                         undecided.remove(result.index)
-                        await _tell([(wishes[result.index], result)])
+                        await _resolve([(batch[result.index], result)])
                 progress = await job.progress()
                 why = progress.reason or f"it is {progress.state}"
                 error = P2pfleetError(f"the job ended before this unit was decided: {why}.")
-                await _tell([(wishes[unit], error) for unit in sorted(undecided)])
+                await _resolve([(batch[unit], error) for unit in sorted(undecided)])
                 undecided.clear()
         except Exception as fault:
-            await _tell([(wishes[unit], _told(fault)) for unit in sorted(undecided)])
+            await _resolve([(batch[unit], _as_error(fault)) for unit in sorted(undecided)])
         finally:
             for unit in undecided:
-                wishes[unit].answer.cancel()
+                batch[unit].answer.cancel()
             if undecided:
                 with trio.move_on_after(CANCEL_S, shield=True), suppress(P2pfleetError):
                     await job.cancel()
@@ -178,28 +177,28 @@ class SubmitBatcher:
                 await last.remove()
 
 
-def _told(error: Exception) -> P2pfleetError:
+def _as_error(error: Exception) -> P2pfleetError:
     """Whoever waits has to hear of our own mistakes as well."""
     if isinstance(error, P2pfleetError):
         return error
-    log.error("a job of futures failed", exc_info=error)
-    return P2pfleetError(f"this is a mistake of p2pfleet: {error!r}.", "Please report it.")
+    log.error("a job of submitted units failed", exc_info=error)
+    return P2pfleetError(f"internal error: {error!r}.", "Please report it.")
 
 
-async def _tell(answers: Sequence[tuple[PendingUnit, Any]]) -> None:
+async def _resolve(answers: Sequence[tuple[PendingUnit, Any]]) -> None:
     """In a thread, because whoever waits may have given us a callback that takes its time."""
-    await trio.to_thread.run_sync(_tell_all, answers)
+    await trio.to_thread.run_sync(_resolve_all, answers)
 
 
-def _tell_all(answers: Sequence[tuple[PendingUnit, Any]]) -> None:
-    for wish, answer in answers:
+def _resolve_all(answers: Sequence[tuple[PendingUnit, Any]]) -> None:
+    for item, answer in answers:
         if isinstance(answer, P2pfleetError):
-            wish.fail(answer)
+            item.fail(answer)
             continue
         try:
             outputs = answer.answer()
         except P2pfleetError as error:
-            wish.fail(error)
+            item.fail(error)
             continue
-        if wish.answer.set_running_or_notify_cancel():
-            wish.answer.set_result(outputs)
+        if item.answer.set_running_or_notify_cancel():
+            item.answer.set_result(outputs)

@@ -175,7 +175,7 @@ class Client:
             P2pfleetError: The model is refused, or an input has the wrong name, type or shape.
         """
         with _in_python():
-            return self._wish(self._know(model), arrays)
+            return self._enqueue(self._know(model), arrays)
 
     def map(
         self, model: Model, batches: Iterable[Arrays | Array], **terms: Unpack[Terms]
@@ -203,7 +203,7 @@ class Client:
             while len(ahead) < AHEAD and (following := next(rest, None)) is not None:
                 number, batch = following
                 with _in_python(f"batch {number}: "):
-                    ahead.append(client._wish(known, named(batch, known.signature)))
+                    ahead.append(client._enqueue(known, named(batch, known.signature)))
 
         def futures() -> Iterator[Future[dict[str, Array]]]:
             while ahead:
@@ -218,7 +218,7 @@ class Client:
         known = client.known(model, self._terms)
         return known or self._background.call(client.know, model, self._terms)
 
-    def _wish(self, known: KnownModel, arrays: Arrays) -> Future[dict[str, Array]]:
+    def _enqueue(self, known: KnownModel, arrays: Arrays) -> Future[dict[str, Array]]:
         self._background.start()  # which says so if the client is closed
         answer: Future[dict[str, Array]] = Future()
         bundle = known.bundle(arrays)
@@ -415,7 +415,7 @@ class PublishedJob:
         async def waiting() -> Progress:
             with trio.move_on_after(math.inf if timeout_s is None else timeout_s):
                 return await self._job.wait()
-            raise TimeoutError(f"the job {self.id[:12]} is not over after {timeout_s} s")
+            raise TimeoutError(f"job {self.id[:12]} has not ended after {timeout_s} s")
 
         with _in_python():
             return self._call(waiting)

@@ -1,6 +1,6 @@
-"""What a program hands over, as files: the node that publishes reads models and inputs from disk.
+"""Temporary files through which a client passes models and inputs to its node.
 
-It may be another process, and a job has to outlive both. Files live until the job is published.
+The node may be another process, so it reads them from disk when it publishes the job.
 """
 
 from __future__ import annotations
@@ -127,8 +127,8 @@ def write_arrays(path: Path, arrays: Arrays) -> None:
             array = np.asanyarray(given)
             if array.dtype.hasobject:
                 raise _wrong(
-                    f"input {name!r} holds Python objects, which no model takes.",
-                    "Make an array of numbers with np.asarray(..., dtype=...).",
+                    f"input {name!r} contains Python objects, which models do not accept.",
+                    "Convert it to a numeric array with np.asarray(..., dtype=...).",
                 )
             with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
                 npy.write_array(member, array, allow_pickle=False)
@@ -142,8 +142,9 @@ def named(given: Arrays | Array, signature: ModelSignature) -> Arrays:
         return {signature.inputs[0].name: given}
     names = ", ".join(repr(spec.name) for spec in signature.inputs)
     raise _wrong(
-        f"one unit is a {type(given).__name__}, and the model has {len(signature.inputs)} inputs.",
-        f"Give a dictionary with the names {names}.",
+        f"a unit is a single {type(given).__name__}, but the model has {len(signature.inputs)} "
+        "inputs.",
+        f"Pass a dictionary with the keys {names}.",
     )
 
 
@@ -163,15 +164,15 @@ def model_bytes(model: Model) -> bytes:
 def _serialized(model: Any) -> bytes:
     if not isinstance(model, ModelProto):
         raise _wrong(
-            f"the model cannot be of the type {type(model).__name__}.",
-            "Give the path of an ONNX file, its bytes, or an onnx.ModelProto.",
+            f"unsupported model type {type(model).__name__}.",
+            "Pass the path of an ONNX file, its bytes, or an onnx.ModelProto.",
         )
     try:
         return model.SerializeToString()
     except Exception as error:  # protobuf's own classes, which we do not know
         raise _wrong(
             f"the model cannot be written as one ONNX file: {str(error)[:200]}.",
-            "Such a file ends at 2 GiB; publish a smaller model.",
+            "ONNX files are limited to 2 GiB; use a smaller model.",
         ) from error
 
 

@@ -38,8 +38,8 @@ def step_of(train_step: Model | TrainStep, params: Arrays | None) -> Step:
         train_step = train_step.model
     if params is None:
         raise P2pfleetError(
-            "the train step comes without parameters.",
-            "Give params: a float32 array for each, by name.",
+            "the train step has no initial parameters.",
+            "Pass params, a dictionary of float32 arrays by name.",
             ExitCode.USAGE,
         )
     return Step(model_bytes(train_step), params)
@@ -118,8 +118,8 @@ class Volunteers:
                 progress = job.progress()
                 why = progress.reason or f"it is {progress.state}"
                 raise P2pfleetError(
-                    f"round {number} ended before all was computed: {why}.",
-                    "Call fit again; with a checkpoint it goes on from the round before.",
+                    f"round {number} ended before all units were computed: {why}.",
+                    "Call fit again; with a checkpoint it resumes from the previous round.",
                 )
         except BaseException as error:
             if not self._kept or isinstance(error, UnitFailed):

@@ -108,7 +108,7 @@ class UnitResult:
         if self.state == "failed":
             raise UnitFailed(
                 f"unit {self.index} failed: {self.reason.rstrip('.')}.",
-                "Correct the model or the input, or allow more with --replicas-max.",
+                "Correct the model or the input, or raise --replicas-max.",
             )
         return self.outputs
 
@@ -131,7 +131,7 @@ class TrioJob:
         self.notes: tuple[str, ...] = tuple(answer.get("notes", ()))
         self.terms: Mapping[str, Any] = answer.get("terms", {})
         self._link = link
-        self._company = NoVolunteerTimeout(patience_s)
+        self._timeout = NoVolunteerTimeout(patience_s)
         self._files = files
 
     async def progress(self) -> Progress:
@@ -173,15 +173,15 @@ class TrioJob:
             tries = tries + 1 if over else 0
             if tries > MISSING_MAX:
                 raise P2pfleetError(
-                    f"the outputs of {len(missing)} units are not here.",
-                    f"Ask for them later: p2pfleet job results {self.id[:12]} --output DIR",
+                    f"the outputs of {len(missing)} units are missing on this node.",
+                    f"Fetch them later: p2pfleet job results {self.id[:12]} --output DIR",
                     ExitCode.DAMAGED,
                 )
             if not over:
-                self._company.check(
+                self._timeout.check(
                     view,
-                    "The job is kept, and goes on as soon as a node runs in the data folder. To "
-                    "wait for volunteers however long it takes, give the client patience_s=None.",
+                    "The job is kept and continues when a node runs in the data folder. To wait "
+                    "for volunteers indefinitely, create the client with patience_s=None.",
                 )
             seen = letters
 
@@ -209,7 +209,7 @@ class TrioJob:
     async def save(
         self, to: str | os.PathLike[str], *, format: str | None = None, stack: bool = False
     ) -> Path:
-        """Write the final results so far. Arguments, result and errors: :meth:`PublishedJob.save`."""
+        """Write the final results so far, exactly like :meth:`PublishedJob.save`."""
         path, form = destination(to, format)
         if form is None:
             await trio.to_thread.run_sync(check_results_folder, path, self.id)

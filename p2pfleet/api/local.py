@@ -1,4 +1,4 @@
-"""A client with a network of its own: real processes on this machine, gone with the client."""
+"""A client with its own test network of local processes, which stop when it closes."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ async def local_client(nodes: int, liars: int) -> AsyncIterator[TrioClient]:
     """
     if not 1 <= nodes <= MAX_NODES or not 0 <= liars <= nodes:
         raise P2pfleetError(
-            f"a local network of {nodes} nodes with {liars} liars cannot be had.",
-            f"Ask for 1 to {MAX_NODES} nodes, and no more liars than that.",
+            f"cannot start a local network of {nodes} nodes with {liars} liars.",
+            f"Use 1 to {MAX_NODES} nodes, and no more liars than nodes.",
             ExitCode.USAGE,
         )
     interruptions = Interruptions()

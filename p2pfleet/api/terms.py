@@ -95,8 +95,8 @@ def checked_terms(terms: Mapping[str, Any]) -> dict[str, Any]:
     for word in terms:
         if word not in WORDS:
             near = difflib.get_close_matches(word, sorted(WORDS), 1)
-            meant = f"{near[0]!r} may be meant" if near else "help(p2pfleet.Terms) lists them"
-            raise _wrong(f"{word!r} is no term of a job.", f"{meant[0].upper()}{meant[1:]}.")
+            meant = f"Did you mean {near[0]!r}?" if near else "See help(p2pfleet.Terms)."
+            raise _wrong(f"unknown job term {word!r}.", meant)
     plain = {word: value for word, value in terms.items() if word not in ("exact", "tolerance")}
     try:
         request = msgspec.convert(
@@ -105,11 +105,13 @@ def checked_terms(terms: Mapping[str, Any]) -> dict[str, Any]:
     except msgspec.ValidationError as error:
         word = str(error).rpartition("`$.")[2].rstrip("`")
         problem = str(error).partition(" - at")[0]
-        raise _wrong(f"{word} cannot be {terms.get(word)!r}: {problem}.", "Correct it.") from error
+        raise _wrong(
+            f"{word} cannot be {terms.get(word)!r}: {problem}.", "See help(p2pfleet.Terms)."
+        ) from error
     _tolerances(terms.get("tolerance", False))
     if request.subject not in SUBJECTS:
         raise _wrong(
-            f"{request.subject!r} is no subject of a job.", f"Choose one of {', '.join(SUBJECTS)}."
+            f"unknown subject {request.subject!r}.", f"Choose one of {', '.join(SUBJECTS)}."
         )
     stop_of(request)
     return dict(terms)

@@ -217,8 +217,8 @@ class TrioClient:
                 self._files.remove(folder)
         if not isinstance(inputs, Iterable):
             raise P2pfleetError(
-                f"inputs cannot be of the type {type(inputs).__name__}.",
-                "Give files, a dictionary of arrays, or one such dictionary a unit.",
+                f"unsupported inputs type {type(inputs).__name__}.",
+                "Pass files, a dictionary of arrays, or one such dictionary per unit.",
                 ExitCode.USAGE,
             )
         # In a thread: it may take its time.
@@ -227,8 +227,8 @@ class TrioClient:
             return await self._ask_files(method, path, paths, terms, job.name, job)
         if job.split is not None or job.unit_seconds is not None:
             raise P2pfleetError(
-                "split and unit_seconds cut files and arrays; here each unit is given by itself.",
-                "Leave them out, or give one dictionary of arrays.",
+                "split and unit_seconds apply to files and arrays, not to an iterable of units.",
+                "Omit them, or pass one dictionary of arrays.",
                 ExitCode.USAGE,
             )
         signature = await self._signature(path, terms)
@@ -335,8 +335,8 @@ def _told_apart(inputs: Iterator[Any]) -> tuple[list[AnyPath], Iterator[Arrays |
     for one in paths:
         if not isinstance(one, _PATHS):
             raise P2pfleetError(
-                f"among the files in inputs is one {type(one).__name__}.",
-                "Give only files, or only arrays.",
+                f"inputs mixes file paths with a value of type {type(one).__name__}.",
+                "Pass only files, or only arrays.",
                 ExitCode.USAGE,
             )
     return paths, iter(())
@@ -354,6 +354,6 @@ def _bundles(inputs: Iterable[Arrays | Array], signature: ModelSignature) -> Ite
     if not count:
         raise P2pfleetError(
             "there are no inputs, so there is nothing to compute.",
-            "Give at least one unit.",
+            "Pass at least one unit.",
             ExitCode.USAGE,
         )

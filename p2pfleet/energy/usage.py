@@ -1,7 +1,6 @@
-"""What the ledger of energy says: by day, job and unit, with what each figure rests on.
+"""Report the energy ledger by day, job and unit, with the assumptions behind each figure.
 
-Figures of different methods never share a row, and there is no sum over them: a measurement and a
-guess would make a number that is neither.
+Figures from different methods are never added up, so measurements and estimates stay separate.
 """
 
 from __future__ import annotations
@@ -29,10 +28,10 @@ _EPOCH: Final = datetime.date(1970, 1, 1)
 
 METHODS: Final[dict[Method, str]] = {
     "meter": "an external meter of this machine",
-    "rapl": "the processor's own counter, which leaves out memory, disks and power supply",
-    "battery": "what this machine's battery gave, while it was discharging",
-    "calibrated": "seconds of the processor times watts",
-    "configured": "seconds awake times the watts that the configuration names",
+    "rapl": "the processor's energy counter, which excludes memory, disks and power supply",
+    "battery": "energy drawn from this machine's battery while discharging",
+    "calibrated": "CPU seconds times watts",
+    "configured": "seconds awake times the configured watts",
 }
 
 
@@ -153,18 +152,18 @@ def assumptions(config: MeterConfig, used: Iterable[Method]) -> list[str]:
     ]
     if MEASURED.intersection(methods):
         said.append(
-            "What is measured is the machine; this node's part of it, and a unit's part of that, "
-            "are found by processor time."
+            "The whole machine is measured; the shares of this node and of each unit are derived "
+            "from CPU time."
         )
     if "calibrated" in methods:
         said.append(_calibration(config))
     if config.idle_w is None and {"meter", "battery"}.intersection(methods):
         said.append(
-            "What the machine draws idle was not told (idle_w, full_w), and is shared out as well."
+            "Idle power is not configured (idle_w, full_w), so it is included in the shares."
         )
     said.append(
-        "Cost, CO2 and the sun's part are known only for times at which tariff and meters told "
-        "them; the rest counts as unknown, not as 0. What the sun gave is priced like the rest."
+        "Cost, CO2 and solar share cover only periods with tariff or meter data; the rest counts "
+        "as unknown, not as 0. Solar energy is priced like other energy."
     )
     said.append(_wear(config))
     return said
@@ -173,23 +172,24 @@ def assumptions(config: MeterConfig, used: Iterable[Method]) -> list[str]:
 def _calibration(config: MeterConfig) -> str:
     if config.idle_w is None or config.full_w is None:
         return (
-            f"calibrated: {GUESSED_CPU_W:g} W for each busy thread of the processor is a guess; "
-            "measure the machine idle and busy, and set idle_w and full_w."
+            f"calibrated: {GUESSED_CPU_W:g} W per busy CPU thread is a guess; measure the machine "
+            "idle and busy, and set idle_w and full_w."
         )
     return (
-        f"calibrated: {config.idle_w:g} W idle and {config.full_w:g} W with all of the processor "
-        "busy, in proportion in between; idle watts are not counted."
+        f"calibrated: {config.idle_w:g} W idle and {config.full_w:g} W at full load, interpolated "
+        "linearly; idle power is not counted."
     )
 
 
 def _wear(config: MeterConfig) -> str:
     if config.pack_price is None or config.pack_kwh is None:
-        return "Wear of the battery is unknown: pack_price and pack_kwh are not set."
+        return "Battery wear is unknown: pack_price and pack_kwh are not set."
     price = f"{config.pack_price:g} {config.currency}".strip()
     return (
         f"Wear: {price} for a pack of {config.pack_kwh:g} kWh that lasts {config.cycle_life:g} "
-        "full cycles, in proportion to what it gave; age and heat wear it besides. Whether it gave "
-        f"is {'taken from sensors' if config.battery_feeds == 'sensed' else 'told by the owner'}."
+        "full cycles, in proportion to the energy drawn; ageing and heat are not included. "
+        "Battery use is "
+        f"{'taken from sensors' if config.battery_feeds == 'sensed' else 'set by the owner'}."
     )
 
 

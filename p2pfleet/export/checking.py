@@ -1,4 +1,4 @@
-"""Whether an exported model is what volunteers take, and gives what the framework gives."""
+"""Check that volunteers would admit an exported model and that it matches the framework."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ def admitted(data: bytes, what: str) -> LocalModel:
         return LocalModel(data)
     except ExecutionFault as fault:
         raise P2pfleetError(
-            f"{what} can be written as ONNX, but volunteers would refuse it: {fault.reason}.",
-            "Leave out what the rule names (protocol/volunteers.md has them all).",
+            f"{what} was exported to ONNX, but volunteers would refuse it: {fault.reason}.",
+            "Remove the part that breaks the rule (see protocol/volunteers.md).",
         ) from None
 
 
@@ -56,8 +56,8 @@ def run(model: LocalModel, arrays: dict[str, Array], what: str) -> dict[str, Arr
         return model.run(arrays)
     except ExecutionFault as fault:
         raise P2pfleetError(
-            f"{what} can be written as ONNX, but onnxruntime cannot run that: {fault.reason}.",
-            "Export a simpler part of it, or write that part otherwise.",
+            f"{what} was exported to ONNX, but onnxruntime cannot run it: {fault.reason}.",
+            "Export a simpler part of the model, or rewrite the unsupported part.",
         ) from None
 
 

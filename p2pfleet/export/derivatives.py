@@ -1,8 +1,7 @@
-"""Derivatives, written with operators that ONNX has.
+"""Express torch's backward operators with operators that ONNX has.
 
-torch has operators of its own for the backward passes of most layers, and exports some of them
-wrongly without a word: for the mean over a batch, the gradient of the sum. Here all of them are
-taken apart before the exporter sees them.
+torch's exporter silently gets some of them wrong (for a batch mean, it writes the gradient of the
+sum), so all are decomposed before export.
 """
 
 from __future__ import annotations

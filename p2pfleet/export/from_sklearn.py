@@ -1,4 +1,4 @@
-"""Estimators of scikit-learn as ONNX models, whose outputs are called like the methods."""
+"""Convert scikit-learn estimators to ONNX, with outputs named after their methods."""
 
 from __future__ import annotations
 
@@ -55,14 +55,14 @@ def _check(estimator: Any, kind: str) -> None:
         check_is_fitted(estimator)
     except (NotFittedError, TypeError) as error:
         raise wrong(
-            f"{kind} cannot be exported: {first_line(error)}.", "Give a fitted estimator."
+            f"{kind} cannot be exported: {first_line(error)}.", "Pass a fitted estimator."
         ) from None
     classes = getattr(estimator, "classes_", ())
     if any(np.asarray(one).dtype.kind in "OSU" for one in classes):
         raise wrong(
-            f"the classes of this {kind} are text, and only numbers travel.",
-            "Fit it with their numbers: classes, y = np.unique(y, return_inverse=True). Then "
-            "classes[answer] is the text again.",
+            f"the class labels of this {kind} are text; only numbers are supported.",
+            "Fit it on integer labels: classes, y = np.unique(y, return_inverse=True). Then "
+            "classes[answer] restores the text.",
         )
 
 
@@ -75,18 +75,18 @@ def _rows(estimator: Any, example: Any, kind: str) -> Array:
                 rows = rows.astype(np.float64)
         except (TypeError, ValueError) as error:
             raise wrong(
-                f"the example is no table of numbers: {first_line(error)}.",
-                "Turn text into numbers first; that part stays with you.",
+                f"the example is not a numeric table: {first_line(error)}.",
+                "Encode text as numbers locally first.",
             ) from None
         if rows.ndim != 2 or not rows.size:
             raise wrong(
                 f"the example has the shape {list(rows.shape)}.",
-                "Give rows of features: [n, features].",
+                "Pass an array of shape [n, features].",
             )
         return np.asarray(rows)
     features = getattr(estimator, "n_features_in_", None)
     if features is None:
-        raise wrong(f"{kind} does not say how many features it takes.", "Give an example of rows.")
+        raise wrong(f"{kind} does not declare its number of features.", "Pass example rows.")
     random = np.random.default_rng(0)
     sizes = 10.0 ** random.uniform(-1, 2, (256, 1))
     return (random.standard_normal((256, features)) * sizes).astype(np.float32)
@@ -106,11 +106,13 @@ def _answers(estimator: Any, rows: Array, kind: str, random: bool) -> dict[str, 
             rows_were = "random numbers" if random else "the example"
             raise wrong(
                 f"{method} of this {kind} fails for {rows_were}: {first_line(error)}.",
-                "Give rows that it takes: sklearn(estimator, example).",
+                "Pass valid rows: sklearn(estimator, example).",
             ) from None
         answers[method] = np.asarray(answer.toarray() if hasattr(answer, "toarray") else answer)
     if not answers:
-        raise wrong(f"{kind} has none of the methods {', '.join(METHODS)}.", "Export another.")
+        raise wrong(
+            f"{kind} has none of the methods {', '.join(METHODS)}.", "Use another estimator."
+        )
     return answers
 
 
@@ -133,7 +135,7 @@ def _converted(estimator: Any, features: int, kind: str) -> onnx.ModelProto:
     except Exception as error:  # skl2onnx has many classes for it
         raise P2pfleetError(
             f"skl2onnx cannot convert this {kind}: {first_line(error)}.",
-            "Its documentation lists what it can. Export those steps, and do the rest yourself.",
+            "See its documentation for supported estimators, and run the other steps locally.",
         ) from None
 
 
@@ -158,16 +160,16 @@ def _matches(
         if method in (match.method for match in matches):
             continue
         raise P2pfleetError(
-            f"the ONNX model of this {kind} does not give what {method} gives: "
+            f"the ONNX model of this {kind} does not match {method}: "
             + (
                 f"{worst[method]} of {len(answers[method])} rows differ."
                 if method in worst
                 else "no output has its shape."
             ),
-            "These rows were random numbers: give some of your own, sklearn(estimator, example)."
+            "The test rows were random; pass real ones: sklearn(estimator, example)."
             if random
-            else "Volunteers compute in single precision: scale features whose digits that loses. "
-            "If it is not that, skl2onnx converts this estimator wrongly.",
+            else "Volunteers compute in single precision: rescale features that lose digits. "
+            "Otherwise, skl2onnx converts this estimator incorrectly.",
         )
     return matches
 
@@ -182,8 +184,8 @@ def _tell_of_thresholds(matches: list[Match], rows: int, kind: str) -> None:
     most = max(match.differing for match in matches)
     if most:
         warnings.warn(
-            f"{most} of {rows} rows come out otherwise than with {kind}: they lie so close to a "
-            "threshold that single precision decides.",
+            f"{most} of {rows} rows differ from {kind}: they are so close to a threshold that "
+            "single precision changes the result.",
             stacklevel=4,
         )
 

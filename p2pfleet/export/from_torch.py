@@ -1,4 +1,4 @@
-"""Modules of torch as ONNX models, held against torch itself."""
+"""Convert torch modules to ONNX and compare the outputs with torch's."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ def model_of(module: Any, example: Any) -> bytes:
         inputs = input_names(module, len(given), kind)
         if clash := set(inputs) & set(names):
             raise wrong(
-                f"{clash.pop()!r} is an input of {kind} and an output as well.",
-                "Give one of them another name.",
+                f"{clash.pop()!r} is both an input and an output of {kind}.",
+                "Rename one of them.",
             )
         data = onnx_of(module, given, batched(given), inputs, names, kind)
         model = admitted(data, kind)
@@ -43,10 +43,9 @@ def model_of(module: Any, example: Any) -> bytes:
             for name, answer in zip(names, wanted, strict=True):
                 if answer.shape != found[name].shape or apart(answer, found[name]).any():
                     raise P2pfleetError(
-                        f"onnxruntime does not give what torch gives for the output {name!r} of "
-                        f"{kind}.",
-                        "torch exports some operator of it wrongly, or it depends on the last "
-                        "digits. Export parts of it to find out which.",
+                        f"onnxruntime and torch disagree on the output {name!r} of {kind}.",
+                        "An operator is exported incorrectly or is sensitive to rounding. Export "
+                        "smaller parts to find it.",
                     )
     return data
 
@@ -58,10 +57,10 @@ def kind_of(module: Any) -> str:
     """The name of its class. Raises :class:`P2pfleetError` if it is no module, or not here."""
     kind = type(module).__name__
     if not isinstance(module, torch.nn.Module):
-        raise wrong(f"{kind} is no torch.nn.Module.", "Give the module itself.")
+        raise wrong(f"{kind} is not a torch.nn.Module.", "Pass the module itself.")
     for value in (*module.parameters(), *module.buffers()):
         if value.device.type != "cpu":
-            raise wrong(f"{kind} lies on {value.device}.", "Call module.cpu() first.")
+            raise wrong(f"{kind} is on the device {value.device}.", "Call module.cpu() first.")
     return kind
 
 
@@ -72,11 +71,11 @@ def tensors(example: Any) -> tuple[Any, ...]:
         found = tuple(torch.as_tensor(one).detach().cpu() for one in several)
     except (TypeError, ValueError, RuntimeError) as error:
         raise wrong(
-            f"the example holds what is no tensor: {first_line(error)}.",
-            "Give a tensor, or a tuple of them, as the module is called with.",
+            f"the example contains a value that is not a tensor: {first_line(error)}.",
+            "Pass the module's arguments as a tensor or a tuple of tensors.",
         ) from None
     if not found or not all(one.numel() for one in found):
-        raise wrong("the example is empty.", "Give a few rows of what the module is called with.")
+        raise wrong("the example is empty.", "Pass a few rows of the module's input.")
     return found
 
 
@@ -90,7 +89,7 @@ def input_names(module: Any, count: int, kind: str) -> list[str]:
     if len(names) < count:
         raise wrong(
             f"forward of {kind} takes {len(names)} named arguments, and the example has {count}.",
-            "Give one tensor for each; name the arguments instead of *args.",
+            "Pass one tensor per argument, and use named arguments instead of *args.",
         )
     return names[:count]
 
@@ -121,7 +120,7 @@ def onnx_of(
     except Exception as error:  # torch has many classes for it
         raise P2pfleetError(
             f"torch cannot export {kind}: {first_line(_cause(error))}.",
-            "Export a simpler part of it, or write that part otherwise.",
+            "Export a simpler part of the model, or rewrite the unsupported part.",
         ) from None
     _forget(model)
     data: bytes = model.SerializeToString()
@@ -201,7 +200,7 @@ def _outputs(module: Any, batch: Sequence[Any], kind: str) -> tuple[list[str], l
     except Exception as error:  # the module's own
         raise wrong(
             f"{kind} cannot be called with the example: {first_line(error)}.",
-            "Give a tensor, or a tuple of them, as the module is called with.",
+            "Pass the module's arguments as a tensor or a tuple of tensors.",
         ) from None
     if isinstance(answer, Mapping):
         named = dict(answer)
@@ -211,7 +210,7 @@ def _outputs(module: Any, batch: Sequence[Any], kind: str) -> tuple[list[str], l
         named = {"output": answer}
     if not named or not all(isinstance(value, torch.Tensor) for value in named.values()):
         raise wrong(
-            f"{kind} returns something else than tensors.",
+            f"{kind} returns values that are not tensors.",
             "Wrap it in a module that returns a tensor, a tuple or a dictionary of them.",
         )
     return [str(name) for name in named], [numpy_of(value) for value in named.values()]

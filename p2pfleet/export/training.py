@@ -1,4 +1,4 @@
-"""A step of training as one ONNX model: parameters and a batch in, loss and gradients out."""
+"""Export a training step as one ONNX model: parameters and batch in, loss and gradients out."""
 
 from __future__ import annotations
 
@@ -72,8 +72,8 @@ def step_of(
     kind = kind_of(module)
     if not isinstance(example, tuple | list) or len(example) != 2:
         raise wrong(
-            "the example of a training step is a pair: what the module takes, and the target.",
-            "Give (inputs, target); inputs may be a tuple of tensors.",
+            "the example of a training step must be a pair of inputs and target.",
+            "Pass (inputs, target); inputs may be a tuple of tensors.",
         )
     batch = (*tensors(example[0]), *tensors(example[1]))
     inputs = [*input_names(module, len(batch) - 1, kind), TARGET]
@@ -110,9 +110,7 @@ def _state(module: Any, inputs: Sequence[str], kind: str) -> tuple[dict[str, Any
         (learned if value.requires_grad else fixed)[name] = value.detach().cpu().clone()
     fixed.update({name: value.detach().cpu().clone() for name, value in module.named_buffers()})
     if not learned:
-        raise wrong(
-            f"{kind} has no parameter to learn.", "Give a module with requires_grad on some."
-        )
+        raise wrong(f"{kind} has no trainable parameters.", "Set requires_grad on at least one.")
     for name, value in learned.items():
         if value.dtype != torch.float32:
             raise wrong(
@@ -121,8 +119,8 @@ def _state(module: Any, inputs: Sequence[str], kind: str) -> tuple[dict[str, Any
             )
     if clash := sorted({*learned, *fixed} & set(inputs)):
         raise wrong(
-            f"{clash[0]!r} is a parameter of {kind} and an input of the step as well.",
-            "Give the argument of forward another name, or wrap the module in another.",
+            f"{clash[0]!r} is both a parameter of {kind} and an input of the step.",
+            "Rename the argument of forward, or wrap the module in another.",
         )
     return learned, fixed
 
@@ -136,24 +134,24 @@ def _check(step: TrainingModule, state: Sequence[Any], batch: Sequence[Any], kin
         second = step(*copies, *batch)
     except Exception as error:  # the module's own
         raise wrong(
-            f"torch cannot take this step of {kind}: {first_line(error)}.",
-            "loss(module(inputs), target) has to be one number that can be derived.",
+            f"torch cannot run a training step of {kind}: {first_line(error)}.",
+            "loss(module(inputs), target) must be a differentiable scalar.",
         ) from None
     if first[0].dtype != torch.float32:
         raise wrong(f"the loss is {first[0].dtype}.", "Make it a float32.")
     if changed:
         raise wrong(
-            f"{kind} changes its buffers while it trains, as batch normalisation does; volunteers "
-            "do not hand them back.",
-            "Call module.eval() first: then they stay as they are, and the rest is trained.",
+            f"{kind} changes its buffers during training, as batch normalisation does; volunteers "
+            "do not return buffers.",
+            "Call module.eval() first to freeze the buffers and train the rest.",
         )
     if any(
         apart(numpy_of(one), numpy_of(two)).any() for one, two in zip(first, second, strict=True)
     ):
         raise wrong(
-            f"the same step of {kind} gives another answer each time, as dropout does; volunteers "
-            "could not agree.",
-            "Call module.eval() first, or take out what draws random numbers.",
+            f"the step of {kind} is not deterministic (as with dropout), so volunteers could not "
+            "agree.",
+            "Call module.eval() first, or remove the random operations.",
         )
 
 
@@ -172,7 +170,7 @@ def _traced(step: TrainingModule, values: Sequence[Any], kind: str) -> Any:
     except Exception as error:  # torch has many classes for it
         raise P2pfleetError(
             f"torch cannot trace a training step of {kind}: {first_line(error)}.",
-            "A step has to do the same whatever the numbers are: no `if` on values.",
+            "The step must not branch on tensor values.",
         ) from None
 
 
@@ -196,17 +194,17 @@ def _compare(wanted: dict[str, Array], found: dict[str, Array], kind: str) -> No
     largest = max(float(np.max(np.abs(value), initial=0)) for value in wanted.values())
     if not np.isfinite(largest):
         raise wrong(
-            f"the loss of {kind} or its gradients are not finite for numbers like the example's.",
-            "Give an example with the spread that your data have.",
+            f"the loss or gradients of {kind} are not finite on data like the example.",
+            "Pass an example with the value range of your data.",
         )
     for name, value in wanted.items():
         own = float(np.max(np.abs(value), initial=0))
         allowed = OF_ITS_OWN * own + OF_THE_LARGEST * largest
         if found[name].shape != value.shape or not np.all(np.abs(found[name] - value) <= allowed):
             raise P2pfleetError(
-                f"onnxruntime does not give what torch gives for {name!r} of {kind}.",
-                "torch exports the derivative of some layer wrongly. Export smaller parts to find "
-                "out which, and write it otherwise.",
+                f"onnxruntime and torch disagree on {name!r} of {kind}.",
+                "The derivative of a layer is exported incorrectly. Export smaller parts to find "
+                "it, and rewrite it.",
             )
 
 
@@ -217,7 +215,7 @@ def _check_mean(step: TrainingModule, state: Sequence[Any], batch: Sequence[Any]
     once, twice = (numpy_of(step(*state, *values)[0]) for values in (batch, doubled))
     if apart(once, twice).any():
         raise wrong(
-            f"the loss is no mean over the batch: it is {float(once):.4g}, and for the same rows "
-            f"twice {float(twice):.4g}.",
+            f"the loss is not a mean over the batch: it is {float(once):.4g}, but "
+            f"{float(twice):.4g} with every row duplicated.",
             "Take the mean (reduction='mean').",
         )

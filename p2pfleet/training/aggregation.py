@@ -1,4 +1,4 @@
-"""One gradient of those that the units of a round gave."""
+"""Aggregate the gradients of a round's units by weighted mean or coordinate-wise median."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""Where a training is, in one file that other programs can read as well.
+"""Save and restore training state in a ``.safetensors`` file.
 
-It is a ``.safetensors`` file: parameters under their own names, and under names that begin with
-``fit.`` all that it takes to go on as if nothing had happened. A file is written whole before it
-takes the place of the one before, and it holds the hash of its contents.
+Parameters are stored under their own names, and the state needed to resume under the prefix
+``fit.``. The file is replaced atomically and includes a hash of its contents.
 """
 
 from __future__ import annotations
@@ -80,7 +79,7 @@ class Checkpoint:
         except OSError as error:
             raise P2pfleetError(
                 f"the checkpoint {self.path} cannot be written: {error.strerror or error}.",
-                "What it held before is still there. Make room, and go on from it.",
+                "The previous checkpoint is intact. Free disk space and resume from it.",
             ) from error
 
     def load(self, parameters: Mapping[str, Array], slots: Collection[str]) -> State | None:
@@ -93,8 +92,8 @@ class Checkpoint:
         for name in parameters:
             if name.startswith(OURS):
                 raise P2pfleetError(
-                    f"the parameter {name!r} cannot be in a checkpoint: names that begin with "
-                    f"{OURS!r} are taken.",
+                    f"the parameter {name!r} cannot be saved in a checkpoint: the prefix {OURS!r} "
+                    "is reserved.",
                     "Rename it in the train step.",
                     ExitCode.USAGE,
                 )
@@ -103,9 +102,9 @@ class Checkpoint:
         arrays = self._read()
         self._check_format(arrays.get(_FORMAT))
         if not _OWN.issubset(arrays):
-            raise self._other("it holds no state of a training")
+            raise self._other("it contains no training state")
         if not np.array_equal(arrays.pop(_HASH), _hash(arrays)):
-            raise self._damaged("its contents are not what was written")
+            raise self._damaged("its checksum does not match")
         arrays.pop(_FORMAT, None)
         if not np.array_equal(arrays.pop(_MODEL), _sha256_of(self.model)):
             raise self._other("it was made with another train step")
@@ -147,14 +146,14 @@ class Checkpoint:
     def _damaged(self, why: str) -> P2pfleetError:
         return P2pfleetError(
             f"the checkpoint {self.path} cannot be used: {why}.",
-            "Remove it to begin anew, or put back a copy.",
+            "Delete it to start over, or restore a backup.",
             ExitCode.DAMAGED,
         )
 
     def _other(self, why: str) -> P2pfleetError:
         return P2pfleetError(
-            f"the checkpoint {self.path} belongs to something else: {why}.",
-            "Name another file, or remove this one to begin anew.",
+            f"the checkpoint {self.path} does not match this training run: {why}.",
+            "Use another file, or delete this one to start over.",
             ExitCode.USAGE,
         )
 

@@ -1,4 +1,4 @@
-"""Which rows of the data make which unit, and which units make a round."""
+"""Deterministic assignment of data rows to units, and of units to rounds."""
 
 from __future__ import annotations
 

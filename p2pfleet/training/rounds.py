@@ -82,12 +82,12 @@ class Plan:
         for name in ("rounds", "units", "units_a_round"):
             count = getattr(self, name)
             if (type(count) is not int or count < 1) and (count, name) != (None, "units_a_round"):
-                raise _wrong(f"{name} cannot be {count!r}.", "Give a number from 1.")
+                raise _wrong(f"{name} cannot be {count!r}.", "Use an integer of at least 1.")
         if type(self.seed) is not int or not 0 <= self.seed < 2**64:
             raise _wrong(f"seed cannot be {self.seed!r}.", "Give a number from 0 to below 2**64.")
         if self.aggregate not in AGGREGATES:
             raise _wrong(
-                f"gradients cannot be aggregated by {self.aggregate!r}.",
+                f"unknown aggregate {self.aggregate!r}.",
                 f"Choose one of {', '.join(map(repr, AGGREGATES))}.",
             )
 
@@ -143,9 +143,9 @@ def _stepped(state: State, found: Sequence[Arrays], rows: Sequence[int], plan: P
         for one in gradients:
             if one.shape != value.shape:
                 raise _wrong(
-                    f"{GRADIENT}{name} is {describe(one.dtype.name, one.shape)}, and the parameter "
-                    f"{describe(value.dtype.name, value.shape)}.",
-                    "Correct the train step: they have to have the same shape.",
+                    f"{GRADIENT}{name} is {describe(one.dtype.name, one.shape)}, but the "
+                    f"parameter is {describe(value.dtype.name, value.shape)}.",
+                    "Correct the train step: the shapes must match.",
                 )
         gradient = aggregate(gradients, rows)
         stepped, slots[name] = plan.optimizer.step(number, value, gradient, state.slots[name])
@@ -153,7 +153,7 @@ def _stepped(state: State, found: Sequence[Arrays], rows: Sequence[int], plan: P
     if not np.isfinite(loss) or not all(np.isfinite(one).all() for one in parameters.values()):
         raise P2pfleetError(
             f"the training diverged in round {number}: parameters became infinite (loss {loss:g}).",
-            "Lower the rate of the optimizer. A checkpoint holds the round before.",
+            "Lower the learning rate. A checkpoint, if used, has the previous round.",
         )
     return State(parameters, slots, (*state.losses, loss))
 
@@ -163,18 +163,20 @@ def _order(step: Step, dataset: Arrays, plan: Plan) -> Order:
     wanted = {spec.name: spec for spec in step.data}
     if set(dataset) != set(wanted):
         raise _wrong(
-            f"the dataset has {', '.join(map(repr, sorted(dataset))) or 'nothing'}, and the train "
-            f"step wants {', '.join(map(repr, wanted))}.",
-            "Give one array for each of them.",
+            f"the dataset has {', '.join(map(repr, sorted(dataset))) or 'nothing'}, but the train "
+            f"step needs {', '.join(map(repr, wanted))}.",
+            "Pass one array per input.",
         )
     rows = {name: len(array) if np.ndim(array) else 0 for name, array in dataset.items()}
     if len(set(rows.values())) > 1:
         told = ", ".join(f"{name!r} has {count}" for name, count in rows.items())
-        raise _wrong(f"the arrays of the dataset differ in length: {told}.", "Give whole rows.")
+        raise _wrong(
+            f"the arrays of the dataset differ in length: {told}.", "Pass equally long arrays."
+        )
     count = min(rows.values())
     if count < plan.units:
         raise _wrong(
-            f"{count} rows of data cannot be cut into {plan.units} units.", "Ask for fewer units."
+            f"{count} rows of data cannot be split into {plan.units} units.", "Use fewer units."
         )
     return Order(plan.seed, count, plan.units, min(plan.units, plan.units_a_round or plan.units))
 

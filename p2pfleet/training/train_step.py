@@ -56,7 +56,7 @@ class Step:
         self.parameters = {name: np.array(parameters[name], order="C") for name in learned}
         self.data = tuple(spec for spec in signature.inputs if spec.name not in learned)
         if not self.data:
-            raise _wrong("the train step takes no data.", "Give it an input beside parameters.")
+            raise _wrong("the train step takes no data.", "Add an input that is not a parameter.")
         self._before, self._graph, self._after = _without(model, frozenset(learned))
 
     def holding(self, parameters: Mapping[str, Array]) -> bytes:
@@ -70,20 +70,20 @@ def _check_outputs(
 ) -> None:
     loss = outputs.get(LOSS)
     if loss is None or loss.dtype != "float32" or loss.shape:
-        found = "has none" if loss is None else f"it is {describe(loss.dtype, loss.shape)}"
+        found = "it is missing" if loss is None else f"it is {describe(loss.dtype, loss.shape)}"
         raise _wrong(
-            f"the train step has to give {LOSS!r}, one float32 number: {found}.",
+            f"the train step must output {LOSS!r} as a float32 scalar: {found}.",
             "Export the mean loss over the batch under that name.",
         )
     if not learned:
         raise _wrong(
-            "the train step gives no gradient, so there is nothing to learn.",
-            f"Name the gradient of a parameter P {GRADIENT}P.",
+            "the train step outputs no gradient, so there is nothing to learn.",
+            f"Name the gradient of each parameter P '{GRADIENT}P'.",
         )
     for name in learned:
         if name not in inputs:
             raise _wrong(
-                f"the train step gives {GRADIENT}{name}, and takes no parameter {name!r}.",
+                f"the train step outputs {GRADIENT}{name}, but has no input {name!r}.",
                 "Make the parameter an input of the model.",
             )
 
@@ -93,29 +93,29 @@ def _check_parameters(
 ) -> None:
     if set(parameters) != set(learned):
         wrong = min(set(parameters) ^ set(learned))
-        fault = "is missing" if wrong in learned else "is none of the train step"
+        fault = "is missing" if wrong in learned else "does not belong to the train step"
         raise _wrong(
             f"the parameter {wrong!r} {fault}.",
-            f"Give an array for each of {', '.join(map(repr, learned[:8]))}"
-            f"{', ...' if len(learned) > 8 else ''}.",
+            "Pass an array for each of "
+            f"{', '.join(map(repr, learned[:8]))}{', ...' if len(learned) > 8 else ''}.",
         )
     for name in learned:
         array, spec = parameters[name], inputs[name]
         if not isinstance(array, np.ndarray):
             raise _wrong(
-                f"the parameter {name!r} is a {type(array).__name__}.", "Give a numpy array."
+                f"the parameter {name!r} is a {type(array).__name__}.", "Pass a numpy array."
             )
         fits = len(spec.shape) == array.ndim and all(
             want in (None, have) for want, have in zip(spec.shape, array.shape, strict=True)
         )
         if array.dtype != np.float32 or spec.dtype != "float32" or not fits:
             raise _wrong(
-                f"the parameter {name!r} is {describe(array.dtype.name, array.shape)}, the train "
-                f"step wants {describe(spec.dtype, spec.shape)}.",
+                f"the parameter {name!r} is {describe(array.dtype.name, array.shape)}, but the "
+                f"train step needs {describe(spec.dtype, spec.shape)}.",
                 "Parameters are float32 arrays of the model's shapes.",
             )
         if not np.isfinite(array).all():
-            raise _wrong(f"the parameter {name!r} has NaNs or infinities.", "Begin with others.")
+            raise _wrong(f"the parameter {name!r} has NaNs or infinities.", "Use finite values.")
 
 
 def _without(model: bytes, names: frozenset[str]) -> tuple[bytes, bytes, bytes]:

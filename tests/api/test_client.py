@@ -264,7 +264,7 @@ def test_a_cancelled_job_ends(client: Client, computer: LoneComputer) -> None:
 
 def test_arrays_that_do_not_fit_are_refused_at_once(client: Client, computer: LoneComputer) -> None:
     submit = client.submit
-    wants = "the model wants float32[?]"
+    wants = "the model expects float32[?]"
     assert f"input 'x' is int64[3], {wants}: the types differ" in sentence(
         submit, DOUBLE, x=np.arange(3)
     )
@@ -275,7 +275,7 @@ def test_arrays_that_do_not_fit_are_refused_at_once(client: Client, computer: Lo
     assert "'z' is not an input" in sentence(submit, DOUBLE, x=np.ones(1, F32), z=np.ones(1, F32))
     assert "is a list" in sentence(submit, DOUBLE, x=[1.0])
     fixed = models.doubling(shape=[4])
-    assert "float32[3], the model wants float32[4]: the fixed axes differ" in sentence(
+    assert "float32[3], the model expects float32[4]: the fixed axes differ" in sentence(
         submit, fixed, x=np.ones(3, F32)
     )
     assert "batch 1: input 'x' is float64" in sentence(
@@ -298,11 +298,11 @@ def test_models_that_volunteers_would_refuse_are_refused_at_once(client: Client)
     assert "string" in told
     large = models.matmul(2048)  # 16 MiB
     told = sentence(client.with_terms(memory_mb=16).submit, large, x=np.ones((1, 2048), F32))
-    assert "more than the 16 MiB of memory that a unit may take. Raise memory_mb" in told
+    assert "limit per unit is 16 MiB. Raise memory_mb" in told
     told = sentence(client.submit, b"not a model", x=np.ones(1))
     assert told.startswith("model.onnx cannot be used as a model")
     assert "cannot be read" in sentence(client.submit, "missing.onnx", x=np.ones(1))
-    assert "the model cannot be of the type int" in sentence(client.submit, 7, x=np.ones(1))
+    assert "model type int" in sentence(client.submit, 7, x=np.ones(1))
 
 
 def test_jobs_without_units_are_refused(client: Client, tmp_path: Path) -> None:
@@ -311,25 +311,21 @@ def test_jobs_without_units_are_refused(client: Client, tmp_path: Path) -> None:
         assert "here are no inputs, so there is nothing to compute" in told
     empty = {"x": np.ones(0, F32)}
     assert "nothing to split" in sentence(client.publish, Job(DOUBLE, empty, split="0"))
-    assert "inputs cannot be of the type int" in sentence(client.publish, Job(DOUBLE, 7))  # type: ignore[arg-type]
+    assert "inputs type int" in sentence(client.publish, Job(DOUBLE, 7))  # type: ignore[arg-type]
     mixed = ["a.npy", np.ones(1)]
-    assert "among the files in inputs is one ndarray" in sentence(
-        client.publish, Job(DOUBLE, mixed)
-    )  # type: ignore[arg-type]
+    assert "file paths with a value of type ndarray" in sentence(client.publish, Job(DOUBLE, mixed))  # type: ignore[arg-type]
     objects = {"x": np.array([None])}
-    assert "'x' holds Python objects" in sentence(client.publish, Job(DOUBLE, objects))
+    assert "'x' contains Python objects" in sentence(client.publish, Job(DOUBLE, objects))
     told = sentence(client.publish, Job(DOUBLE, {"x": np.ones(4)}, split="0:2"))
     assert told.startswith("inputs.npz: input 'x' is float64")
 
 
 def test_terms_that_mean_nothing_are_refused() -> None:
-    assert "'quorun' is no term of a job. 'quorum' may be meant" in sentence(
-        Client, **{"quorun": 2}
-    )
+    assert "'quorun'. Did you mean 'quorum'" in sentence(Client, **{"quorun": 2})
     assert "quorum cannot be '2'" in sentence(Client, quorum="2")
-    assert "confidence and quorum are two ways" in sentence(Client, quorum=2, confidence=0.9)
+    assert "confidence and quorum cannot be combined" in sentence(Client, quorum=2, confidence=0.9)
     assert "tolerance cannot be 3" in sentence(Client, tolerance=3)
-    assert "no subject" in sentence(Client, subject="golf")
+    assert "unknown subject" in sentence(Client, subject="golf")
     of_a_job = {"model", "inputs", "name", "split", "unit_seconds", "units"}
     words = set(SubmitRequest.__struct_fields__) - of_a_job
     assert set(Terms.__annotations__) == words - {"tolerances"} | {"exact"}
@@ -360,7 +356,7 @@ def test_a_forked_process_is_told_to_make_its_own(
 ) -> None:
     monkeypatch.setattr(client._background, "_process", 1)
     told = sentence(client.submit, DOUBLE, x=np.ones(1, F32))
-    assert told.startswith("a client does not survive a fork")
+    assert "after a fork" in told
 
 
 def test_the_end_of_a_with_block_waits_for_its_futures_but_not_after_an_error(

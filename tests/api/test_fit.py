@@ -119,7 +119,7 @@ def test_an_interrupted_round_goes_on_if_somebody_may_come_back_for_it(
 
 
 def test_terms_and_plans_that_mean_nothing_are_refused(client: Client) -> None:
-    with pytest.raises(P2pfleetError, match="'quorun' is no term of a job"):
+    with pytest.raises(P2pfleetError, match="unknown job term 'quorun'"):
         client.fit(LEAST_SQUARES, zeros(), line(), rounds=1, **{"quorun": 2})  # type: ignore[arg-type]
     with pytest.raises(P2pfleetError, match="rounds cannot be 0"):
         client.fit(LEAST_SQUARES, zeros(), line(), rounds=0)

@@ -71,7 +71,7 @@ def test_what_is_not_the_same_in_single_precision_is_refused() -> None:
 
     said = refusal(estimator, 1.7e12 + hours)
 
-    assert "does not give what predict gives" in said
+    assert "does not match predict" in said
     assert "single precision" in said
 
 
@@ -80,7 +80,7 @@ def test_some_rows_on_a_threshold_are_told_and_many_are_refused() -> None:
     random = np.random.default_rng(0)
     few, many = (random.uniform(1e6, 1e6 + spread, (400, 1)) for spread in (2000, 200))
 
-    with pytest.warns(UserWarning, match="of 400 rows come out otherwise") as caught:
+    with pytest.warns(UserWarning, match="of 400 rows differ") as caught:
         export.sklearn(estimator.fit(few, np.arange(400.0)), few)
     assert caught[0].filename == __file__
     assert "rows differ" in refusal(estimator.fit(many, np.arange(400.0)), many)
@@ -93,7 +93,7 @@ def test_what_cannot_be_exported_is_refused_in_a_sentence() -> None:
     voting = VotingClassifier([("one", LogisticRegression())]).fit(IMAGES, LABELS)
     assert "skl2onnx cannot convert this VotingClassifier" in refusal(voting)
     scaler = StandardScaler().fit(IMAGES)
-    assert "no table of numbers" in refusal(scaler, [["a"]])
+    assert "not a numeric table" in refusal(scaler, [["a"]])
     assert "shape [64]" in refusal(scaler, IMAGES[0])
 
 

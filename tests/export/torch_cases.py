@@ -119,7 +119,7 @@ def test_what_torch_exports_wrongly_without_a_word_is_refused(
 ) -> None:
     monkeypatch.setattr(training, "decompositions", dict)
     module, loss, example = STEPS["dense"]
-    with pytest.raises(P2pfleetError, match=r"does not give what torch gives for 'grad\."):
+    with pytest.raises(P2pfleetError, match=r"disagree on 'grad\."):
         export.train_step(module, loss, example)
 
 
@@ -161,11 +161,11 @@ def test_inputs_outputs_and_frozen_parameters_keep_their_names() -> None:
     [
         (Reader(0.1), functional.cross_entropy, (classes(42).reshape(6, 7), classes(6)), "dropout"),
         (nn.BatchNorm1d(8), functional.cross_entropy, (images(8, 8), classes(8)), "buffers"),
-        (DENSE, nn.CrossEntropyLoss(reduction="sum"), (images(8, 8), classes(8)), "no mean"),
-        (DENSE, nn.CrossEntropyLoss(reduction="none"), (images(8, 8), classes(8)), "one number"),
-        (Undecided(), functional.mse_loss, (images(8, 8), images(8, 8)), "no `if`"),
+        (DENSE, nn.CrossEntropyLoss(reduction="sum"), (images(8, 8), classes(8)), "a mean"),
+        (DENSE, nn.CrossEntropyLoss(reduction="none"), (images(8, 8), classes(8)), "scalar"),
+        (Undecided(), functional.mse_loss, (images(8, 8), images(8, 8)), "branch"),
         (DENSE, functional.mse_loss, images(8, 8), "a pair"),
-        (DENSE.forward, functional.mse_loss, (images(8, 8), images(8, 4)), "no torch.nn.Module"),
+        (DENSE.forward, functional.mse_loss, (images(8, 8), images(8, 4)), "a torch.nn.Module"),
         (
             nn.Linear(8, 4, device="meta"),
             functional.mse_loss,

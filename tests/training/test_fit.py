@@ -187,7 +187,7 @@ def test_a_checkpoint_of_a_newer_format_asks_for_an_upgrade(
 def test_a_checkpoint_of_something_else_is_told_of(tmp_path: Path) -> None:
     file = tmp_path / "run.safetensors"
     learn(2, file)
-    belongs = f"the checkpoint {file} belongs to something else: "
+    belongs = f"the checkpoint {file} does not match this training run: "
     assert f"{belongs}it was made with another optimizer" in sentence(
         learn, 3, file, optimizer=SGD(1)
     )
@@ -208,7 +208,7 @@ def test_training_that_diverges_ends_and_keeps_the_round_before(tmp_path: Path) 
     with np.errstate(all="ignore"):
         told = sentence(learn, 1000, file, optimizer=SGD(1e8))
     assert "the training diverged in round " in told
-    assert "Lower the rate" in told
+    assert "Lower the learning rate" in told
     assert np.isfinite(learn(1, file, optimizer=SGD(0.1)).losses).all()
 
 
@@ -220,19 +220,19 @@ def test_train_steps_that_are_none_are_refused() -> None:
         made = {"nodes": NODES, "inputs": INPUTS, "outputs": OUTPUTS, "constants": CONSTANTS}
         return sentence(Step, models.model(**{**made, **changed}), zeros())
 
-    assert "has to give 'loss', one float32 number: has none" in told(outputs=OUTPUTS[1:])
-    assert "gives no gradient" in told(outputs=OUTPUTS[:1])
-    assert "the parameter 'b' is none of the train step" in told(outputs=OUTPUTS[:2])
+    assert "'loss' as a float32 scalar: it is missing" in told(outputs=OUTPUTS[1:])
+    assert "outputs no gradient" in told(outputs=OUTPUTS[:1])
+    assert "the parameter 'b' does not belong" in told(outputs=OUTPUTS[:2])
     assert "cannot be used as a model" in sentence(Step, b"nothing", zeros())
     squares: models.Value = ("squares", FLOAT, ["n"])
-    assert "gives no gradient" in told(outputs=[OUTPUTS[0], squares])
+    assert "outputs no gradient" in told(outputs=[OUTPUTS[0], squares])
 
 
 def test_a_gradient_of_another_shape_is_no_gradient() -> None:
     short = [*NODES[:-1], helper.make_node("ReduceMean", ["each"], ["grad.w"], keepdims=0)]
     step = models.model(short, INPUTS, [*OUTPUTS[::2], ("grad.w", FLOAT, None)], CONSTANTS)
     told = sentence(fit_here, step, zeros(), line(), rounds=1)
-    assert "grad.w is float32[], and the parameter float32[3]" in told
+    assert "grad.w is float32[], but the parameter is float32[3]" in told
 
 
 def test_parameters_and_data_that_do_not_fit_are_refused() -> None:
@@ -240,19 +240,19 @@ def test_parameters_and_data_that_do_not_fit_are_refused() -> None:
         own, plan = zeros() | (parameters or {}), {"rounds": 1, **PLAN, **plan}
         return sentence(fit_here, LEAST_SQUARES, own, {**line(), **(data or {})}, **plan)
 
-    assert "'w' is float64[3], the train step wants float32[3]" in told({"w": np.zeros(3)})
-    assert "'w' is float32[4], the train step wants" in told({"w": np.zeros(4, F32)})
+    assert "'w' is float64[3], but the train step needs float32[3]" in told({"w": np.zeros(3)})
+    assert "'w' is float32[4], but the train step needs" in told({"w": np.zeros(4, F32)})
     assert "'w' has NaNs" in told({"w": np.full(3, np.nan, F32)})
     assert "'w' is a list" in told({"w": [0, 0, 0]})
-    assert "'z' is none of the train step" in told({"z": np.zeros(1, F32)})
-    assert "comes without parameters" in sentence(fit_here, LEAST_SQUARES, None, line(), rounds=1)
+    assert "'z' does not belong" in told({"z": np.zeros(1, F32)})
+    assert "no initial parameters" in sentence(fit_here, LEAST_SQUARES, None, line(), rounds=1)
     assert "differ in length: 'x' has 40, 'y' has 3" in told(data={"y": np.zeros(3, F32)})
-    assert "the dataset has 'x', 'y', 'z', and the train step wants 'x', 'y'" in told(
+    assert "the dataset has 'x', 'y', 'z', but the train step needs 'x', 'y'" in told(
         data={"z": np.zeros(40, F32)}
     )
     assert "input 'y' is float64[" in told(data={"y": np.zeros(40)})
-    assert "40 rows of data cannot be cut into 41 units" in told(units=41)
+    assert "40 rows of data cannot be split into 41 units" in told(units=41)
     assert "units cannot be 0" in told(units=0)
     assert "rounds cannot be 1.5" in told(rounds=1.5)
-    assert "cannot be aggregated by 'mode'" in told(aggregate="mode")
+    assert "unknown aggregate 'mode'" in told(aggregate="mode")
     assert "seed cannot be -1" in told(seed=-1)

@@ -1,1 +1,1 @@
-"""When a machine would have computed on a recorded day: the trial, its figures, its picture."""
+"""Preview an energy policy on recorded telemetry: replay, summary and chart."""

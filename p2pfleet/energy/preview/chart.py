@@ -1,7 +1,7 @@
-"""A preview as a picture: a day a panel, local time from left to right, SVG.
+"""Draw a policy preview as SVG, with one panel per day in local time.
 
-Blue computes, pale orange pauses: colours that people tell apart who confuse red and green, and
-that differ in lightness as well (palette: M. Okabe and K. Ito, "Color Universal Design").
+Blue marks computing and pale orange pauses. They differ in lightness and are safe for red-green
+colour blindness (palette: M. Okabe and K. Ito, "Color Universal Design").
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ import datetime
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
-from xml.sax.saxutils import escape, quoteattr
 
 from p2pfleet.energy.preview.replay import Point, Preview, Span
+from p2pfleet.jobs.report.markup import shown, svg_text
 
 WIDTH: Final = 1200
 LEFT, RIGHT = 64, 64
@@ -28,19 +28,19 @@ COLOURS: Final = {"run": "#0072B2", "throttle": "#56B4E9", "pause": "#F7D9A4", "
 CHARGE, PRICE, INK, FAINT = "#222222", "#C2410C", "#222222", "#C9CDD2"
 
 WORDS: Final = {
-    "finishing": "finishing", "settling": "settling", "stale": "nothing heard",
+    "finishing": "finishing", "settling": "settling", "stale": "no recent data",
     "unheard": "not known", "driving": "driving", "not_parked": "not parked",
-    "asleep": "car asleep",
-    "user_present": "somebody in the car", "updating": "update", "asked": "you asked",
+    "asleep": "car asleep", "user_present": "car occupied",
+    "updating": "update", "asked": "manual",
     "finished": "finished", "unplugged": "not plugged in", "on_battery": "on battery",
     "battery": "battery low", "range": "range low", "cabin_hot": "cabin hot",
     "battery_hot": "battery hot", "cpu_hot": "processor hot", "outside_cold": "cold outside",
-    "daily_kwh": "day's kWh used", "session_kwh": "stay's kWh used", "daily_mb": "day's MB used",
-    "metered_mb": "day's MB used", "price": "power too dear", "carbon": "too much CO2",
+    "daily_kwh": "daily kWh limit", "session_kwh": "session kWh limit", "daily_mb": "data limit",
+    "metered_mb": "data limit", "price": "price too high", "carbon": "too much CO2",
     "solar": "too little sun", "window": "outside your hours", "user_active": "machine in use",
     "others_cpu": "other programs", "climate": "climate control", "sentry": "sentry",
-    "wifi": "mobile network", "cpu_share": "your share", "window_share": "your share",
-    "max_power": "your watts", "cabin_warm": "cabin warm", "battery_warm": "battery warm",
+    "wifi": "mobile network", "cpu_share": "CPU limit", "window_share": "CPU limit",
+    "max_power": "power limit", "cabin_warm": "cabin warm", "battery_warm": "battery warm",
     "cpu_warm": "processor warm", "off": "not recorded",
 }  # fmt: skip
 """A reason in a word or two."""
@@ -81,16 +81,16 @@ def picture(found: Preview, summary: str, currency: str = "") -> str:
             f'viewBox="0 0 {WIDTH} {height}" role="img" font-size="{TEXT}" fill="{INK}" '
             "font-family=\"'DejaVu Sans', Verdana, Helvetica, Arial, sans-serif\">",
             "<title>When this machine would have computed</title>",
-            f"<desc>{escape(summary)}</desc>",
+            f"<desc>{shown(summary)}</desc>",
             '<defs><pattern id="off" width="7" height="7" patternUnits="userSpaceOnUse" '
             f'patternTransform="rotate(45)"><path d="M0 0V7" stroke="{FAINT}" stroke-width="3"/>'
             "</pattern></defs>",
             f'<rect width="{WIDTH}" height="{height}" fill="#FFFFFF"/>',
-            _text(LEFT, 28, "When this machine would have computed", size=19, bold=True),
-            _text(LEFT, 50, summary),
+            svg_text(LEFT, 28, "When this machine would have computed", size=19, bold=True),
+            svg_text(LEFT, 50, summary),
             *_legend(found, price),
             *parts,
-            _text(LEFT, height - 10, f"local time ({zone})", colour="#5A6068"),
+            svg_text(LEFT, height - 10, f"local time ({zone})", colour="#5A6068"),
             "</svg>",
             "",
         ]
@@ -125,19 +125,19 @@ def _panel(
     """The day's panel below ``y``, and where it ends. ``top`` is the price at the upper edge."""
     upper, lower = y + 26, y + 26 + graph
     band = lower + 26
-    parts = [_text(LEFT, y + 14, day.title, bold=True)]
+    parts = [svg_text(LEFT, y + 14, day.title, bold=True)]
     for share in (0, 50, 100):
         line = lower - graph * share / 100
         parts.append(_line((LEFT, line), (LEFT + INNER, line), FAINT, 1))
-        parts.append(_text(LEFT - 8, line + 4, f"{share} %", anchor="end"))
+        parts.append(svg_text(LEFT - 8, line + 4, f"{share} %", anchor="end"))
         if top is not None:
             price = f"{top * share / 100:.2f}"
-            parts.append(_text(LEFT + INNER + 8, line + 4, price, colour=PRICE))
+            parts.append(svg_text(LEFT + INNER + 8, line + 4, price, colour=PRICE))
     for hour, utc_ms in day.hours:
         if hour % 3 == 0:
             parts.append(_line((day.x(utc_ms), upper), (day.x(utc_ms), lower + 5), FAINT, 1))
-            parts.append(_text(day.x(utc_ms), lower + 18, f"{hour:02}:00", anchor="middle"))
-    parts.append(_text(LEFT + INNER, lower + 18, "24:00", anchor="middle"))
+            parts.append(svg_text(day.x(utc_ms), lower + 18, f"{hour:02}:00", anchor="middle"))
+    parts.append(svg_text(LEFT + INNER, lower + 18, "24:00", anchor="middle"))
     charge = _steps(day, found.charge, lambda value: lower - graph * min(100, value) / 100)
     parts += [_path(line, CHARGE, 2.4, "") for line in charge]
     if top is not None:
@@ -174,7 +174,7 @@ def _block(day: _Day, span: Span, band: int) -> str:
     return (
         f'<rect x="{x:.1f}" y="{band}" width="{max(end - x, 0.8):.1f}" height="{BAND}" '
         f'fill="{fill}" stroke="#FFFFFF" stroke-width="0.6">'
-        f"<title>{escape(f'{times}: {span.sentence}')}</title></rect>"
+        f"<title>{shown(f'{times}: {span.sentence}')}</title></rect>"
     )
 
 
@@ -208,7 +208,7 @@ def _labels(day: _Day, spans: Sequence[Span], band: int, rows_max: int) -> tuple
         x, end = day.x(alike[0].start_ms), day.x(alike[-1].end_ms)
         if _width(word) + 6 <= end - x:
             middle = (x + end) / 2
-            parts.append(_text(middle, band + BAND / 2 + 5, word, anchor="middle"))
+            parts.append(svg_text(middle, band + BAND / 2 + 5, word, anchor="middle"))
         else:
             outside.append((end - x, (x + end) / 2, word))
     placed: list[_Label] = []
@@ -221,7 +221,7 @@ def _labels(day: _Day, spans: Sequence[Span], band: int, rows_max: int) -> tuple
     for label in placed:
         base = band + BAND + (label.row + 1) * ROW
         parts.append(_line((label.x, band + BAND), (label.x, base - 11), "#8A9098", 1))
-        parts.append(_text(label.left, base, label.word))
+        parts.append(svg_text(label.left, base, label.word))
     return parts, max((label.row + 1 for label in placed), default=0)
 
 
@@ -250,16 +250,16 @@ def _placed(wanted: Sequence[tuple[float, str]], rows_max: int) -> list[_Label]:
 
 def _legend(found: Preview, price: str) -> Iterator[str]:
     x, y = float(LEFT), 74
-    shown = {span.action for span in found.spans}
+    actions = {span.action for span in found.spans}
     names = {
-        "run": "computes", "throttle": "computes with a share",
+        "run": "computes", "throttle": "throttled",
         "pause": "pauses", "off": "not recorded",
     }  # fmt: skip
     for action, name in names.items():
-        if action in shown:
+        if action in actions:
             fill = "url(#off)" if action == "off" else COLOURS[action]
             yield f'<rect x="{x:.0f}" y="{y - 11}" width="22" height="13" fill="{fill}"/>'
-            yield _text(x + 28, y, name)
+            yield svg_text(x + 28, y, name)
             x += 28 + _width(name) + 22
     lines = (
         [("battery (%)", CHARGE, "")]
@@ -269,7 +269,7 @@ def _legend(found: Preview, price: str) -> Iterator[str]:
     lines += [(price, PRICE, "7 4")] if price else []
     for name, colour, dashes in lines:
         yield _path([(x, y - 4), (x + 26, y - 4)], colour, 2.4, dashes)
-        yield _text(x + 32, y, name)
+        yield svg_text(x + 32, y, name)
         x += 32 + _width(name) + 22
 
 
@@ -285,22 +285,6 @@ def _round_up(value: float) -> float:
     while value > steps[-1] * scale:
         scale *= 10
     return next(step * scale for step in steps if value <= step * scale)
-
-
-def _text(
-    x: float,
-    y: float,
-    text: str,
-    *,
-    anchor: str = "",
-    colour: str = "",
-    size: int = 0,
-    bold: bool = False,
-) -> str:
-    styles = {"text-anchor": anchor, "fill": colour, "font-size": size}
-    styles["font-weight"] = "bold" if bold else ""
-    given = "".join(f" {name}={quoteattr(str(value))}" for name, value in styles.items() if value)
-    return f'<text x="{x:.1f}" y="{y:.1f}"{given}>{escape(text)}</text>'
 
 
 def _line(one: tuple[float, float], other: tuple[float, float], colour: str, width: float) -> str:

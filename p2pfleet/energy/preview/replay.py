@@ -1,8 +1,7 @@
-"""What a node would have done on a recorded day, if its owner had wanted this or that.
+"""Replay recorded telemetry through the energy policy with given preferences.
 
-The lines of the recording are told to the same rule that decides in a running node, each at its
-time, and the rule is asked again whenever it wants to be. What the node itself used on that day
-does not count: it is reckoned anew, for it would have run at other hours.
+Each line is fed at its recorded time to the state machine that a running node uses, and its timers
+fire in between. The node's own energy use is recomputed, since it would have run at other hours.
 """
 
 from __future__ import annotations
@@ -90,18 +89,18 @@ class Preview(msgspec.Struct, frozen=True):
     missing: tuple[tuple[str, tuple[str, ...]], ...]
 
 
-def preview(moments: Iterable[Moment], wishes: OwnerPreferences, pace: Pace) -> Preview:
+def preview(moments: Iterable[Moment], preferences: OwnerPreferences, pace: Pace) -> Preview:
     """What a node would have done. Raises P2pfleetError if there is nothing to go by."""
     trial: _Trial | None = None
     for moment in moments:
         if trial is None:
-            trial = _Trial(wishes, pace, moment.utc_ms)
+            trial = _Trial(preferences, pace, moment.utc_ms)
         trial.pass_until(moment.utc_ms)
         trial.take(moment)
     if trial is None or not trial.spans:
         raise P2pfleetError(
-            "There is no time in the recording to look at.",
-            "It needs two lines at least, of different times; name another day.",
+            "The recording covers no time span.",
+            "It needs at least two lines with different times; choose another day.",
         )
     cpu_s = trial.amount.cpu_us / 1_000_000
     return Preview(
@@ -110,20 +109,20 @@ def preview(moments: Iterable[Moment], wishes: OwnerPreferences, pace: Pace) -> 
         units=int(cpu_s / pace.unit_s),
         charge=tuple(trial.charge),
         price=tuple(trial.price),
-        missing=tuple(lacking(wishes.energy, trial.told | OWN)),
+        missing=tuple(lacking(preferences.energy, trial.told | OWN)),
     )
 
 
 class _Trial:
     """A node that only decides. It is a clock as well: it shows when the last line was said."""
 
-    def __init__(self, wishes: OwnerPreferences, pace: Pace, first_ms: int) -> None:
+    def __init__(self, preferences: OwnerPreferences, pace: Pace, first_ms: int) -> None:
         self.spans: list[Span] = []
         self.amount = Amount()
         self.charge: list[Point] = []
         self.price: list[Point] = []
         self.told: frozenset[str] = frozenset()
-        self._wishes = wishes
+        self._preferences = preferences
         self._pace = pace
         self._first_ms = self._utc_ms = first_ms
         self._energy = Energy()
@@ -182,27 +181,27 @@ class _Trial:
         self.spans.append(msgspec.structs.replace(span, start_ms=self._utc_ms, end_ms=end_ms))
 
     def _use(self, share: float, span_s: float) -> None:
-        wishes, now = self._wishes, Millis(self.monotonic_ms())
+        preferences, now = self._preferences, Millis(self.monotonic_ms())
         around = circumstances(
             self._sensors,
             self._tariff,
             now,
             self._utc_ms,
-            stale_ms=round(wishes.energy.stale_after_s * 1000),
-            keeps_awake=not wishes.energy.never_wake_vehicle,
+            stale_ms=round(preferences.energy.stale_after_s * 1000),
+            keeps_awake=not preferences.energy.never_wake_vehicle,
         )
-        watts = self._pace.watts * wishes.slots * share
-        watts += wishes.meter.awake_w if around.keeps_awake else 0.0
-        cpu_s = span_s * wishes.slots * share
+        watts = self._pace.watts * preferences.slots * share
+        watts += preferences.meter.awake_w if around.keeps_awake else 0.0
+        cpu_s = span_s * preferences.slots * share
         interval = Interval(
             method="calibrated", span_s=span_s, machine_uj=None, own_cpu_s=cpu_s,
-            busy_cpu_s=cpu_s, threads=wishes.slots,
+            busy_cpu_s=cpu_s, threads=preferences.slots,
         )  # fmt: skip
         amount = metering.priced(
             round(watts * span_s * metering.UJ_A_J),
             around,
             metering.solar_share(around.surplus_w, watts),
-            metering.from_battery(wishes.meter, interval, around),
+            metering.from_battery(preferences.meter, interval, around),
         )
         self.amount += msgspec.structs.replace(amount, cpu_us=round(cpu_s * 1_000_000))
 
@@ -238,17 +237,17 @@ class _Trial:
         used_kwh = self.amount.energy_uj / UJ_A_KWH
         for name, value in (("own_energy_kwh", used_kwh), ("own_traffic_mb", self._traffic_mb)):
             self._sensors = hear(self._sensors, name, value, now)
-        weekly = next_departure(self._wishes.departures, clock, PLAN_LAPSES_MS)
+        weekly = next_departure(self._preferences.departures, clock, PLAN_LAPSES_MS)
         self._decision = self._energy.decide(
             self._sensors,
-            self._wishes.energy,
+            self._preferences.energy,
             clock,
             plan=first_trip(self._plan, weekly),
             tariff=self._tariff,
         )
         around = circumstances(
             self._sensors, self._tariff, now, self._utc_ms,
-            stale_ms=round(self._wishes.energy.stale_after_s * 1000),
+            stale_ms=round(self._preferences.energy.stale_after_s * 1000),
         )  # fmt: skip
         self._note(self.price, around.price_per_kwh)
 

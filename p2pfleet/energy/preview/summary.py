@@ -1,4 +1,4 @@
-"""What a preview comes to: for JSON, in a line, and what its figures rest on."""
+"""Summarise a policy preview as JSON and as one line, with its assumptions."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ OFF: Final = {"power_source": "any"}
 HOUR_MS: Final = 3_600_000
 
 
-def pace_of(ledger: Mapping[str, Any] | None, wishes: OwnerPreferences) -> Pace:
+def pace_of(ledger: Mapping[str, Any] | None, preferences: OwnerPreferences) -> Pace:
     """What computing takes on this machine: by its ledger of energy (``energy.ledger_view``), if
     enough units ran; else by what the owner said of its watts; else a guess."""
     rows = [] if ledger is None else [row for row in ledger["totals"] if row["for"] == "units"]
@@ -30,30 +30,30 @@ def pace_of(ledger: Mapping[str, Any] | None, wishes: OwnerPreferences) -> Pace:
     if best is not None and best["units"] and best["cpu_s"] >= ENOUGH_CPU_S:
         watts, unit_s = best["joules"] / best["cpu_s"], best["cpu_s"] / best["units"]
         how = "measured" if best["measured"] else "estimated"
-        since = f"by the {best['units']} units that ran here since {ledger and ledger['since']}"
+        since = f"based on the {best['units']} units run here since {ledger and ledger['since']}"
         return Pace(
             watts,
             unit_s,
-            (f"A unit takes {unit_s:.3g} s of the processor and {watts:.3g} W ({how}), {since}.",),
+            (f"A unit takes {unit_s:.3g} s of CPU time and {watts:.3g} W ({how}), {since}.",),
         )
-    watts = cpu_w(wishes.meter, os.cpu_count() or 1)
-    told = f"A unit that runs takes {watts:.3g} W, by idle_w and full_w."
-    if wishes.meter.idle_w is None:
-        told = f"A unit that runs takes {GUESSED_CPU_W:g} W: a guess; set idle_w and full_w."
-    unit = f"A unit takes {UNIT_S / 60:g} minutes of the processor: a guess, for none has run here."
+    watts = cpu_w(preferences.meter, os.cpu_count() or 1)
+    told = f"A running unit draws {watts:.3g} W, based on idle_w and full_w."
+    if preferences.meter.idle_w is None:
+        told = f"A running unit draws {GUESSED_CPU_W:g} W: a guess; set idle_w and full_w."
+    unit = f"A unit takes {UNIT_S / 60:g} minutes of CPU time: a guess, since none has run here."
     return Pace(watts, UNIT_S, (told, unit))
 
 
-def preview_view(found: Preview, wishes: OwnerPreferences, pace: Pace) -> dict[str, Any]:
+def preview_view(found: Preview, preferences: OwnerPreferences, pace: Pace) -> dict[str, Any]:
     """A preview for JSON. Times are local, lengths minutes."""
     spans = found.spans
     rests = [
         *pace.told,
-        "What the machine draws when it does not compute is not counted.",
-        "Units that a pause cuts off, and hours without a job, are not taken off.",
+        "Idle power is not counted.",
+        "Interrupted units and hours without a job are not subtracted.",
     ]
-    if wishes.meter.awake_w and not wishes.energy.never_wake_vehicle:
-        rests.append(f"{wishes.meter.awake_w:g} W are counted for keeping the car awake.")
+    if preferences.meter.awake_w and not preferences.energy.never_wake_vehicle:
+        rests.append(f"{preferences.meter.awake_w:g} W are counted for keeping the car awake.")
     return {
         "from": _time(spans[0].start_ms),
         "until": _time(spans[-1].end_ms),
@@ -63,8 +63,8 @@ def preview_view(found: Preview, wishes: OwnerPreferences, pace: Pace) -> dict[s
         "hours_paused": _hours(spans, "pause"),
         "hours_not_recorded": _hours(spans, "off"),
         "units": found.units,
-        "currency": wishes.meter.currency,
-        **amount_view(found.amount, wishes.meter),
+        "currency": preferences.meter.currency,
+        **amount_view(found.amount, preferences.meter),
         "reasons": _reasons(spans),
         "spans": [
             {
@@ -80,8 +80,8 @@ def preview_view(found: Preview, wishes: OwnerPreferences, pace: Pace) -> dict[s
             for span in spans
         ],
         "warnings": [
-            f"energy.{preference} needs {' or '.join(names)}, of which the recording never tells: "
-            f"see how it would be without it: --set {preference}={OFF.get(preference, 'false')}"
+            f"energy.{preference} needs {' or '.join(names)}, which the recording lacks; to "
+            f"preview without it: --set {preference}={OFF.get(preference, 'false')}"
             for preference, names in found.missing
         ],
         "assumptions": rests,

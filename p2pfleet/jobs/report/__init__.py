@@ -1,1 +1,1 @@
-"""A job's outcome as one page that needs nothing else: to read, to print, and to verify offline."""
+"""A job's self-contained HTML report, which can be printed and verified offline."""

@@ -1,4 +1,4 @@
-"""Makes a page of a results folder, and checks one: its evidence, and its text against that."""
+"""Build the HTML report of a results folder; verify a report's evidence and text."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import msgspec
 from p2pfleet import __version__
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.wire.verified import VerifiedSnapshot
-from p2pfleet.jobs.report import evidence
+from p2pfleet.jobs.report import evidence, format_1
 from p2pfleet.jobs.report.facts import facts_of
 from p2pfleet.jobs.report.page import FIRST_FORMAT, FORMAT, FORMAT_TAG, GENERATOR, page
 from p2pfleet.jobs.results.reader import newer_format
@@ -35,8 +35,9 @@ def make_page(folder: Path, outputs: bool) -> str:
     problems = examined.verification.problems
     if problems:
         raise P2pfleetError(
-            f"The results do not hold, so there is nothing to report: {problems[0]}.",
-            "Get them again with 'p2pfleet job results', or see all with 'p2pfleet verify'.",
+            f"Cannot make a report, because the results fail verification: {problems[0]}.",
+            "Fetch them again with 'p2pfleet job results', or list all problems with 'p2pfleet "
+            "verify'.",
         )
     with evidence.without_keys(folder) as bare:
         archive = evidence.packed(bare)
@@ -89,12 +90,13 @@ def check_page(
                 written = _written(folder, examined, element, version, form)
     except Malformed as error:
         raise P2pfleetError(
-            f"{file} is no report that can be verified: {error}.",
-            "Name a page that 'p2pfleet job report' wrote, as it was written, or a results folder.",
+            f"{file} is not a verifiable report: {error}.",
+            "Pass an unmodified page from 'p2pfleet job report', or a results folder.",
             ExitCode.USAGE,
         ) from error
     # Another version may word the same facts differently, so a difference proves no forgery.
-    same = text == written if text == written or version == __version__ else None
+    known = version in (__version__, format_1.VERSION)
+    same = text == written if text == written or known else None
     return CheckedPage(examined.verification, same, version, results is not None, form)
 
 
@@ -117,7 +119,7 @@ def _named(file: Path, report_sha256: str, results: Path | None) -> Path:
         )
     if not (results / REPORT).is_file() or _sha256(results / REPORT) != report_sha256:
         raise P2pfleetError(
-            f"{results} is not the results folder that {file} was made of.",
+            f"{results} is not the results folder that {file} was made from.",
             f"Its {REPORT} has the SHA-256 {report_sha256}.",
             ExitCode.USAGE,
         )
@@ -139,7 +141,7 @@ def _read(file: Path) -> str:
     try:
         return data.decode()
     except UnicodeDecodeError as error:
-        raise Malformed("it is no text") from error
+        raise Malformed("it is not UTF-8 text") from error
 
 
 def _sha256(file: Path) -> str:

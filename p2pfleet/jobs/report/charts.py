@@ -1,6 +1,6 @@
-"""Small charts as inline SVG. Colours come from the page's style sheet, by class.
+"""The report's inline SVG charts, coloured by its style sheet.
 
-They are drawn for a width of 480, so that their text can still be read on a telephone.
+They are 480 units wide so that their text is readable on a phone.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from p2pfleet.jobs.report.markup import shown, span
+from p2pfleet.jobs.report.markup import shown, span, svg_text
 
 WIDTH: Final = 480
 LEFT, RIGHT, TOP, BOTTOM = 52, 14, 30, 26
@@ -50,7 +50,7 @@ def progress(points: Sequence[Point], end_ms: int, units: int) -> str:
         number = units * share
         parts.append(f'<path class="grid" d="M{LEFT} {y(number):.1f}H{WIDTH - RIGHT}"/>')
         if number == int(number):
-            parts.append(_text(LEFT - 6, y(number) + 4, f"{int(number):,}", "end"))
+            parts.append(svg_text(LEFT - 6, y(number) + 4, f"{int(number):,}", "end"))
     step = next((one for one in STEPS_S if end_ms / 1000 / one <= TICKS_MAX), None)
     if step is None:
         days = end_ms / 86_400_000
@@ -60,15 +60,15 @@ def progress(points: Sequence[Point], end_ms: int, units: int) -> str:
         at = x(tick * step * 1000)
         parts.append(f'<path class="grid" d="M{at:.1f} {lower}v4"/>')
         anchor = "middle" if at < WIDTH - RIGHT - 20 else "end"
-        parts.append(_text(at, lower + 18, span(tick * step) if tick else "0", anchor))
+        parts.append(svg_text(at, lower + 18, span(tick * step) if tick else "0", anchor))
         tick += 1
     parts.append(f'<path class="over area" d="{steps(2)}V{lower}Z"/>')
     parts.append(f'<path class="over line" d="{steps(2)}"/>')
     parts.append(f'<path class="certified line" d="{steps(1)}"/>')
     parts.append(f'<path class="certified line" d="M{LEFT} 12h24"/>')
-    parts.append(_text(LEFT + 30, 16, "certified"))
+    parts.append(svg_text(LEFT + 30, 16, "certified"))
     parts.append(f'<path class="over line" d="M{LEFT + 110} 12h24"/>')
-    parts.append(_text(LEFT + 140, 16, "settled or failed"))
+    parts.append(svg_text(LEFT + 140, 16, "settled or failed"))
     label = f"Units certified, and settled or failed, in the {span(end_ms / 1000)} of the job"
     return _svg(HEIGHT, label, parts)
 
@@ -81,11 +81,11 @@ def bars(rows: Sequence[tuple[str, int, str]], label: str) -> str:
     for number, (name, value, text) in enumerate(rows):
         top = 4 + number * ROW
         width = max(1.5, room * value / most) if value else 0
-        parts.append(_text(LABEL - 8, top + 13, name, "end"))
+        parts.append(svg_text(LABEL - 8, top + 13, name, "end"))
         parts.append(
             f'<rect class="over bar" x="{LABEL}" y="{top}" width="{width:.1f}" height="{ROW - 7}"/>'
         )
-        parts.append(_text(LABEL + width + 6, top + 13, text))
+        parts.append(svg_text(LABEL + width + 6, top + 13, text))
     return _svg(len(rows) * ROW + 6, label, parts)
 
 
@@ -95,8 +95,3 @@ def _svg(height: int, label: str, parts: Sequence[str]) -> str:
         f'<svg viewBox="0 0 {WIDTH} {height}" role="img" aria-label="{shown(label)}">\n'
         f"{inside}\n</svg>"
     )
-
-
-def _text(x: float, y: float, text: str, anchor: str = "") -> str:
-    placed = f' text-anchor="{anchor}"' if anchor else ""
-    return f'<text x="{x:.1f}" y="{y:.1f}"{placed}>{shown(text)}</text>'

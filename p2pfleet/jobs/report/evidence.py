@@ -1,8 +1,7 @@
-"""What a page carries so that it can be verified: a results folder without the outputs, as a ZIP
-archive in a link. Whoever reads the page can save it, and `p2pfleet verify` finds it there.
+"""The evidence in a report: the results folder without outputs, as a ZIP archive in a link.
 
-Where that would be too large, the page names the folder by the hash of its report instead, which
-names every other file by its hash.
+If the archive is too large, the page gives the hash of the folder's ``report.json`` instead, which
+contains the hashes of the other files.
 """
 
 from __future__ import annotations
@@ -149,10 +148,10 @@ def _unpack(archive: bytes, folder: Path) -> None:
     with zipfile.ZipFile(io.BytesIO(archive)) as opened:
         members = opened.infolist()
         if tuple(member.filename for member in members) not in (FILES, SIGNED_FILES):
-            raise Malformed("its evidence holds other files than a results folder")
+            raise Malformed("its evidence does not have the files of a results folder")
         for member in members:
             if member.compress_type != zipfile.ZIP_DEFLATED:
-                raise Malformed("its evidence is compressed in another way")
+                raise Malformed("its evidence uses an unsupported compression method")
             with opened.open(member) as source, (folder / member.filename).open("wb") as target:
                 while piece := source.read(2**20):
                     left -= len(piece)

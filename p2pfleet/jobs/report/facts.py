@@ -1,4 +1,4 @@
-"""What a page tells of a job: what its evidence proves, and what its publisher's node noted."""
+"""Collect a report's data from the verified evidence and the publisher's notes."""
 
 from __future__ import annotations
 

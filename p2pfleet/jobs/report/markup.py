@@ -1,4 +1,4 @@
-"""Text from strangers, as HTML and SVG may hold it; and numbers and times for people."""
+"""Escape untrusted text for HTML and SVG, and format numbers and times."""
 
 from __future__ import annotations
 
@@ -14,6 +14,17 @@ def shown(text: str) -> str:
     could turn or hide what follows."""
     visible = (char if char.isprintable() else f"\\x{ord(char):02x}" for char in text)
     return escape("".join(visible))
+
+
+def svg_text(
+    x: float, y: float, text: str, anchor: str = "", colour: str = "", size: int = 0,
+    bold: bool = False,
+) -> str:  # fmt: skip
+    """Return an SVG ``<text>`` element, with ``text`` escaped."""
+    styles = {"text-anchor": anchor, "fill": colour, "font-size": size}
+    styles["font-weight"] = "bold" if bold else ""
+    given = "".join(f' {name}="{value}"' for name, value in styles.items() if value)
+    return f'<text x="{x:.1f}" y="{y:.1f}"{given}>{shown(text)}</text>'
 
 
 def moment(utc_ms: int) -> str:

@@ -1,6 +1,6 @@
-"""The page: a pure function of the facts, so that whoever verifies it can write it again.
+"""Render the HTML report as a pure function of its facts, so that a verifier can reproduce it.
 
-No script, no request to anywhere. Names come from strangers and pass :func:`markup.shown`.
+The page has no scripts and makes no requests. Untrusted text goes through :func:`markup.shown`.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from p2pfleet.core.model.ids import cid_sha256, parse_peer, peer_text
 from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.rules.certificate import passed
 from p2pfleet.core.rules.credibility import credibility
+from p2pfleet.jobs.report import format_1
 from p2pfleet.jobs.report.charts import bars, progress
 from p2pfleet.jobs.report.facts import Facts
 from p2pfleet.jobs.report.markup import count, moment, shown, size, span
@@ -22,7 +23,7 @@ from p2pfleet.jobs.results.writer import REPORT, UnitLine
 GENERATOR: Final = '<meta name="generator" content="p2pfleet '
 FORMAT_TAG: Final = '<meta name="p2pfleet-format" content="'
 FIRST_FORMAT: Final = 1
-"""Pages without a format tag. Their text must stay as it is, or they no longer verify."""
+"""Pages without a format tag. They must render exactly as released; see ``format_1``."""
 FORMAT: Final = 2
 OPEN_ROWS: Final = 300
 ROWS_MAX: Final = 10_000
@@ -51,7 +52,7 @@ def page(facts: Facts, evidence: str, version: str = __version__, form: int = FO
         *_units(facts),
         *_verify(facts, evidence, first),
     ]
-    return "\n".join(
+    text = "\n".join(
         [
             "<!DOCTYPE html>",
             '<html lang="en">',
@@ -62,7 +63,7 @@ def page(facts: Facts, evidence: str, version: str = __version__, form: int = FO
             *([] if first else [f'{FORMAT_TAG}{form}">']),
             '<meta http-equiv="Content-Security-Policy" '
             "content=\"default-src 'none'; style-src 'unsafe-inline'\">",
-            f"<title>{shown(manifest.name)}: report of a job</title>",
+            f"<title>{shown(manifest.name)}: job report</title>",
             f"<style>\n{STYLE}\n</style>",
             "</head>",
             "<body>",
@@ -72,6 +73,7 @@ def page(facts: Facts, evidence: str, version: str = __version__, form: int = FO
             "",
         ]
     )
+    return format_1.reworded(text) if first else text
 
 
 # ---- at a glance ---------------------------------------------------------------------------------
@@ -123,7 +125,7 @@ def _glance(facts: Facts) -> Iterator[tuple[str, str]]:
             yield "time", span((course.last_over_ms - course.published_ms) / 1000)
     energy = facts.noted.energy
     if energy is not None and energy.volunteers:
-        yield "energy, about", joules(energy.joules)
+        yield "estimated energy", joules(energy.joules)
 
 
 def joules(amount: float) -> str:
@@ -139,15 +141,15 @@ def _charts(facts: Facts) -> Iterator[str]:
         points = [(at - start, certified, over) for at, certified, over in course.progress]
         end_ms = max(points[-1][0], 1)
         drawn = progress(points, end_ms, facts.examined.verification.units)
-        yield _figure("Progress since it was published", drawn)
+        yield _figure("Progress since publication", drawn)
     yield "<div>"
     if account.replicas:
         rows = [
             (count(replicas, "answer"), units, count(units, "unit"))
             for replicas, units in account.replicas.items()
         ]
-        drawn = bars(_merged(rows, "unit"), "Answers a certified unit has")
-        yield _figure("Answers that a certified unit has", drawn)
+        drawn = bars(_merged(rows, "unit"), "Answers per certified unit")
+        yield _figure("Answers per certified unit", drawn)
     if account.shares:
         votes = sum(share.votes for share in account.shares) or 1
         rows = [
@@ -186,14 +188,14 @@ def _terms(facts: Facts) -> Iterator[str]:
     course, energy = facts.noted.course, facts.noted.energy
     model = f"SHA-256 <code>{cid_sha256(manifest.model).hex()}</code>"
     rows = [
-        ("a unit is certified by", shown(facts.examined.verification.rule)),
+        ("certification rule", shown(facts.examined.verification.rule)),
         ("published", shown(moment(manifest.issued_ms))),
         ("by", f"<code>{shown(peer_text(manifest.publisher))}</code>"),
         ("job", f"<code>{sealed.job.hex()}</code>"),
         ("model", f"{size(manifest.model_bytes)}, {model}"),
         ("inputs", f"{count(manifest.units, 'unit')}, {size(manifest.total_bytes)}"),
         (
-            "a unit may take",
+            "limits per unit",
             f"{size(limits.memory_bytes)} of memory, {span(limits.cpu_ms / 1000)} of processor "
             f"time, {size(limits.output_bytes)} of outputs",
         ),
@@ -220,7 +222,7 @@ def _terms(facts: Facts) -> Iterator[str]:
                 f"{count(energy.earned, 'volunteer')} say; {energy.measured:,} of them measured it",
             )
         )
-    yield "<h2>What was asked for</h2>"
+    yield "<h2>Job terms</h2>"
     yield '<table class="terms"><tbody>'
     yield from (f'<tr><th scope="row">{name}</th><td>{value}</td></tr>' for name, value in rows)
     yield "</tbody></table>"
@@ -229,24 +231,24 @@ def _terms(facts: Facts) -> Iterator[str]:
 def _rests_on(facts: Facts) -> Iterator[str]:
     found = facts.examined.verification
     facts_told = [
-        (found.audited, "the publisher's own word: it ran them itself"),
+        (found.audited, "the publisher's own execution"),
         (found.single, "the vote of one node"),
         (
             found.newcomers if found.weighs else 0,
-            "votes of newcomers alone, of whom the publisher had no record",
+            "only votes of nodes with no reputation yet",
         ),
         (found.endorsed, "answers that differ in the last digits and were compared"),
     ]
     told = [f"<li>{count(units, 'unit')}: {why}</li>" for units, why in facts_told if units]
     if not found.certified:
         return
-    yield "<h2>What the results rest on</h2>"
+    yield "<h2>How results were certified</h2>"
     yield (
-        "<p>A node first commits to its answer, sealed, and opens it when enough others have "
-        "committed as well: nobody can copy. A certificate is the set of these signed votes.</p>"
+        "<p>Each node commits to its answer and reveals it after enough others have committed, "
+        "which prevents copying. A certificate is the set of these signed votes.</p>"
     )
     if told:
-        yield "<p>Of the certified units rest on</p><ul>"
+        yield "<p>Some certified units are based on:</p><ul>"
         yield from told
         yield "</ul>"
     if found.ringers:
@@ -266,10 +268,10 @@ def _nodes(facts: Facts) -> Iterator[str]:
     stop = facts.examined.manifest.manifest.stop
     headings = ["node", "votes that count", "other answers"]
     if isinstance(stop, Confidence):
-        headings += ["checks passed before", "taken to be right in"]
+        headings += ["checks passed before", "credibility"]
         weighed = (
-            "The more hidden checks a node had passed before by the publisher's record, the more "
-            "its vote weighs"
+            "A vote's weight grows with the hidden checks that the node has passed for this "
+            "publisher"
         )
         if facts.newest is not None:
             weighed += f" (trust snapshot {facts.newest.number:,})"
@@ -298,11 +300,11 @@ def _disputes(facts: Facts) -> Iterator[str]:
     account = facts.account
     yield "<h2>Disagreements</h2>"
     if not account.disputed:
-        yield "<p>None that a certificate tells of: each certified unit has one answer.</p>"
+        yield "<p>None recorded: each certified unit has one answer.</p>"
         return
     yield (
-        f"<p>To {count(account.disputed, 'certified unit')} somebody gave another answer. What "
-        "decided, and who was overruled:</p>"
+        f"<p>Nodes disagreed on {count(account.disputed, 'certified unit')}. Each dispute was "
+        "resolved as follows:</p>"
     )
     rows = [
         [
@@ -332,7 +334,7 @@ def _failures(facts: Facts) -> Iterator[str]:
         for line in failed[:PEERS_MAX]
     ]
     yield "<h2>Failed units</h2>"
-    yield "<p>These have no answer. The reasons are the publisher's word.</p>"
+    yield "<p>These have no answer. The reasons are stated by the publisher.</p>"
     yield from _table(["unit", "input", "reason"], rows, numbers=(0,))
     if len(failed) > len(rows):
         yield f'<p class="soft">and {len(failed) - len(rows):,} more.</p>'
@@ -353,7 +355,7 @@ def _units(facts: Facts) -> Iterator[str]:
     yield from _table(headings, rows, numbers=(0, 4, 5))
     if len(lines) > ROWS_MAX:
         yield (
-            f'<p class="soft">and {len(lines) - ROWS_MAX:,} more, which stand in the evidence: '
+            f'<p class="soft">and {len(lines) - ROWS_MAX:,} more, listed in the evidence: '
             "<code>certificates.jsonl</code>.</p>"
         )
     yield "</details>"
@@ -398,14 +400,14 @@ def _verify(facts: Facts, evidence: str, first: bool) -> Iterator[str]:
     publisher = peer_text(facts.examined.manifest.manifest.publisher)
     yield "<h2>Verify it yourself</h2>"
     yield (
-        "<p>Nobody has to believe this page. It carries its evidence: the signed job, the trust "
-        "snapshots, and every signed vote. With p2pfleet installed, and without any network,</p>"
+        "<p>This page includes its evidence: the signed job, the trust snapshots, and every signed "
+        "vote. With p2pfleet installed, and without any network,</p>"
     )
     yield f"<pre><code>p2pfleet verify PAGE.html --publisher {shown(publisher)}</code></pre>"
     yield (
-        "<p>recomputes every certificate from it, and holds the text of this page against the "
-        "result. The outputs are not in here; whoever has the results folder adds "
-        "<code>--results DIR</code>, and each output is held against its certificate as well.</p>"
+        "<p>recomputes every certificate from it, and checks the text of this page. The outputs "
+        "are not included; if you have the results folder, add <code>--results DIR</code> to "
+        "check them too.</p>"
     )
     yield f"<p>{evidence}</p>"
     if facts.examined.verification.signed:
@@ -419,8 +421,8 @@ def _verify(facts: Facts, evidence: str, first: bool) -> Iterator[str]:
     if not first:
         yield "<p>These results are unsigned, so that command exits with code 3 at best.</p>"
     yield (
-        "<p>That shows that these keys signed these answers for this publisher. It does not show "
-        "who they are: ask the publisher for its peer id in another way, since anybody can make a "
+        "<p>Verification shows which keys signed these answers for this publisher, not who owns "
+        "them: get the publisher's peer id from a source that you trust, since anybody can make a "
         "whole page with fresh keys. Times, energy, the names of inputs and the reasons of "
         f"failures are the publisher's notes (<code>{REPORT}</code>).</p>"
     )

@@ -1,5 +1,6 @@
-"""The page's style sheet. Blue and orange differ for everybody, and in lightness as well (palette:
-M. Okabe and K. Ito, "Color Universal Design"); what they mean also stands there in words."""
+"""The report's style sheet. Its blue and orange are colour-blind safe (palette: M. Okabe and K.
+Ito, "Color Universal Design"), and their meaning is also given in words.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""What a job gave: written as a folder that proves itself, read back, verified, told."""
+"""Write, read, verify and summarise a job's results folder."""

@@ -41,7 +41,7 @@ def checked_basis(claimed: Any, manifest: Manifest, settled: int, audited: int) 
         if type(count) is not int or not 0 <= count <= manifest.units:
             raise Malformed(f"{name!r} is not a number from 0 to {manifest.units}")
     if claimed.get("settled") != settled:
-        raise Malformed(f"it is not about the {settled} settled units")
+        raise Malformed(f"it does not refer to the {settled} settled units")
     if tally.executed > audited:
         raise Malformed(
             f"it claims {tally.executed} executions by the publisher, but {audited} settled units "

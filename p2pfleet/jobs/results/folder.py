@@ -1,4 +1,4 @@
-"""The folder that results are written to: there, ours to write, and without another job's files."""
+"""Check that a results folder is writable and contains no files of another job."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def check_results_folder(folder: Path, job: str | None = None) -> Path:
     if names and (job is None or not _holds_nothing_else(folder, names, job)):
         raise P2pfleetError(
             f"{folder} is not empty ({names[0]!r} is in it).",
-            "Choose a new folder for --output, so that it proves one job and nothing else.",
+            "Choose a new or empty folder for --output; a results folder contains exactly one job.",
             ExitCode.USAGE,
         )
     return folder

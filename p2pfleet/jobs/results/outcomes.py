@@ -1,7 +1,7 @@
-"""What became of each unit of an own job, told to a program that waits for the answers.
+"""Serve the unit states and results of this node's jobs to a waiting client.
 
-The program holds a text with one letter a unit, asks for the next one, and then for the answers of
-the units whose letters changed: what travels grows with what happened and not with the job.
+The client long-polls a string with one state letter per unit, then requests results only for the
+units whose letter changed.
 """
 
 from __future__ import annotations
@@ -82,8 +82,8 @@ class Outcomes:
         view = self._view(job)
         if not view["own"]:
             raise P2pfleetError(
-                "This node did not publish that job, so it has no results of it.",
-                "Ask the publisher's own node.",
+                "This node did not publish that job, so it does not have its results.",
+                "Run the command on the publisher's node.",
                 ExitCode.USAGE,
             )
         if view["state"] != "active":

@@ -1,7 +1,7 @@
-"""Reads a results folder as a stranger would: every line strictly, every signature checked.
+"""Read an untrusted results folder, parsing strictly and checking every signature.
 
-What is wrong is collected, not raised, so that a reader hears of all of it; only a folder that is
-none ends in :class:`P2pfleetError`. What the files then prove is ``verify``'s affair.
+Problems are collected so that they can be reported together; :class:`P2pfleetError` is raised only
+if the folder cannot be read as results at all. ``verify`` checks the certificates.
 """
 
 from __future__ import annotations
@@ -150,7 +150,7 @@ def read_manifest(folder: Path) -> VerifiedManifest:
         data = _bounded(folder / MANIFEST, MAX_LINE_BYTES)
     except OSError as error:
         raise P2pfleetError(
-            f"{folder} is no results folder: {MANIFEST} cannot be read "
+            f"{folder} is not a results folder: {MANIFEST} cannot be read "
             f"({error.strerror or error}).",
             "Name the folder that `p2pfleet submit --output` or `job results` wrote.",
             ExitCode.USAGE,
@@ -160,11 +160,11 @@ def read_manifest(folder: Path) -> VerifiedManifest:
         verified = open_sealed(text.sealed())
     except Malformed as error:
         raise P2pfleetError(
-            f"{folder / MANIFEST} does not hold: {error}.",
+            f"{folder / MANIFEST} is invalid: {error}.",
             "The folder was changed or damaged; get the results again.",
         ) from error
     if not isinstance(verified, VerifiedManifest):
-        raise P2pfleetError(f"{folder / MANIFEST} holds no manifest.", "Get the results again.")
+        raise P2pfleetError(f"{folder / MANIFEST} is not a manifest.", "Get the results again.")
     return verified
 
 
@@ -189,11 +189,11 @@ def read_trust(path: Path) -> VerifiedSnapshot:
             text = _strict(data, SealedText)
         verified = open_sealed(text.sealed())
         if not isinstance(verified, VerifiedSnapshot):
-            raise Malformed("it is another kind of signed body")
+            raise Malformed("it is a different kind of signed message")
     except Malformed as error:
         raise P2pfleetError(
-            f"{path} is no signed trust snapshot: {error}.",
-            "A line of a results folder's snapshots.jsonl is one.",
+            f"{path} is not a signed trust snapshot: {error}.",
+            "Use a line from a results folder's snapshots.jsonl.",
             ExitCode.USAGE,
         ) from error
     return verified
@@ -229,7 +229,7 @@ def check_files(
             report.get("network"), NetworkText
         ).parameters()
     except (msgspec.ValidationError, Malformed, AttributeError):
-        problems.add(f"{REPORT} does not hold the parameters of the job's network")
+        problems.add(f"{REPORT} lacks valid network parameters")
         return unknown
     terms = network_terms(parameters)
     if terms.id != manifest.manifest.network:
@@ -254,10 +254,10 @@ def read_frames(
             problems.add(f"{where}: {error}")
             continue
         if not isinstance(verified, VerifiedFrame) or verified.hash.hex() != line.hash:
-            problems.add(f"{where}: not the frame that it says")
+            problems.add(f"{where}: the frame does not match its hash")
             continue
         if verified.hash in frames:
-            problems.add(f"{where}: the frame is here twice")
+            problems.add(f"{where}: the frame is listed twice")
             continue
         if verified.frame.job != manifest.job:
             problems.add(f"{where}: the frame belongs to another job")
@@ -281,9 +281,9 @@ def read_snapshots(folder: Path, problems: Problems) -> dict[Digest, VerifiedSna
             problems.add(f"{where}: {error}")
             continue
         if not isinstance(verified, VerifiedSnapshot) or verified.hash.hex() != line.hash:
-            problems.add(f"{where}: not the trust snapshot that it says")
+            problems.add(f"{where}: the trust snapshot does not match its hash")
         elif verified.hash in snapshots:
-            problems.add(f"{where}: the trust snapshot is here twice")
+            problems.add(f"{where}: the trust snapshot is listed twice")
         else:
             snapshots[verified.hash] = verified
     return snapshots
@@ -323,5 +323,5 @@ def _strict(data: bytes, kind: type[T]) -> T:
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise Malformed(str(error)[:200]) from error
     if msgspec.json.encode(value) != data:
-        raise Malformed("not the one way to write it")
+        raise Malformed("not canonically encoded")
     return value

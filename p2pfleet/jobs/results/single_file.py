@@ -1,4 +1,4 @@
-"""All outputs of a job in one file, in the order of its inputs, made of its results folder."""
+"""Combine the outputs in a results folder into one file, in input order."""
 
 from __future__ import annotations
 
@@ -31,17 +31,17 @@ def destination(to: str | os.PathLike[str], asked: str | None) -> tuple[Path, st
     if form is None:
         return path, None
     if form not in FORMATS:
-        raise _wrong(f"{form!r} is no format of results.", f"Choose one of {', '.join(FORMATS)}.")
+        raise _wrong(f"unknown results format {form!r}.", f"Choose one of {', '.join(FORMATS)}.")
     if path.is_dir():
         raise _wrong(f"{path} is a folder.", f"Name a file, as in results.{form}.")
     if form == "parquet" and find_spec("pyarrow") is None:
         # Not after a job that took the night.
         raise _wrong(
             f"{path} cannot be written: pyarrow, which writes parquet files, is not installed.",
-            "Install it beside p2pfleet: pip install pyarrow",
+            "Install it in p2pfleet's environment: pip install pyarrow",
         )
     if not path.parent.is_dir():
-        raise _wrong(f"the folder {path.parent} does not exist.", "Make it first.")
+        raise _wrong(f"the folder {path.parent} does not exist.", "Create it first.")
     return path, form
 
 

@@ -1,7 +1,7 @@
-"""What became of a job, for people: who computed it, where answers differed, how it went on.
+"""Summarise a job: votes per peer, disagreements, and progress over time.
 
-All but the times follows from certificates and the frames that they name, so the publisher's node
-and a reader of its results folder come to the same account.
+Everything except times is derived from certificates and their frames, so the publisher's node and a
+reader of the results folder compute the same summary.
 """
 
 from __future__ import annotations

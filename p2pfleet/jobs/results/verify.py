@@ -1,8 +1,7 @@
-"""Checks a results folder offline: every certificate is recomputed from what lies in it.
+"""Verify a results folder offline by recomputing every certificate from its contents.
 
-Needs nothing but the folder: no network, no clock, no store. Whose job it is, is another question:
-anybody can make a whole folder with fresh keys, so the caller has to know the publisher and to
-require its signature (``Verification.signed``).
+This needs no network, clock or store. Anyone can create a consistent folder with fresh keys, so the
+caller must know the publisher and require its signature (``Verification.signed``).
 """
 
 from __future__ import annotations
@@ -145,8 +144,8 @@ def examine(folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None =
     manifest = read_manifest(folder)
     if trust is not None and trust.snapshot.network != manifest.manifest.network:
         raise P2pfleetError(
-            "The trust snapshot is about the peers of another network than this job's.",
-            "Name one of the same network, or leave --trust out.",
+            "The trust snapshot belongs to another network than the job.",
+            "Use a snapshot from the job's network, or omit --trust.",
             ExitCode.USAGE,
         )
     terms = check_files(folder, manifest, problems, report)
@@ -204,7 +203,7 @@ def _basis(
     try:
         return checked_basis(signed.fields.get("basis"), manifest, len(settled), audited)
     except Malformed as error:
-        problems.add(f"the audit tally in {REPORT} does not hold: {error}")
+        problems.add(f"the audit tally in {REPORT} is invalid: {error}")
         return None
 
 
@@ -215,7 +214,7 @@ def _keys(outputs: Path, problems: Problems) -> dict[int, str]:
 
 
 def rule_in_words(manifest: Manifest) -> str:
-    """What the job's stop rule asks for, for people."""
+    """Describe the job's stop rule. Reports include this text, so released formats depend on it."""
     compared = (
         "equal byte for byte"
         if isinstance(manifest.comparison, Exact)
@@ -244,7 +243,7 @@ def _decided(
             continue
         seen.add(line.unit)
         if line.state not in found.counts or not 0 <= line.unit < manifest.units:
-            problems.add(f"{where}: the job has no such unit, or a unit no such state")
+            problems.add(f"{where}: no such unit or state")
             continue
         found.counts[line.state] += 1
         found.lines.append(line)
@@ -274,14 +273,14 @@ def _check_unit(
     output = _output(line, certificate, body, found, problems)
     why = check_certificate(body, manifest.job, certificate, frames, snapshots, output)
     if why is not None:
-        problems.add(f"{where}: its certificate does not hold: {why}")
+        problems.add(f"{where}: its certificate is invalid: {why}")
         return
     used = None if certificate.snapshot is None else snapshots[certificate.snapshot].snapshot
     if trust is not None:
         used = trust.snapshot
         why = check_certificate(body, manifest.job, certificate, frames, {}, output, used)
         if why is not None:
-            problems.add(f"{where}: its certificate does not hold by your trust snapshot: {why}")
+            problems.add(f"{where}: its certificate is not supported by your trust snapshot: {why}")
             return
     if certificate.snapshot is not None:
         found.named[certificate.snapshot] = found.named.get(certificate.snapshot, 0) + 1
@@ -337,7 +336,7 @@ def _output(
             problems.add(f"unit {line.unit}: its key is {error}")
             return None
     if digest_of(bundle) != certificate.digest:
-        problems.add(f"{path.name}: not the output that unit {line.unit}'s votes are for")
+        problems.add(f"{path.name}: not the output that was certified for unit {line.unit}")
         return None
     return bundle
 
@@ -365,7 +364,9 @@ def _check_ringers(
             continue
         # Within a tolerance another's bytes may stand for the publisher's, on its own word.
         if isinstance(manifest.comparison, Exact) or made.audit is None:
-            problems.add(f"unit {unit}: a ringer, and its certificate is for another answer")
+            problems.add(
+                f"unit {unit}: its certificate contradicts the known answer of this ringer"
+            )
     return len(opened)
 
 

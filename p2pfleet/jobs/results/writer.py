@@ -1,13 +1,13 @@
-"""The results folder: what a job gave, and what proves it (``protocol/results.md``).
+"""Write a results folder: a job's outputs and their evidence (``protocol/results.md``).
 
 manifest.json        the signed manifest
 snapshots.jsonl      the signed trust snapshots that certificates name, each once
-frames.jsonl         the signed frames that certificates rest on, each once
-certificates.jsonl   one line a decided unit
+frames.jsonl         the signed frames that certificates refer to, each once
+certificates.jsonl   one line per decided unit
 outputs/000042.npz   the output of unit 42
 report.json          for people and scripts; written last, with the hashes of the files above
 signature.json       the publisher's signature of report.json
-retry/               the same of the job that retried what this one left without an answer
+retry/               the results folder of the job that retried this one's unanswered units
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class SealedText(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             raise Malformed("not base64") from error
         sealed = Sealed(body, parse_peer(self.signer), signature)
         if SealedText.of(sealed) != self:
-            raise Malformed("not the one way to write it")
+            raise Malformed("not canonically encoded")
         return sealed
 
 
@@ -241,7 +241,7 @@ def _from_hex(text: str) -> bytes:
     except ValueError as error:
         raise Malformed("not hexadecimal") from error
     if value.hex() != text:
-        raise Malformed("not the one way to write it")
+        raise Malformed("not canonically encoded")
     return value
 
 
@@ -280,7 +280,7 @@ def write_results(
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise P2pfleetError(
-            f"The folder {folder} cannot be made: {error.strerror or error}.",
+            f"The folder {folder} cannot be created: {error.strerror or error}.",
             "Choose another --output.",
         ) from error
     # Frames after the ledger: a certificate is never saved before the frames that it rests on.
@@ -350,9 +350,10 @@ def _output(packs: Packs, unit: int, digest: Digest) -> bytes:
         return packs.read(cid_from_sha256(digest))
     except KeyError as error:
         raise P2pfleetError(
-            f"The output of unit {unit} is not kept here any more: the job's results were fetched "
-            "before, and have made room for other jobs since.",
-            "They lie where they were written then, and 'p2pfleet job report' still proves them.",
+            f"The output of unit {unit} is no longer stored here: the results were fetched "
+            "earlier, then deleted to free space.",
+            "Use the copy that was saved then; 'p2pfleet job report' can still produce its "
+            "evidence.",
         ) from error
 
 

@@ -1,1 +1,1 @@
-"""A job on its way out: asked for, read, tried, packed, signed; and asked for again."""
+"""Validate, test, pack, sign and publish a job, and retry its failed units."""

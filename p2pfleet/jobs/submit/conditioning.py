@@ -1,26 +1,20 @@
-"""Whether a job's answer depends on the last digits: one unit, run again and run slightly moved.
+"""Test a job's sensitivity to rounding by repeating one unit, also with a perturbed input.
 
-Volunteers' CPUs round differently, so they agree on a unit only if its outputs hardly move when its
-inputs hardly do. No comparison rule saves a job for which that does not hold (an argmax between
-equals, a chaotic simulation): it would be contested for ever, so its publisher should hear of it
-before anybody computes.
+Volunteers' CPUs round differently. If that changes the outputs much (an argmax between near-equal
+scores, a chaotic simulation), no comparison rule helps, so the publisher is warned in advance.
 
-The rule. In the largest floating input every element x becomes ``x * (1 + 1e-6 * s)`` with a sign s
-that looks random but is the same each time: about eight units in the last place of a float32, what
-a few layers of rounding amount to, and for half precision, where that would change nothing, the
-next number up or down. Relative, so that zeros (padding, masks, one-hot) stay what they are; every
-element, so that no single one decides; signs without a pattern, so that they do not cancel in the
-structure of the data. Then, for each output, with ``ref`` the finite elements of the first run:
+Each element x of the largest floating-point input becomes ``x * (1 + 1e-6 * s)``, with a fixed
+pseudo-random sign s. That is about eight float32 ulps, the rounding error of a few layers; float16
+moves by one ulp. The step is relative so that zeros (padding, masks) stay zero, and the signs have
+no pattern so that they do not cancel. With ``ref`` the finite elements of the first run:
 
     float32, float64    max |diff| <= 1e-5 + 1e-4 * max |ref|
     float16             max |diff| <= 2e-3 * max |ref|
-    integers, truths    equal
+    integers, booleans  equal
 
-NaNs and infinities have to stay where they are, and shapes what they are. Error is held against the
-largest element, because relative errors of elements near zero are large on every machine. In short,
-an output may move a hundred times as far as the input did; where half precision makes the step
-2**-10 instead of 1e-6, the allowance of ``1e-4 * max |ref|`` (and the 2e-3) grows with it to
-``100 * 2**-10 * max |ref|``.
+Shapes and the positions of NaNs and infinities must not change. The bound uses the largest element
+because relative errors near zero are large on every machine. It allows 100 times the input step;
+for a float16 input the relative bound therefore becomes ``100 * 2**-10 * max |ref|``.
 """
 
 from __future__ import annotations
@@ -84,8 +78,8 @@ async def examine(child: SandboxJob, inputs: bytes) -> Conditioning:
     if first.wall_ms > LONG_UNIT_MS:
         return Conditioning(
             "too long", "", (),
-            f"running it takes {first.wall_ms / 1000:.0f} s, so whether its answer depends on the "
-            f"last digits was not tested (that is done up to {LONG_UNIT_MS // 1000} s)",
+            f"it takes {first.wall_ms / 1000:.0f} s, so its sensitivity to rounding was not "
+            f"tested (the limit is {LONG_UNIT_MS // 1000} s)",
             first,
         )  # fmt: skip
     again = await child.execute(inputs)
@@ -99,8 +93,8 @@ async def examine(child: SandboxJob, inputs: bytes) -> Conditioning:
     if perturbed is None:
         return Conditioning(
             "untested", "", (),
-            "whether its answer depends on the last digits was not tested, since no floating input "
-            "has a value other than zero", first,
+            "its sensitivity to rounding was not tested, since no floating-point input is nonzero",
+            first,
         )  # fmt: skip
     moved, step, bundle = perturbed
     try:
@@ -110,20 +104,20 @@ async def examine(child: SandboxJob, inputs: bytes) -> Conditioning:
             raise
         return Conditioning(
             "ill-conditioned", moved, (),
-            f"with the input {moved!r} moved by one millionth the unit fails: {fault.reason}",
+            f"with the input {moved!r} perturbed by one millionth, the unit fails: {fault.reason}",
             first,
         )  # fmt: skip
     verdicts = await trio.to_thread.run_sync(compare, first.outputs, third.outputs, step)
     shifted = await trio.to_thread.run_sync(_shifted, first.outputs, third.outputs)
     if all(verdict.steady for verdict in verdicts):
         return Conditioning(
-            "steady", moved, verdicts, f"moving the input {moved!r} moved no output much", first,
-            shifted,
+            "steady", moved, verdicts,
+            f"perturbing the input {moved!r} changed no output significantly", first, shifted,
         )  # fmt: skip
-    how = "by one millionth" if step == STEP else "to the next numbers of half precision"
+    how = "by one millionth" if step == STEP else "by one half-precision step"
     return Conditioning(
         "ill-conditioned", moved, verdicts,
-        f"with the input {moved!r} moved {how}, outputs change: {_named(verdicts)}", first, shifted,
+        f"perturbing the input {moved!r} {how} changes outputs: {_named(verdicts)}", first, shifted,
     )  # fmt: skip
 
 
@@ -196,7 +190,7 @@ def _moved(array: Array) -> Array:
 def _difference(one: Tensor, two: Tensor, step: float) -> str:
     """What is wrong with ``two``, measured against ``one``; empty if it is close enough."""
     if (one.name, one.dtype) != (two.name, two.dtype):
-        return "another output stands in its place"
+        return "its name or type changes"
     if one.shape != two.shape:
         return f"its shape changes from {list(one.shape)} to {list(two.shape)}"
     if one.data == two.data:
@@ -205,10 +199,10 @@ def _difference(one: Tensor, two: Tensor, step: float) -> str:
         return f"{changed(one, two)} of {_elements(one)} elements change"
     found = distance(one, two)
     if found is None:
-        return "NaNs or infinities come or go"
+        return "NaNs or infinities appear or disappear"
     if within(found.diff, found.ref, _allowance(one.dtype, step)):
         return ""
-    return f"it moves by {found.diff:.2g} where its largest element is {found.ref:.2g}"
+    return f"it changes by {found.diff:.2g} (its largest element is {found.ref:.2g})"
 
 
 def _allowance(dtype: str, step: float) -> Allowance:

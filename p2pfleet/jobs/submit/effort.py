@@ -1,4 +1,4 @@
-"""What a job is worth to its publisher, from the words of a request to those of a manifest."""
+"""Parse a request's priority, deadline and budget into the manifest's ``Effort``."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ def deadline_at(text: str, wall_ms: int) -> int:
         at = round(datetime.fromisoformat(text).timestamp() * 1000)
     except (ValueError, OverflowError, OSError) as error:
         raise _wrong(
-            f"{text[:80]!r} is no deadline.",
+            f"{text[:80]!r} is not a valid deadline.",
             "Write a time span or a date and time, as in --deadline 6h or "
             "--deadline 2027-03-01T18:00.",
         ) from error
     if at <= wall_ms:
-        raise _wrong(f"The deadline {text} has passed.", "Give a later one, or leave it out.")
+        raise _wrong(f"The deadline {text} has passed.", "Use a later one, or omit it.")
     return at
 
 
@@ -50,18 +50,18 @@ def effort_of(
     """What a manifest says of it. Raises :class:`P2pfleetError` for what cannot be."""
     if priority not in PRIORITIES:
         raise _wrong(
-            f"{priority[:80]!r} is no priority of a job.", f"Choose one of {', '.join(PRIORITIES)}."
+            f"Unknown priority {priority[:80]!r}.", f"Choose one of {', '.join(PRIORITIES)}."
         )
     if budget is not None and not 1 <= budget <= BUDGET_MAX:
         raise _wrong(
-            f"A budget of {budget} executions cannot be kept.",
-            f"Give --budget a number from 1 to {BUDGET_MAX:,}, or leave it out.",
+            f"A budget of {budget} executions is out of range.",
+            f"Set --budget to a number from 1 to {BUDGET_MAX:,}, or omit it.",
         )
     at = None if deadline is None else deadline_at(deadline, wall_ms)
     if at is not None and at > expires_ms:
         raise _wrong(
-            "The deadline comes after volunteers may forget the job.",
-            "Give an earlier one, or a larger --expires-h (720 at most).",
+            "The deadline is after the job expires.",
+            "Use an earlier deadline, or raise --expires-h (720 at most).",
         )
     return Effort(PRIORITIES.index(priority), at, budget)
 
@@ -73,7 +73,7 @@ def too_little(effort: Effort, stop: StopRule, units: int) -> str:
         return ""
     return (
         f"the budget of {effort.budget} executions is enough for {effort.budget // least} of "
-        f"{units} units at most, as each takes {least} of them"
+        f"{units} units at most, since each needs {least}"
     )
 
 

@@ -1,7 +1,7 @@
-"""What a job would take, before it is published: estimates, each with what it rests on.
+"""Estimate a job's cost before publishing, and state the assumptions behind each figure.
 
-The first unit has run here. That all units are like it, that volunteers are as fast as this machine
-and that those who are connected now stay: these are guesses, and are called so.
+It assumes that all units resemble the first, which has run here, that volunteers are as fast as
+this machine, and that those connected now stay.
 """
 
 from __future__ import annotations
@@ -106,22 +106,22 @@ def _moved(manifest: Manifest, output: int, executions: int, volunteers: int) ->
 
 def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[str, str]:
     volunteers, slots = len(network.slots), sum(network.slots)
-    who = "as the owner of this machine says" if network.told else "a guess"
+    who = "from this machine's configuration" if network.told else "a guess"
     known = ""
     if network.checks is not None and not isinstance(manifest.stop, FixedQuorum):
-        known = ", as well known as those of your earlier jobs"
+        known = ", with reputations as in your earlier jobs"
     busy = f", shared with {network.publishers} other publishers" if network.publishers else ""
     here = (
-        f"{volunteers} volunteers that are connected now, {slots} units at once{busy}; with what "
-        "it costs to hand units out and to settle them"
+        f"{volunteers} volunteers connected now, {slots} units at once{busy}; includes scheduling "
+        "and settlement overhead"
     )
     return {
-        "unit_seconds": "processor time of the first unit, which ran here; others may take longer",
-        "replicas": f"as many as decide a unit if all agree{known}; more where answers differ",
-        "cpu_hours": "the budget, which is less than all units take"
+        "unit_seconds": "CPU time of the first unit on this machine; others may take longer",
+        "replicas": f"the minimum if all volunteers agree{known}; more if results differ",
+        "cpu_hours": "the budget, which does not cover all units"
         if short
         else "every unit like the first, every volunteer as fast as this machine",
-        "transfer_bytes": "inputs, model, outputs like the first unit's, and copies that are kept",
+        "transfer_bytes": "inputs, model, outputs the size of the first unit's, and stored copies",
         "energy_kwh": f"{network.cpu_w:g} W for a busy thread, {who}",
         "seconds": here if slots else "no volunteer is connected now",
     }

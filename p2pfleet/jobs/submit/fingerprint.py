@@ -1,4 +1,4 @@
-"""Whether a job is asked for that is under way already: equal model, inputs and terms."""
+"""Fingerprint a request's model, inputs and terms, to recognise a job that is already running."""
 
 from __future__ import annotations
 

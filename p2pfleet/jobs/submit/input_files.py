@@ -1,4 +1,4 @@
-"""Which files are meant by what people name as inputs: files, folders of them, quoted patterns."""
+"""Expand input arguments (files, folders and glob patterns) into a list of files."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ def check_file(path: Path, what: str) -> None:
             f"{what} {path} cannot be read: {reason}.", "Check its name and folder."
         ) from error
     if not stat.S_ISREG(status.st_mode):
-        raise _wrong(f"{what} {path} is no ordinary file.", "Name a file.")
+        raise _wrong(f"{what} {path} is not a regular file.", "Name a file.")
     if not os.access(path, os.R_OK):
         raise _wrong(f"{what} {path} cannot be read: permission denied.", "Check its permissions.")
     if status.st_size == 0:
-        raise _wrong(f"{what} {path} is empty.", "Write it again.")
+        raise _wrong(f"{what} {path} is empty.", "Create it again.")
 
 
 def _meant(path: Path) -> list[Path]:

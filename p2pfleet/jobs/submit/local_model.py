@@ -1,6 +1,6 @@
-"""A model of one's own, loaded in this process by the rules that volunteers load it by.
+"""Load and run a model in this process under the volunteers' admission rules.
 
-Nothing here is confined: it is for models that this user has made or trusts, and nothing else.
+There is no sandbox: use it only for models that the user made or trusts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Whether anybody came to work on a job, and how long a publisher waits for that."""
+"""Time out when no volunteer joins a job."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class NoVolunteerTimeout:
 
     def __init__(self, patience_s: float | None) -> None:
         self._patience_s = patience_s
-        self._lonely_at = None if patience_s is None else time.monotonic() + patience_s
+        self._deadline = None if patience_s is None else time.monotonic() + patience_s
 
     def check(self, job: Mapping[str, Any], advice: str) -> None:
         """Look at a job that is not over; once somebody came, nobody is missed any more.
@@ -36,12 +36,12 @@ class NoVolunteerTimeout:
         :class:`P2pfleetError` (NO_PEERS) when the patience is at its end.
         """
         if job["volunteers"] or done_units(job) or job["certified"]:
-            self._lonely_at = None
-        if self._lonely_at is not None and time.monotonic() >= self._lonely_at:
+            self._deadline = None
+        if self._deadline is not None and time.monotonic() >= self._deadline:
             raise P2pfleetError(
                 f"no volunteer answered in {self._patience_s or 0:.0f} s.",
-                "Check that volunteers run on this very network ('p2pfleet peers' on one of them),"
-                " that the bootstrap addresses in its network.toml are right and reachable, and"
-                f" that no firewall is in between. {advice}",
+                "Check that volunteers run on this network ('p2pfleet peers' on one of them), "
+                "that the bootstrap addresses in its network.toml are correct and reachable, and "
+                f"that no firewall blocks them. {advice}",
                 ExitCode.NO_PEERS,
             )

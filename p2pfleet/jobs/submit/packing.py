@@ -1,8 +1,7 @@
-"""Inputs in packs: first as they are read, then, for a job of several shards, shard by shard.
+"""Write inputs into packs, and repack them by shard if the job has several.
 
-Whoever serves a shard fetches and looks after the packs in which its units' inputs lie. In the
-order of a publisher's files every pack would hold inputs of every shard; so they are cut anew when
-their number, and with it the number of shards, is known.
+A volunteer fetches and stores the packs that contain its shard's inputs. In file order every pack
+would mix all shards, so inputs are repacked once the number of shards is known.
 """
 
 from __future__ import annotations

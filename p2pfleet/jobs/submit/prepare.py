@@ -1,9 +1,8 @@
-"""From a model and inputs on disk to a manifest: read, checked, packed, durable.
+"""Turn a model and input files into a manifest whose blobs are stored durably.
 
-The model is loaded in the publisher's own sandbox, so that a mistake is found at once and not by
-silence; inputs are held against its signature and written into packs as they are read. There its
-work is counted, and the first unit is run, and run again with an input moved a little: see
-``conditioning``. Last, the units are run whose answers the publisher wants to know: ``ringers``.
+The model is loaded in the publisher's sandbox so that errors surface at once. Inputs are checked
+against its signature and packed as they are read. Then the first unit is measured and tested
+(``conditioning``), and the ``ringers`` are computed.
 """
 
 from __future__ import annotations
@@ -73,12 +72,11 @@ __all__ = ["Draft", "Pin", "SubmitRequest", "prepare", "read_signature"]
 
 MAX_MODEL_BYTES = 2 * 2**30
 PRIVATE_NOTE = (
-    "the job is private: volunteers get the key of each unit from this node alone, so units wait "
-    "while it is away"
+    "the job is private: only this node issues unit keys, so units wait while it is offline"
 )
 DELEGATE_NOTE = (
-    "the job is private: while this node is away, volunteers get keys from the key delegate, which "
-    "can read every input and output of it"
+    "the job is private: while this node is offline, volunteers get keys from the key delegate, "
+    "which can read every input and output"
 )
 
 
@@ -153,7 +151,7 @@ async def prepare(
     if delegate_of(request) == publisher:
         raise P2pfleetError(
             "--key-delegate names this node itself.",
-            "Name another machine, one that stays on while this one is away.",
+            "Name another machine that stays online while this one is offline.",
             ExitCode.USAGE,
         )
     early = _early_warnings(shortage(stop) if snapshot is None else "", request.strict)
@@ -186,7 +184,7 @@ async def prepare(
         if len(raw_table) > MAX_TABLE_BYTES:
             raise P2pfleetError(
                 f"The job has {len(table.units)} units, too many for one unit table.",
-                "Make larger pieces with --split AXIS:SIZE, or publish several jobs.",
+                "Make larger units with --split AXIS:SIZE, or publish several jobs.",
             )
         tried = await run_first(bench.child, first, names[0])
         comparison, misplaced = await trio.to_thread.run_sync(
@@ -264,9 +262,9 @@ async def _load(path: str, limits: Limits, sandbox: Sandbox) -> tuple[bytes, San
     model = await trio.to_thread.run_sync(_read_model, Path(path))
     if len(model) > limits.memory_bytes:
         raise P2pfleetError(
-            f"The model has {len(model) / 2**20:.0f} MiB, more than the "
-            f"{limits.memory_bytes // 2**20} MiB of memory that a unit may take.",
-            "Raise --memory-mb; running the model takes more than its file.",
+            f"The model is {len(model) / 2**20:.0f} MiB; the memory limit per unit is "
+            f"{limits.memory_bytes // 2**20} MiB.",
+            "Raise --memory-mb; a running model needs more memory than its file size.",
             ExitCode.USAGE,
         )
     return model, await load_own(model, limits, sandbox, path)
@@ -282,7 +280,7 @@ def _early_warnings(shortage: str, strict: bool) -> tuple[str, ...]:
     if shortage and strict:
         raise P2pfleetError(
             f"The job was not published: {shortage}.",
-            "Without --strict it is published all the same.",
+            "Omit --strict to publish it anyway.",
             ExitCode.USAGE,
         )
     return (f"{shortage}.",) if shortage else ()
@@ -293,8 +291,8 @@ def _read_model(path: Path) -> bytes:
         size = path.stat().st_size
         if size > MAX_MODEL_BYTES:
             raise P2pfleetError(
-                f"The model {path} has {size / 2**30:.1f} GiB; at most 2 GiB are possible.",
-                "ONNX itself ends there for a single file.",
+                f"The model {path} is {size / 2**30:.1f} GiB; the limit for an ONNX file is 2 GiB.",
+                "Use a smaller model.",
             )
         return path.read_bytes()
     except OSError as error:
@@ -337,9 +335,9 @@ def _pack_inputs(
             size = len(bundle) if lock is None else sealed_length(len(bundle))
             if size > request.memory_mb * 2**20:
                 raise P2pfleetError(
-                    f"The input {name} has {size / 2**20:.0f} MiB, more than the "
-                    f"{request.memory_mb} MiB of memory that a unit may take.",
-                    "Make smaller pieces with --split AXIS:SIZE, or raise --memory-mb.",
+                    f"The input {name} is {size / 2**20:.0f} MiB; the memory limit per unit is "
+                    f"{request.memory_mb} MiB.",
+                    "Make smaller units with --split AXIS:SIZE, or raise --memory-mb.",
                     ExitCode.USAGE,
                 )
             if not names:

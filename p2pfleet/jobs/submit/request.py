@@ -1,4 +1,4 @@
-"""From the options of ``submit`` to the fields of a request, checked before anything starts."""
+"""Validate the options of ``submit`` and convert them to request fields, before a node starts."""
 
 from __future__ import annotations
 
@@ -68,20 +68,20 @@ def make_request(
     check_file(model, "the model")
     if model.stat().st_size > MAX_MODEL_BYTES:
         raise P2pfleetError(
-            f"the model {model} has more than 2 GiB, where a single ONNX file ends.",
+            f"the model {model} is larger than 2 GiB, the limit for an ONNX file.",
             "Publish a smaller model.",
             ExitCode.USAGE,
         )
     if split is not None and not _SPLIT_TEXT.fullmatch(split):
         raise P2pfleetError(
-            f"{split[:80]!r} is no split.",
+            f"{split[:80]!r} is not a valid split.",
             "Write AXIS or AXIS:SIZE, as in --split 0:50 for units of 50 rows.",
             ExitCode.USAGE,
         )
     if unit_seconds is not None and ":" in (split or ""):
         raise P2pfleetError(
-            f"--split {split} says how large a unit is, and --unit-seconds how long it takes.",
-            "Leave one of them out, or give --split the axis alone.",
+            f"--split {split} and --unit-seconds both set the size of a unit.",
+            "Omit one of them, or give --split only the axis.",
             ExitCode.USAGE,
         )
     if "cpu_s" in limits:  # else it is checked with the default, before anything is run
@@ -91,13 +91,13 @@ def make_request(
     _check_stop(quorum, confidence, assume_faulty, replicas_max)
     if exact and tolerances:
         raise P2pfleetError(
-            "--exact and --tolerance are two ways to compare outputs.",
-            "Give one of them.",
+            "--exact and --tolerance cannot be combined.",
+            "Use only one of them.",
             ExitCode.USAGE,
         )
     if not 1 <= len(model_class) <= MAX_NAME_CHARS or not model_class.isprintable():
         raise P2pfleetError(
-            f"{model_class[:80]!r} is no name for a class of models.",
+            f"{model_class[:80]!r} is not a valid model class.",
             f"Give 1 to {MAX_NAME_CHARS} printable characters.",
             ExitCode.USAGE,
         )
@@ -111,7 +111,7 @@ def make_request(
         if value is not None and not math.isfinite(value):
             option = "window" if key == "window_s" else key.replace("_", "-")
             raise P2pfleetError(
-                f"--{option} {value} is no number to reckon with.",
+                f"--{option} {value} is not a finite number.",
                 "See 'p2pfleet submit --help'.",
                 ExitCode.USAGE,
             )
@@ -151,9 +151,9 @@ def check_seconds(unit_seconds: float | None, cpu_s: float) -> None:
         return
     if not 0.01 <= unit_seconds <= cpu_s / HEADROOM:
         raise P2pfleetError(
-            f"Units of {unit_seconds:g} s do not go with a limit of {cpu_s:g} s: another machine "
+            f"Units of {unit_seconds:g} s do not fit a CPU limit of {cpu_s:g} s: another machine "
             f"may be {HEADROOM} times slower.",
-            f"Give --unit-seconds a number from 0.01 to {cpu_s / HEADROOM:g}, or raise --cpu-s.",
+            f"Set --unit-seconds to a number from 0.01 to {cpu_s / HEADROOM:g}, or raise --cpu-s.",
             ExitCode.USAGE,
         )
 
@@ -183,7 +183,7 @@ def parse_tolerance(text: str) -> list[Any]:
     match = _TOLERANCE_TEXT.fullmatch(text)
     if match is None or not 1 <= len(match[1]) <= MAX_OUTPUT_CHARS:
         raise P2pfleetError(
-            f"{text[:80]!r} is no tolerance.",
+            f"{text[:80]!r} is not a valid tolerance.",
             "Write NAME=ABS,REL as in --tolerance y=1e-6,1e-4, or --tolerance alone.",
             ExitCode.USAGE,
         )
@@ -217,21 +217,21 @@ def parse_volunteers(text: str) -> list[str]:
         except (OSError, UnicodeDecodeError) as error:
             raise P2pfleetError(
                 f"the list of volunteers {path} cannot be read: {error}.",
-                "Write one peer id a line.",
+                "Write one peer id per line.",
                 ExitCode.USAGE,
             ) from error
         named = [part for line in lines if (part := line.partition("#")[0].strip())]
     for part in named:
         if not _PEER_TEXT.fullmatch(part):
             raise P2pfleetError(
-                f"--volunteers names {part[:80]!r}, which is no peer id.",
+                f"--volunteers contains {part[:80]!r}, which is not a peer id.",
                 "Write them as `p2pfleet peers` shows them.",
                 ExitCode.USAGE,
             )
     if not named:
         raise P2pfleetError(
-            "--volunteers names nobody.",
-            "Name at least as many as have to agree on a unit.",
+            "--volunteers is empty.",
+            "List at least as many volunteers as the quorum.",
             ExitCode.USAGE,
         )
     return named
@@ -245,18 +245,16 @@ def _check_stop(
 ) -> None:
     if quorum is not None and confidence is not None:
         raise P2pfleetError(
-            "--confidence and --quorum are two ways to decide a unit.",
-            "Give one of them.",
+            "--confidence and --quorum cannot be combined.",
+            "Use only one of them.",
             ExitCode.USAGE,
         )
     if assume_faulty is not None and confidence is None:
-        raise P2pfleetError(
-            "--assume-faulty says nothing without --confidence.", "Give both.", ExitCode.USAGE
-        )
+        raise P2pfleetError("--assume-faulty requires --confidence.", "Give both.", ExitCode.USAGE)
     needed = 1 if confidence is not None else 2 if quorum is None else quorum
     if replicas_max is not None and replicas_max < needed:
         raise P2pfleetError(
-            f"{replicas_max} replicas at most cannot give a quorum of {needed}.",
+            f"At most {replicas_max} replicas cannot reach a quorum of {needed}.",
             "Raise --replicas-max or lower --quorum.",
             ExitCode.USAGE,
         )
@@ -267,15 +265,15 @@ def _check_labels(purpose: str, licence: str) -> None:
         msgspec.convert((purpose, OTHER, ""), Labels)
     except msgspec.ValidationError as error:
         raise P2pfleetError(
-            f"{purpose[:80]!a} cannot be what a job is for.",
-            f"Say it in one line of {PURPOSE_MAX} characters at most.",
+            f"{purpose[:80]!a} is not a valid purpose.",
+            f"Use one line of at most {PURPOSE_MAX} characters.",
             ExitCode.USAGE,
         ) from error
     try:
         msgspec.convert(("", OTHER, licence), Labels)
     except msgspec.ValidationError as error:
         raise P2pfleetError(
-            f"{licence[:80]!a} is no SPDX licence expression.",
+            f"{licence[:80]!a} is not an SPDX licence expression.",
             "Write one as in --licence CC-BY-4.0 or --licence 'MIT OR Apache-2.0'.",
             ExitCode.USAGE,
         ) from error
@@ -287,7 +285,7 @@ def _job_name(name: str | None, model: Path) -> str:
         return kept[:MAX_NAME_CHARS] or "job"
     if not 1 <= len(name) <= MAX_NAME_CHARS or not name.isprintable():
         raise P2pfleetError(
-            f"{name[:80]!r} is no name for a job.",
+            f"{name[:80]!r} is not a valid job name.",
             f"Give 1 to {MAX_NAME_CHARS} printable characters.",
             ExitCode.USAGE,
         )

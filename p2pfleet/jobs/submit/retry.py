@@ -1,4 +1,4 @@
-"""What can be published again of a job that ended with units that have no answer."""
+"""Find the units of a finished job that have no result and can be published again."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def unanswered(store: Store, job: JobId, view: Mapping[str, Any]) -> tuple[Cid, 
     it. Blocks; call it in a thread. Raises :class:`P2pfleetError` if there is nothing to retry."""
     if not view["own"] or view["state"] == "active":
         raise P2pfleetError(
-            "Only an own job that is over can be retried.",
+            "Only a job that you published and that has ended can be retried.",
             "See `p2pfleet job list --own`.",
             ExitCode.USAGE,
         )
@@ -28,7 +28,7 @@ def unanswered(store: Store, job: JobId, view: Mapping[str, Any]) -> tuple[Cid, 
     units = [unit for unit in range(view["units"]) if unit not in answered]
     if not units:
         raise P2pfleetError(
-            "Every unit of that job has an answer.", "Nothing needs to be done.", ExitCode.USAGE
+            "Every unit of that job has an answer.", "There is nothing to retry.", ExitCode.USAGE
         )
     manifest: Manifest = decode(stored.manifest.body, Manifest, MAX_FRAME_BYTES)
     return manifest.model, units

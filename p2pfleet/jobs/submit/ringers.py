@@ -1,10 +1,8 @@
-"""Ringers: units whose answers the publisher knows, because it ran them itself beforehand.
+"""Ringers: units that the publisher computes in advance to test volunteers.
 
-They are drawn when all units are packed and their number is known, by the system's randomness and
-without replacement, so every set of that size is equally likely; nothing of the choice depends on
-the data or their order. Each input is read back out of its pack, one at a time: memory is bounded
-by the largest input, however many units there are. They run in the order in which they were drawn,
-so a run that is cut short leaves a set that is as good as random.
+They are sampled uniformly without replacement, using system randomness, after all units are packed.
+Inputs are read back one at a time, so memory is bounded by the largest. They run in the order
+drawn, so stopping early still leaves a random sample.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 
-PATIENCE_MS = 30_000
+TIME_LIMIT_MS = 30_000
 """So much sandbox time the ringers take at most that nobody asked for by number."""
 FAULTS_MAX = 3
 
@@ -83,11 +81,11 @@ def how_many(units: int, asked: int | None, unit_ms: int) -> int:
     """How many ringers a job of so many units gets, one of which takes ``unit_ms`` here.
 
     Those ``asked`` for, as far as there are units; else 2 % of the units, at least one, as many as
-    an entry can name, and never more than can be run within ``PATIENCE_MS``.
+    an entry can name, and never more than can be run within ``TIME_LIMIT_MS``.
     """
     if asked is not None:
         return min(asked, units, RINGERS_MAX)
-    return min(max(1, ringers_for(units)), RINGERS_MAX, PATIENCE_MS // max(1, unit_ms))
+    return min(max(1, ringers_for(units)), RINGERS_MAX, TIME_LIMIT_MS // max(1, unit_ms))
 
 
 async def compute(
@@ -95,7 +93,7 @@ async def compute(
     packs: Packs,
     table: UnitTable,
     count: int,
-    patience_ms: int | None,
+    limit_ms: int | None,
     keep: Callable[[bytes], Cid],
     lock: JobCipher | None = None,
 ) -> Ringers:
@@ -104,7 +102,7 @@ async def compute(
     The bytes are needed later: another answer may differ from ours in the last digits only. Those
     of a private job, whose ``lock`` this is, are encrypted as volunteers encrypt theirs.
 
-    Stops after ``patience_ms`` of sandbox time (``None``: never), and after ``FAULTS_MAX`` units
+    Stops after ``limit_ms`` of sandbox time (``None``: never), and after ``FAULTS_MAX`` units
     that cannot be run. Raises :class:`P2pfleetError` if a pack cannot be read back, and
     :class:`ExecutionFault` if no child can be had.
     """
@@ -113,7 +111,7 @@ async def compute(
     faults: list[tuple[int, str]] = []
     wall_ms = 0
     for number in drawn:
-        if patience_ms is not None and wall_ms >= patience_ms:
+        if limit_ms is not None and wall_ms >= limit_ms:
             break
         inputs = await trio.to_thread.run_sync(read_input, packs, table, number)
         if lock is not None:

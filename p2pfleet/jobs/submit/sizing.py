@@ -1,9 +1,8 @@
-"""Units of a wanted length: how many rows of an input one takes, found by running some.
+"""Find the number of rows per unit that gives a target duration.
 
-The largest file is cut into ever larger first units, each of which runs in the publisher's own
-sandbox, until one takes about as long as is wanted, the file ends, or a limit of the job is met. So
-whatever is chosen has run here once, with its memory and its output. What counts is processor time:
-a model runs on one thread, and other programs may keep it waiting.
+Growing prefixes of the largest file run in the publisher's sandbox until one takes about the target
+time, the file ends, or a job limit is hit, so the chosen size is known to fit the limits. CPU time
+is measured, because a model runs on one thread and other programs may delay it.
 """
 
 from __future__ import annotations
@@ -49,8 +48,8 @@ def small_units(request: SubmitRequest, units: int, cpu_ms: int) -> tuple[str, .
     if units < MANY or cpu_ms >= COST_MS:
         return ()
     return (
-        f"a unit takes {max(1, cpu_ms)} ms here, less than it costs volunteers to claim and to "
-        "answer: --unit-seconds 5 makes fewer, larger ones",
+        f"a unit takes {max(1, cpu_ms)} ms here, less than its scheduling overhead: "
+        "--unit-seconds 5 makes fewer, larger units",
     )
 
 
@@ -66,13 +65,13 @@ async def sized(request: SubmitRequest, bench: Bench, signature: ModelSignature)
     lengths = {spec.shape[axis] for spec in free}
     if len(lengths) == 1 and None not in lengths:
         (length,) = lengths
-        return Sized(f"{axis}:{length}", f"units of {length} along axis {axis}: the model takes "
-                     "no other number")  # fmt: skip
+        return Sized(f"{axis}:{length}", f"units of {length} along axis {axis}: the model accepts "
+        "no other size")  # fmt: skip
     names = frozenset(spec.name for spec in free if spec.shape[axis] is None)
     if not names:
         raise P2pfleetError(
-            f"The model leaves axis {axis} of no input free, so units have the size that it has.",
-            "Leave --unit-seconds out, or name another axis with --split.",
+            f"No input of the model has a variable axis {axis}, so the unit size cannot be chosen.",
+            "Omit --unit-seconds, or choose another axis with --split.",
             ExitCode.USAGE,
         )
     files = await trio.to_thread.run_sync(input_files, map(Path, request.inputs))
@@ -90,7 +89,7 @@ async def sized(request: SubmitRequest, bench: Bench, signature: ModelSignature)
     while following > size:
         bundle, rows = await trio.to_thread.run_sync(first_unit, following)
         if rows <= size:
-            why = "no input has more"
+            why = "no input is larger"
             break
         try:
             took_ms = (await bench.run(bundle)).cpu_ms
@@ -98,7 +97,7 @@ async def sized(request: SubmitRequest, bench: Bench, signature: ModelSignature)
         except ExecutionFault as fault:
             if fault.kind == "killed" or not size:
                 raise cannot_run(largest.stem, fault) from fault
-            refused, why = rows, f"more meets a limit of the job ({fault.kind})"
+            refused, why = rows, f"a larger unit exceeds a limit of the job ({fault.kind})"
         following = next_size(size, took_ms, wanted_ms, refused)
     await bench.renew()
     if took_ms * NEAR_ENOUGH > wanted_ms:

@@ -1,4 +1,4 @@
-"""What a researcher asks for, and the terms of a manifest that it comes to."""
+"""The submit request, and its conversion into the terms of a manifest."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def stop_of(request: SubmitRequest) -> StopRule:
     theta = request.confidence
     if theta is None:
         if request.assume_faulty is not None:
-            raise _wrong("--assume-faulty says nothing without --confidence.", "Give both.")
+            raise _wrong("--assume-faulty requires --confidence.", "Give both.")
         quorum = QUORUM if request.quorum is None else request.quorum
         most = terms.replicas_for_quorum(quorum)
         stop: StopRule = FixedQuorum(quorum, _given(request.replicas_max, most))
@@ -133,26 +133,24 @@ def stop_of(request: SubmitRequest) -> StopRule:
             )
         return stop
     if request.quorum is not None:
-        raise _wrong(
-            "--confidence and --quorum are two ways to decide a unit.", "Give one of them."
-        )
+        raise _wrong("--confidence and --quorum cannot be combined.", "Use only one of them.")
     faulty = ASSUME_FAULTY if request.assume_faulty is None else request.assume_faulty
     if not 0.5 <= theta < 1:
         raise _wrong(
-            f"A confidence of {theta:g} cannot be asked for.",
+            f"A confidence of {theta:g} is out of range.",
             "Give a number from 0.5 to below 1, as in --confidence 0.999.",
         )
     if not 0 < faulty <= 0.5:
         raise _wrong(
-            f"{faulty:g} is no share of faulty volunteers to reckon with.",
-            "Give a number above 0, and 0.5 at most, as in --assume-faulty 0.1.",
+            f"A faulty share of {faulty:g} is out of range.",
+            "Give a number above 0 and at most 0.5, as in --assume-faulty 0.1.",
         )
     error_ppb = _parts(1 - Decimal(str(theta)), 10**9)
     faulty_ppm = max(1, _parts(Decimal(str(faulty)), 10**6))
     if error_ppb < 1:
         raise _wrong(
-            f"A confidence of {theta!r} is more than can be shown.",
-            "0.999999999 is the most.",
+            f"A confidence of {theta!r} is too high.",
+            "The maximum is 0.999999999.",
         )
     most = terms.replicas_for_confidence(faulty_ppm, error_ppb)
     stop = Confidence(error_ppb, faulty_ppm, _given(request.replicas_max, most))
@@ -169,7 +167,7 @@ def shortage(stop: StopRule) -> str:
         return ""
     votes = f"{needed} votes" if needed is not None else f"more than {REPLICAS_MAX} votes"
     return (
-        f"volunteers without a record are believed only after {votes} that agree, and a unit has "
+        f"volunteers without a reputation need {votes} in agreement, but a unit has "
         f"{stop.replicas_max} replicas at most: units will fail. Raise --replicas-max, or lower "
         "--confidence or --assume-faulty"
     )
@@ -196,15 +194,17 @@ def comparison_of(
     warnings = []
     for name in misplaced(tolerance, dtypes):
         why = (
-            f"it is {dtypes[name]}, compared value by value" if name in dtypes else "there is none"
+            f"it is {dtypes[name]}, which is compared exactly"
+            if name in dtypes
+            else "there is no such output"
         )
-        warnings.append(f"--tolerance for the output {name!r} sets nothing: {why}")
+        warnings.append(f"--tolerance for the output {name!r} has no effect: {why}")
     if warnings and request.strict:
         raise _wrong(
             f"The job was not published: {'; '.join(warnings)}.",
-            "The floating outputs are: "
+            "The floating-point outputs are: "
             + (", ".join(repr(name) for name, dtype in dtypes.items() if dtype in FLOATS) or "none")
-            + ". Without --strict it is published all the same.",
+            + ". Omit --strict to publish it anyway.",
         )
     floating = any(dtype in FLOATS for dtype in dtypes.values())
     return tolerance if floating else Exact(), tuple(f"{text}." for text in warnings)
@@ -217,7 +217,7 @@ def audit_ppm(request: SubmitRequest, units: int = 1) -> int:
         return audit.default_ppm(units)
     if not 0 <= share <= 1:
         raise _wrong(
-            f"{share:g} is no share of units to audit.",
+            f"An audit share of {share:g} is out of range.",
             "Give a number from 0 to 1, as in --audit 0.1.",
         )
     return _parts(Decimal(str(share)), 10**6)
@@ -234,14 +234,14 @@ def shards_of(request: SubmitRequest, units: int, volunteers: int) -> int:
         return count_for(volunteers, units)
     if not 1 <= request.shards <= MAX_SHARDS:
         raise _wrong(
-            f"A job cannot be parted into {request.shards} shards.",
-            f"Give --shards a number from 1 to {MAX_SHARDS}: about one for each {CROWD} "
-            "volunteers that you expect.",
+            f"A job cannot be split into {request.shards} shards.",
+            f"Set --shards to a number from 1 to {MAX_SHARDS}: about one per {CROWD} expected "
+            "volunteers.",
         )
     if request.shards > units:
         raise _wrong(
-            f"A job of {units} units cannot be parted into {request.shards} shards.",
-            "Give --shards at most the number of units, or leave it out.",
+            f"A job of {units} units cannot be split into {request.shards} shards.",
+            "Set --shards to at most the number of units, or omit it.",
         )
     return request.shards
 
@@ -256,9 +256,9 @@ def window_ms(request: SubmitRequest) -> int:
     least, most = WINDOW_MIN_MS / 1000, WINDOW_MAX_MS / 1000
     if not least <= request.window_s <= most:
         raise _wrong(
-            f"Volunteers cannot wait {request.window_s:g} s for each other.",
-            f"Give --window a number from {least:g} to {most:g} seconds; longer than one unit "
-            "takes the slowest volunteer is of no use.",
+            f"A window of {request.window_s:g} s is out of range.",
+            f"Set --window to a number from {least:g} to {most:g} seconds; it need not exceed the "
+            "slowest volunteer's time per unit.",
         )
     return round(request.window_s * 1000)
 
@@ -267,7 +267,8 @@ def check_ringers(request: SubmitRequest) -> None:
     """Raises :class:`P2pfleetError` if more ringers are asked for than can be told."""
     if request.ringers is not None and not 0 <= request.ringers <= RINGERS_MAX:
         raise _wrong(
-            f"{request.ringers} ringers cannot be had.", f"Ask for 0 to {RINGERS_MAX} of them."
+            f"{request.ringers} ringers are out of range.",
+            f"Set --ringers to a number from 0 to {RINGERS_MAX}.",
         )
 
 
@@ -279,33 +280,33 @@ def chosen_of(request: SubmitRequest, stop: StopRule) -> tuple[PeerId, ...]:
     """
     if request.private and request.shards not in (None, 1):
         raise _wrong(
-            "A private job cannot be parted into shards: whoever runs a unit of it has to be "
-            "connected with its publisher.",
-            "Leave --shards out.",
+            "A private job cannot be split into shards: every volunteer must be connected to the "
+            "publisher.",
+            "Omit --shards.",
         )
     delegate = delegate_of(request)
     if not request.volunteers:
         return ()
     if not request.private:
         raise _wrong(
-            "--volunteers says who gets keys, and only a private job has any.",
-            "Give --private as well.",
+            "--volunteers applies only to a private job.",
+            "Add --private.",
         )
     try:
         named = {parse_peer(text) for text in request.volunteers}
     except Malformed as error:
         raise _wrong(
-            f"--volunteers names nobody: {error}.", "`p2pfleet peers` lists peer ids."
+            f"--volunteers contains an invalid peer id: {error}.",
+            "`p2pfleet peers` lists peer ids.",
         ) from error
     # Who can read all of it anyway may as well take part, and has to, to hear of claims.
     chosen = tuple(sorted(named if delegate is None else {*named, delegate}))
     if len(chosen) > MAX_CHOSEN:
-        raise _wrong(f"{len(chosen)} volunteers are named.", f"{MAX_CHOSEN:,} are the most.")
+        raise _wrong(f"{len(chosen)} volunteers are named.", f"The limit is {MAX_CHOSEN:,}.")
     needed = stop.quorum if isinstance(stop, FixedQuorum) else 1
     if len(chosen) < needed:
         raise _wrong(
-            f"A unit is decided by {needed} volunteers who agree, and --volunteers names "
-            f"{len(chosen)}.",
+            f"The quorum is {needed}, but --volunteers names only {len(chosen)}.",
             "Name more of them, or lower --quorum.",
         )
     return chosen
@@ -320,14 +321,14 @@ def delegate_of(request: SubmitRequest) -> PeerId | None:
         return None
     if not request.private:
         raise _wrong(
-            "--key-delegate says who gives out keys, and only a private job has any.",
-            "Give --private as well.",
+            "--key-delegate applies only to a private job.",
+            "Add --private.",
         )
     try:
         return parse_peer(request.key_delegate)
     except Malformed as error:
         raise _wrong(
-            f"--key-delegate names nobody: {error}.", "`p2pfleet peers` lists peer ids."
+            f"--key-delegate is not a peer id: {error}.", "`p2pfleet peers` lists peer ids."
         ) from error
 
 
@@ -394,7 +395,7 @@ def _parts(share: Decimal, whole: int) -> int:
 
 def _rounded(value: float, times: int, option: str) -> int:
     if not math.isfinite(value):
-        raise _wrong(f"{option} {value} is no number to reckon with.", _HELP)
+        raise _wrong(f"{option} {value} is not a finite number.", _HELP)
     return round(value * times)
 
 

@@ -1,7 +1,4 @@
-"""An own job on its way out: read and checked, noted, published; and what only its publisher knows.
-
-Called by the running node, in whose process everything happens.
-"""
+"""Publish jobs from the running node, and store the details that only the publisher knows."""
 
 from __future__ import annotations
 
@@ -85,8 +82,8 @@ class Submitter:
             draft = await self._draft(_sized_before(request, notes.values()), holder, notes)
             if retried is not None and (draft.inputs, draft.manifest.model) != retried.asked:
                 raise P2pfleetError(
-                    "The job was published with another model or other inputs than are there now.",
-                    "Put them back, or publish a new job with 'p2pfleet submit'.",
+                    "The model or the inputs have changed since the job was published.",
+                    "Restore them, or publish a new job with 'p2pfleet submit'.",
                     ExitCode.USAGE,
                 )
             if drafted is not None:
@@ -169,14 +166,14 @@ class Submitter:
             retried = Retried(job, tuple(units), (note["inputs"], model))
         except (KeyError, IndexError, TypeError) as error:
             raise P2pfleetError(
-                "It is not known here any more what that job was made of.",
-                "Publish what failed with 'p2pfleet submit'.",
+                "This node no longer has the job's original request.",
+                "Publish the failed units with 'p2pfleet submit'.",
             ) from error
         _, before = await trio.to_thread.run_sync(self.retries, job)
         if before is not None:
             raise P2pfleetError(
                 f"That job was retried before, as job {before.hex()[:12]}.",
-                f"When that one is over: p2pfleet job retry {before.hex()[:12]}",
+                f"When that job has ended: p2pfleet job retry {before.hex()[:12]}",
                 ExitCode.USAGE,
             )
         made = await self.submit(request_of(asked), drafted, retried)

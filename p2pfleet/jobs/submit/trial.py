@@ -1,7 +1,7 @@
-"""The publisher's trial of its own job, before anybody hears of it.
+"""Test a job in the publisher's sandbox before it is published.
 
-In the publisher's own sandbox: the model is loaded, the first unit's work is counted, it is run,
-and run again with an input moved a little; then the ringers are run.
+The trial loads the model, counts the first unit's work, tests its sensitivity to rounding, and
+computes the ringers.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from p2pfleet.core.model.job import Comparison, Exact, Limits, UnitTable
 from p2pfleet.core.rules.comparison import FLOATS
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.jobs.submit.conditioning import Conditioning, examine
-from p2pfleet.jobs.submit.ringers import PATIENCE_MS, Bench, Ringers, compute, how_many
+from p2pfleet.jobs.submit.ringers import TIME_LIMIT_MS, Bench, Ringers, compute, how_many
 from p2pfleet.jobs.submit.submission import SubmitRequest
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import (
@@ -57,7 +57,7 @@ _LIMIT_ADVICE = {
     "output": "Raise --output-mb, or make smaller units with --split AXIS:SIZE.",
     "wall": "This machine is too slow or too busy for it. Try again later, or make smaller units "
     "with --split AXIS:SIZE.",
-    "killed": "The node's sandbox was ended meanwhile. Try again.",
+    "killed": "The node's sandbox was stopped. Try again.",
 }
 _UNIT_ADVICE = "Volunteers would fail in the same way: correct the model or the input."
 
@@ -71,8 +71,8 @@ async def load_own(model: bytes, limits: Limits, sandbox: Sandbox, path: str) ->
             f"{path} cannot be used as a model: {_plain(fault.reason).rstrip('.')}.",
             _LIMIT_ADVICE.get(
                 fault.kind,
-                "Volunteers would refuse it as well. It has to be an ONNX file that onnxruntime "
-                "loads within the job's limits, and keep to what protocol/volunteers.md admits.",
+                "Volunteers would refuse it too. It must be an ONNX file that onnxruntime loads "
+                "within the job's limits and that follows the rules in protocol/volunteers.md.",
             ),
         ) from fault
 
@@ -81,8 +81,8 @@ def unconfined(report: SandboxReport) -> tuple[str, ...]:
     if report.capability.grade in STRANGERS_GRADES:
         return ()
     return (
-        f"the model was tried with weaker locks than volunteers have "
-        f"(grade {report.capability.grade}): publish only models that you trust. {report.reason}",
+        "the model was tested in a weaker sandbox than volunteers use (grade "
+        f"{report.capability.grade}): publish only models that you trust. {report.reason}",
     )
 
 
@@ -129,16 +129,16 @@ def findings(first: FirstUnit, *, floats_exact: bool, strict: bool) -> TrialRepo
     if found.verdict == "too long" and strict:
         raise P2pfleetError(
             f"The job was not published; {where}{found.sentence}.",
-            "Make smaller units with --split AXIS:SIZE, or leave --strict out.",
+            "Make smaller units with --split AXIS:SIZE, or omit --strict.",
         )
     if found.verdict in ("too long", "untested"):
         notes.append(where + found.sentence)
     if found.verdict == "steady" and floats_exact and found.shifted:
         outputs = ", ".join(repr(output) for output in found.shifted[:3])
         notes.append(
-            f"{where}the last digits of {outputs} follow those of the input, and are compared byte "
-            "for byte: volunteers whose processors round differently may not agree; --tolerance "
-            "in place of --exact allows for that"
+            f"{where}the last digits of {outputs} are sensitive to rounding but compared byte for "
+            "byte, so volunteers with different processors may disagree; use --tolerance in place "
+            "of --exact"
         )
     if first.seconds >= LONG_TRIAL_S:
         notes.append(
@@ -154,27 +154,27 @@ def _instability(first: FirstUnit, floats_exact: bool, strict: bool) -> tuple[st
     if found.verdict in ("steady", "too long", "untested"):
         return ()
     if found.verdict == "not deterministic":
-        warning = f"the job does not give the same answer twice: in the first unit ({name}), "
+        warning = f"the job is not deterministic: in the first unit ({name}), "
         advice = (
-            "Volunteers could never agree on it. Take out of the model what draws at random or "
-            "depends on the order of its sums."
+            "Volunteers could never agree on it. Remove random operations and order-dependent "
+            "sums from the model."
         )
     else:
         warning = f"the answer depends on the last digits: in the first unit ({name}), "
         advice = (
-            "Volunteers whose processors round differently may not agree. Put out what is coarser "
-            "or smoother: scores instead of the index of the largest, rounded values, fewer steps "
-            "of a chaotic simulation."
+            "Volunteers whose processors round differently may not agree. Use coarser or smoother "
+            "outputs: scores instead of an argmax, rounded values, or fewer steps of a chaotic "
+            "simulation."
         )
         if floats_exact:
             advice += (
-                " Or say how far floating outputs may differ and still be right: --tolerance, or "
-                "--tolerance NAME=ABS,REL, in place of --exact."
+                " Or allow floating-point outputs to differ: --tolerance, or --tolerance "
+                "NAME=ABS,REL, in place of --exact."
             )
     if strict:
         raise P2pfleetError(
             f"The job was not published: {warning}{found.sentence}.",
-            f"{advice} Without --strict it is published all the same.",
+            f"{advice} Omit --strict to publish it anyway.",
         )
     return (f"{warning}{found.sentence}. {advice}",)
 
@@ -198,35 +198,35 @@ async def ringers_of(
     if asked == 0 or (asked is None and request.confidence is None):
         return Ringers(), TrialReport()
     if found.verdict == "not deterministic":
-        return Ringers(), TrialReport(notes=("no ringers: the answers are not the same twice",))
+        return Ringers(), TrialReport(notes=("no ringers: the model is not deterministic",))
     count = how_many(len(table.units), asked, found.first.wall_ms)
     if not count:
         took = found.first.wall_ms / 1000
-        note = f"no ringers: a unit takes {took:.0f} s here (--ringers N asks for N all the same)"
+        note = f"no ringers: a unit takes {took:.0f} s here (--ringers N forces N)"
         return Ringers(), TrialReport(notes=(note,))
     started = trio.current_time()
     try:
-        patience_ms = PATIENCE_MS if asked is None else None
-        ringers = await compute(bench, packs, table, count, patience_ms, keep, lock)
+        limit_ms = TIME_LIMIT_MS if asked is None else None
+        ringers = await compute(bench, packs, table, count, limit_ms, keep, lock)
     except ExecutionFault as fault:
         raise P2pfleetError(
             f"The ringers cannot be computed: {_plain(fault.reason)}",
-            _LIMIT_ADVICE.get(fault.kind, "Try again, or leave them out with --ringers 0."),
+            _LIMIT_ADVICE.get(fault.kind, "Try again, or disable them with --ringers 0."),
         ) from fault
     warnings = tuple(
-        f"the unit {unit} ({names[unit]}) cannot be run: {_plain(reason)}. It is likely to fail at "
-        "volunteers as well."
+        f"the unit {unit} ({names[unit]}) cannot be run: {_plain(reason)}. It will probably fail "
+        "on volunteers too."
         for unit, reason in ringers.faults
     )
     if warnings and request.strict:
         raise P2pfleetError(
             f"The job was not published: {warnings[0]}",
-            "Correct the model or the input. Without --strict it is published all the same.",
+            "Correct the model or the input, or omit --strict to publish it anyway.",
         )
     notes = []
     seconds = trio.current_time() - started
     if seconds >= LONG_TRIAL_S:
         notes.append(f"computing {len(ringers.ringers)} ringers here took {seconds:.0f} s")
     if not ringers.ringers:
-        notes.append("no ringers: none of the units that were drawn can be run here")
+        notes.append("no ringers: none of the sampled units can be run here")
     return ringers, TrialReport(warnings, tuple(notes))

@@ -118,7 +118,7 @@ def test_figures_come_from_the_watts_that_the_owner_measured(home: Path, invoke:
     assert view["units"] == 75
     text = invoke("policy", "preview", "--day", "commuter").stdout
     assert "12 h 30 min of 24 h computing: 0.5 kWh, cost 0.13 EUR" in text
-    assert "A unit that runs takes 40 W, by idle_w and full_w." in text
+    assert "A running unit draws 40 W, based on idle_w and full_w." in text
 
 
 def test_the_past_week_is_looked_at_unless_a_day_is_named(home: Path, invoke: Invoke) -> None:
@@ -204,7 +204,7 @@ def test_a_day_is_drawn_with_every_pause_named(tmp_path: Path, invoke: Invoke) -
 
     for word in (
         "battery low", "update", "climate control", "driving", "not plugged in", "car asleep",
-        "somebody in the car", "power too dear", "nothing heard", "battery warm",
+        "car occupied", "price too high", "no recent data", "battery warm",
     ):  # fmt: skip
         assert word in texts
     assert texts.count("driving") == 2

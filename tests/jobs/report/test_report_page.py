@@ -15,7 +15,7 @@ import pytest
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.model.labels import Labels
-from p2pfleet.jobs.report import build, evidence
+from p2pfleet.jobs.report import build, evidence, format_1
 from p2pfleet.jobs.report.build import CheckedPage, check_page, make_page
 from p2pfleet.jobs.results.writer import CERTIFICATES, FRAMES, REPORT
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
@@ -95,7 +95,7 @@ def test_the_page_tells_the_outcome_and_asks_nothing_of_anybody(file: Path) -> N
     page = _Tags(file.read_text())
     for told in (
         "forged", "3 of 6", "99.9 % sure of an answer", "memory: more than 512 MiB",
-        "2 votes against 1", "newcomer", "99.9333 %", "Progress since it was published",
+        "2 votes against 1", "newcomer", "99.9333 %", "Progress since publication",
     ):  # fmt: skip
         assert told in page.said, told
     (link,) = page.links
@@ -162,12 +162,12 @@ def test_a_long_table_is_folded_and_ends_somewhere(
     monkeypatch.setattr("p2pfleet.jobs.report.page.ROWS_MAX", 2)
     folded = make_page(tmp_path, outputs=True)
     assert "<details>" in folded
-    assert "and 2 more, which stand in the evidence" in folded
+    assert "and 2 more, listed in the evidence" in folded
 
 
 def test_results_that_do_not_hold_have_no_page(folder: Path) -> None:
     (folder / FRAMES).write_bytes(b"")
-    with pytest.raises(P2pfleetError, match="do not hold"):
+    with pytest.raises(P2pfleetError, match="fail verification"):
         make_page(folder, outputs=True)
 
 
@@ -224,6 +224,22 @@ def changed(file: Path, old: str, new: str) -> CheckedPage:
 
 def test_a_page_whose_text_was_changed_is_told(file: Path) -> None:
     assert changed(file, "3 of 6", "6 of 6").text is False
+
+
+@pytest.mark.parametrize("name", ["report.html", "confidence.html"])
+@pytest.mark.parametrize("running", ["0.1.0", "7.0.0"])
+def test_the_text_of_format_1_is_checked_by_every_version(
+    name: str, running: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(build, "__version__", running)
+    file = tmp_path / name
+    file.write_bytes((Path(__file__).parents[2] / "spec" / "format_1" / name).read_bytes())
+    assert check_page(file).text is True
+    assert changed(file, "units settled", "units audited").text is False
+
+
+def test_format_1_wording_cannot_match_escaped_text() -> None:
+    assert all(set(key) & set('<>"') for key in format_1.WORDING)
 
 
 def test_other_text_of_another_version_is_not_judged(file: Path) -> None:
@@ -324,7 +340,7 @@ def test_an_archive_that_grows_without_end_is_given_up(monkeypatch: pytest.Monke
 def test_what_is_no_report_is_refused_with_a_sentence(text: str, tmp_path: Path) -> None:
     file = tmp_path / "page.html"
     file.write_bytes(text.encode(errors="surrogateescape"))
-    with pytest.raises(P2pfleetError, match="no report that can be verified") as caught:
+    with pytest.raises(P2pfleetError, match="not a verifiable report") as caught:
         check_page(file)
     assert caught.value.code is ExitCode.USAGE
     with pytest.raises(P2pfleetError, match="cannot be read"):

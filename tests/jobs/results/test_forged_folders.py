@@ -51,7 +51,7 @@ def test_a_folder_with_two_votes_holds(forgery: Forgery) -> None:
 def test_no_vote_at_all_certifies_nothing(forgery: Forgery) -> None:
     found = forgery.checked(forgery.line | {"votes": []})
     assert found.voters == 0
-    assert "unit 0: its certificate does not hold: 0 votes are not enough" in found.problems[0]
+    assert "unit 0: its certificate is invalid: 0 votes are not enough" in found.problems[0]
 
 
 def test_an_index_below_zero_does_not_count_from_the_end(forgery: Forgery) -> None:
@@ -81,10 +81,10 @@ VOTE = [NAME, 0, 0]
         ({"votes": [[NAME, 0]]}, "line 1"),
         ({"votes": [[NAME, 2**64, 0]]}, "unit 0"),
         ({"votes": [["ff" * 32, 0, 0]]}, "is missing"),
-        ({"votes": [["FF" * 32, 0, 0]]}, "not the one way to write it"),
+        ({"votes": [["FF" * 32, 0, 0]]}, "not canonically encoded"),
         ({"votes": [["ff" * 31, 0, 0]]}, "unit 0"),
-        ({"votes": [[" " + "ff" * 32, 0, 0]]}, "not the one way to write it"),
-        ({"digest": "FF" * 32}, "not the one way to write it"),
+        ({"votes": [[" " + "ff" * 32, 0, 0]]}, "not canonically encoded"),
+        ({"digest": "FF" * 32}, "not canonically encoded"),
         ({"digest": "ff" * 31}, "unit 0"),
         ({"digest": "ff" * 32}, "a vote is for something else"),
         ({"digest": "none"}, "not hexadecimal"),
@@ -97,7 +97,7 @@ VOTE = [NAME, 0, 0]
         ({"unit": -1}, "no such unit"),
         ({"unit": 6}, "no such unit"),
         ({"unit": 5}, "votes on another unit"),
-        ({"state": "sworn"}, "no such state"),
+        ({"state": "sworn"}, "no such unit or state"),
         ({"attempt": 0}, "line 1"),
     ],
 )

@@ -86,7 +86,11 @@ def test_outputs_of_a_private_job_are_readable_and_held_against_the_votes_by_the
     lines = lines_of(tmp_path, CERTIFICATES)
     key, other = (json.loads(line)["key"] for line in lines)
     assert not any(lock.unit(unit).key.hex() in "".join(lines) for unit in (0, 1)), "inputs stay"
-    for wrong, why in ((other, "not the output"), (key[:-2], "32 bytes"), (key.upper(), "one way")):
+    for wrong, why in (
+        (other, "not the output"),
+        (key[:-2], "32 bytes"),
+        (key.upper(), "canonically"),
+    ):
         changed = lines[0].replace(key, wrong)
         rewrite(tmp_path, CERTIFICATES, f"{changed}\n{lines[1]}\n".encode())
         problems = verify_results(tmp_path).problems
@@ -175,7 +179,9 @@ def test_the_ringers_are_held_against_the_certificates(tmp_path: Path) -> None:
     assert (found.ringers, found.problems) == (2, ())
     job.settle(5)
     found = job.verified(tmp_path / "wrong")
-    assert found.problems == ("unit 5: a ringer, and its certificate is for another answer",)
+    assert found.problems == (
+        "unit 5: its certificate contradicts the known answer of this ringer",
+    )
     assert Folder().verified(tmp_path / "none").ringers is None
 
 
@@ -185,7 +191,7 @@ def test_within_a_tolerance_another_answer_may_stand_for_a_ringer_by_the_publish
     job = Folder(comparison=Tolerance(), ringers=(Ringer(0, digest_of(CLOSE)),))
     job.open_ringers()
     job.settle(0)
-    assert "a ringer" in job.verified(tmp_path / "silent").problems[0]
+    assert "this ringer" in job.verified(tmp_path / "silent").problems[0]
     job.certify(0, (), (), job.word(0))
     assert job.verified(tmp_path / "said").problems == ()
 
@@ -215,7 +221,7 @@ def test_votes_are_weighed_by_a_snapshot_of_ones_own_as_well(tmp_path: Path) -> 
     found = job.verified(tmp_path, mine)
     assert (found.problems, found.weighed_by) == ((), MALLORY)
     less = job.verified(tmp_path, verified_snapshot({ALICE: 20}, signer="mallory"))
-    assert "does not hold by your trust snapshot" in less.problems[0]
+    assert "not supported by your trust snapshot" in less.problems[0]
 
 
 def test_a_snapshot_of_another_network_weighs_nothing(tmp_path: Path) -> None:
@@ -251,7 +257,7 @@ def test_what_is_no_snapshot_is_refused_with_a_sentence(content: bytes, tmp_path
 
 def test_a_manifest_is_no_snapshot(tmp_path: Path) -> None:
     Folder().write(tmp_path)
-    with pytest.raises(P2pfleetError, match="no signed trust snapshot"):
+    with pytest.raises(P2pfleetError, match="not a signed trust snapshot"):
         read_trust(tmp_path / MANIFEST)
 
 
@@ -341,7 +347,7 @@ def test_an_output_that_is_not_the_certified_one_is_told(tmp_path: Path) -> None
     job.write(tmp_path)
     outputs_path(tmp_path, 1).replace(outputs_path(tmp_path, 0))
     problems = verify_results(tmp_path).problems
-    assert "000000.npz: not the output that unit 0's votes are for" in problems
+    assert "000000.npz: not the output that was certified for unit 0" in problems
     assert any("000001.npz" in problem for problem in problems)
 
 
@@ -370,7 +376,7 @@ def test_a_line_whose_signature_or_name_is_wrong_is_told(name: str, tmp_path: Pa
     body = "frame" if name == FRAMES else "snapshot"
     other = msgspec.to_builtins(SealedText.of(sealed_snapshot({}, signer="mallory")))
     for changed, told in (
-        (line | {"hash": "00" * 32}, "that it says"),
+        (line | {"hash": "00" * 32}, "does not match its hash"),
         (line | {body: {**line[body], "signer": other["signer"]}}, "signature"),
         (line | {body: {**line[body], "signature": "!"}}, "base64"),
     ):

@@ -29,8 +29,8 @@ def test_what_a_job_is_worth_is_told_in_its_manifest() -> None:
 @pytest.mark.parametrize(
     ("terms", "word"),
     [
-        (("urgent", None, None), "no priority"),
-        (("low", "soon", None), "no deadline"),
+        (("urgent", None, None), "Unknown priority"),
+        (("low", "soon", None), "not a valid deadline"),
         (("low", "2026-12-31T00:00+00:00", None), "has passed"),
         (("low", "2d", None), "--expires-h"),
         (("low", None, 0), "budget of 0"),

@@ -52,7 +52,7 @@ def test_a_pattern_that_matches_nothing_is_refused(scans: Path) -> None:
 
 def test_what_matches_has_to_be_a_file_with_something_in_it(scans: Path) -> None:
     os.mkfifo(scans / "a.npy")
-    with pytest.raises(P2pfleetError, match="no ordinary file"):
+    with pytest.raises(P2pfleetError, match="not a regular file"):
         names(scans, "*.npy")
     (scans / "a.npy").unlink()
     (scans / "a.npy").touch()

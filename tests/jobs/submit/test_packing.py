@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,13 @@ from p2pfleet.jobs.submit import packing
 
 SALT = b"0123456789abcdef"
 UNITS = 90
+
+
+@pytest.fixture
+def packs(tmp_path: Path) -> Iterator[FilePacks]:
+    found = FilePacks(tmp_path / "packs", 2**26)
+    yield found
+    found.close()
 
 
 def inputs(length: int) -> list[bytes]:

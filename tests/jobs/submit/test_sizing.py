@@ -70,7 +70,7 @@ def test_the_limits_of_the_job_and_the_end_of_the_file_are_kept(request_: Submit
     assert "limit of the job (memory)" in tight.note
     whole = chosen(request_, Child(row_ms=0.01))
     assert whole.split == "0:5000"
-    assert "no input has more" in whole.note
+    assert "no input is larger" in whole.note
 
 
 def test_one_row_is_the_least(request_: SubmitRequest) -> None:

@@ -132,7 +132,7 @@ def test_a_job_stored_while_exact_was_the_default_keeps_its_split_and_its_terms(
 def test_a_retry_needs_the_same_model_and_inputs(desk: Desk) -> None:
     job = desk.submit()
     desk.inputs = "changed"
-    assert "other inputs" in refused(desk.retry, job, 1)
+    assert "inputs have changed" in refused(desk.retry, job, 1)
     assert desk.submitter.retries(job) == (None, None), "nothing was published"
     desk.inputs = "as they were"
     assert desk.retry(job, 1)
@@ -145,7 +145,7 @@ def test_terms_that_there_are_not_and_jobs_that_nobody_noted_are_refused(desk: D
     assert caught.value.code is ExitCode.USAGE
     note = desk.folder / "submitted" / f"{job.hex()}.json"
     note.write_text(json.dumps({"unit_names": ["x"]}))  # of an earlier version
-    assert "not known here" in refused(desk.retry, job, 1)
+    assert "no longer has" in refused(desk.retry, job, 1)
     note.unlink()
-    assert "not known here" in refused(desk.retry, job, 1)
+    assert "no longer has" in refused(desk.retry, job, 1)
     assert desk.submitter.unit_names(job) == ()
