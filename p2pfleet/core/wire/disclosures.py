@@ -17,7 +17,7 @@ Audience = Literal["everybody", "connected", "job", "publisher", "delegate", "la
 AUDIENCES: Mapping[Audience, str] = {
     "everybody": "everybody on the network",
     "connected": "the peers that your node is connected to",
-    "job": "the volunteers of the same shard, the job's publisher, and any peer that asks them",
+    "job": "the volunteers of the same shard, the publisher, and any peer that asks them",
     "publisher": "the publisher of a job that your node worked on",
     "delegate": "the volunteer that you name",
     "lan": "everybody on your LAN",
@@ -45,10 +45,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         what="your node's public key, which does not change",
         to="everybody",
         why="Signatures, votes, your reputation and your credit are tied to it.",
-        off=(
-            "A new data folder gets a new key, without reputation or credit. Your name is "
-            "never sent."
-        ),
+        off="A new data folder has a new key, without reputation or credit. No name is sent.",
         fields={
             "PeerRecord": "peer",
             "Frame": "author",
@@ -118,9 +115,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="offer",
-        what=(
-            "your node's roles (volunteer, publisher, bootstrap) and how many units it runs at once"
-        ),
+        what="your node's roles (volunteer, publisher, bootstrap) and its number of slots",
         to="connected",
         why="Publishers see how many volunteers there are.",
         off="Set 'roles' and 'slots' in node.toml.",
@@ -186,10 +181,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         what="as a publisher's key delegate: which peers you gave keys of its private job",
         to="publisher",
         why="The publisher must know who can read its inputs.",
-        off=(
-            "Do not act as a delegate: run 'p2pfleet work reset PEER' and leave "
-            "'trusted_publishers' empty."
-        ),
+        off="Run 'p2pfleet work reset PEER', and leave 'trusted_publishers' empty.",
         fields={"Entrusted": "job answer first total readers", "Reader": "unit peer"},
     ),
     Disclosure(
@@ -260,10 +252,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="member",
-        what=(
-            "in a closed network: that your key is a member, and the name the network's "
-            "owner gave it"
-        ),
+        what="in a closed network: that your key is a member, and the name that its owner gave it",
         to="connected",
         why="Members recognise each other by the owner's signed list.",
         off="Ask the owner for a less revealing name.",
@@ -359,10 +348,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="delegate",
-        what=(
-            "with '--key-delegate': the secret of a private job, which decrypts every input "
-            "and result"
-        ),
+        what="with '--key-delegate': the key to every input and result of a private job",
         to="delegate",
         why="The delegate issues unit keys while your machine is offline.",
         off="Omit '--key-delegate'; then units wait until your machine is online.",
@@ -371,10 +357,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="outputs",
-        what=(
-            "every result: to the peers that computed or store it until it is final, then "
-            "to everybody"
-        ),
+        what="every result: to those that computed or store it, and to everybody once it is final",
         to="everybody",
         why="Volunteers store the results until you fetch them.",
         off="With '--private', only the volunteers that run a unit can read its result.",
