@@ -55,25 +55,16 @@ from p2pfleet.core.effects import (
 )
 from p2pfleet.core.errors import Accept, DiskTrouble, Malformed, P2pfleetError
 from p2pfleet.core.events import (
-    AcceptanceReceived,
-    ClosureReceived,
     Event,
     EventBatch,
-    FrameReceived,
-    JobsRecordReceived,
     KeysReceived,
     KeysRequested,
-    ManifestReceived,
-    MembersReceived,
     PeerDisconnected,
     ProofReceived,
-    ReceiptReceived,
-    RecordSigned,
-    RequirementReceived,
-    SnapshotReceived,
     Tick,
     UnitNews,
 )
+from p2pfleet.core.inbound import signed_event
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.rules.jobs_record import jobs_key
 from p2pfleet.core.rules.spending import told_step
@@ -90,20 +81,7 @@ from p2pfleet.core.wire.messages import (
     Spent,
     UnitKeys,
 )
-from p2pfleet.core.wire.verified import (
-    VerifiedAcceptance,
-    VerifiedAdmission,
-    VerifiedClosure,
-    VerifiedFrame,
-    VerifiedInvitation,
-    VerifiedJobsRecord,
-    VerifiedManifest,
-    VerifiedMembers,
-    VerifiedReceipt,
-    VerifiedRecord,
-    VerifiedRequirement,
-    VerifiedSnapshot,
-)
+from p2pfleet.core.wire.verified import VerifiedFrame
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import Network, PeerGone
 from p2pfleet.ports.store import Store
@@ -319,31 +297,7 @@ class Driver:
         return done
 
     def _sign(self, body: SignedBody) -> Event:
-        verified = self._signer.signed(body)
-        me = self._signer.peer
-        match verified:
-            case VerifiedFrame():
-                return FrameReceived(me, verified)
-            case VerifiedManifest():
-                return ManifestReceived(me, verified)
-            case VerifiedClosure():
-                return ClosureReceived(me, verified)
-            case VerifiedRecord():
-                return RecordSigned(verified)
-            case VerifiedRequirement():
-                return RequirementReceived(me, verified)
-            case VerifiedSnapshot():
-                return SnapshotReceived(me, verified)
-            case VerifiedJobsRecord():
-                return JobsRecordReceived(me, verified)
-            case VerifiedReceipt():
-                return ReceiptReceived(me, verified)
-            case VerifiedAcceptance():
-                return AcceptanceReceived(me, verified)
-            case VerifiedMembers():
-                return MembersReceived(me, verified)
-            case VerifiedInvitation() | VerifiedAdmission():
-                raise AssertionError("the core signs no invitations")
+        return signed_event(self._signer.peer, self._signer.signed(body))
 
     # ---- out ---------------------------------------------------------------------------------
 

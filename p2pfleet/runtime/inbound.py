@@ -51,45 +51,15 @@ from p2pfleet.core.events import (
     VersionsDiffer,
     WantedReceived,
 )
+from p2pfleet.core.inbound import body_event, message_event
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.core.model.network import NetworkTerms
 from p2pfleet.core.model.puzzle import fits
 from p2pfleet.core.rules.admission import judge_manifest
 from p2pfleet.core.wire.codec import decode
-from p2pfleet.core.wire.messages import (
-    Deliver,
-    Entrust,
-    Entrusted,
-    Excluded,
-    FramesSummary,
-    Goodbye,
-    Hello,
-    JobsSummary,
-    KeysWanted,
-    Message,
-    Proof,
-    RosterSummary,
-    ShardsSummary,
-    Spent,
-    UnitKeys,
-    Wanted,
-)
+from p2pfleet.core.wire.messages import Deliver, Hello, Message
 from p2pfleet.core.wire.names import MAX_ANNOUNCEMENT_BYTES, MAX_MESSAGE_BYTES, PROTOCOL_VERSION
-from p2pfleet.core.wire.verified import (
-    Verified,
-    VerifiedAcceptance,
-    VerifiedAdmission,
-    VerifiedClosure,
-    VerifiedFrame,
-    VerifiedInvitation,
-    VerifiedJobsRecord,
-    VerifiedManifest,
-    VerifiedMembers,
-    VerifiedReceipt,
-    VerifiedRecord,
-    VerifiedRequirement,
-    VerifiedSnapshot,
-)
+from p2pfleet.core.wire.verified import VerifiedClosure, VerifiedManifest
 from p2pfleet.core.wire.versions import (
     read_newer,
     told_versions,
@@ -217,7 +187,7 @@ def interpret(
             return AddressesChanged(addresses)
         case Announced(peer=peer, data=data):
             try:
-                return _delivered(peer, open_bytes(data))
+                return _attributed(peer, body_event(peer, open_bytes(data)))
             except Malformed as error:
                 return peer, _fault(f"malformed announcement: {error}", error)
         case Received(peer=peer, data=data):
@@ -237,86 +207,15 @@ def _received(peer: PeerId, data: bytes, network: NetworkId, newer: bool) -> Int
             return peer, Ignore("a message type from a newer version")
         if newer and isinstance(message, Deliver) and unknown_body(message.sealed.body):
             return peer, Ignore("a signed body type from a newer version")
-        return _message(peer, message, network)
+        if isinstance(message, Hello) and message.network != network:
+            return peer, Ignore("the peer is on another network")
+        return _attributed(peer, message_event(peer, message, open_sealed))
     except Malformed as error:
         return peer, _fault(f"malformed message: {error}", error)
 
 
-def _message(peer: PeerId, message: Message, network: NetworkId) -> Interpreted:
-    match message:
-        case Goodbye(oldest=oldest, newest=newest):
-            return VersionsDiffer(peer, oldest, newest, told=True)
-        case Hello(network=theirs, record=sealed):
-            if theirs != network:
-                return peer, Ignore("the peer is on another network")
-            record = open_sealed(sealed)
-            if not isinstance(record, VerifiedRecord) or record.record.peer != peer:
-                return peer, Reject("the record in the hello is not the sender's own")
-            return HelloReceived(peer, record)
-        case Deliver(sealed=sealed):
-            return _delivered(peer, open_sealed(sealed))
-        case JobsSummary(open=open_jobs, closed=closed):
-            return JobsSummaryReceived(peer, open_jobs, closed)
-        case FramesSummary(job=job, positions=positions, snapshot=snapshot):
-            return FramesSummaryReceived(
-                peer,
-                job,
-                positions,
-                snapshot,
-                message.shard,
-                message.serving,
-                message.whole,
-                message.direct,
-            )
-        case ShardsSummary(job=job, rows=rows):
-            return ShardsSummaryReceived(peer, job, rows)
-        case Wanted(job=job, units=units):
-            return WantedReceived(peer, job, units)
-        case Excluded(job=job, peers=peers):
-            return ExcludedReceived(peer, job, peers)
-        case Spent(job=job, step=step, measured=measured):
-            return SpentReceived(peer, job, step, measured)
-        case KeysWanted(job=job, recipient=recipient, units=units):
-            return KeysRequested(peer, job, recipient, units)
-        case UnitKeys(job=job, units=units, box=box):
-            return KeysReceived(peer, job, units, box)
-        case Entrust(job=job, box=box, rows=rows):
-            return SecretReceived(peer, job, box, rows)
-        case Entrusted():
-            return DelegateAnswered(peer, message)
-        case RosterSummary():
-            return RosterSummaryReceived(peer, message)
-        case Proof(first=first, second=second):
-            one, two = open_sealed(first), open_sealed(second)
-            if not isinstance(one, VerifiedFrame) or not isinstance(two, VerifiedFrame):
-                return peer, Reject("a proof that is not made of two frames")
-            return ProofReceived(peer, one, two)
-
-
-def _delivered(peer: PeerId, verified: Verified) -> Interpreted:
-    match verified:
-        case VerifiedManifest():
-            return ManifestReceived(peer, verified)
-        case VerifiedClosure():
-            return ClosureReceived(peer, verified)
-        case VerifiedFrame():
-            return FrameReceived(peer, verified)
-        case VerifiedRequirement():
-            return RequirementReceived(peer, verified)
-        case VerifiedSnapshot():
-            return SnapshotReceived(peer, verified)
-        case VerifiedJobsRecord():
-            return JobsRecordReceived(peer, verified)
-        case VerifiedReceipt():
-            return ReceiptReceived(peer, verified)
-        case VerifiedMembers():
-            return MembersReceived(peer, verified)
-        case VerifiedAcceptance():
-            return AcceptanceReceived(peer, verified)
-        case VerifiedRecord():
-            return RecordReceived(peer, verified)
-        case VerifiedInvitation() | VerifiedAdmission():
-            return peer, Ignore("an invitation outside a handshake")
+def _attributed(peer: PeerId, outcome: Event | Ignore | Reject) -> Interpreted:
+    return (peer, outcome) if isinstance(outcome, (Ignore, Reject)) else outcome
 
 
 async def receive(

@@ -4,7 +4,7 @@
 
 No car was ever recorded for it. The day is Tuesday, 10 March 2026, in a place whose clocks show
 UTC. A car's sensors are told when they change, and once a minute that it lives; the machine tells
-all of its own each time. The format is that of nodes/telemetry.md.
+all of its own each time. The format is that of docs/volunteering/telemetry.md.
 """
 
 from __future__ import annotations

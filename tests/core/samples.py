@@ -7,6 +7,7 @@ from functools import lru_cache
 from typing import Any
 
 from p2pfleet.core import events as ev
+from p2pfleet.core.inbound import signed_event
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.ids import (
     Cid,
@@ -33,20 +34,12 @@ from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import (
-    Verified,
-    VerifiedAcceptance,
-    VerifiedClosure,
     VerifiedFrame,
-    VerifiedInvitation,
-    VerifiedJobsRecord,
     VerifiedManifest,
-    VerifiedMembers,
-    VerifiedReceipt,
     VerifiedRecord,
     VerifiedRequirement,
     VerifiedSnapshot,
-    acceptance_around,
-    admission_around,
+    as_verified,
 )
 
 NETWORK = NetworkId(sha256(b"the network of these tests"))
@@ -176,59 +169,12 @@ def seal(body: ms.SignedBody) -> ms.Sealed:
 def unseal(sealed: ms.Sealed) -> Any:
     """What the runtime's verification makes of a sealed body (a ``Verified``)."""
     body = decode(sealed.body, ms.SignedBody, MAX_FRAME_BYTES)
-    assert sealed.signer == ms.signer_of(body)
-    verified: Verified
-    match body:
-        case ms.Manifest():
-            verified = VerifiedManifest(sealed, ms.job_id(sealed), body)
-        case ms.Closure():
-            verified = VerifiedClosure(sealed, body)
-        case ms.PeerRecord():
-            verified = VerifiedRecord(sealed, body)
-        case ms.Requirement():
-            verified = VerifiedRequirement(sealed, body)
-        case ms.Snapshot():
-            verified = VerifiedSnapshot(sealed, Digest(sealed.hash), body)
-        case ms.JobsRecord():
-            verified = VerifiedJobsRecord(sealed, body)
-        case ms.Receipt():
-            verified = VerifiedReceipt(sealed, body)
-        case ms.Members():
-            verified = VerifiedMembers(sealed, body)
-        case ms.Invitation():
-            verified = VerifiedInvitation(sealed, body)
-        case ms.Admission():
-            verified = admission_around(sealed, body, unseal(body.invitation))
-        case ms.Acceptance():
-            verified = acceptance_around(sealed, body, unseal(body.admission))
-        case _:
-            verified = VerifiedFrame(sealed, FrameHash(sealed.hash), body)
-    return verified
+    return as_verified(sealed, body, lambda inner, _: unseal(inner))
 
 
 def received(source: PeerId, sealed: ms.Sealed) -> ev.Event:
-    """The event by which a node hears of a signed body."""
-    match unseal(sealed):
-        case VerifiedManifest() as verified:
-            return ev.ManifestReceived(source, verified)
-        case VerifiedClosure() as verified:
-            return ev.ClosureReceived(source, verified)
-        case VerifiedFrame() as verified:
-            return ev.FrameReceived(source, verified)
-        case VerifiedRequirement() as verified:
-            return ev.RequirementReceived(source, verified)
-        case VerifiedJobsRecord() as verified:
-            return ev.JobsRecordReceived(source, verified)
-        case VerifiedReceipt() as verified:
-            return ev.ReceiptReceived(source, verified)
-        case VerifiedSnapshot() as verified:
-            return ev.SnapshotReceived(source, verified)
-        case VerifiedMembers() as verified:
-            return ev.MembersReceived(source, verified)
-        case VerifiedAcceptance() as verified:
-            return ev.AcceptanceReceived(source, verified)
-        case verified:
-            return ev.RecordSigned(verified)
+    """The event for a signed body; a peer record counts as the node's own."""
+    return signed_event(source, unseal(sealed))
 
 
 def frame(

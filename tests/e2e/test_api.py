@@ -199,8 +199,8 @@ def test_a_script_that_forgets_to_close_ends_in_order() -> None:
 
 def test_the_code_in_the_readme_works(tmp_path: Path) -> None:
     blocks = re.findall(r"^```python\n(.*?)^```$", README.read_text(), re.DOTALL | re.MULTILINE)
-    # tests/packaging/test_release.py runs this one.
-    blocks.remove((README.parent / "nodes" / "publisher" / "scikit_learn.py").read_text())
+    # The scikit-learn example is in docs/publishing.md; the release test runs it.
+    assert not any("sklearn" in block for block in blocks)
     assert blocks
     for number, block in enumerate(blocks):
         script = tmp_path / f"{number}.py"

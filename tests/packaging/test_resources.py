@@ -67,5 +67,5 @@ def test_an_installation_without_data_says_how_to_mend_it(
     ],
 )
 def test_a_name_that_leads_elsewhere_is_refused(parts: tuple[str, ...]) -> None:
-    with pytest.raises(P2pfleetError, match="does not name data of p2pfleet"):
+    with pytest.raises(P2pfleetError, match="not a bundled resource"):
         resource_path(*parts)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import Protocol
 
 from p2pfleet.adapters.network.config import NetworkConfig
@@ -95,9 +96,12 @@ def open_network(
     # libp2p's automatic certificates, which nothing here uses, want two HTTP clients: a quarter of
     # the time that a node takes to start, and 11 MB.
     with postponed("httpx", "requests"):
+        from p2pfleet.adapters.network.host import Host
         from p2pfleet.adapters.network.lifecycle import open_host
 
-    return open_host(
+    assert len(seed) == 32
+    build = partial(
+        Host,
         config,
         seed=seed,
         network=network,
@@ -111,3 +115,4 @@ def open_network(
         records=records,
         bans=bans,
     )
+    return open_host(config, lambda tasks: build(tasks=tasks))

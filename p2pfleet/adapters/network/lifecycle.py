@@ -13,54 +13,19 @@ from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.fault_isolation import Tasks, describe, tame_library
 from p2pfleet.adapters.network.host import CLOSE_S, Host
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.core.model.ids import NetworkId
-from p2pfleet.ports.bulk import BlobGate, BlobReader
-from p2pfleet.ports.clock import Clock
-from p2pfleet.ports.network import AddressBook, BanStore, MemberGate, RecordRule, Validator
 
 logger = logging.getLogger(__name__)
 
 
 @asynccontextmanager
-async def open_host(
-    config: NetworkConfig,
-    *,
-    seed: bytes,
-    network: NetworkId,
-    validator: Validator,
-    addresses: AddressBook,
-    blobs: BlobReader,
-    may_fetch: BlobGate,
-    clock: Clock,
-    gate: MemberGate | None = None,
-    swarm_key: bytes | None = None,
-    records: RecordRule | None = None,
-    bans: BanStore | None = None,
-) -> AsyncIterator[Host]:
-    """See :func:`p2pfleet.adapters.network.open_network`."""
-    assert len(seed) == 32
+async def open_host(config: NetworkConfig, build: Callable[[Tasks], Host]) -> AsyncIterator[Host]:
+    """Run the host that ``build`` makes; see ``open_network``."""
     tame_library()
     for text in config.listen:
         parse_listen(text)
     for text in config.bootstrap:
         parse_bootstrap(text)
-    life = _Lifecycle(
-        lambda tasks: Host(
-            config,
-            seed=seed,
-            network=network,
-            validator=validator,
-            addresses=addresses,
-            blobs=blobs,
-            may_fetch=may_fetch,
-            clock=clock,
-            records=records,
-            tasks=tasks,
-            gate=gate,
-            swarm_key=swarm_key,
-            bans=bans,
-        )
-    )
+    life = _Lifecycle(build)
     try:
         async with trio.open_nursery() as caller:
             caller.start_soon(life.live)

@@ -6,6 +6,9 @@ verified before it wrote them. The core accepts signed bodies in no other form.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 import msgspec
 
 from p2pfleet.core.errors import Malformed
@@ -23,7 +26,9 @@ from p2pfleet.core.wire.messages import (
     Receipt,
     Requirement,
     Sealed,
+    SignedBody,
     Snapshot,
+    signer_of,
 )
 
 
@@ -142,18 +147,45 @@ Verified = (
 )
 
 
-def admission_around(sealed: Sealed, body: Admission, inside: Verified) -> VerifiedAdmission:
-    """An admission with what is inside it. Raises :class:`Malformed` if that is another's."""
-    if not isinstance(inside, VerifiedInvitation):
-        raise Malformed("the admission holds no invitation")
-    invitation = inside.invitation
-    if invitation.key != body.key or invitation.network != body.network:
-        raise Malformed("the admission holds the invitation of another key or network")
-    return VerifiedAdmission(sealed, body, invitation)
+def as_verified(
+    sealed: Sealed, body: SignedBody, verify_as: Callable[[Sealed, Any], Verified]
+) -> Verified:
+    """Wrap a body whose signature the caller has checked; ``verify_as`` checks nested bodies.
 
-
-def acceptance_around(sealed: Sealed, body: Acceptance, inside: Verified) -> VerifiedAcceptance:
-    """An acceptance with the admission inside it. Raises :class:`Malformed` if that is none."""
-    if not isinstance(inside, VerifiedAdmission) or inside.admission.network != body.network:
-        raise Malformed("the acceptance holds no admission to its network")
-    return VerifiedAcceptance(sealed, body, inside.admission, inside.invitation)
+    Raises :class:`Malformed` if the body names another signer, or a nested body does not fit it.
+    """
+    if signer_of(body) != sealed.signer:
+        raise Malformed("the signer is not the peer that the body names")
+    match body:
+        case Frame():
+            return VerifiedFrame(sealed, FrameHash(sealed.hash), body)
+        case Manifest():
+            return VerifiedManifest(sealed, JobId(sealed.hash), body)
+        case Closure():
+            return VerifiedClosure(sealed, body)
+        case PeerRecord():
+            return VerifiedRecord(sealed, body)
+        case Requirement():
+            return VerifiedRequirement(sealed, body)
+        case Snapshot():
+            return VerifiedSnapshot(sealed, Digest(sealed.hash), body)
+        case JobsRecord():
+            return VerifiedJobsRecord(sealed, body)
+        case Receipt():
+            return VerifiedReceipt(sealed, body)
+        case Members():
+            return VerifiedMembers(sealed, body)
+        case Invitation():
+            return VerifiedInvitation(sealed, body)
+        case Admission():
+            inside = verify_as(body.invitation, Invitation)
+            if not isinstance(inside, VerifiedInvitation):
+                raise Malformed("the admission holds no invitation")
+            if inside.invitation.key != body.key or inside.invitation.network != body.network:
+                raise Malformed("the admission holds the invitation of another key or network")
+            return VerifiedAdmission(sealed, body, inside.invitation)
+        case Acceptance():
+            held = verify_as(body.admission, Admission)
+            if not isinstance(held, VerifiedAdmission) or held.admission.network != body.network:
+                raise Malformed("the acceptance holds no admission to its network")
+            return VerifiedAcceptance(sealed, body, held.admission, held.invitation)

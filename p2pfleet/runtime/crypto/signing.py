@@ -12,43 +12,12 @@ from typing import Any
 from nacl.exceptions import BadSignatureError
 from nacl.signing import SigningKey, VerifyKey
 
-from p2pfleet.core.errors import BadSignature, Malformed
-from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId, sha256
+from p2pfleet.core.errors import BadSignature
+from p2pfleet.core.model.ids import JobId, PeerId, sha256
 from p2pfleet.core.wire.codec import decode, encode
-from p2pfleet.core.wire.messages import (
-    SIGNATURE_PREFIX,
-    Acceptance,
-    Admission,
-    Closure,
-    Frame,
-    Invitation,
-    JobsRecord,
-    Manifest,
-    Members,
-    PeerRecord,
-    Receipt,
-    Requirement,
-    Sealed,
-    SignedBody,
-    Snapshot,
-    signer_of,
-)
+from p2pfleet.core.wire.messages import SIGNATURE_PREFIX, Sealed, SignedBody
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES, MAX_MESSAGE_BYTES
-from p2pfleet.core.wire.verified import (
-    Verified,
-    VerifiedClosure,
-    VerifiedFrame,
-    VerifiedInvitation,
-    VerifiedJobsRecord,
-    VerifiedManifest,
-    VerifiedMembers,
-    VerifiedReceipt,
-    VerifiedRecord,
-    VerifiedRequirement,
-    VerifiedSnapshot,
-    acceptance_around,
-    admission_around,
-)
+from p2pfleet.core.wire.verified import Verified, as_verified
 from p2pfleet.runtime.crypto.private_jobs import entrusted
 
 JOB_SECRET = b"p2pfleet-private-job-1:"
@@ -87,7 +56,7 @@ class Signer:
 
     def signed(self, body: SignedBody) -> Verified:
         """The same, for the core: what one signed oneself need not be verified."""
-        return _opened(self.seal(body), body)
+        return as_verified(self.seal(body), body, _open_as)
 
 
 def signed_results(publisher: PeerId, job: JobId, report: bytes, signature: bytes) -> bool:
@@ -111,39 +80,7 @@ def _open_as(sealed: Sealed, kind: Any) -> Verified:
         VerifyKey(sealed.signer).verify(SIGNATURE_PREFIX + sealed.body, sealed.signature)
     except (BadSignatureError, ValueError, TypeError) as error:
         raise BadSignature("the signature does not match") from error
-    return _opened(sealed, decode(sealed.body, kind, MAX_FRAME_BYTES))
-
-
-def _opened(sealed: Sealed, body: SignedBody) -> Verified:
-    """``body`` with its seal. Raises :class:`Malformed` if somebody signed in another's name."""
-    match body:
-        case Manifest():
-            verified: Verified = VerifiedManifest(sealed, JobId(sealed.hash), body)
-        case Closure():
-            verified = VerifiedClosure(sealed, body)
-        case PeerRecord():
-            verified = VerifiedRecord(sealed, body)
-        case Requirement():
-            verified = VerifiedRequirement(sealed, body)
-        case Frame():
-            verified = VerifiedFrame(sealed, FrameHash(sealed.hash), body)
-        case Snapshot():
-            verified = VerifiedSnapshot(sealed, Digest(sealed.hash), body)
-        case JobsRecord():
-            verified = VerifiedJobsRecord(sealed, body)
-        case Receipt():
-            verified = VerifiedReceipt(sealed, body)
-        case Members():
-            verified = VerifiedMembers(sealed, body)
-        case Invitation():
-            verified = VerifiedInvitation(sealed, body)
-        case Admission():
-            verified = admission_around(sealed, body, _open_as(body.invitation, Invitation))
-        case Acceptance():
-            verified = acceptance_around(sealed, body, _open_as(body.admission, Admission))
-    if signer_of(body) != sealed.signer:
-        raise Malformed("the signer is not the peer that the body names")
-    return verified
+    return as_verified(sealed, decode(sealed.body, kind, MAX_FRAME_BYTES), _open_as)
 
 
 def open_bytes(data: bytes) -> Verified:

@@ -76,7 +76,7 @@ def test_the_model_reads_the_digits_as_well_as_the_readme_says(
     assert (right.sum(), right[:1500].sum(), right[1500:].sum()) == (1791, 1500, 291)
     readme = (JOB / "README.md").read_text()
     assert "1,791 (99.67%)" in readme
-    assert "291 right (97.98 %)" in readme
+    assert "291 of the 297 held-out images (97.98%)" in readme
 
 
 def test_whole_numbers_give_one_answer_however_the_graph_is_run(images: np.ndarray) -> None:

@@ -26,7 +26,7 @@ from p2pfleet.adapters.telemetry.tariffs import (
 from p2pfleet.core.model.energy import KINDS
 
 CHECKOUT = Path(__file__).parents[3]
-PAGE = (CHECKOUT / "nodes" / "telemetry.md").read_text()
+PAGE = (CHECKOUT / "docs" / "volunteering" / "telemetry.md").read_text()
 SOURCES = (
     MqttSource
     | HomeAssistantSource

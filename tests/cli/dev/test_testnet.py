@@ -76,7 +76,7 @@ def test_up_starts_nodes_that_outlive_it_and_down_stops_them(invoke: Invoke, net
 
     again = invoke("testnet", "up", "--dir", net, "--json")
     assert again.exit_code == ExitCode.FAILED
-    assert "runs in" in document(again)["error"]["message"]
+    assert "already running" in document(again)["error"]["message"]
 
     status = invoke("testnet", "status", "--dir", net, "--json")
     assert status.exit_code == 0

@@ -376,7 +376,7 @@ async def test_what_was_not_tested_or_took_long_is_noted(
     draft = await prepared(tmp_path, *JOBS["whole numbers"][:2])
     assert draft.warnings == ()
     untested, slow = draft.notes
-    assert "no floating input" in untested
+    assert "no floating-point input" in untested
     assert "took" in slow
 
     monkeypatch.setattr(conditioning, "LONG_UNIT_MS", -1)

@@ -121,7 +121,7 @@ def test_a_page_that_was_changed_is_not_believed(owner: Path, page: Path, tmp_pa
     changed.write_text(page.read_text().replace("36 of 36", "37 of 37", 1))
     code, found = verified(changed, "--data-dir", owner)
     assert code == 1
-    assert "something else than its evidence" in found["problems"][0]
+    assert "does not match its evidence" in found["problems"][0]
 
 
 def test_a_second_submit_goes_on_with_the_unfinished_job(owner: Path, tmp_path: Path) -> None:
@@ -209,9 +209,9 @@ def test_a_retry_is_of_the_same_inputs(honest: Path, tmp_path: Path) -> None:
     files = inputs(tmp_path / "in", 2)
     where = ("--data-dir", honest)
     job = document("submit", model, *files, "--quorum", "9", *where)["job"]["id"]
-    assert "Only an own job that is over" in p2pfleet("job", "retry", job, *where).stderr
+    assert "that has ended can be retried" in p2pfleet("job", "retry", job, *where).stderr
     document("job", "cancel", job, *where)
     np.savez(files[1], x=np.zeros((2, 16), np.float32))
     refused = p2pfleet("job", "retry", job, *where)
     assert refused.returncode == 2
-    assert "another model or other inputs" in refused.stderr
+    assert "inputs have changed" in refused.stderr

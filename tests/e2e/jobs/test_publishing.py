@@ -130,14 +130,14 @@ def test_a_confident_job_has_room_for_the_votes_of_strangers() -> None:
 @pytest.mark.parametrize(
     ("terms", "word"),
     [
-        ({"quorum": 2, "confidence": 0.9}, "two ways"),
-        ({"assume_faulty": 0.1}, "without --confidence"),
+        ({"quorum": 2, "confidence": 0.9}, "cannot be combined"),
+        ({"assume_faulty": 0.1}, "requires --confidence"),
         ({"confidence": 1.0}, "confidence of 1"),
         ({"confidence": 0.49}, "confidence of 0.49"),
         ({"confidence": math.nan}, "confidence of nan"),
-        ({"confidence": 0.9999999999}, "more than can be shown"),
-        ({"confidence": 0.9, "assume_faulty": 0.0}, "no share"),
-        ({"confidence": 0.9, "assume_faulty": 0.51}, "no share"),
+        ({"confidence": 0.9999999999}, "too high"),
+        ({"confidence": 0.9, "assume_faulty": 0.0}, "out of range"),
+        ({"confidence": 0.9, "assume_faulty": 0.51}, "out of range"),
         ({"confidence": 0.9, "replicas_max": 65}, "cannot be published"),
         ({"confidence": 0.9, "replicas_max": 0}, "cannot be published"),
         ({"quorum": 33}, "cannot be published"),
@@ -150,13 +150,13 @@ def test_terms_that_cannot_be_met_are_refused(terms: dict[str, Any], word: str) 
 
 def test_other_numbers_have_bounds_as_well() -> None:
     assert "cpu" in refused(lambda: limits_of(request(cpu_s=math.inf)))
-    assert "no share" in refused(lambda: audit_ppm(request(audit=1.5)))
-    assert "no share" in refused(lambda: audit_ppm(request(audit=math.nan)))
+    assert "out of range" in refused(lambda: audit_ppm(request(audit=1.5)))
+    assert "out of range" in refused(lambda: audit_ppm(request(audit=math.nan)))
     assert window_ms(request()) == 5_000
     assert window_ms(request(window_s=0.1)) == 100
     assert window_ms(request(window_s=3600)) == 3_600_000
     for wrong in (0.0999, 3600.1, -1.0, math.nan, math.inf):
-        assert "wait" in refused(lambda wrong=wrong: window_ms(request(window_s=wrong)))
+        assert "window" in refused(lambda wrong=wrong: window_ms(request(window_s=wrong)))
     assert "129 ringers" in refused(lambda: ringing_checked(129))
     assert "-1 ringers" in refused(lambda: ringing_checked(-1))
 
@@ -225,8 +225,8 @@ def test_a_tolerance_that_sets_nothing_is_warned_of_or_refused() -> None:
     vain = (OutputTolerance("i", 1, 1), OutputTolerance("zz", 1, 1))
     _, warnings = comparison_of(request(tolerances=vain), OUTPUTS, SIGNATURE)
     assert len(warnings) == 2
-    assert "'i' sets nothing: it is int64" in warnings[0]
-    assert "'zz' sets nothing: there is none" in warnings[1]
+    assert "'i' has no effect: it is int64" in warnings[0]
+    assert "'zz' has no effect: there is no such output" in warnings[1]
     strict = request(tolerances=vain, strict=True)
     assert "'i'" in refused(lambda: comparison_of(strict, OUTPUTS, SIGNATURE))
     twice = request(tolerances=(SINGLE, SINGLE))
@@ -501,7 +501,7 @@ async def test_units_get_the_size_that_takes_as_long_as_is_wanted(tmp_path: Path
     )
     assert draft.split == "0:60", "all rows there are take less"
     assert draft.manifest.units == 1
-    assert "no input has more" in draft.notes[0]
+    assert "no input is larger" in draft.notes[0]
     assert draft.manifest.effort == Effort(priority=2, budget=1)
     assert "enough for 0 of 1 units" in draft.warnings[-1]
     assert draft.first is not None
@@ -521,7 +521,7 @@ async def test_of_a_private_job_nothing_is_written_down_but_what_its_keys_open(
     assert table.chosen == (bytes([1]) * 32, bytes([2]) * 32)
     assert (draft.terms()["private"], draft.terms()["volunteers"]) == (True, [two, one])
     assert manifest.shards == 1, "everybody has to be connected with the publisher"
-    assert "volunteers get the key of each unit from this node alone" in draft.notes[0]
+    assert "only this node issues unit keys" in draft.notes[0]
 
     packs = FilePacks(tmp_path / "packs", 2**30, 0)
     lock = JobCipher(manifest.salt + manifest.salt, manifest.salt)
@@ -539,10 +539,10 @@ async def test_of_a_private_job_nothing_is_written_down_but_what_its_keys_open(
 @pytest.mark.parametrize(
     ("terms", "why"),
     [
-        ({"private": True, "shards": 2}, "cannot be parted"),
-        ({"volunteers": ("x",)}, "only a private job"),
-        ({"private": True, "volunteers": ("x",)}, "names nobody"),
-        ({"private": True, "volunteers": (peer_text(PeerId(bytes(32))),)}, "names 1"),
+        ({"private": True, "shards": 2}, "cannot be split"),
+        ({"volunteers": ("x",)}, "only to a private job"),
+        ({"private": True, "volunteers": ("x",)}, "invalid peer id"),
+        ({"private": True, "volunteers": (peer_text(PeerId(bytes(32))),)}, "names only 1"),
     ],
 )
 @guarded
@@ -559,7 +559,7 @@ async def test_a_job_that_strangers_cannot_decide_is_warned_of(tmp_path: Path) -
     job = (models.matmul(16), {"x": ROWS[:2]})
     draft = await prepared(tmp_path, *job, **few)
     (warning,) = draft.warnings
-    assert "volunteers without a record" in warning
+    assert "volunteers without a reputation" in warning
     assert "--replicas-max" in warning
     with pytest.raises(P2pfleetError, match="not published"):
         await prepared(tmp_path, *job, strict=True, **few)
@@ -588,7 +588,7 @@ async def test_a_unit_that_fails_here_is_warned_of(tmp_path: Path) -> None:
 async def test_long_units_have_no_ringers_unless_they_are_asked_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ringing, "PATIENCE_MS", 0)
+    monkeypatch.setattr(ringing, "TIME_LIMIT_MS", 0)
     job = (models.matmul(16), {"x": ROWS[:3]})
     draft = await prepared(tmp_path, *job, confidence=0.9, tolerance=True)
     assert draft.ringers == ()

@@ -107,7 +107,7 @@ def test_a_job_that_asks_for_too_much_is_run_within_the_limits_of_the_owner(
     assert found["beyond"]
     shown = p2pfleet("unit", "run", greedy, "0", "--data-dir", volunteer.node.data_dir).stdout
     assert "30 s: the owner's limit (the job asks for 60, the owner grants 30)" in shown
-    assert f"this node would leave the job to others: {found['beyond']}" in shown
+    assert f"this node would decline the job: {found['beyond']}" in shown
 
 
 def test_the_publisher_sees_whether_it_is_the_certified_answer(
@@ -147,7 +147,7 @@ def test_a_bystander_fetches_what_it_needs_and_can_do_without_a_node_afterwards(
 
     shutil.rmtree(data_dir / "packs")
     error = unit_run(data_dir, job, 0, code=4)["error"]
-    assert "does not hold all that the unit needs" in error["message"]
+    assert "lacks data that the unit needs" in error["message"]
     assert "p2pfleet run" in error["advice"]
     assert unit_run(tmp_path / "nowhere", job, 0, code=4)["error"]["code"] == 4
     assert unit_run(data_dir, "0" * 16, 0, code=2)["error"]["code"] == 2
@@ -157,7 +157,7 @@ def test_a_bystander_fetches_what_it_needs_and_can_do_without_a_node_afterwards(
     ("name", "kind", "said"),
     [
         ("external_absolute", "model", 'breaks the rule "one file"'),
-        ("loop_long", "cpu", "the limit of processor time was reached"),
+        ("loop_long", "cpu", "the CPU time limit was reached"),
         ("memory_3_gb", "memory", "the memory limit was reached"),
     ],
 )

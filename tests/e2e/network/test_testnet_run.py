@@ -97,7 +97,7 @@ def test_where_single_votes_of_liars_count_the_run_says_what_went_wrong(nothing_
     assert done.returncode == ExitCode.FAILED, done.stderr
     assert "FAILS  no wrong answer settled: " in done.stdout
     assert "holds  every certificate and output holds: " in done.stdout
-    assert "every process of it is gone" in done.stdout
+    assert "all processes have stopped" in done.stdout
 
 
 def test_an_interrupted_run_leaves_no_process(nothing_left: Path) -> None:

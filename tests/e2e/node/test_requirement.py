@@ -73,7 +73,7 @@ def test_a_volunteer_stops_for_its_networks_owner_and_goes_on_when_less_is_asked
         with publisher(tmp_path / "second", high) as second:
             wait_until("the first heard of it", lambda: "99.0" in reason(first), REACTION_S)
             shown = p2pfleet("status", "--data-dir", first.data_dir).stdout
-            assert "idle: the network asks for onnxruntime 99.0 or newer, here it is 1." in shown
+            assert "idle: the network requires onnxruntime 99.0 or newer" in shown
             mine = document("status", "--data-dir", first.data_dir)["sandbox"]
 
             def told() -> Any:

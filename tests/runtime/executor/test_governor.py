@@ -212,9 +212,9 @@ async def test_a_very_late_wake_up_does_not_stop_the_children_for_days() -> None
 @pytest.mark.parametrize("percent", [-1, 0, 101])
 @timeless
 async def test_a_share_that_is_none_is_refused_and_changes_nothing(percent: int) -> None:
-    with pytest.raises(ValueError, match="1 to 100"):
+    with pytest.raises(ValueError, match="between 1 and 100"):
         Governor(percent)
     governor = Governor(40)
-    with pytest.raises(ValueError, match="1 to 100"):
+    with pytest.raises(ValueError, match="between 1 and 100"):
         governor.set_share(percent)
     assert governor.percent == 40

@@ -208,7 +208,7 @@ async def test_a_source_that_falls_silent_pauses_the_node_once_its_word_is_stale
         assert node.permission.action == "run"
         await trio.sleep(2)
         assert node.permission.action == "pause"
-        assert "has not been heard of" in node.permission.reason
+        assert "no data on the car" in node.permission.reason
         car.ear.alive("car")
         await trio.sleep(6)
         assert node.permission.action == "run", "what it had said still holds"
