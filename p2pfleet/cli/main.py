@@ -56,7 +56,7 @@ _COMMANDS = {
         "Show each peer's reputation from this node's own jobs, or the history of PEER.",
     ),
     "credit": (
-        "node.credit:credit",
+        "jobs.credit:credit",
         "Show the credit this node has earned and owes, by publisher and job.",
     ),
     "energy": ("node.energy:energy", "Show this node's energy use by day, job and unit."),

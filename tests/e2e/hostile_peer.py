@@ -47,7 +47,7 @@ class Hostile:
         from libp2p.network.config import RetryConfig
         from libp2p.security.noise.transport import PROTOCOL_ID, Transport
 
-        from p2pfleet.adapters.network.fault_isolation import tame_library
+        from p2pfleet.adapters.network.guard.fault_isolation import tame_library
         from p2pfleet.core.model.ids import NetworkId
         from p2pfleet.core.wire.names import FRAME_PROTOCOL, announcements_topic
         from p2pfleet.runtime.crypto.signing import Signer

@@ -25,7 +25,7 @@ from libp2p.pubsub.validators import signature_validator
 from libp2p.tools.anyio_service import background_trio_service
 
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.fault_isolation import contain_tasks, describe, refused
+from p2pfleet.adapters.network.guard.fault_isolation import contain_tasks, describe, refused
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups, Budget
 from p2pfleet.adapters.network.guard.scoring import Score, parameters
 from p2pfleet.adapters.network.identity import peer_of

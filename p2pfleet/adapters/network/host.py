@@ -33,23 +33,23 @@ from p2pfleet.adapters.network.discovery.dht import Rendezvous
 from p2pfleet.adapters.network.discovery.dialer import Dialler
 from p2pfleet.adapters.network.discovery.mdns import Lan
 from p2pfleet.adapters.network.discovery.peerstore import BoundedPeerStore
-from p2pfleet.adapters.network.fault_isolation import (
+from p2pfleet.adapters.network.gossip import Announcements
+from p2pfleet.adapters.network.guard.admission import Admission
+from p2pfleet.adapters.network.guard.bans import Bans
+from p2pfleet.adapters.network.guard.connection_gater import ConnectionGater
+from p2pfleet.adapters.network.guard.fault_isolation import (
     StreamGuard,
     Tasks,
     contain_tasks,
     describe,
     shielded,
 )
-from p2pfleet.adapters.network.gossip import Announcements
-from p2pfleet.adapters.network.guard.admission import Admission
-from p2pfleet.adapters.network.guard.bans import Bans
-from p2pfleet.adapters.network.guard.connection_gater import ConnectionGater
 from p2pfleet.adapters.network.guard.memory_budget import MemoryBudget
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups, Budget
 from p2pfleet.adapters.network.identity import library_id, peer_of
+from p2pfleet.adapters.network.interfaces import local_host, own_interfaces, watch_addresses
 from p2pfleet.adapters.network.libp2p_host import library_host, limit_answers, notice_connections
 from p2pfleet.adapters.network.nat.circuit import remote_endpoint
-from p2pfleet.adapters.network.nat.interfaces import local_host, own_interfaces, watch_addresses
 from p2pfleet.adapters.network.nat.traversal import Nat
 from p2pfleet.adapters.network.own_machines import OwnMachines
 from p2pfleet.adapters.network.sessions import Session, Sessions

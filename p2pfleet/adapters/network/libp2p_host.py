@@ -15,9 +15,9 @@ from p2pfleet.adapters.network import muxer
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.discovery.peerstore import BoundedPeerStore
 from p2pfleet.adapters.network.fast_streams import make_quick
-from p2pfleet.adapters.network.fault_isolation import TimedHandler
 from p2pfleet.adapters.network.guard.admission import MAX_CONNECTIONS_PER_PEER, connect_quickly
 from p2pfleet.adapters.network.guard.connection_gater import ConnectionGater
+from p2pfleet.adapters.network.guard.fault_isolation import TimedHandler
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups
 
 _TIMED = {

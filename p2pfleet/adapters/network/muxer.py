@@ -32,7 +32,7 @@ from libp2p.stream_muxer.exceptions import (
 from libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID
 
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.fault_isolation import describe, refused, shielded
+from p2pfleet.adapters.network.guard.fault_isolation import describe, refused, shielded
 from p2pfleet.adapters.network.guard.memory_budget import MemoryBudget
 from p2pfleet.adapters.network.guard.rate_limits import Budget
 from p2pfleet.adapters.network.noise_io import NoiseIO

@@ -12,7 +12,7 @@ from typing import Any
 
 import trio
 
-from p2pfleet.adapters.network.fault_isolation import refused, reset_quietly
+from p2pfleet.adapters.network.guard.fault_isolation import refused, reset_quietly
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.nat.circuit import finish
 from p2pfleet.adapters.network.streams import (

@@ -18,7 +18,7 @@ import trio
 
 from p2pfleet.adapters.network.addresses import CIRCUIT, is_relayed, with_peer
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.fault_isolation import Tasks, describe, refused, reset_quietly
+from p2pfleet.adapters.network.guard.fault_isolation import Tasks, describe, refused, reset_quietly
 from p2pfleet.adapters.network.guard.memory_budget import MemoryBudget
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups, Budget
 from p2pfleet.adapters.network.identity import library_id, peer_of

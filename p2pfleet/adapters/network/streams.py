@@ -13,7 +13,7 @@ from typing import Any
 import trio
 from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicator
 
-from p2pfleet.adapters.network.fault_isolation import reset_quietly
+from p2pfleet.adapters.network.guard.fault_isolation import reset_quietly
 from p2pfleet.adapters.network.guard.rate_limits import PeerRateLimiter
 
 logger = logging.getLogger(__name__)

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfleet.cli.jobs.interrupt_prompt import can_ask
-from p2pfleet.cli.jobs.stored_job import STORE_FILE, find_stored_job, open_storage
 from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, exit_codes
+from p2pfleet.cli.stored_job import STORE_FILE, find_stored_job, open_storage
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir

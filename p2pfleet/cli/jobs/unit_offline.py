@@ -9,7 +9,7 @@ import trio
 
 from p2pfleet.adapters.sandbox import SandboxConfig, open_executors
 from p2pfleet.adapters.store import FilePacks, SqliteStore, load_or_create_identity
-from p2pfleet.cli.jobs.stored_job import STORE_FILE, find_stored_job, open_storage
+from p2pfleet.cli.stored_job import STORE_FILE, find_stored_job, open_storage
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.ids import cid_from_sha256

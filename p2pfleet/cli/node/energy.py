@@ -70,7 +70,7 @@ def read_energy(place: DataDir, days: int, job: str | None) -> dict[str, Any]:
             ExitCode.NO_NODE,
         )
     from p2pfleet.adapters.store import SqliteStore, lock_data_dir
-    from p2pfleet.cli.jobs.stored_job import find_stored_job
+    from p2pfleet.cli.stored_job import find_stored_job
     from p2pfleet.energy.usage import ledger_view
     from p2pfleet.runtime.power.metering import local_day
 

@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from p2pfleet.adapters.network.fault_isolation import Tasks, contain_tasks
+from p2pfleet.adapters.network.guard.fault_isolation import Tasks, contain_tasks
 from tests.adapters.network.harness import trio_test
 
 

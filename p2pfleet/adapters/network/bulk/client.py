@@ -28,10 +28,10 @@ from p2pfleet.adapters.network.bulk.tls_socket import (
     TlsSocket,
 )
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.fault_isolation import describe
+from p2pfleet.adapters.network.guard.fault_isolation import describe
 from p2pfleet.adapters.network.guard.limits import MAX_TRACKED_PEERS, is_loopback
 from p2pfleet.adapters.network.identity import library_id
-from p2pfleet.adapters.network.nat.interfaces import on_own_lan, own_interfaces
+from p2pfleet.adapters.network.interfaces import on_own_lan, own_interfaces
 from p2pfleet.adapters.network.streams import StreamFailed
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import NetworkId, PeerId, short_peer

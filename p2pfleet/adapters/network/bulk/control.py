@@ -14,7 +14,7 @@ import trio
 from p2pfleet.adapters.network.bulk.responder import BlobResponder, encoded
 from p2pfleet.adapters.network.bulk.stream_transport import Report, answer_on
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.fault_isolation import reset_quietly
+from p2pfleet.adapters.network.guard.fault_isolation import reset_quietly
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups, Budget
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.streams import (

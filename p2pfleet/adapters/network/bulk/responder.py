@@ -16,7 +16,7 @@ import trio
 from p2pfleet.adapters.network.bulk.incoming import IncomingBlobs
 from p2pfleet.adapters.network.bulk.super_seeding import PieceAllocator
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.fault_isolation import describe
+from p2pfleet.adapters.network.guard.fault_isolation import describe
 from p2pfleet.adapters.network.guard.rate_limits import PEERS_A_PLACE, AddressGroups, Budget
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.core.errors import Malformed

@@ -28,7 +28,7 @@ from p2pfleet.adapters.network.bulk.stream_transport import Report
 from p2pfleet.adapters.network.bulk.tickets import OPENING_BYTES, Tickets
 from p2pfleet.adapters.network.bulk.tls_socket import SLOWEST_BYTES_PER_S, SLOWEST_S, TlsSocket
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.fault_isolation import describe, refused
+from p2pfleet.adapters.network.guard.fault_isolation import describe, refused
 from p2pfleet.adapters.network.guard.limits import address_group, is_loopback
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong

@@ -23,7 +23,7 @@ from p2pfleet.adapters.network.bulk.responder import (
 )
 from p2pfleet.adapters.network.bulk.tls_socket import SLOWEST_BYTES_PER_S, SLOWEST_S, Sink
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.fault_isolation import refused, reset_quietly
+from p2pfleet.adapters.network.guard.fault_isolation import refused, reset_quietly
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.streams import (
     StreamFailed,

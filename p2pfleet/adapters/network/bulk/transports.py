@@ -14,7 +14,7 @@ from p2pfleet.adapters.network.bulk.responder import BlobResponder
 from p2pfleet.adapters.network.bulk.server import BulkServer
 from p2pfleet.adapters.network.bulk.stream_transport import BlobServer, Report, StreamTransport
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.fault_isolation import Tasks
+from p2pfleet.adapters.network.guard.fault_isolation import Tasks
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.core.model.ids import NetworkId, PeerId

@@ -24,7 +24,7 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.fault_isolation import describe
+from p2pfleet.adapters.network.guard.fault_isolation import describe
 from p2pfleet.core.effects import PeerTarget
 from p2pfleet.core.model.ids import PeerId
 

@@ -34,7 +34,7 @@ from p2pfleet.adapters.network.discovery.record_store import (
     Providers,
     Values,
 )
-from p2pfleet.adapters.network.fault_isolation import contain_tasks, describe, refused
+from p2pfleet.adapters.network.guard.fault_isolation import contain_tasks, describe, refused
 from p2pfleet.adapters.network.guard.limits import Buckets
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.core.errors import Malformed, Reject, Verdict

@@ -22,8 +22,8 @@ from typing import Any
 import trio
 
 from p2pfleet.adapters.network.addresses import parse_dialable
-from p2pfleet.adapters.network.fault_isolation import describe, shielded
-from p2pfleet.adapters.network.nat.interfaces import Interface, on_own_lan, own_interfaces
+from p2pfleet.adapters.network.guard.fault_isolation import describe, shielded
+from p2pfleet.adapters.network.interfaces import Interface, on_own_lan, own_interfaces
 from p2pfleet.core.model.ids import NetworkId, PeerId
 
 logger = logging.getLogger(__name__)

@@ -15,9 +15,9 @@ from multiaddr import Multiaddr
 
 from p2pfleet.adapters.network.addresses import CIRCUIT, is_relayed, parse_dialable
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.fault_isolation import describe, refused, shielded
 from p2pfleet.adapters.network.guard.bans import Bans
 from p2pfleet.adapters.network.guard.connection_gater import ConnectionGater
+from p2pfleet.adapters.network.guard.fault_isolation import describe, refused, shielded
 from p2pfleet.adapters.network.guard.limits import (
     Buckets,
     address_group,

@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Iterable
 import trio
 
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.fault_isolation import describe
+from p2pfleet.adapters.network.guard.fault_isolation import describe
 from p2pfleet.adapters.network.guard.limits import MAX_TRACKED_PEERS, address_group, is_loopback
 from p2pfleet.core.errors import Forged, Proven, Reject
 from p2pfleet.core.model.ids import PeerId

@@ -24,7 +24,7 @@ from libp2p.security.noise.patterns import PatternXX
 from libp2p.security.noise.transport import Transport
 from libp2p.security.secure_session import SecureSession
 
-from p2pfleet.adapters.network.fault_isolation import refused
+from p2pfleet.adapters.network.guard.fault_isolation import refused
 from p2pfleet.adapters.network.guard.swarm_key import ProtectedConnection
 from p2pfleet.adapters.network.identity import peer_of
 from p2pfleet.ports.network import MemberGate

@@ -18,7 +18,7 @@ from libp2p.network.connection.raw_connection import RawConnection
 from multiaddr import Multiaddr
 
 from p2pfleet.adapters.network.addresses import is_relayed
-from p2pfleet.adapters.network.fault_isolation import describe, reset_quietly
+from p2pfleet.adapters.network.guard.fault_isolation import describe, reset_quietly
 from p2pfleet.adapters.network.streams import (
     StreamFailed,
     TooLong,

@@ -17,8 +17,8 @@ from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, Status, StopMessa
 
 from p2pfleet.adapters.network.addresses import CIRCUIT, endpoint, parse_dialable, with_peer
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.fault_isolation import describe, refused, reset_quietly
 from p2pfleet.adapters.network.guard.admission import Admission
+from p2pfleet.adapters.network.guard.fault_isolation import describe, refused, reset_quietly
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.nat.circuit import (
     HOP,

@@ -28,10 +28,16 @@ from p2pfleet.adapters.network.addresses import (
     parse_dialable,
     usable,
 )
-from p2pfleet.adapters.network.fault_isolation import describe, refused, reset_quietly, shielded
 from p2pfleet.adapters.network.guard.admission import Admission
+from p2pfleet.adapters.network.guard.fault_isolation import (
+    describe,
+    refused,
+    reset_quietly,
+    shielded,
+)
 from p2pfleet.adapters.network.guard.limits import Buckets
 from p2pfleet.adapters.network.identity import library_id, peer_of
+from p2pfleet.adapters.network.interfaces import tcp_socket
 from p2pfleet.adapters.network.nat.circuit import (
     PUNCH,
     Refused,
@@ -39,7 +45,6 @@ from p2pfleet.adapters.network.nat.circuit import (
     relayed,
     write_message,
 )
-from p2pfleet.adapters.network.nat.interfaces import tcp_socket
 from p2pfleet.adapters.network.nat.reachability import observed_by
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong, open_stream
 from p2pfleet.core.model.ids import PeerId, short_peer

@@ -23,9 +23,10 @@ from multiaddr import Multiaddr
 
 from p2pfleet.adapters.network.addresses import endpoint, is_relayed, usable
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.fault_isolation import describe, reset_quietly, shielded
+from p2pfleet.adapters.network.guard.fault_isolation import describe, reset_quietly, shielded
 from p2pfleet.adapters.network.guard.limits import Buckets, address_group, is_loopback
 from p2pfleet.adapters.network.identity import library_id
+from p2pfleet.adapters.network.interfaces import own_interfaces
 from p2pfleet.adapters.network.nat.circuit import (
     IDENTIFY,
     REACH,
@@ -35,7 +36,6 @@ from p2pfleet.adapters.network.nat.circuit import (
     remote_endpoint,
     write_message,
 )
-from p2pfleet.adapters.network.nat.interfaces import own_interfaces
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong, open_stream
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.token_bucket import TokenBucket

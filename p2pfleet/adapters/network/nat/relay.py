@@ -18,7 +18,7 @@ from libp2p.peer.id import ID
 from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, Status, StopMessage
 
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.fault_isolation import describe, refused, reset_quietly
+from p2pfleet.adapters.network.guard.fault_isolation import describe, refused, reset_quietly
 from p2pfleet.adapters.network.guard.limits import Buckets, address_group
 from p2pfleet.adapters.network.nat.circuit import (
     HOP,

@@ -10,8 +10,8 @@ from multiaddr import Multiaddr
 from p2pfleet.adapters.network.addresses import is_relayed, on_loopback
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.discovery.address_filter import AddressFilter
-from p2pfleet.adapters.network.fault_isolation import Tasks
 from p2pfleet.adapters.network.guard.admission import Admission
+from p2pfleet.adapters.network.guard.fault_isolation import Tasks
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.nat.circuit import HOP
 from p2pfleet.adapters.network.nat.circuit_client import Circuits

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 
 from p2pfleet.adapters.network.discovery.mdns import MAX_ADDRESSES, announced, service_type, texts
-from p2pfleet.adapters.network.nat.interfaces import on_own_lan, own_interfaces
+from p2pfleet.adapters.network.interfaces import on_own_lan, own_interfaces
 from p2pfleet.core.model.ids import PeerId, peer_text
 from tests.adapters.network.harness import NETWORK, seed_of
 

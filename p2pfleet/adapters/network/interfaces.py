@@ -11,7 +11,7 @@ from typing import Any
 import psutil
 import trio
 
-from p2pfleet.adapters.network.fault_isolation import describe
+from p2pfleet.adapters.network.guard.fault_isolation import describe
 
 logger = logging.getLogger(__name__)
 
