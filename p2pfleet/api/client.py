@@ -34,7 +34,7 @@ from p2pfleet.api.local import local_client
 from p2pfleet.api.terms import Terms, checked_terms, in_python, merged
 from p2pfleet.api.trio_client import Job, KnownModel, TrioClient, open_client
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.submit.no_volunteer_timeout import PATIENCE_S
+from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.training import ADAM, Fitted, Optimizer, Plan, Round, fit
 
 AHEAD = 4_096
@@ -50,7 +50,8 @@ class Client:
     Args:
         network: Path of a ``network.toml``. The default is the same as on the command line.
         data_dir: Data folder of the publishing identity, with the command line's default.
-        patience_s: Seconds to wait for a job's first volunteer; ``None`` waits forever.
+        volunteer_timeout_s: Seconds to wait for a job's first volunteer; ``None`` waits forever.
+        patience_s: The 0.1.0 name of ``volunteer_timeout_s``.
         **terms: Default :class:`Terms` for every job.
 
     Raises:
@@ -62,10 +63,12 @@ class Client:
         network: str | os.PathLike[str] | None = None,
         data_dir: str | os.PathLike[str] | None = None,
         *,
-        patience_s: float | None = PATIENCE_S,
+        volunteer_timeout_s: float | None = VOLUNTEER_TIMEOUT_S,
+        patience_s: float | None = VOLUNTEER_TIMEOUT_S,
         **terms: Unpack[Terms],
     ) -> None:
-        self._begin(partial(open_client, network, data_dir, patience_s=patience_s), terms)
+        opened = partial(open_client, network, data_dir, volunteer_timeout_s=volunteer_timeout_s)
+        self._begin(partial(opened, patience_s=patience_s), terms)
 
     @classmethod
     def local(cls, nodes: int = 4, *, liars: int = 0, **terms: Unpack[Terms]) -> Self:
@@ -374,7 +377,7 @@ class PublishedJob:
             A :class:`UnitResult` for each unit that succeeds or fails.
 
         Raises:
-            P2pfleetError: No volunteer joined within ``patience_s``, or outputs are missing.
+            P2pfleetError: No volunteer joined in time, or outputs are missing.
         """
         results = self._job.results(final=final)
 
@@ -409,7 +412,7 @@ class PublishedJob:
 
         Raises:
             TimeoutError: The timeout expired. The job continues.
-            P2pfleetError: No volunteer joined within ``patience_s``.
+            P2pfleetError: No volunteer joined in time.
         """
 
         async def waiting() -> Progress:

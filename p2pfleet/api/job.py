@@ -148,7 +148,7 @@ class TrioJob:
             A :class:`UnitResult` for each unit that succeeds or fails.
 
         Raises:
-            P2pfleetError: No volunteer joined within ``patience_s``, or outputs are missing.
+            P2pfleetError: No volunteer joined in time, or outputs are missing.
         """
         seen, told, missing, tries = "", dict[int, str](), set[int](), 0
         while True:
@@ -181,7 +181,7 @@ class TrioJob:
                 self._timeout.check(
                     view,
                     "The job is kept and continues when a node runs in the data folder. To wait "
-                    "for volunteers indefinitely, create the client with patience_s=None.",
+                    "for volunteers indefinitely, create the client with volunteer_timeout_s=None.",
                 )
             seen = letters
 
@@ -189,7 +189,7 @@ class TrioJob:
         """Wait until the job ends and return its final :class:`Progress`.
 
         Raises:
-            P2pfleetError: No volunteer joined within ``patience_s``.
+            P2pfleetError: No volunteer joined in time.
         """
         async for _ in self.results(final=True):
             pass

@@ -26,7 +26,7 @@ from p2pfleet.api.job import JobWarning, TrioJob
 from p2pfleet.api.link import Link, open_link
 from p2pfleet.api.terms import Terms, checked_terms, in_python, merged, request_fields
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.jobs.submit.no_volunteer_timeout import PATIENCE_S
+from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.sandbox import ModelSignature
 
@@ -103,7 +103,7 @@ class TrioClient:
         self._link = link
         self._nursery = nursery
         self._files = files
-        self._patience_s = patience_s
+        self._timeout_s = patience_s
         self._terms = terms
         self._token = trio.lowlevel.current_trio_token()
         self._looking = trio.Lock()
@@ -198,7 +198,7 @@ class TrioClient:
         return await self._ask("estimate", job, terms)
 
     def _job(self, answer: Mapping[str, Any]) -> TrioJob:
-        return TrioJob(self._link, answer, self._patience_s, self._files)
+        return TrioJob(self._link, answer, self._timeout_s, self._files)
 
     async def _ask(self, method: str, job: Job, terms: Mapping[str, Any] | None) -> dict[str, Any]:
         """What the node answers to ``method`` about a job."""
@@ -293,7 +293,8 @@ async def open_client(
     network: str | os.PathLike[str] | None = None,
     data_dir: str | os.PathLike[str] | None = None,
     *,
-    patience_s: float | None = PATIENCE_S,
+    volunteer_timeout_s: float | None = VOLUNTEER_TIMEOUT_S,
+    patience_s: float | None = VOLUNTEER_TIMEOUT_S,
     **terms: Unpack[Terms],
 ) -> AsyncIterator[TrioClient]:
     """Open a trio client, using the node in ``data_dir`` or starting a publisher node there.
@@ -301,7 +302,8 @@ async def open_client(
     Args:
         network: Path of a ``network.toml``. The default is the same as on the command line.
         data_dir: Data folder of the publishing identity, with the command line's default.
-        patience_s: Seconds to wait for a job's first volunteer; ``None`` waits forever.
+        volunteer_timeout_s: Seconds to wait for a job's first volunteer; ``None`` waits forever.
+        patience_s: The 0.1.0 name of ``volunteer_timeout_s``.
         **terms: Default :class:`Terms` for every job.
 
     Yields:
@@ -311,12 +313,13 @@ async def open_client(
         P2pfleetError: The terms are invalid, or the node cannot start.
     """
     usual = checked_terms(terms)
+    timeout_s = patience_s if volunteer_timeout_s == VOLUNTEER_TIMEOUT_S else volunteer_timeout_s
     place = DataDir(_path(data_dir), _path(network))
     async with open_link(place) as link:
         files = await trio.to_thread.run_sync(Files, place.folder)
         try:
             async with trio.open_nursery() as nursery:
-                yield TrioClient(link, nursery, files, patience_s, usual)
+                yield TrioClient(link, nursery, files, timeout_s, usual)
                 nursery.cancel_scope.cancel()
         finally:
             files.close()

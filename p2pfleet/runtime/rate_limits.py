@@ -72,9 +72,10 @@ class MessageBudget:
     def allows(self, peer: PeerId) -> bool:
         """Whether one more message is within the budget; counts it if so."""
         # A token is a thousandth of a message, so each millisecond adds a whole number of them.
-        bucket = self._buckets[peer] = self._buckets.pop(peer, None) or TokenBucket(
-            self._a_second, 1000 * self._at_once, self._clock.monotonic_ms
-        )
+        bucket = self._buckets.pop(peer, None)
+        if bucket is None:
+            bucket = TokenBucket(self._a_second, 1000 * self._at_once, self._clock.monotonic_ms)
+        self._buckets[peer] = bucket
         if len(self._buckets) > TALKERS_MAX:
             self._buckets.popitem(last=False)
         return bucket.take(1000)

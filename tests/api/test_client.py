@@ -196,14 +196,15 @@ def test_programs_that_run_trio_have_a_client_of_their_own(computers: list[LoneC
     trio.run(main)
 
 
-def test_nobody_there_is_told_after_the_patience_is_over(computers: list[LoneComputer]) -> None:
-    with Client(patience_s=0.3) as client:
+@pytest.mark.parametrize("name", ["volunteer_timeout_s", "patience_s"])
+def test_a_job_without_volunteers_times_out(computers: list[LoneComputer], name: str) -> None:
+    with Client(**{name: 0.3}) as client:
         client.start()
         computers[-1].volunteers = 0
         with computers[-1].held():
             error = client.submit(DOUBLE, x=np.ones(1, F32)).exception(30)
         assert str(error).startswith("no volunteer answered in 0 s. Check that volunteers run")
-        assert "patience_s" in str(error)
+        assert "volunteer_timeout_s" in str(error)
 
 
 # ---- whole jobs ------------------------------------------------------------------------------

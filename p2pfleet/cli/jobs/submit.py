@@ -28,7 +28,7 @@ from p2pfleet.core.rules.shards import CROWD
 from p2pfleet.core.wire.messages import RINGERS_MAX
 from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.results.single_file import destination, write_results_file
-from p2pfleet.jobs.submit.no_volunteer_timeout import PATIENCE_S
+from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.submit.request import alone_tolerances, make_request
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.scratch import scratch_folder
@@ -261,7 +261,7 @@ def submit(
         try:
             found = publish(
                 output, place, request, submission, results=results,
-                timeout_s=None if wait_for_peers else PATIENCE_S,
+                timeout_s=None if wait_for_peers else VOLUNTEER_TIMEOUT_S,
                 wait=wait or wait_for_peers or results is not None,
             )  # fmt: skip
         except CommandFailed as failed:

@@ -8,7 +8,7 @@ from typing import Any
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 
-PATIENCE_S = 30.0
+VOLUNTEER_TIMEOUT_S = 30.0
 
 
 def is_over(job: Mapping[str, Any]) -> bool:
@@ -22,12 +22,11 @@ def done_units(job: Mapping[str, Any]) -> int:
 
 
 class NoVolunteerTimeout:
-    """Notices that nobody comes. ``patience_s``: how long no volunteer at all may be there;
-    ``None``: for ever."""
+    """Fail a job that no volunteer joins within ``timeout_s``; ``None`` waits forever."""
 
-    def __init__(self, patience_s: float | None) -> None:
-        self._patience_s = patience_s
-        self._deadline = None if patience_s is None else time.monotonic() + patience_s
+    def __init__(self, timeout_s: float | None) -> None:
+        self._timeout_s = timeout_s
+        self._deadline = None if timeout_s is None else time.monotonic() + timeout_s
 
     def check(self, job: Mapping[str, Any], advice: str) -> None:
         """Look at a job that is not over; once somebody came, nobody is missed any more.
@@ -39,7 +38,7 @@ class NoVolunteerTimeout:
             self._deadline = None
         if self._deadline is not None and time.monotonic() >= self._deadline:
             raise P2pfleetError(
-                f"no volunteer answered in {self._patience_s or 0:.0f} s.",
+                f"no volunteer answered in {self._timeout_s or 0:.0f} s.",
                 "Check that volunteers run on this network ('p2pfleet peers' on one of them), "
                 "that the bootstrap addresses in its network.toml are correct and reachable, and "
                 f"that no firewall blocks them. {advice}",

@@ -335,7 +335,7 @@ def test_warnings_reach_the_person_and_the_document(
     assert document(result)["warnings"] == ["it wavers"]
 
     # Also where the command fails later on.
-    monkeypatch.setattr(submit, "PATIENCE_S", 0.1)
+    monkeypatch.setattr(submit, "VOLUNTEER_TIMEOUT_S", 0.1)
     node.answers["job"] = lambda _: job(volunteers=0)
     result = invoke("submit", "model.onnx", "in", "--wait", "--json")
     assert result.exit_code == ExitCode.NO_PEERS
@@ -478,7 +478,7 @@ def test_a_job_with_failed_units_is_a_failure(invoke: Invoke, files: Path, node:
 def test_no_volunteer_within_the_patience_is_an_error_that_keeps_the_job(
     invoke: Invoke, files: Path, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(submit, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(submit, "VOLUNTEER_TIMEOUT_S", 0.2)
     node.answers["job"] = lambda _: job(volunteers=0)
     result = invoke("submit", "model.onnx", "in", "--wait", "--json")
     assert result.exit_code == ExitCode.NO_PEERS
@@ -632,7 +632,7 @@ def test_an_error_of_the_embedded_node_is_told_plainly(
 def test_alone_on_the_network_the_embedded_publisher_gives_up_and_keeps_the_job(
     invoke: Invoke, files: Path, app: FakeApp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(submit, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(submit, "VOLUNTEER_TIMEOUT_S", 0.2)
     app.states = [job(volunteers=0)]
     result = invoke("submit", "model.onnx", "in", "--network", "fake.toml", "--json")
     assert result.exit_code == ExitCode.NO_PEERS
@@ -645,7 +645,7 @@ def test_alone_on_the_network_the_embedded_publisher_gives_up_and_keeps_the_job(
 def test_who_waits_for_peers_waits_longer_than_the_patience(
     invoke: Invoke, files: Path, app: FakeApp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(submit, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(submit, "VOLUNTEER_TIMEOUT_S", 0.0)
     app.states = [*[job(volunteers=0)] * 5, DONE]
     result = invoke(
         "submit", "model.onnx", "in", "--network", "fake.toml", "--wait-for-peers", "--json"

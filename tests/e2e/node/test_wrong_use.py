@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import shutil
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from tests.e2e.local import (
     Testnet,
     affine_model,
@@ -133,11 +136,22 @@ def test_no_volunteer_on_the_network(net: Testnet, tmp_path: Path) -> None:
     """A network of the same kind where nobody is: the job is kept, and the command says so."""
     lonely = tmp_path / "network.toml"
     lonely.write_text('name = "testnet-lonely"\nbootstrap = []\n\n[parameters]\ntestnet = true\n')
-    said = refused(
-        "submit", affine_model(tmp_path / "m.onnx"), *inputs(tmp_path / "in", 1), "--network",
-        lonely, "--data-dir", tmp_path / "d", "--wait", code=5,
+    assert VOLUNTEER_TIMEOUT_S == 30
+    impatient = (
+        "from p2pfleet.cli.jobs import submit; submit.VOLUNTEER_TIMEOUT_S = 2\n"
+        "from p2pfleet.cli.main import main; main()"
+    )
+    done = subprocess.run(
+        [
+            sys.executable, "-c", impatient, "submit", affine_model(tmp_path / "m.onnx"),
+            *inputs(tmp_path / "in", 1), "--network", lonely, "--data-dir", tmp_path / "d",
+            "--wait",
+        ],
+        capture_output=True, text=True, timeout=120, check=False,
     )  # fmt: skip
-    assert "no volunteer answered in 30 s" in said
+    assert done.returncode == 5, done.stderr
+    assert "Traceback" not in done.stderr + done.stdout
+    assert "no volunteer answered in 2 s" in done.stderr
 
 
 def test_no_node_runs_here(tmp_path: Path) -> None:

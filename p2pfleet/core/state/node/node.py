@@ -6,7 +6,8 @@ known from the first event on. The effects must be performed in the order return
 
 from __future__ import annotations
 
-from typing import get_args
+from collections.abc import Callable
+from typing import Any, get_args
 
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import (
@@ -27,7 +28,6 @@ from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.directory import Directory
 from p2pfleet.core.state.node.handlers import (
-    Table,
     blobs,
     closed,
     consent,
@@ -335,7 +335,7 @@ class Node(NodeState):
         return min([at for at in times if at is not None], default=None)
 
 
-_OWN: Table = {
+_OWN: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.AddressesChanged: Node._addresses_changed,
     ev.ClockSet: Node._clock_set,
     ev.DiskChanged: Node._hindered,
@@ -358,6 +358,6 @@ _TABLES = (
     trust.HANDLERS,
     units.HANDLERS,
 )
-_HANDLERS: Table = {kind: handler for table in _TABLES for kind, handler in table.items()}
+_HANDLERS = {kind: handler for table in _TABLES for kind, handler in table.items()}
 assert set(_HANDLERS) == set(get_args(Event)), "every event has its handler"
 assert len(_HANDLERS) == sum(len(table) for table in _TABLES), "and only one"
