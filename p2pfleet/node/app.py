@@ -341,7 +341,7 @@ async def _running(
             rate=sources.rate,
             node_clock=clock,
             heard=heard,
-            hands=executor,
+            actuator=executor,
             tell=driver.carry_out,
             units=lambda: driver.node.under_way,
             book=PolicyStateFile(config.data_dir),
@@ -382,8 +382,8 @@ async def _running(
             controller=controller,
             metering=metering,
             own_machines=own_machines,
-            chooser=work_filter,
-            shelf=finished_jobs,
+            work_filter=work_filter,
+            finished_jobs=finished_jobs,
         )
         try:
             await nursery.start(metering.run)

@@ -101,14 +101,14 @@ class RunningNode:
         controller: PowerController,
         metering: Metering,
         own_machines: OwnMachines,
-        chooser: WorkFilter,
-        shelf: FinishedJobs,
+        work_filter: WorkFilter,
+        finished_jobs: FinishedJobs,
         signer: Signer | None = None,
     ) -> None:
         self._signer = signer
         self.own_machines = own_machines
-        self._work_filter = chooser
-        self._finished_jobs = shelf
+        self._work_filter = work_filter
+        self._finished_jobs = finished_jobs
         self._disk = disk
         self._controller = controller
         self._metering = metering

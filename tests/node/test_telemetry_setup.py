@@ -137,7 +137,7 @@ async def _house(folder: Path, port: int, metering: Metering) -> dict[str, Any]:
     async def tell(event: object) -> None: ...
 
     controller = PowerController(
-        Preferences(), (), SystemClock(), hands=Hands(), tell=tell, units=lambda: 0,
+        Preferences(), (), SystemClock(), actuator=Hands(), tell=tell, units=lambda: 0,
         book=PolicyStateFile(folder),
     )  # fmt: skip
 

@@ -41,7 +41,7 @@ class WorkerPool:
     ) -> AsyncIterator[SandboxJob]:
         """A child with the job's model loaded, for one call. Raises ExecutionFault.
 
-        A child goes back to the shelf only if the unit went well; every fault and every
+        A child goes back to the pool only if the unit went well; every fault and every
         cancellation ends it.
         """
         async with self._slots.slot(publisher, job) as slot:

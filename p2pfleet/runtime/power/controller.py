@@ -109,7 +109,7 @@ class PowerController:
         sources: Sequence[Telemetry],
         clock: Clock,
         *,
-        hands: Actuator,
+        actuator: Actuator,
         tell: Callable[[Event], Awaitable[None]],
         units: Callable[[], int],
         book: PolicyStateStore,
@@ -128,7 +128,7 @@ class PowerController:
         self._clock = clock
         self._node_clock = node_clock or clock
         self._rate = rate
-        self._hands = hands
+        self._actuator = actuator
         self._tell = tell
         self._units = units
         self._book = book
@@ -271,10 +271,10 @@ class PowerController:
             return
         self._permission = allowed
         if allowed.action not in ("run", before.action):
-            self._hands.act(SetPaused(True, kill=allowed.action == "leave"))
+            self._actuator.act(SetPaused(True, kill=allowed.action == "leave"))
         if share_pct and share_pct != self._share_pct:
             self._share_pct = share_pct
-            self._hands.set_share(share_pct)
+            self._actuator.set_share(share_pct)
         if not _same(before, allowed):
             if before.action != allowed.action:
                 log.info("%s", allowed.reason or "computing: the energy policy allows it")

@@ -668,8 +668,8 @@ async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_cor
         metering=cast("Any", None),
         own_machines=cast("Any", None),
         read_signature=cast("Any", None),
-        chooser=cast("Any", None),
-        shelf=cast("Any", None),
+        work_filter=cast("Any", None),
+        finished_jobs=cast("Any", None),
         stop=lambda: None,
     )  # fmt: skip
     job = await node.submit(request(model_class="faces"))

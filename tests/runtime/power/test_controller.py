@@ -115,7 +115,7 @@ async def controller_of(
         preferences,
         sources,
         MockedClock(),
-        hands=node,
+        actuator=node,
         tell=node.tell,
         units=lambda: node.units,
         book=PolicyStateFile(folder),

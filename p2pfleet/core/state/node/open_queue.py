@@ -13,6 +13,7 @@ from itertools import islice
 import msgspec
 
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
+from p2pfleet.core.rules.backoff import backoff
 
 AT_ONCE = 4
 PAUSE_MS = 1_000
@@ -68,7 +69,7 @@ class OpenQueue(msgspec.Struct):
             return  # it was begun before the last one failed: that counts once
         times = self.failures.pop(publisher, 0) + 1
         self.failures[publisher] = times
-        self.until[publisher] = Millis(now + min(PAUSE_MS * 2 ** min(times - 1, 8), PAUSE_MAX_MS))
+        self.until[publisher] = Millis(now + backoff(PAUSE_MS, PAUSE_MAX_MS, times - 1))
         if len(self.failures) > PUBLISHERS_MAX:
             self.forgive(next(iter(self.failures)))
 

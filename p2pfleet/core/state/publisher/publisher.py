@@ -11,6 +11,7 @@ import msgspec
 from p2pfleet.core.effects import Effect, Fetch
 from p2pfleet.core.model.ids import Digest, Millis, PeerId, cid_from_sha256
 from p2pfleet.core.model.job import BlobRef
+from p2pfleet.core.rules.backoff import backoff
 from p2pfleet.core.state.publisher.judge import Judge
 from p2pfleet.core.state.voting.expiry import Ending
 from p2pfleet.core.state.voting.settlement import Settlement
@@ -141,7 +142,7 @@ class Publisher(msgspec.Struct):
 
     def _later(self, digest: Digest, now: Millis) -> None:
         count = self.failures[digest] = self.failures.get(digest, 0) + 1
-        delay = min(RETRY_MAX_MS, RETRY_MS * 2 ** min(count - 1, 8))
+        delay = backoff(RETRY_MS, RETRY_MAX_MS, count - 1)
         self._retry(digest, Millis(now + delay))
 
     def arrived(self, ref: BlobRef) -> list[int]:

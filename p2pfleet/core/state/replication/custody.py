@@ -18,6 +18,7 @@ from p2pfleet.core.effects import Challenge, Effect, Fetch
 from p2pfleet.core.events import KnownPacks
 from p2pfleet.core.model.ids import Digest, Millis, PeerId, cid_from_sha256, cid_sha256
 from p2pfleet.core.model.job import BlobRef
+from p2pfleet.core.rules.backoff import backoff
 from p2pfleet.core.rules.custody import COPIES, meant, place, wait_ms
 from p2pfleet.core.state.replication.challenges import GOOD, LOST, Challenges
 from p2pfleet.core.state.voting.settlement import Settlement
@@ -497,7 +498,7 @@ class Custody(msgspec.Struct):
             return []
         self.used -= length
         count = self.retries[digest] = self.retries.get(digest, 0) + 1
-        delay = min(RETRY_MAX_MS, RETRY_MS * 2 ** min(count - 1, 8))
+        delay = backoff(RETRY_MS, RETRY_MAX_MS, count - 1)
         self.retry_at[digest] = Millis(now + delay)
         if self.unsure.pop(digest, None):
             self.used -= self.mine.pop(digest, 0)

@@ -21,6 +21,7 @@ from p2pfleet.core.model.ids import Digest, FrameHash, Millis, PeerId
 from p2pfleet.core.model.permission import FREE, Permission
 from p2pfleet.core.rules import claims as rule
 from p2pfleet.core.rules import shards
+from p2pfleet.core.rules.backoff import backoff
 from p2pfleet.core.state.volunteer.answers import Answers, Counts
 from p2pfleet.core.state.volunteer.numeric_classes import NumericClasses
 from p2pfleet.core.state.voting import budget
@@ -162,7 +163,7 @@ class Volunteer(msgspec.Struct):
         """Try again later, more and more rarely."""
         self.opening = False
         self.open_failures += 1
-        delay = min(OPEN_RETRY_MAX_MS, OPEN_RETRY_MS * 2 ** min(self.open_failures - 1, 8))
+        delay = backoff(OPEN_RETRY_MS, OPEN_RETRY_MAX_MS, self.open_failures - 1)
         self.open_at = Millis(now + delay)
 
     # ---- units -------------------------------------------------------------------------------
