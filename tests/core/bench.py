@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 
@@ -197,10 +198,11 @@ def restarted(bench: Bench, lost: tuple[type[Any], ...] = (), **how: Any) -> Ben
     The store may be of any age: what was not yet durable is told to nobody.
     """
     disk = Disk()
-    for effect in bench.effects:
-        if isinstance(effect, ef.Write) and not isinstance(effect, lost):
-            disk.write(effect)
-    restore = list(disk.restore(bench.node.me))[:-1]
+    with patch("p2pfleet.sim.disk.unseal", unseal):  # accept the samples' signatures
+        for effect in bench.effects:
+            if isinstance(effect, ef.Write) and not isinstance(effect, lost):
+                disk.save(effect)
+        restore = list(disk.restore(bench.node.me))[:-1]
     how.setdefault("slots", bench.node.slots)
     consent = bench.node.consent
     return Bench(

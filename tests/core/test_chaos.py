@@ -8,8 +8,9 @@ import pytest
 
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.permission import FREE, LEAVING, PAUSED
+from p2pfleet.sim.compute import Task
 from tests.core.cluster import Cluster
-from tests.core.cluster_machine import Machine, Task
+from tests.core.cluster_machine import Machine
 from tests.core.test_cluster import check_ledger, check_records
 
 FAULTS = ("wall", "killed", "crash", "input", None, None)

@@ -19,8 +19,9 @@ from p2pfleet.core.rules.certificate import check_certificate
 from p2pfleet.core.rules.reputation import score, served
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate
+from p2pfleet.sim.compute import Task
 from tests.core.cluster import Cluster
-from tests.core.cluster_machine import Machine, Task, right_answer
+from tests.core.cluster_machine import Machine
 from tests.core.samples import output_of, peer, unseal
 
 VOLUNTEERS = ("alice", "bob", "carol", "dave", "erin")
@@ -39,17 +40,16 @@ def fleet(seed: int, liars: int = 1, work_ms: int = 300, **how: Any) -> Cluster:
 def check_ledger(cluster: Cluster, job: JobId, publisher: str = "paula") -> None:
     """Every unit is settled with an honest digest, under a certificate that anybody can check."""
     disk = cluster[publisher].disk
-    manifest = unseal(disk.jobs[job][0]).manifest
-    frames = {name: unseal(sealed) for name, sealed in disk.frames[job].items()}
-    snapshots = {name: unseal(sealed) for name, sealed in disk.snapshots.get(job, {}).items()}
-    kinds = {machine.kind for machine in cluster.machines.values()}
-    rows = disk.units[job]
+    manifest = unseal(disk.jobs[job].manifest).manifest
+    frames = {frame.hash: frame for frame in map(unseal, disk.frames_of(job))}
+    snapshots = {name: unseal(sealed) for name, sealed in disk.jobs[job].snapshots.items()}
+    rows = disk.jobs[job].units
     assert sorted(rows) == list(range(manifest.units))
     for number, row in rows.items():
         assert row.state == "settled"
         certificate = decode(row.detail, Certificate, 65536)
         assert certificate.unit == number
-        assert certificate.digest in {right_answer(job, number, kind) for kind in kinds}
+        assert certificate.digest in cluster[publisher].right_digests(job, number)
         output = output_of(certificate.digest)
         assert check_certificate(manifest, job, certificate, frames, snapshots, output) is None
 
@@ -140,7 +140,7 @@ def test_fewer_volunteers_than_the_quorum_wait_and_finish_when_one_more_comes() 
     job = cluster.publish("paula", units=10, quorum=2)
     cluster.wait(60_000)
     assert sorted(cluster["alice"].executed) == [(job, unit) for unit in range(10)]
-    assert job not in cluster["paula"].disk.units
+    assert not cluster["paula"].disk.jobs[job].units
     cluster.add("bob")
     finish(cluster, job, 30_000)
 
@@ -167,7 +167,7 @@ def test_units_that_cannot_be_run_fail_with_their_reason_and_the_job_completes()
     )
     job = cluster.publish("paula", units=10, quorum=2)
     cluster.run(lambda: cluster.closed(job), 60_000)
-    rows = cluster["paula"].disk.units[job]
+    rows = cluster["paula"].disk.jobs[job].units
     assert [rows[unit].state for unit in range(10)] == ["settled", "failed"] * 5
     assert rows[1].detail == b"memory: 2 GiB"
 
@@ -181,7 +181,7 @@ def test_a_failure_that_only_volunteers_count_does_not_keep_a_job_open(seed: int
     cluster.fault = lambda machine, task: ev.UnitFaulted(*task, "output", "too large")
     job = cluster.publish("paula", units=10, quorum=2)
     cluster.run(lambda: cluster.closed(job), 120_000)
-    assert {row.state for row in cluster["paula"].disk.units[job].values()} == {"failed"}
+    assert {row.state for row in cluster["paula"].disk.jobs[job].units.values()} == {"failed"}
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -293,16 +293,8 @@ def test_a_node_that_was_away_when_the_job_ended_hears_of_it() -> None:
     job = cluster.publish("paula", units=20, quorum=2)
     cluster.wait(1_000)
     cluster.partition(lambda one, other: one == "alice")
-    cluster.run(
-        lambda: (
-            job in cluster["paula"].disk.units
-            and len(
-                [row for row in cluster["paula"].disk.units[job].values() if row.state == "settled"]
-            )
-            == 20
-        ),
-        60_000,
-    )
+    rows = cluster["paula"].disk.jobs[job].units
+    cluster.run(lambda: sum(row.state == "settled" for row in rows.values()) == 20, 60_000)
     cluster.wait(1_000)
     node = cluster["alice"].node
     assert node is not None
@@ -320,7 +312,7 @@ def test_a_job_that_nobody_finishes_expires_everywhere() -> None:
     job = cluster.publish("paula", units=3, quorum=2, lasts_ms=1_000_000)
     cluster.wait(1_001_000)
     assert cluster.closed(job)
-    assert [machine.disk.jobs[job][2] for machine in cluster.machines.values()] == ["expired"] * 2
+    assert [m.disk.jobs[job].state for m in cluster.machines.values()] == ["expired"] * 2
 
 
 # ---- known and open --------------------------------------------------------------------------
@@ -364,7 +356,7 @@ cluster = fleet({seed}, loss=0.1, doubled=0.1)
 job = cluster.publish("paula", units=20, quorum=2)
 torment(cluster, job, (*VOLUNTEERS, "paula"), 6)
 finish(cluster, job)
-print(cluster.trace.hexdigest())
+print(cluster.trace.digest())
 """
 
 
@@ -396,6 +388,6 @@ def test_a_node_read_back_before_every_event_goes_on_as_if_nothing_had_happened(
         job = cluster.publish("paula", units=8, quorum=2)
         torment(cluster, job, VOLUNTEERS, 3)
         finish(cluster, job)
-        traces.add(cluster.trace.hexdigest())
+        traces.add(cluster.trace.digest())
     assert len(traces) == 1
     assert isinstance(cluster.random, random.Random)

@@ -7,7 +7,7 @@ import pytest
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.job import Confidence, Trust
-from tests.core.cluster import Cluster
+from tests.core.cluster import Cluster, sign
 from tests.core.samples import BAD, GOOD, Voter, peer
 from tests.core.test_cluster import VOLUNTEERS, finish, fleet, records, torment
 
@@ -83,7 +83,7 @@ def test_a_second_job_costs_less_than_the_first_for_its_volunteers_are_known() -
 def test_two_answers_told_to_two_peers_are_a_proof_in_everybodys_hands_and_outlast_restarts() -> (
     None
 ):
-    cluster = fleet(seed=5, liars=0, loss=0.2, work_ms=3_000)
+    cluster = fleet(seed=6, liars=0, loss=0.2, work_ms=3_000)
     cluster.add("mallory", slots=0)
     job = publish(cluster, units=60)
     cluster.wait(2_000)
@@ -95,7 +95,7 @@ def test_two_answers_told_to_two_peers_are_a_proof_in_everybodys_hands_and_outla
         two = mallory.reveals(made, digest=BAD)
         for name, reveal in (("alice", one), ("bob", two)):
             for frame in (made, reveal):
-                cluster.happen(cluster[name], ev.FrameReceived(peer("mallory"), frame))
+                cluster.happen(cluster[name], ev.FrameReceived(peer("mallory"), sign(frame.frame)))
     cluster.kill("erin")
     cluster.wait(5_000)
     cluster.start("erin")

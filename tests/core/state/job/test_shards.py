@@ -69,7 +69,7 @@ def test_a_job_of_three_shards_settles_and_no_volunteer_bears_all_of_it(seed: in
     cluster = fleet(seed, 12)
     job = cluster.publish("paula", units=120, shards=3)
     finish(cluster, job)
-    assert len(cluster["paula"].disk.units[job]) == 120
+    assert len(cluster["paula"].disk.jobs[job].units) == 120
 
 
 def test_frames_stay_with_those_who_serve_the_shard_and_with_the_publisher() -> None:
@@ -78,7 +78,7 @@ def test_frames_stay_with_those_who_serve_the_shard_and_with_the_publisher() -> 
     cluster.wait(30_000)
     counts = Counter()
     for machine in cluster.machines.values():
-        shards = {unseal(sealed).frame.shard for sealed in machine.disk.frames[job].values()}
+        shards = {unseal(sealed).frame.shard for sealed in machine.disk.frames_of(job)}
         counts[len(shards)] += 1
         if machine.name != "paula":
             node = machine.node

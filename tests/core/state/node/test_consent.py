@@ -31,7 +31,7 @@ from tests.core.bench import (
     reveals,
     working,
 )
-from tests.core.cluster import Cluster
+from tests.core.cluster import Cluster, sign
 from tests.core.samples import (
     ALICE,
     BOB,
@@ -451,7 +451,7 @@ def test_a_requirement_reaches_everybody_over_lossy_wires_and_stops_and_resumes_
     cluster.kill("dave")
     job = cluster.publish("paula", units=40)
     cluster.run(lambda: len(cluster["bob"].executed) > 2)
-    asked = requirement("99.0", 1)
+    asked = sign(requirement("99.0", 1).requirement)
     cluster.happen(cluster["alice"], ev.RequirementReceived(peer("alice"), asked))
     cluster.run(
         lambda: all(
@@ -471,7 +471,7 @@ def test_a_requirement_reaches_everybody_over_lossy_wires_and_stops_and_resumes_
     assert {name: len(cluster[name].executed) for name in chain[:3]} == {
         name: done[name] for name in chain[:3]
     }
-    lower = requirement("1.0", 2)
+    lower = sign(requirement("1.0", 2).requirement)
     cluster.happen(cluster["dave"], ev.RequirementReceived(peer("dave"), lower))
     cluster.run(lambda: cluster.closed(job))
     assert cluster["paula"].node is not None
@@ -487,7 +487,7 @@ def test_a_job_is_left_to_those_with_a_new_enough_version() -> None:
     cluster.kill("carol")
     cluster.start("carol")
     cluster.add("paula", slots=0)
-    asked = requirement("1.30")
+    asked = sign(requirement("1.30").requirement)
     cluster.happen(cluster["alice"], ev.RequirementReceived(peer("alice"), asked))
     cluster.wait(5_000)
     job = cluster.publish("paula", units=10)

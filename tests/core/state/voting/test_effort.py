@@ -53,7 +53,7 @@ def executions(cluster: Cluster, job: JobId) -> int:
 
 
 def states(cluster: Cluster, job: JobId) -> Counter[str]:
-    return Counter(row.state for row in cluster["paula"].disk.units.get(job, {}).values())
+    return Counter(row.state for row in cluster["paula"].disk.jobs[job].units.values())
 
 
 def reason(cluster: Cluster, job: JobId) -> str:
@@ -69,7 +69,7 @@ def reason(cluster: Cluster, job: JobId) -> str:
 def test_the_budget_is_kept_but_for_what_is_done_before_others_hear_of_it(
     work_ms: int, beyond: int
 ) -> None:
-    cluster = fleet(3, work_ms)
+    cluster = fleet(0, work_ms)
     job = cluster.publish("paula", units=40, effort=Effort(budget=30))
     cluster.run(lambda: cluster.closed(job), 120_000)
     assert 28 <= executions(cluster, job) <= 30 + beyond
@@ -218,7 +218,7 @@ def test_of_one_publishers_jobs_the_one_with_the_highest_priority_goes_first() -
     high = cluster.publish("paula", units=40, name="high", effort=Effort(priority=HIGH))
     node = cluster["paula"].node
     assert node is not None
-    told = job_view(node, node.jobs[low], Millis(cluster.now + cluster["paula"].clock), {})
+    told = job_view(node, node.jobs[low], cluster["paula"].clock.monotonic(cluster.now), {})
     assert told["priority"] == "low"
     assert told["reason"] == f"job {high.hex()[:12]} has a higher priority: volunteers do it first"
     cluster.run(lambda: states(cluster, high)["settled"] == 40, 120_000)

@@ -268,6 +268,6 @@ def test_a_job_settles_among_four_kinds_of_processors_and_no_honest_one_is_blame
     known = records(cluster)
     for machine in cluster.machines.values():
         if machine.name not in ("paula", "mallory"):
-            assert known[machine.me].contradicted == 0
+            assert known[machine.peer].contradicted == 0
     assert known[peer("mallory")].agreed == 0
     assert peer("mallory") == MALLORY
