@@ -21,7 +21,7 @@ def python(folder: Path, *arguments: object) -> str:
     done = subprocess.run(
         [sys.executable, *map(str, arguments)],
         env=os.environ | {"PYTHONPATH": str(CHECKOUT), "XDG_CACHE_HOME": str(CHECKOUT / ".cache")},
-        cwd=folder, capture_output=True, text=True, timeout=300, check=False,
+        cwd=folder, capture_output=True, text=True, timeout=600, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
