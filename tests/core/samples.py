@@ -73,11 +73,6 @@ def output_of(answer: Digest) -> bytes:
     return b"output of " + answer
 
 
-def honest(job: JobId, unit: int) -> Digest:
-    """The right answer of the cluster's jobs."""
-    return Digest(sha256(job + unit.to_bytes(8, "big")))
-
-
 def manifest(
     publisher: PeerId = PAULA,
     units: int = 10,

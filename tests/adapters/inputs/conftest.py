@@ -14,16 +14,21 @@ from p2pfleet.adapters.inputs.parquet_file import open_parquet
 
 @pytest.fixture(autouse=True)
 def _time_limit() -> Iterator[None]:
-    """Nothing here waits for anything, so ten seconds mean that something hangs."""
+    """Fail a test that uses ten seconds of CPU, or hangs for two minutes."""
 
     def expired(_signal: int, _frame: FrameType | None) -> None:
-        raise TimeoutError("the test took over ten seconds")
+        raise TimeoutError("the test took too long")
 
-    previous = signal.signal(signal.SIGALRM, expired)
-    signal.setitimer(signal.ITIMER_REAL, 10)
+    previous = {
+        number: signal.signal(number, expired) for number in (signal.SIGALRM, signal.SIGPROF)
+    }
+    signal.setitimer(signal.ITIMER_PROF, 10)
+    signal.setitimer(signal.ITIMER_REAL, 120)
     yield
+    signal.setitimer(signal.ITIMER_PROF, 0)
     signal.setitimer(signal.ITIMER_REAL, 0)
-    signal.signal(signal.SIGALRM, previous)
+    for number, handler in previous.items():
+        signal.signal(number, handler)
 
 
 @pytest.fixture(autouse=True)

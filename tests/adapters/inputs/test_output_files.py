@@ -108,6 +108,7 @@ def test_every_changed_byte_is_noticed(tmp_path: Path) -> None:
         for flip in (0x01, 0x20, 0x80, 0xFF):
             data = bytearray(good)
             data[position] ^= flip
+            path.unlink()  # ext4 flushes a file that is truncated and rewritten
             path.write_bytes(data)
             assert refusal(path).code == ExitCode.DAMAGED
 
@@ -119,6 +120,7 @@ def test_every_cut_and_every_added_byte_is_noticed(tmp_path: Path) -> None:
     path = write_outputs(tmp_path, 0, encode_bundle(SMALL))
     good = path.read_bytes()
     for length in range(len(good)):
+        path.unlink()
         path.write_bytes(good[:length])
         assert refusal(path).code == ExitCode.DAMAGED
     for changed in (good + b"\0", b"\0" + good, good + good, good[:200] + b"\0" + good[200:]):
