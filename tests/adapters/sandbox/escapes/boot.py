@@ -31,7 +31,7 @@ def _import_taken_over(name: str, package: str | None = None) -> ModuleType:
         child = _import(f"{name.partition('.')[0]}.child")
         _load("p2pfleet_escapes", _here / "__init__.py", _here)
         taken_over = _import("p2pfleet_escapes.taken_over").taken_over
-        child.Model = taken_over(child.Fault)  # type: ignore[attr-defined]
+        child.Model = taken_over(child.ModelError)  # type: ignore[attr-defined]
     return module
 
 
