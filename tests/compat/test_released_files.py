@@ -53,7 +53,10 @@ def command(*words: object) -> Any:
     return json.loads(result.stdout)
 
 
-def test_the_data_folder_keeps_its_identity_and_both_jobs(data: Path) -> None:
+def test_the_data_folder_keeps_its_identity_and_both_jobs(
+    data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pfleet.cli.jobs.reattach.FIND_S", 0.5)  # there are no peers to find
     assert command("identity", "show")["peer"] == FACTS["publisher"]
     jobs = {
         job["id"]: (job["name"], job["state"], job["settled"], job["units"])
