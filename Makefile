@@ -124,7 +124,7 @@ test-rest: $(VENV)/.stamp
 	$(PYTEST) -n auto --dist worksteal $(SIMULATED) $(ARGS) || [ $$? -eq 5 ]
 	$(PYTEST) -n 2 --dist loadfile $(call ignoring,$(PURE) $(QUICK) $(SIMULATED) $(WAITING)) \
 	    $(ARGS) || [ $$? -eq 5 ]
-	$(PYTEST) -n 3 --dist loadfile $(WAITING) $(call ignoring,$(QUICK)) $(ARGS) || [ $$? -eq 5 ]
+	$(PYTEST) -n 2 --dist loadfile $(WAITING) $(call ignoring,$(QUICK)) $(ARGS) || [ $$? -eq 5 ]
 
 test-all: test test-rest
 

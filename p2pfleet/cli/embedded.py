@@ -175,12 +175,13 @@ def supervise(
     return ended
 
 
-def _gave_up(error: BaseException | None) -> bool:
-    while error is not None and not isinstance(error, _GaveUp):
-        if isinstance(error, BaseExceptionGroup):
-            return any(_gave_up(inner) for inner in error.exceptions)
-        error = error.__cause__ or error.__context__
-    return error is not None
+def _gave_up(error: BaseException | None, seen: tuple[int, ...] = ()) -> bool:
+    # An error that was unwrapped from a group has that group as its context, which is a cycle.
+    if error is None or id(error) in seen:
+        return False
+    group = error.exceptions if isinstance(error, BaseExceptionGroup) else None
+    inner = group or (error.__cause__ or error.__context__,)
+    return isinstance(error, _GaveUp) or any(_gave_up(one, (*seen, id(error))) for one in inner)
 
 
 async def _run(

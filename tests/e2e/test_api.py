@@ -100,7 +100,7 @@ def test_a_private_unit_comes_back_readable(client: Client) -> None:
 
 def test_a_job_is_cancelled(client: Client) -> None:
     job = client.with_terms(quorum=9).publish(Job(DOUBLE, [{"x": np.ones(1, F32)}]))
-    assert "a unit needs 9 of them" in wait_until("a reason", lambda: job.progress().reason)
+    assert "a unit needs 9" in wait_until("a reason", lambda: job.progress().reason)
     with pytest.raises(P2pfleetError, match=f"p2pfleet job cancel {job.id[:12]}"):
         job.remove()
     job.cancel()

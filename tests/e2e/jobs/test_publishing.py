@@ -119,7 +119,7 @@ def test_a_confident_job_has_room_for_the_votes_of_strangers() -> None:
     assert stop_of(request(confidence=0.999)) == Confidence(1_000_000, 100_000, 11)
     assert shortage(stop_of(request(confidence=0.999))) == ""
     assert shortage(stop_of(request(confidence=0.999, replicas_max=4))) == ""
-    assert "after 4 votes" in shortage(stop_of(request(confidence=0.999, replicas_max=3)))
+    assert "need 4 votes" in shortage(stop_of(request(confidence=0.999, replicas_max=3)))
     # As many faulty as not: nothing but records helps.
     stop = stop_of(request(confidence=0.999, assume_faulty=0.5))
     assert isinstance(stop, Confidence)
