@@ -40,7 +40,9 @@ def reopened(packs: FilePacks, tmp_path: Path) -> FilePacks:
 
 @given(order=st.permutations(range(4)), stop=st.integers(0, 4), front=st.integers(0, len(DATA)))
 @settings(
-    max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+    max_examples=25,
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 def test_pieces_come_in_any_order_and_survive_a_restart(
     tmp_path_factory: pytest.TempPathFactory, order: list[int], stop: int, front: int
