@@ -210,10 +210,10 @@ COMPILE := $(UV) pip compile --quiet --universal --python-version 3.11 --fork-st
     --generate-hashes --no-emit-index-url --no-header $(if $(UPGRADE),--upgrade)
 
 lock: $(VENV)/.tools
-	$(COMPILE) pyproject.toml -o requirements/release.txt
+	$(COMPILE) pyproject.toml --extra models -o requirements/release.txt
 	$(COMPILE) --group build -o requirements/build.txt
-	$(COMPILE) pyproject.toml --group dev -c requirements/release.txt -c requirements/build.txt \
-	    -o requirements/dev.txt
+	$(COMPILE) pyproject.toml --extra models --group dev -c requirements/release.txt \
+	    -c requirements/build.txt -o requirements/dev.txt
 	$(COMPILE) pyproject.toml --extra peers -c requirements/dev.txt -o requirements/peers.txt
 
 # A wheel cannot override a dependency's pin, so the override and the pins are shipped beside it.

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.export.checking import need
+from p2pfleet.extras import need
 
 __all__ = ["TrainStep", "sklearn", "torch", "train_step"]
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
-
 import numpy as np
 
 from p2pfleet.adapters.inputs import Array
@@ -12,30 +10,6 @@ from p2pfleet.core.model.comparison import ABSOLUTE_UNIT, RELATIVE_UNIT
 from p2pfleet.core.rules.comparison import DEFAULTS
 from p2pfleet.jobs.submit.local_model import LocalModel
 from p2pfleet.ports.sandbox import ExecutionFault
-
-PACKAGES = {
-    "sklearn": {"sklearn": "scikit-learn", "skl2onnx": "skl2onnx"},
-    "torch": {"torch": "torch", "onnx": "onnx", "onnxscript": "onnxscript"},
-}
-"""By extra, what is imported and how the package is called that brings it."""
-
-
-def need(extra: str) -> None:
-    """Raise :class:`P2pfleetError` unless the packages of ``extra`` can be imported.
-
-    They are installed by their names: pip, asked for ``p2pfleet[...]``, would go over what p2pfleet
-    itself needs again, and want the fastecdsa that has to be compiled.
-    """
-    packages = PACKAGES[extra]
-    for module, package in packages.items():
-        try:
-            importlib.import_module(module)
-        except ImportError as error:
-            raise P2pfleetError(
-                f"this needs the package {package}, which cannot be imported: {error}.",
-                f"Install it with: pip install {' '.join(packages.values())}",
-                ExitCode.USAGE,
-            ) from None
 
 
 def admitted(data: bytes, what: str) -> LocalModel:

@@ -16,7 +16,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 import p2pfleet
-from p2pfleet.export.checking import PACKAGES
+from p2pfleet.extras import PACKAGES
 
 CHECKOUT = Path(__file__).parents[2]
 PYPROJECT: dict[str, Any] = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())
@@ -99,12 +99,13 @@ def test_every_python_and_system_gets_the_same_version_of_a_package(name: str) -
     ("name", "wanted"),
     [
         ("release", PYPROJECT["project"]["dependencies"]),
+        ("release", PYPROJECT["project"]["optional-dependencies"]["models"]),
         ("build", _group("build") + PYPROJECT["build-system"]["requires"]),
         ("dev", PYPROJECT["project"]["dependencies"] + _group("dev")),
         ("peers", PYPROJECT["project"]["optional-dependencies"]["peers"]),
         ("release", PYPROJECT["tool"]["uv"]["override-dependencies"]),
     ],
-    ids=["release", "build", "dev", "peers", "override"],
+    ids=["release", "models", "build", "dev", "peers", "override"],
 )
 def test_the_pins_are_what_pyproject_allows(name: str, wanted: list[str], python: str) -> None:
     pinned = {pin.name: pin.version for pin in _pins(name) if pin.applies(python)}
@@ -145,7 +146,7 @@ def test_the_override_file_matches_pyproject() -> None:
 def test_every_imported_package_is_declared() -> None:
     project = PYPROJECT["project"]
     extras = [one for name in PACKAGES for one in project["optional-dependencies"][name]]
-    wanted = project["dependencies"] + project["optional-dependencies"]["data"] + extras
+    wanted = project["dependencies"] + extras
     declared = {canonicalize_name(Requirement(one).name) for one in wanted}
     imported = set()
     for path in (CHECKOUT / "p2pfleet").rglob("*.py"):

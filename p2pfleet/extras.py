@@ -1,0 +1,49 @@
+"""Check for optional packages, and name the command that installs a missing one."""
+
+from __future__ import annotations
+
+import importlib
+from importlib.util import find_spec
+
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+
+PACKAGES = {
+    "data": {"pyarrow": "pyarrow"},
+    "models": {
+        "huggingface_hub": "huggingface-hub",
+        "onnx": "onnx",
+        "PIL": "pillow",
+        "pyarrow": "pyarrow",
+        "tokenizers": "tokenizers",
+    },
+    "sklearn": {"sklearn": "scikit-learn", "skl2onnx": "skl2onnx"},
+    "torch": {"torch": "torch", "onnx": "onnx", "onnxscript": "onnxscript"},
+}
+"""For each extra, the modules that it provides and their package names."""
+
+
+def need(extra: str) -> None:
+    """Import every module of ``extra``, or raise :class:`P2pfleetError`."""
+    for module, package in PACKAGES[extra].items():
+        try:
+            importlib.import_module(module)
+        except ImportError as error:
+            message = f"this needs the package {package}, which cannot be imported: {error}."
+            raise _missing(message, extra) from None
+
+
+def require(module: str, purpose: str) -> None:
+    """Raise :class:`P2pfleetError` if ``module`` is not installed, without importing it.
+
+    ``purpose`` starts the message, as in "reading papers.csv".
+    """
+    if find_spec(module) is None:
+        extra = next(name for name, modules in PACKAGES.items() if module in modules)
+        package = PACKAGES[extra][module]
+        raise _missing(f"{purpose} needs the package {package}, which is not installed.", extra)
+
+
+def _missing(message: str, extra: str) -> P2pfleetError:
+    # By name: pip, asked for p2pfleet[extra], would resolve libp2p again and compile fastecdsa.
+    names = " ".join(PACKAGES[extra].values())
+    return P2pfleetError(message, f"Install it with: pip install {names}", ExitCode.USAGE)
