@@ -1,0 +1,193 @@
+"""The publisher's private record of which unit each input row went to.
+
+It holds the input's own columns, so it never goes to volunteers or into a results folder.
+
+The file is a sequence of Arrow IPC streams in input order, one for each input table, because
+tables may differ in their columns. The first three columns of a stream are the row's unit, its
+position in that unit and its error; the input's columns follow. The schema's metadata holds the
+table's name and the task.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from types import TracebackType
+from typing import IO, TYPE_CHECKING, Any, Self
+
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.extras import require
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+_KEY = b"p2pfleet.rows"
+_OWN_COLUMNS = 3
+
+
+def row_index_path(data_dir: Path, job: str) -> Path:
+    """Return where the node in ``data_dir`` keeps the row index of ``job``, a full id in hex."""
+    return data_dir / "submitted" / f"{job}.rows.arrow"
+
+
+def printable(text: str) -> str:
+    """Return ``text`` as valid Unicode: undecodable bytes of a file name become ``\\xNN``."""
+    try:
+        return text.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
+    except UnicodeEncodeError:
+        return text.encode("utf-8", "backslashreplace").decode()
+
+
+class RowIndexWriter:
+    """Write a row index. The file appears when the ``with`` block ends, if a row was added.
+
+    Args:
+        path: The file to write.
+        task: What the outputs mean: ``{"kind": "embed"}`` or
+            ``{"kind": "classify", "labels": [...]}``. ``None`` for an ordinary job.
+
+    Attributes:
+        count: The number of rows added so far.
+    """
+
+    def __init__(self, path: Path, task: Mapping[str, Any] | None = None) -> None:
+        self.path = path
+        self.count = 0
+        self._task = None if task is None else dict(task)
+        self._part = path.with_name(f".{path.name}.{secrets.token_hex(8)}.part")
+        self._file: IO[bytes] | None = None
+        self._stream: pa.ipc.RecordBatchStreamWriter | None = None
+        self._table: tuple[str, pa.Schema] | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        if self._file is None:
+            return
+        try:
+            if kind is None:
+                with self._writing():
+                    self._end_table()
+                    self._file.flush()
+                    os.fsync(self._file.fileno())
+                    self._part.replace(self.path)
+        finally:
+            with suppress(OSError):
+                self._file.close()
+            self._part.unlink(missing_ok=True)
+
+    def add(
+        self,
+        columns: pa.RecordBatch,
+        units: Sequence[int | None],
+        offsets: Sequence[int],
+        errors: Mapping[int, str],
+        *,
+        source: str = "",
+    ) -> None:
+        """Append rows, in input order.
+
+        Args:
+            columns: The columns to carry over into the results. There may be none.
+            units: Each row's unit in the job; ``None`` for a row that was not sent.
+            offsets: Each row's position along the first axis of its unit.
+            errors: Why a row was not sent, by its position in this batch.
+            source: The name of the table that the rows come from.
+
+        Raises:
+            P2pfleetError: The file cannot be written.
+        """
+        import pyarrow as pa
+
+        count = len(units)
+        assert len(offsets) == count
+        assert not columns.num_columns or columns.num_rows == count
+        if not count:
+            return
+        reasons: list[str | None] = [None] * count
+        for row, reason in errors.items():
+            reasons[row] = printable(reason)
+        own = [
+            pa.array(units, pa.int64()),
+            pa.array(offsets, pa.int64()),
+            pa.array(reasons, pa.string()),
+        ]
+        fields = [pa.field(f"p2pfleet.{at}", one.type) for at, one in enumerate(own)]
+        about = json.dumps({"source": printable(source), "task": self._task})
+        schema = pa.schema([*fields, *columns.schema], {_KEY: about})
+        with self._writing():
+            if self._file is None:
+                flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+                self._file = os.fdopen(os.open(self._part, flags, 0o600), "wb")
+            if self._stream is None or self._table != (source, schema):
+                self._end_table()
+                self._stream = pa.ipc.new_stream(self._file, schema)
+                self._table = source, schema
+            self._stream.write_batch(pa.record_batch([*own, *columns.columns], schema=schema))
+        self.count += count
+
+    def _end_table(self) -> None:
+        if self._stream is not None:
+            self._stream.close()
+            self._stream = None
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise P2pfleetError(
+                f"{self.path} cannot be written: {error.strerror or error}.",
+                "Free some space, then submit the job again.",
+            ) from error
+
+
+@dataclass(frozen=True, slots=True)
+class IndexedRows:
+    """Consecutive rows of one input table, as :meth:`RowIndexWriter.add` recorded them."""
+
+    source: str
+    task: Mapping[str, Any] | None
+    units: pa.Array
+    offsets: pa.Array
+    errors: pa.Array
+    columns: pa.RecordBatch
+
+
+def read_row_index(path: Path) -> Iterator[IndexedRows]:
+    """Read a row index batch by batch, in input order.
+
+    Raises:
+        P2pfleetError: The file is damaged, or pyarrow is not installed.
+    """
+    require("pyarrow", "joining results to the rows of a table")
+    import pyarrow as pa
+
+    try:
+        with pa.OSFile(os.fsencode(path)) as file:
+            while file.tell() < file.size():
+                stream = pa.ipc.open_stream(file)
+                about = json.loads((stream.schema.metadata or {})[_KEY])
+                for batch in stream:
+                    columns = batch.select(range(_OWN_COLUMNS, batch.num_columns))
+                    units, offsets, errors = batch.columns[:_OWN_COLUMNS]
+                    yield IndexedRows(
+                        about["source"], about["task"], units, offsets, errors, columns
+                    )
+    except (OSError, ValueError, KeyError) as error:
+        raise P2pfleetError(
+            f"the row index {path} cannot be read: {error}.",
+            "Delete that file to get the outputs without the input's columns.",
+            ExitCode.DAMAGED,
+        ) from error
