@@ -380,9 +380,17 @@ class PublishedJob:
             P2pfleetError: No volunteer joined in time, or outputs are missing.
         """
         results = self._job.results(final=final)
+        # After Ctrl-C the cancelled step may still be unwinding, and a running generator cannot be
+        # closed.
+        stepping = trio.Lock()
 
         async def following() -> UnitResult | None:
-            return await anext(results, None)
+            async with stepping:
+                return await anext(results, None)
+
+        async def close() -> None:
+            async with stepping:
+                await results.aclose()
 
         try:
             while True:
@@ -393,7 +401,7 @@ class PublishedJob:
                 yield result
         finally:
             with suppress(P2pfleetError):
-                self._call(results.aclose)
+                self._call(close)
 
     @property
     def certificates(self) -> dict[int, dict[str, Any]]:
