@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from html import escape
 
 from contest import OURS, PEERS, PLAIN_2, middle
 from rows import Row, Series, number
+
+from p2pfleet.jobs.report.markup import svg_text
 
 PANELS = {
     f"compute-bound unit, mid-job, speed to that of {PLAIN_2}": (
@@ -34,9 +35,9 @@ def picture(rows: Sequence[Row]) -> str:
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}" '
         'font-family="sans-serif" font-size="13" fill="#222">',
         f'<rect width="{width}" height="{height}" fill="white"/>',
-        *(_text(12, TOP + STEP * line + 14, name) for line, name in enumerate(NAMES)),
+        *(svg_text(12, TOP + STEP * line + 14, name) for line, name in enumerate(NAMES)),
         *(part for place, row in enumerate(shown) for part in _panel(row, LEFT + PANEL * place)),
-        _text(12, height - 12, CAPTION, ' fill="#666"'),
+        svg_text(12, height - 12, CAPTION, colour="#666"),
     ]
     return "\n".join([*parts, "</svg>\n"])
 
@@ -45,16 +46,12 @@ def _panel(row: Row, left: int) -> Iterator[str]:
     title, unit, own = PANELS[row.what]
     bars = [each for each in (Series(own, row.rounds), *row.peers) if each.name in NAMES]
     scale = BAR / max(max(each.rounds) for each in bars)
-    yield _text(left, 24, title, ' font-weight="bold"')
-    yield _text(left, 43, unit, ' fill="#666"')
+    yield svg_text(left, 24, title, bold=True)
+    yield svg_text(left, 43, unit, colour="#666")
     for each in bars:
         top = TOP + STEP * NAMES.index(each.name)
         low, high = (left + round(scale * end(each.rounds)) for end in (min, max))
         fill, length = "#c3c8cf" if each.name in PEERS else "#4c9be8", round(scale * each.median)
         yield f'<rect x="{left}" y="{top}" width="{length}" height="18" fill="{fill}"/>'
         yield f'<path d="M{low} {top + 9}H{high}" stroke="#222"/>'
-        yield _text(high + 6, top + 14, number(each.median))
-
-
-def _text(x: int, y: int, text: str, style: str = "") -> str:
-    return f'<text x="{x}" y="{y}"{style}>{escape(text)}</text>'
+        yield svg_text(high + 6, top + 14, number(each.median))

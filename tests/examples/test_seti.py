@@ -29,6 +29,7 @@ from p2pfleet.resources import resource_path
 from tests.adapters.sandbox.models import bundle
 from tests.masked_cpus.package import build
 
+sys.path.append(str(Path(__file__).parents[2] / "testnet" / "jobs"))
 sys.path.append(str(Path(__file__).parents[2] / "testnet" / "jobs" / "seti"))
 
 from cutting import APART, REACH, Hit, Unit, cut, hits_of, noise_of

@@ -16,6 +16,7 @@ from p2pfleet import fit_here
 from p2pfleet.jobs.submit.local_model import LocalModel
 from tests.masked_cpus.package import build
 
+sys.path.append(str(Path(__file__).parents[2] / "testnet" / "jobs"))
 sys.path.append(str(Path(__file__).parents[2] / "testnet" / "jobs" / "train-digits"))
 
 from curve import curve

@@ -364,7 +364,7 @@ class Sessions:
                 elif len(self._sessions) >= self._config.max_peers and peer not in self._waiting:
                     return None
                 await trio.sleep(pause)
-                pause = min(pause * 2, 0.1)
+                pause = backoff(pause, 0.1, 1)
         return None
 
     async def _read(self, session: Session, stream: Any) -> None:

@@ -6,12 +6,12 @@ import base64
 import struct
 import zlib
 from collections.abc import Sequence
-from xml.sax.saxutils import escape
 
 import numpy as np
 from cutting import Hit, Noise
 from numpy.typing import NDArray
 from observation import ROWS, Observation
+from svg import SOFT, document, text
 
 PANELS_MAX = 24
 COLUMNS = 3
@@ -23,7 +23,7 @@ NARROWEST = 110
 ASIDE = 14
 """How far the marks are from the line."""
 
-INK, SOFT, MARK = "#222222", "#5A6068", "#D55E00"
+MARK = "#D55E00"
 DARK, MIDDLE, BRIGHT = (13, 27, 62), (64, 128, 176), (255, 250, 220)
 FAINTEST, BRIGHTEST = -1.0, 7.0
 """What is dark and what is bright, in deviations of a single value from its mean."""
@@ -40,20 +40,15 @@ def waterfall(observation: Observation, noise: Noise, hits: Sequence[Hit], title
     rest = len(hits) - len(shown)
     subtitle = f"{len(hits)} hits" + (f", the strongest {len(shown)} of them" if rest else "")
     parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" '
-        f'viewBox="0 0 {width} {height}" role="img" font-size="12" fill="{INK}" '
-        "font-family=\"'DejaVu Sans', Verdana, Helvetica, Arial, sans-serif\">",
-        f"<title>{escape(title)}</title>",
-        f'<rect width="{width}" height="{height}" fill="#FFFFFF"/>',
-        _text(GAP, 28, title, size=17, weight="bold"),
-        _text(GAP, 47, f"{subtitle}; each signal is between the dashed lines", fill=SOFT),
+        text(GAP, 28, title, size=17, weight="bold"),
+        text(GAP, 47, f"{subtitle}; each signal is between the dashed lines", fill=SOFT),
     ]
     for number, hit in enumerate(shown):
         row, column = divmod(number, COLUMNS)
         x = GAP + column * (LEFT + WIDE + GAP) + LEFT
         y = HEAD + row * (TOP + HIGH + GAP) + TOP
         parts += _panel(observation, noise, hit, x, y)
-    return "\n".join([*parts, "</svg>", ""])
+    return document(width, height, title, parts)
 
 
 def _panel(observation: Observation, noise: Noise, hit: Hit, x: int, y: int) -> list[str]:
@@ -82,8 +77,8 @@ def _panel(observation: Observation, noise: Noise, hit: Hit, x: int, y: int) -> 
     )
     parts = [
         f'<image x="{x}" y="{y}" width="{WIDE}" height="{HIGH}" href="{picture}"/>',
-        _text(x, y - 22, about[0], weight="bold"),
-        _text(x, y - 7, about[1]),
+        text(x, y - 22, about[0], weight="bold"),
+        text(x, y - 7, about[1]),
     ]
     begin, finish = across(hit.channel), across(hit.channel + hit.drift)
     for side in (-ASIDE, ASIDE):
@@ -93,13 +88,13 @@ def _panel(observation: Observation, noise: Noise, hit: Hit, x: int, y: int) -> 
         )
     for row in (0, ROWS):
         seconds = row * observation.row_s
-        parts.append(_text(x - 6, y + HIGH * row / ROWS + 4, f"{seconds:.0f} s", anchor="end"))
+        parts.append(text(x - 6, y + HIGH * row / ROWS + 4, f"{seconds:.0f} s", anchor="end"))
     for channel in (hit.channel, hit.channel + hit.drift):
         place = across(channel)
         hertz = (channel - hit.channel) * observation.step_hz
         if channel == hit.channel or abs(finish - begin) > 60:
             label = f"{hertz:+.0f} Hz" if hertz else "0 Hz"
-            parts.append(_text(place, y + HIGH + 15, label, anchor="middle", fill=SOFT))
+            parts.append(text(place, y + HIGH + 15, label, anchor="middle", fill=SOFT))
     return parts
 
 
@@ -131,13 +126,3 @@ def _png(pixels: NDArray[np.uint8]) -> str:
         for kind, body in chunks
     )
     return "data:image/png;base64," + base64.b64encode(data).decode("ascii")
-
-
-def _text(
-    x: float, y: float, text: str, *, anchor: str = "start", fill: str = INK, size: int = 12,
-    weight: str = "normal",
-) -> str:  # fmt: skip
-    return (
-        f'<text x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}" fill="{fill}" font-size="{size}" '
-        f'font-weight="{weight}">{escape(text)}</text>'
-    )

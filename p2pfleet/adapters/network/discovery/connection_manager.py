@@ -27,6 +27,7 @@ from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import describe
 from p2pfleet.core.effects import PeerTarget
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.rules.backoff import backoff
 
 logger = logging.getLogger(__name__)
 
@@ -227,7 +228,7 @@ class ConnectionManager:
         # Where nobody new turns up it is looked ever more rarely.
         longest = self._config.attend_again_s * 16
         pause = self._pause.get(key, self._config.attend_again_s)
-        self._pause[key] = self._config.attend_again_s if news else min(2 * pause, longest)
+        self._pause[key] = self._config.attend_again_s if news else backoff(pause, longest, 1)
         if found:
             self._found[key] = dict([*known.items(), *found.items()][-FOUND_MAX:])
             self._choose()

@@ -39,6 +39,7 @@ from p2pfleet.adapters.network.guard.limits import Buckets
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.core.errors import Malformed, Reject, Verdict
 from p2pfleet.core.model.ids import NetworkId, PeerId
+from p2pfleet.core.rules.backoff import backoff
 from p2pfleet.core.rules.jobs_record import NAMESPACE
 from p2pfleet.core.wire.names import rendezvous_key
 from p2pfleet.ports.network import RecordRule
@@ -408,7 +409,7 @@ class Rendezvous:
             with trio.move_on_after(pause * random.uniform(0.8, 1.2)) as waiting:  # noqa: S311
                 await self._lost.wait()
             if waiting.cancelled_caught:
-                pause = min(pause * 2, self._config.lookup_max_s)
+                pause = backoff(pause, self._config.lookup_max_s, 1)
             else:
                 pause = 2.0
                 await trio.sleep(random.uniform(0.5, 1.5))  # noqa: S311
