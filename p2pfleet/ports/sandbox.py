@@ -20,10 +20,16 @@ class TensorSpec(msgspec.Struct, frozen=True):
 
 
 class ModelSignature(msgspec.Struct, frozen=True):
-    """The inputs and outputs of a model, in its own order."""
+    """The inputs and outputs of a model, in its own order.
+
+    ``needs`` names, in ascending order, what not every volunteer accepts: ``contrib_ops`` (any
+    com.microsoft operator), ``all_contrib_ops`` (one outside the reviewed list) and
+    ``many_tensors`` (more than the 64 inputs or outputs that release 0.1.0 admits).
+    """
 
     inputs: tuple[TensorSpec, ...]
     outputs: tuple[TensorSpec, ...]
+    needs: tuple[str, ...] = ()
 
 
 class Execution(msgspec.Struct, frozen=True):

@@ -1,0 +1,109 @@
+"""Read an ONNX file and normalise it for publishing."""
+
+from __future__ import annotations
+
+import io
+import stat
+from pathlib import Path
+
+from p2pfleet.adapters.models.protobuf import FileRange, Piece, Unreadable, size_of
+from p2pfleet.adapters.models.side_files import SideFiles
+from p2pfleet.adapters.models.zipmap import without_zipmap
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+
+MAX_MODEL_BYTES = 2 * 2**30
+"""The limit of a protobuf message."""
+
+_CHUNK_BYTES = 2**22
+_SHOWN_FILES = 5
+_LFS_POINTER = b"version https://git-lfs"
+
+
+def read_model(path: Path) -> tuple[bytes, tuple[str, ...]]:
+    """Read a model as one self-contained file whose classifier outputs are tensors.
+
+    Args:
+        path: An ONNX file. Side files are looked up beside this path, so do not resolve it: in the
+            hub's cache it is a symbolic link.
+
+    Returns:
+        The model, and a note for each change. A model that needs no change keeps its exact bytes.
+        So does a malformed one, which the sandbox then refuses with the reason.
+
+    Raises:
+        P2pfleetError: The model or a side file cannot be read, a side file is outside the model's
+            folder, or together they exceed 2 GiB.
+    """
+    data = read_file(path)
+    side_files = SideFiles(path)
+    try:
+        pieces, notes = without_zipmap(data)
+        if notes:
+            data = _join(path, pieces)
+        pieces = side_files.fold(data)
+    except Unreadable:
+        return data, ()
+    if not side_files.used:
+        return data, notes
+    names = [repr(name) for name in sorted(side_files.used)]
+    more = f" and {len(names) - _SHOWN_FILES} more files" if len(names) > _SHOWN_FILES else ""
+    folded = f"the weights in {', '.join(names[:_SHOWN_FILES])}{more} were folded into the model"
+    return _join(path, pieces), (folded, *notes)
+
+
+def read_file(path: Path) -> bytes:
+    """Return the bytes of an ONNX file, or raise :class:`P2pfleetError`."""
+    try:
+        status = path.stat()
+        if not stat.S_ISREG(status.st_mode):
+            raise _unreadable(path, "it is not a regular file")
+        check_size(f"The model {path}", status.st_size)
+        data = path.read_bytes()
+    except OSError as error:
+        raise _unreadable(path, error.strerror or str(error)) from error
+    if data.startswith(_LFS_POINTER):
+        raise P2pfleetError(
+            f"The model {path} is a Git LFS pointer, not the model itself.",
+            "Run 'git lfs pull' in its repository.",
+            ExitCode.USAGE,
+        )
+    return data
+
+
+def check_size(subject: str, size: int) -> None:
+    """Raise :class:`P2pfleetError` if ``size`` bytes do not fit into one ONNX file."""
+    if size > MAX_MODEL_BYTES:
+        raise P2pfleetError(
+            f"{subject} is {size / 2**30:.1f} GiB; the limit for an ONNX file is 2 GiB.",
+            "Use a smaller model, or a quantised variant of it.",
+        )
+
+
+def _join(path: Path, pieces: list[Piece]) -> bytes:
+    check_size(f"The model {path} with its weights", sum(map(size_of, pieces)))
+    joined = io.BytesIO()
+    for piece in pieces:
+        if isinstance(piece, FileRange):
+            _copy(piece, joined)
+        else:
+            joined.write(piece)
+    return joined.getvalue()
+
+
+def _copy(source: FileRange, target: io.BytesIO) -> None:
+    left = source.size
+    try:
+        with source.path.open("rb") as file:
+            file.seek(source.offset)
+            while left and (chunk := file.read(min(left, _CHUNK_BYTES))):
+                left -= target.write(chunk)
+    except OSError as error:
+        raise _unreadable(source.path, error.strerror or str(error)) from error
+    if left:
+        raise _unreadable(source.path, "it changed while it was read")
+
+
+def _unreadable(path: Path, reason: str) -> P2pfleetError:
+    return P2pfleetError(
+        f"The model {path} cannot be read: {reason}.", "Check the path.", ExitCode.USAGE
+    )

@@ -1,0 +1,181 @@
+"""Fold external tensor data into a model.
+
+Whatever is folded in is published, and the model chooses the paths. So only regular, visible files
+in the model's own folder are read.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Callable
+from pathlib import Path, PurePosixPath, PureWindowsPath
+
+from p2pfleet.adapters.models.protobuf import (
+    Document,
+    Field,
+    FileRange,
+    Piece,
+    Unreadable,
+    nested,
+    text,
+)
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+
+# Every external tensor has this entry, so messages without it are skipped unread.
+_MARKER = text(1, "location")
+
+# For each message of onnx.proto, the fields that can lead to a tensor.
+_CHILDREN: dict[str, dict[int, str]] = {
+    "model": {7: "graph", 25: "function"},
+    "graph": {1: "node", 5: "tensor", 15: "sparse"},
+    "function": {7: "node", 11: "attribute"},
+    "node": {5: "attribute"},
+    "attribute": {5: "tensor", 6: "graph", 10: "tensor", 11: "graph", 22: "sparse", 23: "sparse"},
+    "sparse": {1: "tensor", 2: "tensor"},
+}
+_RAW_DATA, _EXTERNAL_DATA, _DATA_LOCATION = 9, 13, 14
+_MAX_DEPTH = 64
+_SHOWN_CHARS = 120
+
+_Entries = dict[str, str]
+
+
+class SideFiles:
+    """The side files of the model at ``path``; ``used`` collects their names."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._folder = Path(os.path.realpath(path.parent))
+        self._roots = (self._folder, *_hub_blobs(self._folder))
+        self.used: dict[str, FileRange] = {}
+
+    def fold(self, data: bytes) -> list[Piece]:
+        """Return the model with each external tensor replaced by a range of its file.
+
+        No side file is read yet, so the caller can check the total size first.
+
+        Raises:
+            P2pfleetError: A side file is missing, too short or not allowed.
+            Unreadable: ``data`` is not a protobuf message.
+        """
+        if _MARKER not in data:
+            return [data]
+        return _rewrite(Document(data).root(), "model", self._range, 0)
+
+    def _range(self, entries: _Entries) -> FileRange:
+        location = entries["location"]
+        if location not in self.used:
+            self.used[location] = self._find(location)
+        file = self.used[location]
+        offset = self._number(entries, "offset", 0)
+        length = self._number(entries, "length", max(0, file.size - offset))
+        if offset + length > file.size:
+            raise self._error(
+                location,
+                f"has {file.size:,} bytes where the model needs {offset + length:,}",
+                "Download or export the model again: the file is incomplete or from another model.",
+            )
+        return FileRange(file.path, offset, length)
+
+    def _number(self, entries: _Entries, key: str, default: int) -> int:
+        value = entries.get(key, str(default))
+        if not (value.isascii() and value.isdigit() and len(value) <= 20):
+            raise self._error(
+                entries["location"],
+                f"is given an invalid {key}, {value[:_SHOWN_CHARS]!r}",
+                "Download or export the model again.",
+            )
+        return int(value)
+
+    def _find(self, location: str) -> FileRange:
+        real = Path(os.path.realpath(self._folder / location)) if is_inside(location) else None
+        if real is None or not any(_is_visible_in(real, root) for root in self._roots):
+            raise self._error(
+                location,
+                "is hidden or outside the model's folder",
+                "It was not read, because it would be sent to volunteers. If you trust the model, "
+                "save it again with its weights in a plain file beside it.",
+            )
+        try:
+            status = real.stat()
+        except OSError as error:
+            raise self._error(
+                location,
+                f"cannot be read: {error.strerror or error}",
+                f"Put it in {self._path.parent}, under that name.",
+            ) from None
+        if not stat.S_ISREG(status.st_mode):
+            raise self._error(location, "is not a regular file", "Export the model again.")
+        return FileRange(real, 0, status.st_size)
+
+    def _error(self, location: str, problem: str, advice: str) -> P2pfleetError:
+        return P2pfleetError(
+            f"The model {self._path} keeps weights in the external file "
+            f"{location[:_SHOWN_CHARS]!r}, which {problem}.",
+            advice,
+            ExitCode.USAGE,
+        )
+
+
+def side_file_names(data: bytes) -> list[str]:
+    """Return the side files that a model names, sorted; none if it cannot be parsed."""
+    names: set[str] = set()
+
+    def collect(entries: _Entries) -> Piece:
+        names.add(entries["location"])
+        return b""
+
+    try:
+        _rewrite(Document(data).root(), "model", collect, 0)
+    except Unreadable:
+        return []
+    return sorted(names)
+
+
+def is_inside(location: str) -> bool:
+    """Tell whether a relative path stays within its folder and names nothing hidden."""
+    return location.isprintable() and all(
+        not path.anchor and path.parts and not any(part.startswith(".") for part in path.parts)
+        for path in (PurePosixPath(location), PureWindowsPath(location))
+    )
+
+
+def _is_visible_in(path: Path, root: Path) -> bool:
+    return path.is_relative_to(root) and is_inside(path.relative_to(root).as_posix())
+
+
+def _hub_blobs(folder: Path) -> tuple[Path, ...]:
+    """Return where the links of a snapshot in the hub's cache lead: two stores of blobs."""
+    for parent in folder.parents:
+        if parent.name == "snapshots" and parent.parent.name.startswith("models--"):
+            return parent.parent / "blobs", parent.parent.parent / "blobs"
+    return ()
+
+
+def _rewrite(
+    message: Field, kind: str, content: Callable[[_Entries], Piece], depth: int
+) -> list[Piece]:
+    if depth > _MAX_DEPTH:
+        raise Unreadable("messages are nested too deeply")
+    if kind == "tensor":
+        return _tensor(message, content)
+    view, copied = message.document.view, message.start
+    pieces: list[Piece] = []
+    for field in message.fields():
+        child = _CHILDREN[kind].get(field.number)
+        if child is not None and field.contains(_MARKER):
+            pieces.append(view[copied : field.head])
+            pieces += nested(field.number, *_rewrite(field, child, content, depth + 1))
+            copied = field.stop
+    return [*pieces, view[copied : message.stop]]
+
+
+def _tensor(tensor: Field, content: Callable[[_Entries], Piece]) -> list[Piece]:
+    entries = {entry.text(1): entry.text(2) for entry in tensor.each(_EXTERNAL_DATA)}
+    external = any(field.value == 1 for field in tensor.each(_DATA_LOCATION))
+    if not external or "location" not in entries:
+        return [tensor.document.view[tensor.start : tensor.stop]]
+    replaced = (_RAW_DATA, _EXTERNAL_DATA, _DATA_LOCATION)
+    kept = [field.whole() for field in tensor.fields() if field.number not in replaced]
+    return [*kept, *nested(_RAW_DATA, content(entries))]
