@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from p2pfleet.node.app import RunningNode
 
 LOG_FILE = "client.log"
+CALL_TIMEOUT_S = 600.0
 
 
 class Link(Protocol):
@@ -50,8 +51,8 @@ class EmbeddedLink:
 class SocketLink:
     """Link to the node that runs in a data folder."""
 
-    def __init__(self, folder: Path) -> None:
-        self._client = ControlClient(folder)
+    def __init__(self, folder: Path, timeout_s: float = CALL_TIMEOUT_S) -> None:
+        self._client = ControlClient(folder, timeout_s)
 
     async def call(self, method: str, **params: Any) -> Any:
         """See :meth:`Link.call`."""

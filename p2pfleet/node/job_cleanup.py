@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.adapters.store.durable_file import os_errors_explained
-from p2pfleet.core.effects import ForgetJob
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.state.job.job import REMOVED
@@ -66,14 +65,6 @@ class FinishedJobs:
             if answered and not self._packs.has_spare(bytes(job)):
                 found.append(job)
         return found
-
-    def remove(self, jobs: Sequence[JobId], *, unfetched: bool) -> dict[str, Any]:
-        """What a node does in ``RunningNode.remove``, while none runs."""
-        lost = self.unfetched(jobs)
-        if lost and not unfetched:
-            return removal((), lost, 0)
-        self._store.apply([ForgetJob(job) for job in jobs])
-        return removal(jobs, (), sum(map(self.clear, jobs)))
 
     def clear(self, job: JobId) -> int:
         """Delete what is left of a job that the store has as removed: how many bytes of blobs."""

@@ -102,10 +102,7 @@ def test_a_wrong_option_is_one_document_and_exit_code_2(
         ("peers",),
         ("reputation",),
         ("job", "list"),
-        ("job", "show", JOB),
-        ("job", "watch", JOB),
         ("job", "results", JOB, "--output", "out"),
-        ("job", "cancel", JOB),
     ],
     ids=" ".join,
 )
@@ -117,7 +114,8 @@ def test_without_a_node_every_command_that_needs_one_says_how_to_start_it(
     error = document(result)["error"]
     assert error["code"] == ExitCode.NO_NODE
     assert str(home) in error["message"]
-    assert "p2pfleet run" in error["advice"]
+    assert ("--network or --data-dir" if args[0] == "job" else "p2pfleet run") in error["advice"]
+    assert not home.exists()
 
 
 def test_an_unknown_command_is_a_usage_error(invoke: Invoke) -> None:

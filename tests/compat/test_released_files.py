@@ -56,7 +56,7 @@ def command(*words: object) -> Any:
 def test_the_data_folder_keeps_its_identity_and_both_jobs(
     data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pfleet.cli.jobs.reattach.FIND_S", 0.5)  # there are no peers to find
+    monkeypatch.setattr("p2pfleet.cli.jobs.reattach.CONNECT_S", 0.5)  # there are no peers to find
     assert command("identity", "show")["peer"] == FACTS["publisher"]
     jobs = {
         job["id"]: (job["name"], job["state"], job["settled"], job["units"])

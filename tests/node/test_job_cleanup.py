@@ -14,15 +14,13 @@ from click.testing import CliRunner
 
 from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.adapters.store.pack_index import PackIndex
-from p2pfleet.cli.jobs.remove import tell_fetched
 from p2pfleet.cli.main import cli
 from p2pfleet.config.network_file import save_network
-from p2pfleet.core.effects import CloseJob, SaveJob, SaveUnits, UnitRow, Write
+from p2pfleet.core.effects import CloseJob, ForgetJob, SaveJob, SaveUnits, UnitRow, Write
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId, cid_of
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.wire.messages import job_id
-from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.job_cleanup import FinishedJobs
 from tests.spec.folders import SIGNERS, Folder
 
@@ -62,6 +60,11 @@ class Publisher:
     def output(number: int) -> bytes:
         return number.to_bytes(2, "big") * 150
 
+    def remove(self, job: JobId) -> int:
+        """Forget the job, as the core does on request, then clear it; return the bytes freed."""
+        self.store.apply([ForgetJob(job)])
+        return self.shelf.clear(job)
+
     def has(self, number: int) -> bool:
         return self.packs.has(cid_of(self.output(number)))
 
@@ -85,7 +88,7 @@ def opened(tmp_path: Path) -> Iterator[Callable[[], Publisher]]:
 
 def refused(shelf: FinishedJobs, job: JobId) -> P2pfleetError:
     with pytest.raises(P2pfleetError) as caught:
-        shelf.remove([job], unfetched=True)
+        shelf.unfetched([job])
     return caught.value
 
 
@@ -95,15 +98,14 @@ def test_a_removed_job_frees_the_disk_but_for_what_others_use(
     here = opened()
     first, second = here.publish(1), here.publish(2)
 
-    done = here.shelf.remove([first], unfetched=True)
+    assert here.remove(first) == 300
 
-    assert done == {"removed": [first.hex()], "unfetched": [], "freed_bytes": 300}
     assert here.packs.used_bytes == len(MODEL) + len(TABLE) + 300
     assert (here.has(1), here.has(2)) == (False, True)
     assert here.store.find_jobs(first.hex()) == []
     assert here.store.units(first) == []
     assert [note.stem for note in here.notes.iterdir()] == [second.hex()]
-    here.shelf.remove([second], unfetched=True)
+    here.remove(second)
     assert here.packs.used_bytes == 0
 
 
@@ -117,19 +119,14 @@ def test_what_goes_on_or_is_another_s_is_refused_with_what_to_do(
     assert here.has(1)
 
 
-def test_results_that_nobody_has_fetched_are_named_and_stay(
+def test_results_that_nobody_has_fetched_are_named(
     opened: Callable[[], Publisher],
 ) -> None:
     here = opened()
     fetched, not_yet = here.publish(1), here.publish(2)
     here.shelf.fetched(fetched)
 
-    done = here.shelf.remove([fetched, not_yet], unfetched=False)
-
-    assert done == {"removed": [], "unfetched": [not_yet.hex()], "freed_bytes": 0}
-    assert here.has(1)
-    assert here.has(2)
-    assert here.shelf.remove([fetched], unfetched=False)["freed_bytes"] == 300
+    assert here.shelf.unfetched([fetched, not_yet]) == [not_yet]
 
 
 def test_fetched_jobs_make_room_the_oldest_first_and_others_never(
@@ -174,7 +171,7 @@ def test_a_removal_that_is_killed_is_finished_at_the_next_start(
 
     with pytest.MonkeyPatch.context() as patch, suppress(Killed):
         patch.setattr(where, call, killed)
-        here.shelf.remove([job], unfetched=True)
+        here.remove(job)
         pytest.fail("it was not killed")
 
     here = opened()
@@ -189,23 +186,23 @@ def test_a_removal_that_is_killed_is_finished_at_the_next_start(
 
 
 def test_the_command_works_where_no_node_runs(tmp_path: Path) -> None:
-    save_network(
-        tmp_path / "network.toml", NetworkFile(NetworkParameters("testnet-here", testnet=True))
-    )
+    network = NetworkFile(NetworkParameters("testnet-here", testnet=True))
+    save_network(tmp_path / "network.toml", network)
+    config = 'roles = ["publisher"]\nlisten = ["/ip4/127.0.0.1/tcp/0"]\nmdns = false\n'
+    (tmp_path / "node.toml").write_text(config)
     (tmp_path / "packs").mkdir()
     here = Publisher(tmp_path)
     jobs = [here.publish(number) for number in range(3)]
+    here.shelf.fetched(jobs[0])
     here.close()
 
     def remove(*words: str) -> Any:
         command = ["job", "remove", *words, "--data-dir", str(tmp_path), "--json"]
         return json.loads(CliRunner().invoke(cli, command).stdout)
 
-    assert remove(jobs[0].hex())["unfetched"] == [jobs[0].hex()]
-    tell_fetched(DataDir(tmp_path, None), {"id": jobs[0].hex(), "state": "completed"})
+    assert remove(jobs[0].hex(), jobs[1].hex())["unfetched"] == [jobs[1].hex()]
     assert remove(jobs[0].hex())["freed_bytes"] == 300
     assert remove(jobs[1].hex(), jobs[2].hex()[:12], "--yes")["freed_bytes"] == 1010
-    assert "is not known in this folder" in remove(jobs[1].hex())["error"]["message"]
 
 
 def test_a_start_lets_go_of_what_a_killed_process_held(opened: Callable[[], Publisher]) -> None:

@@ -4,26 +4,29 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from p2pfleet.cli.jobs.custody import custody_text
-from p2pfleet.cli.jobs.reattach import can_recall, collect_results, known_jobs
-from p2pfleet.cli.jobs.remove import remove, tell_fetched
+from p2pfleet.cli.jobs.reattach import collectable_job, known_jobs
+from p2pfleet.cli.jobs.remove import remove
 from p2pfleet.cli.jobs.report import report
 from p2pfleet.cli.jobs.retry import retry
-from p2pfleet.cli.jobs.session import with_running_node
+from p2pfleet.cli.jobs.saving import Destination, Saved, save_results
+from p2pfleet.cli.jobs.session import with_job_node, with_running_node
 from p2pfleet.cli.jobs.summary_text import account_lines
 from p2pfleet.cli.jobs.waiting import basis_lines, outcome, succeeded, verify_command, wait_for_job
 from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.jobs.results.single_file import FORMATS, destination, write_results_file
+from p2pfleet.jobs.results.single_file import FORMATS, destination
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.node.scratch import scratch_folder
+
+if TYPE_CHECKING:
+    from p2pfleet.api.link import Link
 
 _TALKS = exit_codes(ExitCode.NO_NODE)
 _COLLECTS = exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS)
@@ -45,7 +48,8 @@ def list_jobs(output: Output, place: DataDir, own: bool) -> None:
 
     If no node is running, ask the network for the jobs published by the data folder's identity.
     """
-    found = [one for one in known_jobs(place, output) if one["own"] or not own]
+    jobs = with_job_node(output, place, lambda link: known_jobs(link, output, False))
+    found = [one for one in jobs if one["own"] or not own]
     rows = [
         (
             one["id"][:12], one["name"], one["subject"], one["state"], one["own"],
@@ -146,28 +150,28 @@ def results(
     (replaced by numbers) and the list of hidden test units are then lost.
     """
     path, form = destination(to, asked)
-    if form is None:
-        if stack:
-            raise P2pfleetError(
-                "--stack applies only to a single output file, not to a folder.",
-                "Name a file, e.g. --output results.npz, or omit --stack.",
-                ExitCode.USAGE,
-            )
-        found, folder, retried = collect_results(place, output, job_id, to)
-        tell_fetched(place, found, *retried)
-        told = [f"results: {folder}", f"check them: {verify_command(folder, place)}"]
-        return _tell_results(output, found, retried, folder, told)
-    if not can_recall(place):
-        client_of(place).call("ping")  # raises if no node is running
-    with scratch_folder(place.folder) as folder:
-        found, _, retried = collect_results(place, output, job_id, folder)
-        units = write_results_file(folder, path, form, stack=stack)
-    tell_fetched(place, found)
-    if units < found["units"]:
-        missing = f"{found['units'] - units} of {found['units']} units"
-        output.note(f"{missing} have no final result and are omitted.")
-    proof = f"certificates: p2pfleet job results {found['id'][:12]} --output DIR"
-    return _tell_results(output, found, retried, path, [f"results: {path}", proof])
+    if stack and form is None:
+        raise P2pfleetError(
+            "--stack applies only to a single output file, not to a folder.",
+            "Name a file, e.g. --output results.npz, or omit --stack.",
+            ExitCode.USAGE,
+        )
+
+    async def body(link: Link) -> Saved:
+        job = await collectable_job(link, output, job_id)
+        return await save_results(link, place.folder, job, Destination(path, form, stack))
+
+    advice = "The data folder keeps what was collected. Run the command again for the rest."
+    saved = with_job_node(output, place, body, advice)
+    found = saved.job
+    if saved.units is None:
+        told = f"check them: {verify_command(path, place)}"
+    else:
+        told = f"certificates: p2pfleet job results {found['id'][:12]} --output DIR"
+        if saved.units < found["units"]:
+            missing = f"{found['units'] - saved.units} of {found['units']} units"
+            output.note(f"{missing} have no final result and are omitted.")
+    return _tell_results(output, found, saved.retries, path, [f"results: {path}", told])
 
 
 def _tell_results(

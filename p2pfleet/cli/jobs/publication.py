@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait
 from p2pfleet.cli.jobs.interrupt_prompt import InterruptPrompt
+from p2pfleet.cli.jobs.saving import Destination, Saved, save_results
 from p2pfleet.cli.jobs.session import Stopped, with_embedded_node, with_running_node
 from p2pfleet.cli.jobs.waiting import outcome, poll, succeeded, verify_command, wait_for_job
 from p2pfleet.cli.output import CommandFailed, Output
@@ -30,6 +31,7 @@ class Submission:
     terms: dict[str, Any] = field(default_factory=dict)
     resumed: bool = False
     detached: bool = False
+    saved: Saved | None = None
 
     async def submit(self, link: Link, output: Output, request: dict[str, Any]) -> None:
         """Publish the job, then print its id and the findings of the checks."""
@@ -52,7 +54,7 @@ def publish(
     request: dict[str, Any],
     submission: Submission,
     *,
-    results: Path | None,
+    to: Destination | None,
     timeout_s: float | None,
     wait: bool,
 ) -> dict[str, Any]:
@@ -87,8 +89,8 @@ def publish(
         if found is None:
             submission.detached |= embedded
             found = await (until_stored() if embedded else link.call("job", job=job))
-        if results is not None and is_over(found):
-            await link.call("results", job=job, output=str(results))
+        if to is not None and is_over(found) and (found["settled"] or to.form is None):
+            submission.saved = await save_results(link, place.folder, job, to)
         return found
 
     try:

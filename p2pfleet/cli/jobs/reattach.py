@@ -1,97 +1,137 @@
-"""List a publisher's jobs and collect their results, starting a temporary node if none runs.
+"""Bring an embedded publisher up to date with the network, as far as a command needs it.
 
 The data folder may hold nothing but the identity. The jobs are then found through the publisher's
-signed job record and the volunteers that store them.
+signed job record and the volunteers that store them. With a running node nothing here waits.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
-from pathlib import Path
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
-from p2pfleet.cli.jobs.session import with_embedded_node, with_running_node
+from p2pfleet.cli.jobs.session import is_embedded
 from p2pfleet.cli.jobs.waiting import poll
-from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
-from p2pfleet.node.data_dir import DataDir, remembered_network
 
 if TYPE_CHECKING:
     from p2pfleet.api.link import EmbeddedLink, Link
 
 FIND_S = 45.0
+"""Seconds to look for jobs that the data folder does not have."""
+CONNECT_S = 5.0
+"""Seconds to wait for a first peer when the data folder has an answer, if an older one."""
 QUIET_S = 20.0
 LIST_S = 15.0
 SETTLE_S = 3.0
 AGAIN_S = 5.0
-_LOG = "results.log"
-_ADVICE = "The data folder keeps what was collected. Run the command again for the rest."
+STALE = "no other node answered: this is the state stored in the data folder"
 
 
-def can_recall(place: DataDir) -> bool:
-    """Return whether the data folder has an identity and a known network."""
-    folder = place.folder
-    known = place.network is not None or remembered_network(folder) is not None
-    return known and (folder / "identity.key").exists()
+async def known_jobs(link: Link, output: Output, refresh: bool) -> list[dict[str, Any]]:
+    """Return a running node's jobs, or an embedded publisher's own.
 
-
-def known_jobs(place: DataDir, output: Output) -> list[dict[str, Any]]:
-    """Return the running node's jobs, or else this identity's jobs as found on the network."""
-    client = client_of(place)
-    if client.alive() or not can_recall(place):
-        return list(client.call("jobs"))
-
-    async def body(link: EmbeddedLink) -> list[dict[str, Any]]:
+    The network is asked only with ``refresh``, or if the data folder has no jobs or active ones.
+    """
+    if not is_embedded(link):
+        return list(await link.call("jobs"))
+    stored, missing = link.node.own_jobs()
+    if refresh or missing or not stored or not all(map(is_over, stored)):
         output.note("no node is running here: asking the network for the jobs of this identity")
-        began = time.monotonic()
-        met: float | None = None
-
-        def done(peers: list[Any]) -> bool:
-            nonlocal met
-            found, missing = link.node.own_jobs()
-            now = time.monotonic()
-            if met is None and peers:
-                met = now
-            enough = SETTLE_S if found and not missing else LIST_S
-            return (met is not None and now - met >= enough) or now - began >= FIND_S
-
-        async with _recalling(link):
-            await poll(link, done, "peers")
-        return link.node.own_jobs()[0]
-
-    return with_embedded_node(output, place, body, _ADVICE, _LOG)
+        if not await _recall(link, FIND_S if refresh or not stored else CONNECT_S, LIST_S):
+            output.note(STALE)
+    return link.node.own_jobs()[0]
 
 
-def collect_results(
-    place: DataDir, output: Output, job_id: str, folder: Path, *, outputs: bool = True
-) -> tuple[dict[str, Any], Path, list[dict[str, Any]]]:
-    """Write a job's results to ``folder``; return its state, the path, and its retries in order."""
-    from p2pfleet.jobs.results.writer import RETRY
+async def find_job(link: Link, output: Output, job_id: str) -> dict[str, Any]:
+    """Return the state of a job. An embedded publisher asks the network for one that it lacks."""
+    if is_embedded(link):
+        with suppress(P2pfleetError):
+            return dict(await link.call("job", job=job_id))
+        node = link.node
 
-    embedded = not client_of(place).alive() and can_recall(place)
+        def known() -> bool:
+            return any(job["id"].startswith(job_id) for job in node.jobs())
 
-    async def body(link: Link) -> tuple[dict[str, Any], Path, list[dict[str, Any]]]:
-        if embedded:
-            await _find(link, job_id)
-        job = (await link.call("job", job=job_id))["id"]
-        path = check_results_folder(folder, job)
-        if embedded:
-            await _catch_up(link, job, output)
-        report = await link.call("results", job=job, output=str(path), outputs=outputs)
-        retries = []
-        while report := report.get(RETRY):
-            retries.append(report["job"])
-        return await link.call("job", job=job), path, retries
+        if not known():  # otherwise the id is ambiguous
+            output.note(f"the job {job_id[:12]} is not in the data folder: asking the network")
+            connect_s = CONNECT_S if node.own_jobs()[0] else FIND_S
+            if not await _recall(link, connect_s, FIND_S, known) and not known():
+                raise P2pfleetError(
+                    f"The job {job_id[:12]} is not known here, and no other node answered.",
+                    "Check its id ('p2pfleet job list'), the network file and its bootstrap "
+                    "addresses, then try again.",
+                    ExitCode.NO_PEERS,
+                )
+    return dict(await link.call("job", job=job_id))
 
-    if embedded:
-        return with_embedded_node(output, place, body, _ADVICE, _LOG)
-    return with_running_node(place.folder, body)
+
+async def current_job(link: Link, output: Output, job_id: str) -> dict[str, Any]:
+    """Return the state of a job, after a few seconds on the network if it may be out of date."""
+    import trio
+
+    found = await find_job(link, output, job_id)
+    if is_over(found) or not is_embedded(link):
+        return found
+    if not await connected(link, CONNECT_S):
+        output.note(STALE)
+        return found
+    with trio.move_on_after(SETTLE_S):
+        await poll(link, is_over, "job", job=found["id"])
+    return dict(await link.call("job", job=found["id"]))
+
+
+async def collectable_job(link: Link, output: Output, job_id: str) -> str:
+    """Return a job's full id, once an embedded publisher has collected what volunteers store."""
+    found = await find_job(link, output, job_id)
+    if is_embedded(link) and not is_over(found):
+        await _catch_up(link, found["id"], output)
+    return str(found["id"])
+
+
+async def connected(link: Link, timeout_s: float) -> bool:
+    """Wait up to ``timeout_s`` for a peer's greeting, and return whether one came."""
+    import trio
+
+    with trio.move_on_after(timeout_s):
+        await poll(link, lambda peers: any(peer["software"] for peer in peers), "peers")
+        return True
+    return False
+
+
+async def _recall(
+    link: EmbeddedLink,
+    connect_s: float,
+    search_s: float,
+    enough: Callable[[], bool] = lambda: False,
+) -> bool:
+    """Ask the network for this identity's jobs; return whether a peer answered in ``connect_s``.
+
+    The search ends when ``enough`` says so, soon after all recorded jobs are known, or ``search_s``
+    after the first peer.
+    """
+    began = time.monotonic()
+    met: float | None = None
+
+    def done(peers: list[Any]) -> bool:
+        nonlocal met
+        now = time.monotonic()
+        if met is None and peers:
+            met = now
+        if enough():
+            return True
+        if met is None:
+            return now - began >= connect_s
+        found, missing = link.node.own_jobs()
+        return now - met >= (SETTLE_S if found and not missing else search_s)
+
+    async with _recalling(link):
+        await poll(link, done, "peers")
+    return met is not None
 
 
 @asynccontextmanager
@@ -108,23 +148,6 @@ async def _recalling(link: Link) -> AsyncIterator[None]:
         nursery.start_soon(ask)
         yield
         nursery.cancel_scope.cancel()
-
-
-async def _find(link: Link, job_id: str) -> None:
-    """Wait up to ``FIND_S`` for the node to learn of the job. Raises if it has no peers by then."""
-    until = time.monotonic() + FIND_S
-
-    def known(jobs: list[dict[str, Any]]) -> bool:
-        return any(job["id"].startswith(job_id) and job["own"] for job in jobs)
-
-    async with _recalling(link):
-        jobs = await poll(link, lambda jobs: known(jobs) or time.monotonic() >= until, "jobs")
-    if not known(jobs) and not await link.call("peers"):
-        raise P2pfleetError(
-            "No other node answered.",
-            "Check the network file and its bootstrap addresses, then try again.",
-            ExitCode.NO_PEERS,
-        )
 
 
 async def _catch_up(link: Link, job: str, output: Output) -> None:

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-import tempfile
+from contextlib import ExitStack
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
-from p2pfleet.cli.jobs.reattach import collect_results
+from p2pfleet.cli.jobs.reattach import collectable_job
+from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.node.scratch import scratch_folder
+
+if TYPE_CHECKING:
+    from p2pfleet.api.link import Link
 
 
 @click.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS))
@@ -48,9 +54,15 @@ def report(
         page = make_page(results, outputs=True)
     else:
         assert job_id is not None
-        with tempfile.TemporaryDirectory(prefix="p2pfleet-report-") as made:
-            collect_results(place, output, job_id, Path(made), outputs=False)
-            page = make_page(Path(made), outputs=False)
+        with ExitStack() as held:
+
+            async def body(link: Link) -> Path:
+                job = await collectable_job(link, output, job_id)
+                folder = held.enter_context(scratch_folder(place.folder))
+                await link.call("results", job=job, output=str(folder), outputs=False)
+                return folder
+
+            page = make_page(with_job_node(output, place, body), outputs=False)
     try:
         octets = file.write_bytes(page.encode())
     except OSError as error:

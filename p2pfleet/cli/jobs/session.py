@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, TypeGuard, TypeVar
 
 from p2pfleet.cli.node.agreement import tell_address
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.node.data_dir import DataDir
+from p2pfleet.node.data_dir import DataDir, folder_option
 from p2pfleet.node.logs import log_to_file
 from p2pfleet.node.signals import Interruptions
 
@@ -21,9 +22,57 @@ if TYPE_CHECKING:
 
 Result = TypeVar("Result")
 
+# One call may read a large table, or fetch a model and run a unit up to its limits.
+CALL_TIMEOUT_S = 4 * 3600.0
+
 
 class Stopped(P2pfleetError):
     """A signal or a stop request ended the embedded node before the command was done."""
+
+
+def with_job_node(
+    output: Output, place: DataDir, body: Callable[[Link], Awaitable[Result]], advice: str = ""
+) -> Result:
+    """Run ``body`` against the data folder's node, starting a publisher if none is running.
+
+    Args:
+        output: Receives progress notes.
+        place: The data folder. Nothing is created in one that has neither identity nor jobs.
+        body: The command's work. It must not return ``None``.
+        advice: Shown if a signal ends the embedded publisher.
+
+    Returns:
+        The result of ``body``.
+
+    Raises:
+        P2pfleetError: The folder was never used (NO_NODE), or the node cannot start.
+    """
+    from p2pfleet.api.link import node_is_running
+
+    if node_is_running(place):
+        return with_running_node(place.folder, body)
+    if not _was_used(place.folder):
+        others = sorted(filter(_was_used, place.folder.glob("networks/*")))
+        named = " or".join(map(folder_option, others))
+        raise P2pfleetError(
+            f"No node is running in {place.folder}, and no job is stored there.",
+            f"For the jobs of another network, add{named}"
+            if others
+            else "Give the --network or --data-dir that the job was published with.",
+            ExitCode.NO_NODE,
+        )
+    return with_embedded_node(output, place, body, advice, "results.log")
+
+
+def _was_used(folder: Path) -> bool:
+    return any(os.path.exists(folder / name) for name in ("identity.key", "node.sqlite"))
+
+
+def is_embedded(link: Link) -> TypeGuard[EmbeddedLink]:
+    """Return whether the node behind ``link`` ends with this command."""
+    from p2pfleet.api.link import EmbeddedLink
+
+    return isinstance(link, EmbeddedLink)
 
 
 def with_running_node(
@@ -33,7 +82,8 @@ def with_running_node(
     from p2pfleet.api.link import SocketLink
     from p2pfleet.cli.embedded import supervise
 
-    ended = supervise(nullcontext(SocketLink(folder)), body, on_interrupt=on_interrupt)
+    link = SocketLink(folder, CALL_TIMEOUT_S)
+    ended = supervise(nullcontext(link), body, on_interrupt=on_interrupt)
     if ended.result is None:
         raise KeyboardInterrupt
     return ended.result

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +9,7 @@ import click
 
 from p2pfleet.cli.jobs.estimate import show_estimate
 from p2pfleet.cli.jobs.publication import Submission, finish, publish
-from p2pfleet.cli.jobs.remove import tell_fetched
+from p2pfleet.cli.jobs.saving import Destination
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import CommandFailed, Output, exit_codes
 from p2pfleet.core.errors import ExitCode, P2pfleetError
@@ -27,11 +26,10 @@ from p2pfleet.core.model.labels import OTHER, SUBJECTS
 from p2pfleet.core.rules.shards import CROWD
 from p2pfleet.core.wire.messages import RINGERS_MAX
 from p2pfleet.jobs.results.folder import check_results_folder
-from p2pfleet.jobs.results.single_file import destination, write_results_file
+from p2pfleet.jobs.results.single_file import destination
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.submit.request import alone_tolerances, make_request
-from p2pfleet.node.data_dir import DataDir, make_folder
-from p2pfleet.node.scratch import scratch_folder
+from p2pfleet.node.data_dir import DataDir
 
 
 class _Submit(click.Command):
@@ -249,30 +247,19 @@ def submit(
     request = {**make_request(model, inputs, **terms), "resume": not anew}
     if dry_run:
         return show_estimate(output, place, request)
-    path, form = (None, None) if to is None else destination(to, None)
+    target = None if to is None else Destination(*destination(to, None))
+    if target is not None and target.form is None:
+        check_results_folder(target.path)
     submission = Submission(detached=detach)
-    with ExitStack() as held:
-        results = path
-        if form is not None:
-            make_folder(place.folder)
-            results = held.enter_context(scratch_folder(place.folder))
-        elif path is not None:
-            check_results_folder(path)
-        try:
-            found = publish(
-                output, place, request, submission, results=results,
-                timeout_s=None if wait_for_peers else VOLUNTEER_TIMEOUT_S,
-                wait=wait or wait_for_peers or results is not None,
-            )  # fmt: skip
-        except CommandFailed as failed:
-            failed.document.setdefault("warnings", submission.warnings)
-            failed.document.setdefault("terms", submission.terms)
-            raise
-        if form is not None and path is not None and results is not None:
-            if found["settled"] and any(results.iterdir()):
-                write_results_file(results, path, form)
-            else:
-                path = None
-    if path is not None:
-        tell_fetched(place, found)
+    try:
+        found = publish(
+            output, place, request, submission, to=target,
+            timeout_s=None if wait_for_peers else VOLUNTEER_TIMEOUT_S,
+            wait=wait or wait_for_peers or target is not None,
+        )  # fmt: skip
+    except CommandFailed as failed:
+        failed.document.setdefault("warnings", submission.warnings)
+        failed.document.setdefault("terms", submission.terms)
+        raise
+    path = None if submission.saved is None else submission.saved.path
     return finish(output, found, path, submission, place)

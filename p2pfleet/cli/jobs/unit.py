@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
+from p2pfleet.cli.jobs.reattach import FIND_S, connected
+from p2pfleet.cli.jobs.session import is_embedded, with_job_node
 from p2pfleet.cli.node.control import sandbox_text
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes, table
-from p2pfleet.core.errors import ExitCode
+from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.data_dir import DataDir
 
-# A unit may take as long as the owner's limits let it, and the model may have to be fetched first.
-TIMEOUT_S = 4 * 3600.0
+if TYPE_CHECKING:
+    from p2pfleet.api.link import Link
 
 _FAULTS = {
     "model": "the model failed",
@@ -47,21 +49,30 @@ def run(output: Output, place: DataDir, job_id: str, number: int) -> int:
     """Run unit UNIT of JOB in the local sandbox, as a volunteer would.
 
     Units are numbered from 0. The result is shown and discarded: nothing is claimed, voted on or
-    sent. A node running in the data folder executes the unit and fetches missing data. Without one,
-    all data must already be in the folder.
+    sent. Data that is not in the data folder is fetched from the network.
 
     Exits with 0 if the unit ran and matches the certified result, if any. Exits with 1 if the model
     was refused, or the unit hit a limit, failed or gave a different result.
     """
-    from p2pfleet.adapters.control.client import ControlClient
+    from p2pfleet.ports.bulk import BlobNotFound
 
-    client = ControlClient(place.folder, TIMEOUT_S)
-    if client.alive():
-        found: dict[str, Any] = client.call("unit_run", job=job_id, unit=number)
-    else:
-        from p2pfleet.cli.jobs.unit_offline import run_offline
+    async def body(link: Link) -> dict[str, Any]:
+        try:
+            return dict(await link.call("unit_run", job=job_id, unit=number))
+        except P2pfleetError as error:
+            # A node that has just started has nobody to fetch from yet.
+            if not (is_embedded(link) and isinstance(error.__cause__, BlobNotFound)):
+                raise
+        if not await connected(link, FIND_S):
+            raise P2pfleetError(
+                f"The folder {place.folder} lacks data that the unit needs, and no other node "
+                "answered.",
+                "Try again when the publisher or a volunteer of the job is online.",
+                ExitCode.NO_NODE,
+            )
+        return dict(await link.call("unit_run", job=job_id, unit=number))
 
-        found = run_offline(place, job_id, number)
+    found = with_job_node(output, place, body)
     output.result(found, lines_of(found))
     worked = found["fault"] is None and found["agrees"] is not False
     return ExitCode.OK if worked else ExitCode.FAILED

@@ -70,16 +70,20 @@ def read_energy(place: DataDir, days: int, job: str | None) -> dict[str, Any]:
             ExitCode.NO_NODE,
         )
     from p2pfleet.adapters.store import SqliteStore, lock_data_dir
-    from p2pfleet.cli.stored_job import find_stored_job
     from p2pfleet.energy.usage import ledger_view
     from p2pfleet.runtime.power.metering import local_day
 
     meter = load_config(None, data_dir=folder, network=place.network).meter
     advice = "Run 'p2pfleet energy' without --job to list the jobs that used energy."
     with lock_data_dir(folder), closing(SqliteStore.open(folder / "node.sqlite")) as store:
-        found = None if job is None else find_stored_job(store, job, advice)
+        jobs = [] if job is None else store.find_jobs(job)
+        if job is not None and len(jobs) != 1:
+            problem = "is ambiguous" if jobs else "is not known"
+            raise P2pfleetError(
+                f"The job {job!r} {problem} in this folder.", advice, ExitCode.USAGE
+            )
         today = local_day(time.time_ns() // 1_000_000)
-        return ledger_view(store.energy, meter, today, days=days, job=found)
+        return ledger_view(store.energy, meter, today, days=days, job=jobs[0] if jobs else None)
 
 
 def _csv(found: dict[str, Any]) -> None:

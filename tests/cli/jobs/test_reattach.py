@@ -12,7 +12,7 @@ import trio
 from p2pfleet.cli.jobs import reattach, waiting
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.output import Output
-from p2pfleet.core.errors import ExitCode
+from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.data_dir import join_network
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import DONE, ESTIMATE, JOB, NETWORK, OTHER
@@ -22,7 +22,7 @@ from tests.cli.jobs.test_submit import EmbeddedNode, FakeApp
 @pytest.fixture
 def peers(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
     """The peers of a fake embedded node, which learns of its job only by asking them."""
-    connected: list[dict[str, Any]] = [{"peer": OTHER}]
+    connected: list[dict[str, Any]] = [{"peer": OTHER, "software": "p2pfleet/0.1.0"}]
     known: list[dict[str, Any]] = []
 
     async def recall(_: EmbeddedNode) -> None:
@@ -32,10 +32,15 @@ def peers(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
     async def estimate(_: EmbeddedNode, __: object) -> dict[str, Any]:
         return ESTIMATE
 
+    def find_job(_: EmbeddedNode, text: str) -> bytes:
+        if not any(one["id"].startswith(text) for one in known):
+            raise P2pfleetError("The job is not known.", "", ExitCode.USAGE)
+        return bytes.fromhex(JOB)
+
     for name, method in {
         "recall": recall, "estimate": estimate, "peers": lambda _: connected,
         "jobs": lambda _: known, "own_jobs": lambda _: (known, 0),
-        "find_job": lambda *_: bytes.fromhex(JOB),
+        "find_job": find_job,
     }.items():  # fmt: skip
         monkeypatch.setattr(EmbeddedNode, name, method, raising=False)
     monkeypatch.setitem(sys.modules, "p2pfleet.node.app", FakeApp())

@@ -108,6 +108,9 @@ class EmbeddedNode:
         await trio.lowlevel.checkpoint()
         self._app.states[:] = [job(state="cancelled")]
 
+    async def fetched(self, _: bytes) -> None:
+        await trio.lowlevel.checkpoint()
+
     async def results(self, _: bytes, folder: Path, outputs: bool) -> dict[str, Any]:
         await trio.lowlevel.checkpoint()
         (folder / "report.json").write_text(json.dumps({"job": {"id": JOB}}))
@@ -317,7 +320,7 @@ def test_waiting_for_a_running_node_writes_the_results(
         "job": DONE, "output": str(files / "out"), "warnings": [], "terms": TERMS,
         "resumed": False,
     }  # fmt: skip
-    assert node.of("results") == [{"job": JOB, "output": str(files / "out")}]
+    assert node.of("results") == [{"job": JOB, "output": str(files / "out"), "outputs": True}]
     assert result.stderr.startswith(f"{JOB}\n"), "the id comes before the end"
 
 

@@ -113,5 +113,5 @@ def test_without_a_node_and_without_a_store_it_says_so(invoke: Invoke, home: Pat
     assert result.exit_code == ExitCode.NO_NODE
     error = document(result)["error"]
     assert "no job is stored" in error["message"]
-    assert "p2pfleet run" in error["advice"]
+    assert "--data-dir" in error["advice"]
     assert not home.exists(), "nothing is made by looking"

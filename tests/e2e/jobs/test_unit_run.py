@@ -146,9 +146,7 @@ def test_a_bystander_fetches_what_it_needs_and_can_do_without_a_node_afterwards(
     check_output(unit_run(data_dir, job, 0), model, 0)
 
     shutil.rmtree(data_dir / "packs")
-    error = unit_run(data_dir, job, 0, code=4)["error"]
-    assert "lacks data that the unit needs" in error["message"]
-    assert "p2pfleet run" in error["advice"]
+    check_output(unit_run(data_dir, job, 0), model, 0)  # fetched again, by an embedded node
     assert unit_run(tmp_path / "nowhere", job, 0, code=4)["error"]["code"] == 4
     assert unit_run(data_dir, "0" * 16, 0, code=2)["error"]["code"] == 2
 
