@@ -144,6 +144,13 @@ def versions(case: dict[str, Any]) -> Iterator[Any]:
     yield rules.version_fits(case["version"], case["minimum"]), case["fits"]
 
 
+def offers(case: dict[str, Any]) -> Iterator[Any]:
+    operators = {False: [], None: ["contrib_ops"], True: ["all_contrib_ops", "contrib_ops"]}
+    accepts = [*operators[case["contrib_ops"]], "many_tensors"]
+    yield accepts, case["accepts"]
+    yield any(need not in accepts for need in case["needs"]), case["skips"]
+
+
 def jobs(case: dict[str, Any]) -> Iterator[Any]:
     job, manifest = rules.verified(case["manifest"])
     yield job, case["job"]
@@ -470,6 +477,7 @@ FILES: dict[str, Callable[[dict[str, Any]], Iterator[Any]]] = {
     "evidence": evidence, "reputation": reputation,
     "credit": credit, "spending": spending, "closed": closed, "swarm_keys": swarm_keys,
     "speaking": speaking, "custody": custody, "shards": shards, "private": private,
+    "offers": offers,
 }  # fmt: skip
 
 

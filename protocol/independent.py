@@ -240,6 +240,8 @@ MESSAGE = tagged(
             age_s=whole(0, 3600)), 1, 128)))),
     ("wanted", "Wanted", record(job=HASH, units=many(UNIT, 1, 1024))),
     ("excluded", "Excluded", record(job=HASH, peers=ascending(None, many(HASH, 1, 1024)))),
+    ("ask", "OfferWanted", record()),
+    ("offer", "Offer", record(limits=LIMITS, accepts=many(text(1, 32), 0, 16), available=boolean)),
     ("spent", "Spent", record(job=HASH, step=whole(0, 95), measured=boolean)),
     ("proof", "Proof", record(first=SEALED, second=SEALED)),
     ("roster", "RosterSummary", record(
@@ -296,8 +298,13 @@ INPUTS = {
     ),
 }  # fmt: skip
 TABLE = record(**INPUTS)
-PRIVATE_TABLE = tagged(("private", "PrivateTable", record(
-    **INPUTS, chosen=ascending(None, many(HASH, 0, 4096)), delegate=nullable(HASH))))  # fmt: skip
+PRIVATE = {**INPUTS, "chosen": ascending(None, many(HASH, 0, 4096)), "delegate": nullable(HASH)}
+PRIVATE_TABLE = tagged(("private", "PrivateTable", record(**PRIVATE)))
+NEEDS = many(text(1, 32), 1, 16)
+NEEDS_TABLE = tagged(
+    ("needs", "NeedsTable", record(**INPUTS, needs=NEEDS)),
+    ("private needs", "PrivateNeedsTable", record(**PRIVATE, needs=NEEDS)),
+)
 CERTIFICATE = record(
     job=HASH, unit=UNIT, digest=HASH, snapshot=nullable(HASH), votes=many(VOTE, 0, 64),
     against=many(VOTE, 0, 64), audit=nullable(VOTE),
@@ -313,7 +320,7 @@ TENSOR = record(
 
 
 def bundle(value: Any) -> list[Any]:
-    tensors: list[Any] = many(TENSOR, 0, 64)(value)
+    tensors: list[Any] = many(TENSOR, 0, 1024)(value)
     need(len({one["name"] for one in tensors}) == len(tensors), "bundle")
     for one in tensors:
         need(len(one["data"]) // 2 == prod(one["shape"]) * WIDTHS[one["dtype"]], "bundle")
@@ -328,7 +335,7 @@ KINDS: dict[str, tuple[Reader, int]] = {
     "message": (MESSAGE, 68 * 1024), "blob message": (BLOB_MESSAGE, 257 * 1024),
     "bulk message": (BULK_MESSAGE, 2304), "machine report": (MACHINE_REPORT, 1024),
     "network": (network, 1024), "table": (TABLE, 64 * 2**20), "bundle": (bundle, 16 * 2**30),
-    "private table": (PRIVATE_TABLE, 64 * 2**20),
+    "private table": (PRIVATE_TABLE, 64 * 2**20), "needs table": (NEEDS_TABLE, 64 * 2**20),
     "certificate": (CERTIFICATE, 32 * 1024), "sealed": (SEALED, 68 * 1024),
 }  # fmt: skip
 

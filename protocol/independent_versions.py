@@ -7,10 +7,10 @@ from typing import Any
 import msgpack
 from independent import KINDS, Refused, decode, need
 
-# How many elements the stream messages of version 1.1 have, the tag included.
+# How many elements the stream messages of version 1.2 have, the tag included.
 LENGTHS = {
     "hello": 6, "goodbye": 5, "deliver": 2, "jobs": 3, "frames": 4, "wanted": 3, "proof": 3,
-    "roster": 3, "excluded": 3,
+    "roster": 3, "excluded": 3, "ask": 1, "offer": 4,
 }  # fmt: skip
 
 

@@ -79,12 +79,15 @@ class JobProgress:
         units, final = int(job["units"]), done_units(job)
         done = min(units, final + int(job["certified"]))  # results are settled in a few large lots
         left = self._pace.update(done, units, now)
+        waiting = job.get("waiting")
+        # Volunteers that are about to join are not worth a mention.
+        blocked = waiting["summary"] if waiting and waiting["able"] < waiting["needed"] else ""
         facts = [
             f"{int(job['certified'])} certified" if job["certified"] else "",
             f"{int(job['contested'])} contested" if job["contested"] else "",
             f"{int(job['failed'])} failed" if job["failed"] else "",
-            f"{int(job['running'])} replicas running",
-            f"{int(job['volunteers'])} volunteers",
+            f"{int(job['running'])} replicas running" if job["running"] or not blocked else "",
+            f"waiting ({blocked})" if blocked else f"{int(job['volunteers'])} volunteers",
             f"about {duration(left)} left" if left is not None and done < units else "",
         ]
         text = ", ".join(fact for fact in facts if fact)

@@ -13,6 +13,7 @@ from p2pfleet.core.model.permission import Permission
 from p2pfleet.core.wire.messages import (
     AuthorPosition,
     Entrusted,
+    Offer,
     RevealItem,
     Ringer,
     RosterSummary,
@@ -164,10 +165,11 @@ class PeerRefused(_Event, frozen=True, tag="PeerRefused"):
 
 
 class HelloReceived(_Event, frozen=True, tag="HelloReceived"):
-    """``peer`` is on our network, speaks our protocol, and says this of itself."""
+    """A connected peer sent its record. ``offers`` is false if its protocol is older than 1.2."""
 
     peer: PeerId
     record: VerifiedRecord
+    offers: bool = True
 
 
 class JobsSummaryReceived(_Event, frozen=True, tag="JobsSummaryReceived"):
@@ -215,6 +217,23 @@ class ExcludedReceived(_Event, frozen=True, tag="ExcludedReceived"):
     peer: PeerId
     job: JobId
     peers: tuple[PeerId, ...]
+
+
+class OffersWanted(_Event, frozen=True, tag="OffersWanted"):
+    """Ask the connected volunteers for their offers."""
+
+
+class OfferRequested(_Event, frozen=True, tag="OfferRequested"):
+    """``peer`` asks for this node's offer."""
+
+    peer: PeerId
+
+
+class OfferReceived(_Event, frozen=True, tag="OfferReceived"):
+    """``peer`` says what it runs, and whether it is available."""
+
+    peer: PeerId
+    offer: Offer
 
 
 class SpentReceived(_Event, frozen=True, tag="SpentReceived"):
@@ -409,12 +428,14 @@ inputs lie in it."""
 
 class InputsKnown(_Event, frozen=True, tag="InputsKnown"):
     """The unit table of a job is here: the packs it names; and of a private job, who was ``chosen``
-    to get keys (nobody in particular: empty), else ``None``, and its ``delegate``."""
+    to get keys (nobody in particular: empty), else ``None``, and its ``delegate``. ``needs`` are
+    those that the table declares."""
 
     job: JobId
     packs: KnownPacks
     chosen: tuple[PeerId, ...] | None = None
     delegate: PeerId | None = None
+    needs: tuple[str, ...] = ()
 
 
 class JobOpened(_Event, frozen=True, tag="JobOpened"):
@@ -554,6 +575,9 @@ Event = (
     | ShardsSummaryReceived
     | WantedReceived
     | ExcludedReceived
+    | OffersWanted
+    | OfferRequested
+    | OfferReceived
     | SpentReceived
     | KeysRequested
     | KeysReceived

@@ -9,6 +9,7 @@ from p2pfleet.core.errors import Ignore, Reject
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire import verified as vf
+from p2pfleet.core.wire.versions import Versions
 
 
 def message_event(
@@ -24,7 +25,7 @@ def message_event(
             record = verify(sealed)
             if not isinstance(record, vf.VerifiedRecord) or record.record.peer != peer:
                 return Reject("the record in the hello is not the sender's own")
-            return ev.HelloReceived(peer, record)
+            return ev.HelloReceived(peer, record, Versions.of(message).offers)
         case ms.JobsSummary(open=open_jobs, closed=closed):
             return ev.JobsSummaryReceived(peer, open_jobs, closed)
         case ms.FramesSummary(job=job, positions=positions, snapshot=snapshot):
@@ -36,6 +37,10 @@ def message_event(
             return ev.WantedReceived(peer, job, units)
         case ms.Excluded(job=job, peers=peers):
             return ev.ExcludedReceived(peer, job, peers)
+        case ms.OfferWanted():
+            return ev.OfferRequested(peer)
+        case ms.Offer():
+            return ev.OfferReceived(peer, message)
         case ms.Spent(job=job, step=step, measured=measured):
             return ev.SpentReceived(peer, job, step, measured)
         case ms.KeysWanted(job=job, recipient=recipient, units=units):

@@ -38,6 +38,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.ids import Cid, JobId, PeerId, parse_peer
 from p2pfleet.core.model.metering import Circumstances
+from p2pfleet.core.model.needs import accepted_needs
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.volunteer.fair_share import FairShare
@@ -51,7 +52,9 @@ from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.own_machines import OwnMachines, Reporter
 from p2pfleet.node.rpc import methods_of
 from p2pfleet.node.service import RunningNode
+from p2pfleet.node.settings import Settings
 from p2pfleet.node.telemetry_setup import OpenSources, run_home_assistant
+from p2pfleet.node.timeline import Timeline
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.runtime.clock import SystemClock, watch_clock
 from p2pfleet.runtime.crypto.jobs_records import JobsRecords
@@ -65,6 +68,7 @@ from p2pfleet.runtime.executor.executor import Executor, checked_table
 from p2pfleet.runtime.executor.inputs import packs_known
 from p2pfleet.runtime.executor.unit_run import run_unit
 from p2pfleet.runtime.inbound import announcement_validator, receive
+from p2pfleet.runtime.offers import watch_offers
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
 from p2pfleet.runtime.recording import Recorder
@@ -228,7 +232,7 @@ async def _running(
         return gate.node is None or gate.node.roster.member(peer)
 
     async with (
-        open_executors(sandbox_config) as executors,
+        open_executors(sandbox_config, volunteer=config.slots > 0) as executors,
         open_network(
             network_config,
             seed=seed,
@@ -287,6 +291,7 @@ async def _running(
             metering=metering,
             turns=turns,
             is_quantised=is_quantised,
+            accepts=accepted_needs(config.contrib_ops),
         )
         report = executors.strangers.report
         consent = Consent(
@@ -295,6 +300,7 @@ async def _running(
             config.trusted_publishers,
             config.network.parameters.owner,
             choice=choice,
+            accepts=accepted_needs(config.contrib_ops),
         )
 
         async def run_one(*what: Any, own: bool, **how: Any) -> dict[str, Any]:
@@ -360,6 +366,7 @@ async def _running(
         await own_machines.load()
         finished_jobs = FinishedJobs(store, packs, config.data_dir / SUBMITTED)
         await trio.to_thread.run_sync(finished_jobs.tidy)
+        timeline = Timeline(config, driver.node, controller, sources.clock, disk)
         body = trio.CancelScope()
         running = RunningNode(
             config=config,
@@ -384,6 +391,8 @@ async def _running(
             own_machines=own_machines,
             work_filter=work_filter,
             finished_jobs=finished_jobs,
+            timeline=timeline,
+            settings=Settings(config, controller, sources, work_filter, driver.carry_out),
         )
         try:
             await nursery.start(metering.run)
@@ -392,6 +401,7 @@ async def _running(
             await nursery.start(controller.run)
             await nursery.start(disk.run, driver.submit)
             nursery.start_soon(work_filter.run)
+            nursery.start_soon(timeline.run)
             if sources.discovery is not None:
                 nursery.start_soon(
                     run_home_assistant,
@@ -401,6 +411,7 @@ async def _running(
                     metering,
                     lambda: driver.node.executed,
                 )
+            nursery.start_soon(watch_offers, driver, clock)
             nursery.start_soon(watch_clock, driver.node, clock, driver.submit)
             await _restore(driver, store, packs, clock, network.told, config)
             if members is not None:

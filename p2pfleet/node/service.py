@@ -23,9 +23,10 @@ from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.ids import JobId, Millis, PeerId, cid_sha256, parse_peer, peer_text
-from p2pfleet.core.model.job import BlobRef, Limits
+from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable
 from p2pfleet.core.rules.jobs_record import jobs_key
 from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
+from p2pfleet.core.state.node.survey import Terms
 from p2pfleet.core.state.voting.units import Unit
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedManifest
@@ -34,13 +35,15 @@ from p2pfleet.jobs.results.outcomes import Outcomes
 from p2pfleet.jobs.results.reader import signed_retry
 from p2pfleet.jobs.results.summary import account_at
 from p2pfleet.jobs.results.writer import RETRY, Progress, write_results
-from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate
+from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, shortfall
 from p2pfleet.jobs.submit.prepare import Draft, SubmitRequest
 from p2pfleet.jobs.submit.retry import unanswered
 from p2pfleet.jobs.submit.submitter import Submitter, told_of
 from p2pfleet.node.job_cleanup import FinishedJobs, removal
 from p2pfleet.node.own_machines import OwnMachines
 from p2pfleet.node.receipts import credit_view, export_receipts
+from p2pfleet.node.settings import Settings
+from p2pfleet.node.timeline import Timeline
 from p2pfleet.node.work_filter import FilterChange, WorkFilter
 from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.ports.sandbox import ModelSignature, SandboxReport
@@ -55,8 +58,10 @@ from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.executor.unit_keys import SecretOf, delegate_of, own_lock
 from p2pfleet.runtime.executor.unit_run import UNIT_RUN, decided_unit
+from p2pfleet.runtime.offers import refresh_offers
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering, local_day
+from p2pfleet.runtime.reputation_history import history_view
 from p2pfleet.runtime.views import (
     ban_view,
     custody_view,
@@ -75,7 +80,7 @@ from p2pfleet.runtime.views import (
 
 CHANGE_DEBOUNCE_S = 0.2
 SPENT_TIMEOUT_S, SPENT_POLL_S = 1.0, 0.05
-DISCOVERY_S = 10.0
+DISCOVERY_S, DISCOVERY_POLL_S = 10.0, 0.5
 
 
 class RunningNode:
@@ -103,8 +108,11 @@ class RunningNode:
         own_machines: OwnMachines,
         work_filter: WorkFilter,
         finished_jobs: FinishedJobs,
+        settings: Settings,
+        timeline: Timeline,
         signer: Signer | None = None,
     ) -> None:
+        self.settings, self.timeline = settings, timeline
         self._signer = signer
         self.own_machines = own_machines
         self._work_filter = work_filter
@@ -150,14 +158,25 @@ class RunningNode:
         :meth:`submit` does, and publishes nothing."""
         draft = await self._submitter.draft(request)
         assert draft.first is not None
-        node = self._driver.node
-        # A node that has just started does not know yet who is there.
-        left_s = self._started + DISCOVERY_S - time.monotonic()
-        with trio.move_on_after(max(0.0, left_s)):
-            while not node.membership.volunteers():
-                await self.wait_changed()
-        network = NetworkCapacity.of(node, request.model_class, self._config.meter)
-        return {**estimate(draft.manifest, draft.first, network), **told_of([draft])}
+        chosen = draft.table.chosen if isinstance(draft.table, PrivateTable) else ()
+        network = await self._capacity(Terms(draft.manifest, draft.needs, chosen))
+        told, lacking = told_of([draft]), shortfall(draft.manifest, network)
+        return {
+            **estimate(draft.manifest, draft.first, network),
+            **told,
+            "offers": lacking["offers"],
+            "warnings": told["warnings"] + lacking["warnings"],
+            "notes": told["notes"] + lacking["notes"],
+        }
+
+    async def _capacity(self, terms: Terms) -> NetworkCapacity:
+        """Ask the volunteers who can take a job. A node that has just started waits for more."""
+        while True:
+            await refresh_offers(self._driver, self._clock)
+            network = NetworkCapacity.of(self._driver.node, terms, self._config.meter, self._now())
+            if network.enough or time.monotonic() >= self._started + DISCOVERY_S:
+                return network
+            await trio.sleep(DISCOVERY_POLL_S)
 
     def find_job(self, text: str) -> JobId:
         """The job whose id begins with ``text`` (at least 8 digits)."""
@@ -200,7 +219,7 @@ class RunningNode:
 
     def _custody(self, job: JobId) -> dict[str, Any]:
         """Who keeps what. It takes a look at every output, while programs ask for the job's state
-        many times a second: the answer holds for 50 times as long as it took."""
+        many times a second: the answer holds for 200 times as long as it took."""
         began = time.monotonic()
         until, view = self._custody_seen.get(job, (began, {}))
         if began >= until:
@@ -210,7 +229,7 @@ class RunningNode:
             self._custody_seen = {
                 one: seen for one, seen in self._custody_seen.items() if one in node.jobs
             }
-            self._custody_seen[job] = ended + 50 * (ended - began), view
+            self._custody_seen[job] = ended + 200 * (ended - began), view
         return view
 
     def _ended_long_ago(self, job: JobId) -> Ended:
@@ -463,6 +482,7 @@ class RunningNode:
             "resumes_ms": self._resumes_ms(),
             "energy": energy_view(self._controller),
             "heard_s": self._controller.heard_s(),
+            "readings": self._controller.readings(),
             "meter": self._metering.meter.method,
             "peers": len(node.membership.present()),
             "works_on": works_on(node),
@@ -471,6 +491,7 @@ class RunningNode:
             "unwritten": self._executor.unwritten,
             "traffic": msgspec.to_builtins(self._driver.traffic),
             "sandbox": sandbox_view(self._sandbox),
+            "accepts": list(node.consent.accepts),
             "limits": {
                 "threads": node.slots,
                 "memory_mb": self._config.memory_mb,
@@ -547,6 +568,12 @@ class RunningNode:
             return [{**record_view(standing, peer), "events": events}]
         views = [record_view(standing, known) for known in standing.peers()]
         return sorted(views, key=lambda view: (-view["score"], view["peer"]))
+
+    async def reputation_history(self) -> list[dict[str, Any]]:
+        """Return each peer's record with its score over time; see ``history_view``."""
+        await self._driver.durable()
+        records = self.reputation(None)
+        return await trio.to_thread.run_sync(history_view, self._store, records)
 
     async def credit(self, publishers: Sequence[PeerId] = ()) -> dict[str, Any]:
         """What receipts say: earned by this node, and owed for its own jobs; by publisher."""

@@ -16,6 +16,7 @@ from p2pfleet.core.rules.reputation import score, served
 from p2pfleet.core.rules.spending import energy_uj
 from p2pfleet.core.state.job.job import Ended, Job
 from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.state.node.survey import job_survey
 from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.wire.names import PROTOCOL_VERSION
 from p2pfleet.core.wire.versions import upgrade_sentence
@@ -23,6 +24,7 @@ from p2pfleet.ports.network import Ban
 from p2pfleet.ports.sandbox import SandboxReport
 from p2pfleet.runtime.basis import basis_view
 from p2pfleet.runtime.power.controller import PowerController
+from p2pfleet.runtime.waiting import waiting_view
 
 MEANINGS = {
     "matched": "its answer was certified",
@@ -39,10 +41,13 @@ MEANINGS = {
 
 def job_view(node: Node, job: Job, now: Millis, custody: dict[str, Any]) -> dict[str, Any]:
     """One job: its units by state, replicas under a claim, who takes part."""
+    found = job_survey(node, job, now)
+    waiting = None if found is None else waiting_view(found, job.manifest.limits)
     return {
         **ended_view(job.ended("active", None, now)),
         "running": job.settlement.running(now),
-        "reason": _job_reason(node, job),
+        "reason": job.reason or (_job_reason(node, job) if waiting is None else waiting["summary"]),
+        "waiting": waiting,
         "custody": custody,
         "key_delegate": delegate_view(job),
     }
@@ -82,8 +87,16 @@ def custody_view(node: Node, job: Job, now: Millis) -> dict[str, Any]:
 
 
 def ended_view(job: Ended) -> dict[str, Any]:
-    """The same of a job that needs no more work."""
+    """Describe a job that has ended.
+
+    Only its publisher has ``counted`` all units; another node's counts cover the votes that it saw.
+    ``done`` is the number of units that need no more work, or ``None`` if this node cannot know.
+    """
     units, settled = job.manifest.units, job.counts.get("settled", 0)
+    seen, completed = sum(job.counts.values()), job.state == "completed"
+    # An own job that was recalled into a new data folder can end before its votes have arrived.
+    counted = job.own and (seen == units or not completed)
+    decided = seen - job.counts.get("contested", 0)
     return {
         "id": job.id.hex(),
         "name": job.manifest.name,
@@ -92,7 +105,9 @@ def ended_view(job: Ended) -> dict[str, Any]:
         "own": job.own,
         "publisher": peer_text(job.manifest.publisher),
         "units": units,
-        "open": units - sum(job.counts.values()),
+        "counted": counted,
+        "done": units if completed else decided if counted else None,
+        "open": 0 if completed else units - seen,
         "certified": job.counts.get("certified", 0),
         "settled": settled,
         "contested": job.counts.get("contested", 0),
@@ -105,6 +120,7 @@ def ended_view(job: Ended) -> dict[str, Any]:
         "replicas_max": job.manifest.stop.replicas_max,
         "seconds": round(job.lasted_ms / 1000, 3),
         "reason": job.reason,
+        "waiting": None,
         "failures": [{"unit": unit, "reason": reason} for unit, reason in job.failures],
         "basis": basis_view(job.manifest, job.audits, settled) if job.own else None,
         "custody": None,
@@ -156,21 +172,13 @@ def works_on(node: Node) -> list[dict[str, Any]]:
 
 
 def _job_reason(node: Node, job: Job) -> str:
-    """Why a job does not move, if it does not; one sentence."""
-    if job.reason:
-        return job.reason
+    """Return why a job that does not lack volunteers makes no progress, if that is known."""
     if job.publisher is None:
         private, publisher = job.private, job.manifest.publisher
         if private is not None and not private.who_has_keys(publisher, node.membership.here):
             also = "" if private.delegation.peer is None else ", and so is its delegate"
             return f"the job is private, and its publisher, who has the keys, is away{also}"
         return ""
-    here = [peer for peer in node.membership.present() if peer in job.participants]
-    needed = job.settlement.at_first
-    if len(here) < needed:
-        return (
-            f"{len(here)} volunteers take part, but a unit needs {needed}: the job waits for more"
-        )
     priority = job.manifest.effort.priority
     for other in node.jobs.values():
         if other.own and other.manifest.effort.priority > priority:

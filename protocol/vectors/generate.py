@@ -17,6 +17,7 @@ import closing
 import crediting
 import framing
 import keeping
+import offering
 import outcomes
 import parting
 import polls
@@ -61,6 +62,7 @@ def main(arguments: list[str]) -> None:
         ("swarm_keys", "closed-networks.md", closing.swarm_keys()),
         ("custody", "custody.md", keeping.custody()),
         ("shards", "shards.md", parting.shards()),
+        ("offers", "offers.md", offering.offers()),
         ("private", "private-jobs.md", sealing.private()),
     ):
         # A line a case: a change of the protocol shows as the lines that it changes.

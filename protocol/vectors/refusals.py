@@ -305,6 +305,15 @@ def _changed() -> Iterable[tuple[str, str, str, bytes]]:
             (2, [bytes(32)] * 2, "order"), (2, [b"\x01" * 32, bytes(32)], "order"),
             (2, [number.to_bytes(32, "big") for number in range(1025)], "bound"),
             (2, MISSING, "fields"), (0, "Excluded", "tag"))),
+        ("message", _named("an offer"), (
+            ((1, 0), 2**40 + 1, "bound"), ((1, 1), 0, "bound"), (2, [""], "bound"),
+            (2, ["x" * 33], "bound"), (2, ["x"] * 17, "bound"), (3, 1, "type"),
+            (3, MISSING, "fields"), (0, "Offer", "tag"))),
+        ("needs table", _named("a table with needs"), (
+            (0, "Needs", "tag"), (3, [], "bound"), (3, [""], "bound"), (3, ["x"] * 17, "bound"),
+            (3, [1], "type"), (3, MISSING, "fields"))),
+        ("needs table", _named("a private table with needs"), (
+            (3, [ALICE.peer] * 2, "order"), (5, [], "bound"), (5, MISSING, "fields"))),
         ("message", _named("a job took next to nothing"), (
             (1, b"", "bound"), (2, 96, "bound"), (2, -1, "bound"), (2, 1.5, "type"),
             (3, 1, "type"), (3, MISSING, "fields"), (0, "Spent", "tag"))),
@@ -391,7 +400,7 @@ def _long() -> Iterable[dict[str, Any]]:
         ("1025 units wanted", "message", "bound",
          [["93a677616e746564c420" + ID.hex() + "dc0401", 1], ["07", 1025]]),
         ("1025 packs", "table", "bound", [["92dc0401", 1], ["c424" + "00" * 36, 1025], ["90", 1]]),
-        ("65 tensors", "bundle", "bound", _tensors(65)),
+        ("1025 tensors", "bundle", "bound", _tensors(1025)),
         ("257 commitments under one seed", "entry", "bound",
          [["9305c420" + "00" * 32 + "dc0101", 1], commitment]),
         ("257 revealed together", "entry", "bound",

@@ -17,6 +17,8 @@ from p2pfleet.core.model.job import (
     Exact,
     FixedQuorum,
     Limits,
+    NeedsTable,
+    PrivateNeedsTable,
     PrivateTable,
     Trust,
     UnitInput,
@@ -70,6 +72,8 @@ from p2pfleet.core.wire.messages import (
     Manifest,
     MemberEntry,
     Members,
+    Offer,
+    OfferWanted,
     OpenRingers,
     OwnJob,
     PeerChecks,
@@ -365,6 +369,10 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
     ("message", "one peer excluded", Excluded(JOB, (ALICE.peer,))),
     ("message", "1024 peers excluded", Excluded(
         JOB, tuple(PeerId(number.to_bytes(32, "big")) for number in range(1024)))),
+    ("message", "an offer is wanted", OfferWanted()),
+    ("message", "an offer", Offer(
+        Limits(2**31, 3_600_000, 2**31), ("contrib_ops", "many_tensors"), True)),
+    ("message", "the least offer", Offer(Limits(2**20, 1, 1), (), False)),
     ("message", "a job took next to nothing", Spent(JOB, 0, True)),
     ("message", "a job took more than anything can", Spent(JOB, 95, False)),
     ("message", "a key is wanted", KeysWanted(JOB, sha256(b"a key"), (3,))),
@@ -417,4 +425,7 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
         PRIVATE_TABLE, chosen=tuple(sorted((ALICE.peer, BOB.peer))))),
     ("private table", "a private table with a delegate", msgspec.structs.replace(
         PRIVATE_TABLE, delegate=BOB.peer)),
+    ("needs table", "a table with needs", NeedsTable(TABLE.packs, TABLE.units, ("contrib_ops",))),
+    ("needs table", "a private table with needs", PrivateNeedsTable(
+        TABLE.packs, TABLE.units, (ALICE.peer,), None, ("a later need", "many_tensors"))),
 )  # fmt: skip

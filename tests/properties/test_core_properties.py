@@ -131,6 +131,7 @@ MESSAGES: tuple[Any, ...] = (
     ms.ShardsSummary,
     ms.Wanted,
     ms.Excluded,
+    ms.Offer,
     ms.Proof,
     ms.Snapshot,
     blobs.BlobRequest,

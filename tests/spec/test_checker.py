@@ -17,7 +17,7 @@ PROTOCOL = Path(__file__).parents[2] / "protocol"
 VECTORS = PROTOCOL / "vectors"
 NAMES = sorted(path.stem for path in VECTORS.glob("*.json"))
 # Their cases are numbers and letters; test_every_changed_verdict_is_noticed changes those.
-WITHOUT_BYTES = {"decisions", "frames", "rankings", "reputation", "spending", "versions"}
+WITHOUT_BYTES = {"decisions", "frames", "offers", "rankings", "reputation", "spending", "versions"}
 TIMEOUT_S = 120
 
 Check = Callable[[str, dict[str, Any]], list[str]]
@@ -145,6 +145,7 @@ def put(case: Any, place: Place, value: Any) -> None:
 @pytest.mark.parametrize(
     ("name", "field", "change"),
     [
+        ("offers", "skips", lambda value: not value),
         ("decisions", "more", lambda value: value + 1),
         ("decisions", "holds", lambda value: not value),
         ("rankings", "ranking", lambda value: [*value, ["z", [], []]]),

@@ -42,7 +42,15 @@ from p2pfleet.core.model.ids import (
     peer_text,
     sha256,
 )
-from p2pfleet.core.model.job import Confidence, FixedQuorum, PrivateTable, StopRule, UnitTable
+from p2pfleet.core.model.job import (
+    Confidence,
+    FixedQuorum,
+    NeedsTable,
+    PrivateNeedsTable,
+    PrivateTable,
+    StopRule,
+    UnitTable,
+)
 from p2pfleet.core.model.network import NetworkParameters, NetworkTerms, network_id, network_terms
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.rules import (
@@ -116,6 +124,7 @@ KINDS: dict[str, tuple[Any, int]] = {
     "network": (NetworkParameters, 1024),
     "table": (UnitTable, MAX_TABLE_BYTES),
     "private table": (PrivateTable, MAX_TABLE_BYTES),
+    "needs table": (NeedsTable | PrivateNeedsTable, MAX_TABLE_BYTES),
     "certificate": (Certificate, MAX_FRAME_BYTES),
 }
 

@@ -67,6 +67,11 @@ def _values(place: DataDir) -> dict[str, Any]:
         "addresses": status["told"],
         "software": f"p2pfleet {status['version']}",
         "offer": [*status["roles"], f"units at once: {status['slots']}"],
+        "limits": [
+            f"{status['limits']['memory_mb']} MiB",
+            f"{status['limits']['unit_cpu_s']} s",
+            *status.get("accepts", ()),
+        ],
         "machine": [
             f"grade {sandbox['grade']}",
             f"onnxruntime {sandbox['onnxruntime']}",

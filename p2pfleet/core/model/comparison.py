@@ -25,7 +25,7 @@ MAX_RELATIVE = 10**7
 """1e-2: more, and an answer computed in eight bits passes for one that was computed as asked."""
 
 MAX_OUTPUTS = 64
-"""As many as a bundle may hold (``core/wire/tensors.py``)."""
+"""Outputs with a tolerance of their own. Release 0.1.0 rejects a manifest that names more."""
 
 
 class OutputTolerance(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -10,6 +10,7 @@ from msgspec import Meta
 
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Cid, CidField, DigestField, PeerIdField
+from p2pfleet.core.model.needs import NEEDS_MAX, Need
 
 MAX_UNITS = 1_000_000
 MAX_SHARDS = 4_096
@@ -136,6 +137,26 @@ class PrivateTable(
         for one, two in pairwise(self.chosen):
             if one >= two:
                 raise ValueError("peers must be in ascending order, each once")
+
+
+Needs = Annotated[tuple[Need, ...], Meta(min_length=1, max_length=NEEDS_MAX)]
+
+
+class NeedsTable(UnitTable, frozen=True, array_like=True, forbid_unknown_fields=True, tag="needs"):
+    """The unit table of a job that only volunteers who accept all its ``needs`` may run.
+
+    Nodes before protocol 1.2 cannot decode it, so they skip the job before they claim a unit.
+    """
+
+    needs: Needs
+
+
+class PrivateNeedsTable(
+    PrivateTable, frozen=True, array_like=True, forbid_unknown_fields=True, tag="private needs"
+):
+    """A :class:`PrivateTable` with the ``needs`` of a :class:`NeedsTable`."""
+
+    needs: Needs = ()
 
 
 class BlobRef(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 
 from p2pfleet.core.errors import ACCEPT, Ignore, Reject, Verdict
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import NetworkId, PeerId
+from p2pfleet.core.model.needs import ALL_CONTRIB_OPS, CONTRIB_OPS
 from p2pfleet.core.wire.messages import Requirement
 
 TRUSTED_GRADES = ("A", "B", "C")
@@ -73,6 +75,18 @@ def unwanted(choice: Choice, publisher: PeerId, subject: str, trusted: bool) -> 
         return f"this node does not run jobs about {subject}"
     if choice.subjects and subject not in choice.subjects:
         return f"this node only runs jobs about {', '.join(choice.subjects)}, not about {subject}"
+    return ""
+
+
+def unaccepted(needs: Collection[str], accepts: Collection[str]) -> str:
+    """Return why a node that ``accepts`` these needs skips a job; empty if it does not."""
+    missing = set(needs).difference(accepts)
+    if missing - {CONTRIB_OPS, ALL_CONTRIB_OPS}:
+        return "its model needs a newer version of p2pfleet"
+    if CONTRIB_OPS in missing:
+        return "its model uses com.microsoft operators, and this node has contrib_ops = false"
+    if missing:
+        return "its model uses unreviewed com.microsoft operators, which need contrib_ops = true"
     return ""
 
 

@@ -122,6 +122,25 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         fields={"PeerRecord": "roles slots"},
     ),
     Disclosure(
+        key="limits",
+        what=(
+            "on request: your limits for one unit (memory, CPU time, output), and which kinds of "
+            "models and operators your node accepts"
+        ),
+        to="connected",
+        why="A publisher learns why volunteers skip its job.",
+        off="They are 'memory_mb', 'unit_cpu_s' and 'contrib_ops' in node.toml, not measurements.",
+        fields={"Offer": "limits accepts"},
+    ),
+    Disclosure(
+        key="available",
+        what="on request: whether your node would start a unit of that peer now, but not why",
+        to="connected",
+        why="A publisher can tell paused volunteers from a broken connection.",
+        off="A peer that your work filter excludes ('p2pfleet work') is always told no.",
+        fields={"Offer": "available"},
+    ),
+    Disclosure(
         key="machine",
         what=(
             "your sandbox grade, the ONNX Runtime version, and how your CPU rounds (its "
@@ -324,6 +343,15 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         off="It cannot be hidden from the volunteers that run it.",
         publishing=True,
         fields={"Manifest": "model model_bytes"},
+    ),
+    Disclosure(
+        key="asking",
+        what="that you are estimating a job, or that one of your jobs waits for volunteers",
+        to="connected",
+        why="Your node asks volunteers for their limits and availability.",
+        off="It cannot be switched off. The request names no job.",
+        publishing=True,
+        fields={"OfferWanted": ""},
     ),
     Disclosure(
         key="inputs",

@@ -40,6 +40,7 @@ from p2pfleet.core.model.job import (
     UnitIndex,
 )
 from p2pfleet.core.model.labels import Labels
+from p2pfleet.core.model.needs import NEEDS_MAX, Need
 from p2pfleet.core.model.network import MEMBER_PAGES, MEMBERS_A_PAGE
 from p2pfleet.core.wire.names import (
     MAX_FRAME_BYTES,
@@ -649,6 +650,23 @@ class Excluded(_Message, frozen=True, tag="excluded"):
                 raise ValueError("peers must be in ascending order, each once")
 
 
+class OfferWanted(_Message, frozen=True, tag="ask"):
+    """From a publisher: answer with an :class:`Offer`. Since version 1.2."""
+
+
+class Offer(_Message, frozen=True, tag="offer"):
+    """What the sender runs: units up to ``limits``, of jobs whose needs it ``accepts``.
+    ``available`` says whether it would start a unit of the receiver now, and never why not.
+    Since version 1.2.
+
+    An offer only explains and estimates. It affects no vote, claim or reputation.
+    """
+
+    limits: Limits
+    accepts: Annotated[tuple[Need, ...], Meta(max_length=NEEDS_MAX)]
+    available: bool
+
+
 class Spent(_Message, frozen=True, tag="spent"):
     """To a job's publisher, once the job is over: about so much energy my part of it took
     (``rules/spending.py``). ``measured``: all of it was measured; else at least a part is an
@@ -731,6 +749,8 @@ Message = (
     | FramesSummary
     | Wanted
     | Excluded
+    | OfferWanted
+    | Offer
     | Spent
     | Proof
     | RosterSummary

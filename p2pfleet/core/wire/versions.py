@@ -41,6 +41,16 @@ class Versions(msgspec.Struct, frozen=True):
     minor: int
     goodbye: bool = False
 
+    @classmethod
+    def of(cls, greeting: Hello) -> Versions:
+        """Return the versions that a greeting names."""
+        return cls(greeting.oldest, greeting.newest, greeting.minor)
+
+    @property
+    def offers(self) -> bool:
+        """Whether such a node makes offers and reads the needs of a job."""
+        return (self.newest, self.minor) >= (1, 2)
+
     @property
     def common(self) -> bool:
         """Whether this p2pfleet speaks one of them."""

@@ -12,15 +12,18 @@ from typing import Any
 
 import msgspec
 
+from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import FixedQuorum
 from p2pfleet.core.model.metering import MeterConfig
 from p2pfleet.core.rules import certificate
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.rules.metering import cpu_w
 from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.state.node.survey import ABLE, Survey, Terms, survey
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.submit.sizing import COST_MS
 from p2pfleet.ports.sandbox import Execution
+from p2pfleet.runtime.waiting import waiting_view
 
 J_A_KWH = 3_600_000
 SETTLED_A_SECOND = 30
@@ -30,10 +33,10 @@ SETTLED_A_SECOND = 30
 class NetworkCapacity(msgspec.Struct, frozen=True):
     """What a publisher sees of the network now.
 
-    ``slots`` are how many units each volunteer runs at once, ``publishers`` how many others have
-    open jobs. ``checks`` are those of a middling peer in the publisher's trust snapshot, ``None``
-    without one. ``cpu_w`` is what a busy thread takes, ``told`` whether this machine's owner said
-    so.
+    ``slots`` has the number of slots of each volunteer that can take the job, and ``survey``
+    says why the others cannot. ``publishers`` is how many others have open jobs. ``checks`` is the
+    median in the publisher's trust snapshot, ``None`` without one. ``cpu_w`` is the power of a busy
+    thread, and ``told`` whether this machine's owner configured it.
     """
 
     slots: tuple[int, ...]
@@ -41,21 +44,55 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
     checks: int | None
     cpu_w: float
     told: bool
+    survey: Survey | None = None
 
     @classmethod
-    def of(cls, node: Node, model_class: str, meter: MeterConfig) -> NetworkCapacity:
-        """As the running ``node`` sees it."""
+    def of(cls, node: Node, terms: Terms, meter: MeterConfig, now: Millis) -> NetworkCapacity:
+        """Return the capacity that the running ``node`` sees for a job with these ``terms``."""
         records = node.membership.records
         others = {job.manifest.publisher for job in node.jobs.values() if not job.own}
-        snapshot = node.snapshot_for(model_class)
+        snapshot = node.snapshot_for(terms.manifest.trust.model_class)
         checks = [] if snapshot is None else [one.checks for one in snapshot.snapshot.records]
+        middle = _middle(checks) if snapshot is not None else None
+        found = survey(node, terms, _replicas(terms.manifest, middle), now)
         return cls(
-            tuple(max(1, records[peer].slots) for peer in node.membership.volunteers()),
+            tuple(max(1, records[peer].slots) for peer in found.peers(*ABLE)),
             len(others),
-            _middle(checks) if snapshot is not None else None,
+            middle,
             cpu_w(meter, os.cpu_count() or 1),
             meter.full_w is not None,
+            found,
         )
+
+    @property
+    def enough(self) -> bool:
+        """Whether as many volunteers can take the job as a unit needs."""
+        return len(self.slots) >= (1 if self.survey is None else self.survey.needed)
+
+
+def shortfall(manifest: Manifest, network: NetworkCapacity) -> dict[str, Any]:
+    """Report the connected volunteers that cannot take a job.
+
+    Returns:
+        ``offers`` (see ``runtime.waiting.waiting_view``), and ``warnings`` and ``notes``: a warning
+        if too few volunteers are left, a note if some are lost and enough remain.
+    """
+    assert network.survey is not None
+    view = waiting_view(network.survey, manifest.limits, published=False)
+    told = f"{view['summary']}. {view['advice']}"
+    warnings, notes = [], []
+    if view["connected"] and not network.enough:
+        who = "too few volunteers" if view["able"] else "no volunteer"
+        warnings.append(f"{who} can take the job now; {told}")
+    elif view["able"] < view["connected"]:
+        notes.append(f"not every volunteer can take the job now; {told}")
+    return {"offers": view, "warnings": warnings, "notes": notes}
+
+
+def _replicas(manifest: Manifest, checks: int | None) -> int:
+    stop = manifest.stop
+    trusting = checks is not None and not isinstance(stop, FixedQuorum)
+    return min(certificate.missing(stop, (), (), checks or 0, trusting), stop.replicas_max)
 
 
 def estimate(manifest: Manifest, first: Execution, network: NetworkCapacity) -> dict[str, Any]:
@@ -63,12 +100,9 @@ def estimate(manifest: Manifest, first: Execution, network: NetworkCapacity) -> 
 
     ``executions`` by volunteers, ``replicas`` of them a unit, with ``cpu_hours`` in all;
     ``transfer_bytes`` over the network; ``energy_kwh``; ``seconds`` until it is over, ``None`` if
-    no volunteer is here. ``rests_on`` says of each what it rests on.
+    no connected volunteer can take it. ``rests_on`` has the assumption behind each figure.
     """
-    stop, checks = manifest.stop, network.checks
-    trusting = checks is not None and not isinstance(stop, FixedQuorum)
-    replicas = certificate.missing(stop, (), (), checks or 0, trusting)
-    replicas = min(replicas, stop.replicas_max)
+    replicas = _replicas(manifest, network.checks)
     wanted = manifest.units * replicas
     budget = manifest.effort.budget
     executions = wanted if budget is None else min(budget, wanted)
@@ -111,10 +145,13 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
     if network.checks is not None and not isinstance(manifest.stop, FixedQuorum):
         known = ", with reputations as in your earlier jobs"
     busy = f", shared with {network.publishers} other publishers" if network.publishers else ""
+    connected = volunteers if network.survey is None else network.survey.connected
+    some = f"{volunteers} of {connected}" if volunteers < connected else f"{volunteers}"
     here = (
-        f"{volunteers} volunteers connected now, {slots} units at once{busy}; includes scheduling "
+        f"{some} volunteers connected now, {slots} units at once{busy}; includes scheduling "
         "and settlement overhead"
     )
+    nobody = "no connected volunteer can take it" if connected else "no volunteer is connected now"
     return {
         "unit_seconds": "CPU time of the first unit on this machine; others may take longer",
         "replicas": f"the minimum if all volunteers agree{known}; more if results differ",
@@ -123,7 +160,7 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
         else "every unit like the first, every volunteer as fast as this machine",
         "transfer_bytes": "inputs, model, outputs the size of the first unit's, and stored copies",
         "energy_kwh": f"{network.cpu_w:g} W for a busy thread, {who}",
-        "seconds": here if slots else "no volunteer is connected now",
+        "seconds": here if slots else nobody,
     }
 
 

@@ -29,18 +29,24 @@ class NoVolunteerTimeout:
         self._deadline = None if timeout_s is None else time.monotonic() + timeout_s
 
     def check(self, job: Mapping[str, Any], advice: str) -> None:
-        """Look at a job that is not over; once somebody came, nobody is missed any more.
+        """Check the view of an active job. The timeout ends for good once a volunteer has joined.
 
-        ``advice`` is what becomes of the job, and how to wait longer. Raises
-        :class:`P2pfleetError` (NO_PEERS) when the patience is at its end.
+        Args:
+            job: The job's view.
+            advice: What becomes of the job, and how to wait longer.
+
+        Raises:
+            P2pfleetError: The time is up (NO_PEERS). It counts the connected volunteers by cause.
         """
         if job["volunteers"] or done_units(job) or job["certified"]:
             self._deadline = None
-        if self._deadline is not None and time.monotonic() >= self._deadline:
-            raise P2pfleetError(
-                f"no volunteer answered in {self._timeout_s or 0:.0f} s.",
-                "Check that volunteers run on this network ('p2pfleet peers' on one of them), "
-                "that the bootstrap addresses in its network.toml are correct and reachable, and "
-                f"that no firewall blocks them. {advice}",
-                ExitCode.NO_PEERS,
-            )
+        if self._deadline is None or time.monotonic() < self._deadline:
+            return
+        from p2pfleet.runtime.waiting import NOBODY_ADVICE  # imports the core, which is slow
+
+        within, waiting = f"in {self._timeout_s or 0:.0f} s", job.get("waiting")
+        problem, remedy = f"no volunteer answered {within}.", NOBODY_ADVICE
+        if waiting and waiting["connected"]:
+            problem = f"no volunteer took the job {within}; {waiting['summary']}."
+            remedy = waiting["advice"]
+        raise P2pfleetError(problem, f"{remedy} {advice}", ExitCode.NO_PEERS)

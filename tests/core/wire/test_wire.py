@@ -113,6 +113,8 @@ SAMPLES: tuple[Any, ...] = (
     ms.ShardsSummary(SAMPLE.job, (ms.ShardRow(7, 3, 20, 5),)),
     ms.Wanted(SAMPLE.job, (0, 7)),
     ms.Excluded(SAMPLE.job, (ALICE,)),
+    ms.OfferWanted(),
+    ms.Offer(Limits(2**31, 1000, 2**31), ("contrib_ops",), True),
     ms.Spent(SAMPLE.job, 17, True),
     ms.KeysWanted(SAMPLE.job, bytes(32), (0, 7)),
     ms.UnitKeys(SAMPLE.job, (0, 7), bytes(112)),
@@ -447,8 +449,8 @@ def test_a_bundle_that_contradicts_itself_is_refused(bundle: Any, reason: str) -
 
 def test_a_bundle_of_too_many_tensors_or_bytes_is_refused() -> None:
     many = tuple(Tensor(str(number), "int8", (0,), b"") for number in range(MAX_TENSORS + 1))
-    assert len(decode_bundle(encode_bundle(many[:-1]), 10_000)) == MAX_TENSORS
+    assert len(decode_bundle(encode_bundle(many[:-1]), 100_000)) == MAX_TENSORS
     with pytest.raises(Malformed):
-        decode_bundle(encode_bundle(many), 10_000)
+        decode_bundle(encode_bundle(many), 100_000)
     with pytest.raises(Malformed, match="at most 10 are allowed"):
         decode_bundle(encode_bundle((TENSOR,)), 10)

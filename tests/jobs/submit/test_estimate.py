@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 
-from p2pfleet.core.model.job import Confidence, Effort, FixedQuorum
-from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate
+from p2pfleet.core.model.job import Confidence, Effort, FixedQuorum, Limits
+from p2pfleet.core.model.metering import MeterConfig
+from p2pfleet.core.state.node.survey import Terms
+from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, shortfall
 from p2pfleet.ports.sandbox import Execution
+from tests.core.samples import ALICE, BOB, CAROL
+from tests.core.state.node.test_offers import offer, publisher
 from tests.spec.folders import Folder
 
 FIRST = Execution(b"x" * 1_000, cpu_us=1_800_000, wall_ms=9_000)  # the machine was busy
@@ -55,3 +60,26 @@ def test_known_volunteers_are_needed_less_often() -> None:
 def test_no_more_than_the_budget_is_reckoned_with() -> None:
     short = msgspec.structs.replace(MANIFEST, effort=Effort(budget=600))
     assert estimate(short, FIRST, FOUR)["executions"] == 600
+
+
+@pytest.mark.parametrize(
+    ("large", "seconds", "kind", "words"),
+    [
+        (0, None, "warnings", "no volunteer can take the job now; 3 connected: 3 allow at most"),
+        (1, 3_700, "warnings", "1 can take the job; a unit needs 2"),
+        (2, 1_800, "notes", "1 allows at most 2,048 MiB, 2 can take the job"),
+        (3, 1_200, "", ""),
+    ],
+)
+def test_only_volunteers_that_can_take_the_job_count(
+    large: int, seconds: int | None, kind: str, words: str
+) -> None:
+    offers = [offer(memory_bytes=2**33)] * large + [offer()] * (3 - large)
+    bench, _ = publisher(dict(zip((ALICE, BOB, CAROL), offers, strict=True)))
+    terms = Terms(msgspec.structs.replace(MANIFEST, limits=Limits(2**32, 1_000, 1_000)))
+    network = NetworkCapacity.of(bench.node, terms, MeterConfig(), bench.now)
+    found, lacking = estimate(terms.manifest, FIRST, network), shortfall(terms.manifest, network)
+    assert (found["seconds"], found["volunteers"]) == (seconds, large)
+    told = {key: lacking[key] for key in ("warnings", "notes") if lacking[key]}
+    assert list(told) == ([kind] if kind else [])
+    assert all(words in text and "--memory-mb 2048" in text for (text,) in told.values())

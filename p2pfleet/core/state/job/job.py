@@ -85,7 +85,8 @@ class Job(msgspec.Struct):
 
     ``logs``, ``outbox`` and ``sequences`` are by shard. ``retired`` is what the node did as a
     volunteer, while it has left the job; ``private`` is there once it is known that the job is so;
-    ``shared`` the answer of :meth:`sharing` for ``shared_with``.
+    ``shared`` the answer of :meth:`sharing` for ``shared_with``. ``needs`` are those of its unit
+    table, once that is known.
     """
 
     id: JobId
@@ -111,6 +112,7 @@ class Job(msgspec.Struct):
     private: Private | None = None
     shared_with: tuple[PeerId, ...] | None = None
     shared: int = 0
+    needs: tuple[str, ...] = ()
 
     @property
     def manifest(self) -> Manifest:

@@ -10,6 +10,7 @@ from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.core.model.job import Limits
+from p2pfleet.core.model.needs import DEFAULT_ACCEPTS
 from p2pfleet.core.rules.admission import beyond
 from p2pfleet.core.rules.consent import judge_requirement, refused, unwanted
 from p2pfleet.core.wire.messages import Deliver, Manifest
@@ -25,6 +26,7 @@ class Consent(msgspec.Struct):
     ``most`` are the owner's limits for one unit: a job that asks for more is left to others,
     because a unit that failed for this owner's sake would look like the job's fault. ``trusted``
     are the publishers whom the owner named; ``owner`` is the network's, if it has one.
+    ``accepts`` are the needs of a job that this node meets.
     """
 
     capability: Capability
@@ -33,6 +35,7 @@ class Consent(msgspec.Struct):
     owner: PeerId | None = None
     requirement: VerifiedRequirement | None = None
     choice: Choice = Choice()
+    accepts: tuple[str, ...] = DEFAULT_ACCEPTS
 
     def take(self, requirement: VerifiedRequirement, network: NetworkId) -> Verdict:
         """Let a requirement apply from now on, unless it is refused."""
@@ -71,6 +74,12 @@ class Consent(msgspec.Struct):
             or self._refused(trusted)
             or beyond(manifest.limits, self.most)
         )
+
+    def serves(self, publisher: PeerId) -> bool:
+        """Return whether a publisher's jobs may run here, leaving their subjects aside."""
+        if publisher in self.choice.deny or not (self.choice.strangers or self.names(publisher)):
+            return False
+        return not self._refused(publisher in self.trusted)
 
     def names(self, publisher: PeerId) -> bool:
         """Whether the owner allowed this publisher by name: only then it is served beyond units."""

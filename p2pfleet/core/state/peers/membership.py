@@ -7,11 +7,11 @@ from collections.abc import Collection, Iterable
 import msgspec
 
 from p2pfleet.core.effects import Send
-from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.network import NetworkTerms
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.core.rules.subnets import crowded, subnet
-from p2pfleet.core.wire.messages import PeerRecord
+from p2pfleet.core.wire.messages import Offer, PeerRecord
 from p2pfleet.core.wire.verified import VerifiedRecord
 from p2pfleet.core.wire.versions import hello
 
@@ -26,7 +26,8 @@ class Membership(msgspec.Struct):
     :meth:`present_after` and :meth:`volunteers`, until somebody comes, goes or says something new
     of itself. ``subnets`` are where peers were
     connected from, if the network wants to know. ``foreign`` are peers without a version of the
-    protocol in common, with the oldest that they speak.
+    protocol in common, with the oldest that they speak. ``offers`` are the last offers of connected
+    peers, with their times of arrival; ``older`` are the connected peers that make none.
     """
 
     terms: NetworkTerms
@@ -35,6 +36,8 @@ class Membership(msgspec.Struct):
     foreign: dict[PeerId, int] = {}
     records: dict[PeerId, PeerRecord] = {}
     subnets: dict[PeerId, str] = {}
+    offers: dict[PeerId, tuple[Millis, Offer]] = {}
+    older: dict[PeerId, bool] = {}
     listed: tuple[PeerId, ...] | None = None
     listed_after: dict[PeerId, tuple[PeerId, ...]] = {}
     listed_volunteers: tuple[PeerId, ...] | None = None
@@ -70,6 +73,8 @@ class Membership(msgspec.Struct):
 
     def disconnect(self, peer: PeerId) -> None:
         self.connected.pop(peer, None)
+        self.offers.pop(peer, None)
+        self.older.pop(peer, None)
         self._changed()
 
     def differ(self, peer: PeerId, oldest: int) -> None:
@@ -82,10 +87,14 @@ class Membership(msgspec.Struct):
         self.listed = self.listed_volunteers = None
         self.listed_after.clear()
 
-    def greet(self, peer: PeerId, record: PeerRecord) -> bool:
-        """Take a hello in; ``True`` if it is the first of this connection."""
+    def greet(self, peer: PeerId, record: PeerRecord, offers: bool = True) -> bool:
+        """Record a hello and return whether it is the first of this connection."""
         if peer not in self.connected:
             return False
+        if offers:
+            self.older.pop(peer, None)
+        else:
+            self.older[peer] = True
         self._changed()
         known = self.records.get(peer)
         if known is None or known.sequence < record.sequence:
@@ -121,6 +130,11 @@ class Membership(msgspec.Struct):
             known = (first, *(peer for peer in self.present() if peer != first))
             self.listed_after[first] = known
         return known
+
+    def candidates(self) -> tuple[PeerId, ...]:
+        """Return the present peers with the volunteer role, whatever their grade, sorted."""
+        records = self.records
+        return tuple(p for p in self.present() if p in records and "volunteer" in records[p].roles)
 
     def volunteers(self) -> tuple[PeerId, ...]:
         """Everybody here who says that it runs strangers' units, sorted."""

@@ -58,6 +58,7 @@ def _inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list[E
     job = node.jobs.get(event.job)
     if job is None:
         return []
+    job.needs = event.needs
     if event.chosen is not None:
         job.private = job.private or Private()
         job.private.opened(event.chosen, event.delegate, own=job.publisher is not None)

@@ -51,7 +51,7 @@ def _hello(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect
         return [Report(event.peer, verdict)]
     for job in node.jobs.values():
         job.hear_of(event.record, event.peer, now, node.wall_ms(now))
-    if not node.membership.greet(event.peer, event.record.record):
+    if not node.membership.greet(event.peer, event.record.record, event.offers):
         return []
     node.openings.forgive(event.peer)
     for known in node.jobs.values():

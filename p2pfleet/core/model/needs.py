@@ -1,0 +1,31 @@
+"""Needs: what a model uses that not every volunteer accepts (``protocol/offers.md``)."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+
+CONTRIB_OPS = "contrib_ops"
+"""The model uses ``com.microsoft`` operators."""
+ALL_CONTRIB_OPS = "all_contrib_ops"
+"""Some of these are not on the reviewed list."""
+MANY_TENSORS = "many_tensors"
+"""The model has more than 64 inputs or outputs."""
+
+NEEDS_MAX = 16
+DEFAULT_ACCEPTS = (CONTRIB_OPS, MANY_TENSORS)
+
+Need = Annotated[str, Meta(min_length=1, max_length=32)]
+
+
+def accepted_needs(contrib_ops: bool | None) -> tuple[str, ...]:
+    """Return the needs that a node accepts, sorted.
+
+    Args:
+        contrib_ops: The owner's setting: all ``com.microsoft`` operators, none of them, or with
+            ``None`` the reviewed list.
+    """
+    if contrib_ops is None:
+        return DEFAULT_ACCEPTS
+    return (ALL_CONTRIB_OPS, *DEFAULT_ACCEPTS) if contrib_ops else (MANY_TENSORS,)

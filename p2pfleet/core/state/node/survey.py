@@ -1,0 +1,148 @@
+"""Count the connected volunteers by what keeps each from a job (``protocol/offers.md``).
+
+A survey rests on what peers say of themselves. It feeds explanations and estimates, and no state
+machine reads it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Literal, get_args
+
+import msgspec
+
+from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.model.needs import ALL_CONTRIB_OPS, CONTRIB_OPS
+from p2pfleet.core.rules.consent import STRANGERS_GRADES, refused
+from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.node.state import NodeState
+from p2pfleet.core.wire.messages import Manifest, Offer
+
+OFFER_LIFE_MS = 15_000
+
+Cause = Literal[
+    "working",
+    "memory",
+    "cpu",
+    "output",
+    "contrib_ops",
+    "all_contrib_ops",
+    "version",
+    "sandbox",
+    "runtime",
+    "not_chosen",
+    "distrusted",
+    "unavailable",
+    "willing",
+    "unknown",
+]
+ABLE: tuple[Cause, ...] = ("working", "willing", "unknown")
+"""No known obstacle: the volunteer has joined the job, offers to, or has made no offer."""
+
+
+class Group(msgspec.Struct, frozen=True):
+    """The volunteers with one cause. If that is a limit, ``most`` is the highest among them, in
+    bytes or milliseconds."""
+
+    cause: Cause
+    peers: tuple[PeerId, ...]
+    most: int = 0
+
+
+class Survey(msgspec.Struct, frozen=True):
+    """The connected volunteers by cause, and how many of them a unit needs at first."""
+
+    groups: tuple[Group, ...]
+    needed: int
+
+    @property
+    def connected(self) -> int:
+        """The number of volunteers in all groups."""
+        return sum(len(group.peers) for group in self.groups)
+
+    def peers(self, *causes: Cause) -> list[PeerId]:
+        """Return the volunteers with one of these causes."""
+        return [peer for group in self.groups if group.cause in causes for peer in group.peers]
+
+
+class Terms(msgspec.Struct, frozen=True):
+    """What decides who may run a job, published or not. ``chosen`` is empty if anybody may."""
+
+    manifest: Manifest
+    needs: Collection[str] = ()
+    chosen: Collection[PeerId] = ()
+    excluded: Collection[PeerId] = ()
+    joined: Collection[PeerId] = ()
+
+
+def survey(node: NodeState, terms: Terms, needed: int, now: Millis) -> Survey:
+    """Group the connected volunteers by the first cause that applies to each."""
+    found: dict[Cause, dict[PeerId, int]] = {cause: {} for cause in get_args(Cause)}
+    for peer in sorted({*node.membership.candidates(), *terms.joined}):
+        if node.membership.here(peer):
+            cause, limit = _cause(node, terms, peer, now)
+            found[cause][peer] = limit
+    groups = (Group(cause, tuple(by), max(by.values())) for cause, by in found.items() if by)
+    return Survey(tuple(groups), needed)
+
+
+def short_of_volunteers(node: NodeState, job: Job, now: Millis) -> bool:
+    """Return whether an own job has undecided units, and too few volunteers or no claim."""
+    settlement = job.settlement
+    if job.publisher is None or not (settlement.count("open") or settlement.count("contested")):
+        return False
+    joined = sum(map(node.membership.here, job.participants))
+    return joined < settlement.at_first or not settlement.running(now)
+
+
+def job_survey(node: NodeState, job: Job, now: Millis) -> Survey | None:
+    """Survey the volunteers for an own job; ``None`` unless it waits for some."""
+    if not short_of_volunteers(node, job, now):
+        return None
+    chosen = () if job.private is None else job.private.chosen or ()
+    terms = Terms(job.manifest, job.needs, chosen, job.settlement.excluded, job.participants)
+    found = survey(node, terms, job.settlement.at_first, now)
+    return found if len(found.peers("working")) < found.needed else None
+
+
+def _cause(node: NodeState, terms: Terms, peer: PeerId, now: Millis) -> tuple[Cause, int]:
+    """Permanent obstacles come before a pause, since waiting would not remove them."""
+    at, offer = node.membership.offers.get(peer, (now, None))
+    if now - at > OFFER_LIFE_MS:
+        offer = None
+    if terms.chosen and peer not in terms.chosen:
+        return "not_chosen", 0
+    if peer in terms.excluded or peer in node.standing.proved:
+        return "distrusted", 0
+    if not node.standing.served(peer, terms.manifest.trust.model_class):
+        return "distrusted", 0
+    if peer in terms.joined:
+        return "working" if offer is None or offer.available else "unavailable", 0
+    if terms.needs and peer in node.membership.older:
+        return "version", 0
+    if offer is not None:
+        obstacle = _obstacle(terms, offer)
+        if obstacle is not None:
+            return obstacle
+        if offer.available:  # also with a weak sandbox, if its owner trusts this publisher
+            return "willing", 0
+    capability, asked = node.membership.records[peer].capability, node.consent.requirement
+    if refused(capability, None if asked is None else asked.requirement.onnxruntime, False):
+        return "runtime" if capability.grade in STRANGERS_GRADES else "sandbox", 0
+    return "unknown" if offer is None else "unavailable", 0
+
+
+def _obstacle(terms: Terms, offer: Offer) -> tuple[Cause, int] | None:
+    missing = set(terms.needs).difference(offer.accepts)
+    if CONTRIB_OPS in missing:
+        return "contrib_ops", 0
+    if missing:
+        return "all_contrib_ops" if ALL_CONTRIB_OPS in missing else "version", 0
+    asked, most = terms.manifest.limits, offer.limits
+    if asked.memory_bytes > most.memory_bytes:
+        return "memory", most.memory_bytes
+    if asked.cpu_ms > most.cpu_ms:
+        return "cpu", most.cpu_ms
+    if asked.output_bytes > most.output_bytes:
+        return "output", most.output_bytes
+    return None

@@ -1,0 +1,35 @@
+"""Ask the connected volunteers for their offers when an estimate or a waiting job needs them."""
+
+from __future__ import annotations
+
+import trio
+
+from p2pfleet.core.events import OffersWanted
+from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.state.node.survey import short_of_volunteers
+from p2pfleet.ports.clock import Clock
+from p2pfleet.runtime.driver import Driver
+
+ASK_EVERY_S = 2.0
+ANSWER_S = 5.0
+
+
+async def refresh_offers(driver: Driver, clock: Clock) -> None:
+    """Ask for offers, and return when every volunteer has answered or after ``ANSWER_S``."""
+    members, asked_at = driver.node.membership, clock.monotonic_ms()
+    asked = [peer for peer in members.candidates() if peer not in members.older]
+    await driver.carry_out(OffersWanted())
+    with trio.move_on_after(ANSWER_S):
+        for peer in asked:
+            while members.here(peer) and members.offers.get(peer, (-1,))[0] < asked_at:
+                await driver.changed()
+
+
+async def watch_offers(driver: Driver, clock: Clock) -> None:
+    """Keep the offers fresh while an own job is short of volunteers; runs until cancelled."""
+    node = driver.node
+    while True:
+        now = Millis(clock.monotonic_ms())
+        if any(short_of_volunteers(node, job, now) for job in node.jobs.values()):
+            await driver.submit(OffersWanted())
+        await trio.sleep(ASK_EVERY_S)

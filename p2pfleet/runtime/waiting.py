@@ -1,0 +1,160 @@
+"""Explain why a job waits for volunteers: their counts by cause, and the remedies."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from p2pfleet.core.model.job import Limits
+from p2pfleet.core.state.node.survey import ABLE, Cause, Group, Survey
+
+NOBODY_ADVICE = (
+    "Check that volunteers run on this network ('p2pfleet peers' on one of them), that the "
+    "bootstrap addresses in its network.toml are correct and reachable, and that no firewall "
+    "blocks them."
+)
+TOO_FEW_ADVICE = "Start more volunteers, or ask for fewer replicas with --quorum."
+
+# For each cause: the verb for one volunteer, the verb for several, the rest, and the remedy.
+_WORDS: dict[Cause, tuple[str, str, str, str]] = {
+    "working": ("takes", "take", "part", ""),
+    "memory": (
+        "allows",
+        "allow",
+        "at most {mib:,} MiB",
+        "The job asks for {memory_mb:,} MiB of memory for a unit. Use --memory-mb {mib}, with "
+        "smaller units (--split) if necessary, or ask the owners to raise memory_mb.",
+    ),
+    "cpu": (
+        "allows",
+        "allow",
+        "at most {seconds:,} s of processor time",
+        "The job asks for {cpu_s:,g} s for a unit. Use --cpu-s {seconds}, with smaller units "
+        "(--split) if necessary, or ask the owners to raise unit_cpu_s.",
+    ),
+    "output": (
+        "allows",
+        "allow",
+        "at most {mib:,} MiB of output",
+        "The job asks for {output_mb:,} MiB of output for a unit. Use --output-mb {mib}, with "
+        "smaller units (--split) if necessary.",
+    ),
+    "contrib_ops": (
+        "refuses",
+        "refuse",
+        "com.microsoft operators",
+        "Use an export of the model with standard operators only, or ask the owners to remove "
+        "'contrib_ops = false' from node.toml.",
+    ),
+    "all_contrib_ops": (
+        "accepts",
+        "accept",
+        "only the reviewed com.microsoft operators",
+        "Use an export of the model without the other operators, or ask the owners to set "
+        "'contrib_ops = true' in node.toml.",
+    ),
+    "version": (
+        "runs",
+        "run",
+        "a p2pfleet that is too old for this model",
+        "Ask the owners to upgrade, or use a model with standard operators and at most 64 inputs "
+        "and outputs.",
+    ),
+    "sandbox": (
+        "has",
+        "have",
+        "too weak a sandbox",
+        "'p2pfleet doctor' on a volunteer says how to repair its sandbox; at grade C its owner can "
+        "also add this node to trusted_publishers.",
+    ),
+    "runtime": (
+        "has",
+        "have",
+        "an older ONNX Runtime than the network requires",
+        "Ask the owners to upgrade p2pfleet.",
+    ),
+    "not_chosen": (
+        "is",
+        "are",
+        "not chosen for this private job",
+        "Start the chosen volunteers, or name others with --volunteers.",
+    ),
+    "distrusted": (
+        "is",
+        "are",
+        "excluded for wrong results",
+        "'p2pfleet reputation' shows why volunteers are excluded.",
+    ),
+    "unavailable": (
+        "is",
+        "are",
+        "not available",
+        "A volunteer is not available while it is paused, which is usual in the first minute after "
+        "its start, or if it does not work for this publisher; 'p2pfleet status' there says why.",
+    ),
+    "willing": (
+        "has",
+        "have",
+        "not joined yet",
+        "A volunteer that has not joined may still be downloading the model, lack disk space or "
+        "skip the job's subject; 'p2pfleet work' there says why.",
+    ),
+    "unknown": (
+        "reports",
+        "report",
+        "no limits",
+        "Release 0.1.0 reports neither its limits nor a pause; 'p2pfleet status' there says why "
+        "it is idle.",
+    ),
+}
+
+
+def waiting_view(found: Survey, asked: Limits, *, published: bool = True) -> dict[str, Any]:
+    """Describe a survey as a JSON-ready dictionary.
+
+    Args:
+        found: The connected volunteers by cause.
+        asked: The job's limits.
+        published: False for an estimate, where nobody can have joined yet.
+
+    Returns:
+        ``connected`` volunteers, how many are ``able`` (no obstacle is known), how many a unit
+        needs (``needed``), the ``causes`` (each with ``cause``, ``count`` and ``text``), a one-line
+        ``summary`` and the ``advice``.
+    """
+    able = len(found.peers(*ABLE))
+    described = [_described(group, asked, published) for group in found.groups]
+    summary = f"{found.connected} connected: {', '.join(text for text, _ in described)}"
+    advice = [remedy for _, remedy in described if remedy]
+    if not found.groups:
+        summary, advice = "no volunteer is connected", [NOBODY_ADVICE]
+    elif 0 < able < found.needed:
+        summary += f"; a unit needs {found.needed}"
+        advice.append(TOO_FEW_ADVICE)
+    return {
+        "connected": found.connected,
+        "able": able,
+        "needed": found.needed,
+        "causes": [
+            {"cause": group.cause, "count": len(group.peers), "text": text}
+            for group, (text, _) in zip(found.groups, described, strict=True)
+        ],
+        "summary": summary,
+        "advice": " ".join(advice),
+    }
+
+
+def _described(group: Group, asked: Limits, published: bool) -> tuple[str, str]:
+    """Return a group's phrase and its remedy."""
+    one, several, rest, remedy = _WORDS[group.cause]
+    count = len(group.peers)
+    if group.cause == "willing" and not published:
+        return f"{count} can take the job", ""
+    values = {
+        "mib": group.most >> 20,
+        "seconds": group.most // 1000,
+        "memory_mb": asked.memory_bytes >> 20,
+        "cpu_s": asked.cpu_ms / 1000,
+        "output_mb": asked.output_bytes >> 20,
+    }
+    phrase = f"{count} {one if count == 1 else several} {rest}"
+    return phrase.format(**values), remedy.format(**values)

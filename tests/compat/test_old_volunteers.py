@@ -1,0 +1,87 @@
+"""Volunteers of release 0.1.0, or with ``contrib_ops = false``, skip jobs that they cannot run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import onnx
+import pytest
+from onnx import TensorProto, helper
+
+from tests.e2e import small_network as small
+from tests.e2e.local import finished, inputs, wait_until
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
+
+UNITS = 12
+
+
+def model(path: Path, operator: str, domain: str = "", outputs: int = 1) -> Path:
+    def value(name: str) -> onnx.ValueInfoProto:
+        return helper.make_tensor_value_info(name, TensorProto.FLOAT, ["n", 16])
+
+    names = [f"y{number}" for number in range(outputs)]
+    nodes = [helper.make_node(operator, ["x"], [name], domain=domain) for name in names]
+    graph = helper.make_graph(nodes, "g", [value("x")], [value(name) for name in names])
+    opsets = [helper.make_opsetid("", 17), *([helper.make_opsetid(domain, 1)] if domain else [])]
+    onnx.save(helper.make_model(graph, opset_imports=opsets, ir_version=8), path)
+    return path
+
+
+@pytest.fixture
+def net(tmp_path: Path) -> Iterator[small.SmallNetwork]:
+    with small.small_network(tmp_path / "net") as network:
+        yield network
+
+
+def released_volunteer(net: small.SmallNetwork, old: Path) -> small.Volunteer:
+    current = small._node
+
+    def node(*arguments: Any, **more: Any) -> Any:
+        process = current(*arguments, **more)
+        command = ["env", f"PYTHONPATH={old}", *process._arguments]
+        process._arguments = command
+        return process
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(small, "_node", node)
+        return net.volunteer()
+
+
+def test_volunteers_that_cannot_run_a_model_skip_its_job(
+    net: small.SmallNetwork, old: Path, tmp_path: Path
+) -> None:
+    owner, files = net.owner.client, inputs(tmp_path / "in", UNITS)
+    released, strict = released_volunteer(net, old), net.volunteer(contrib_ops=False)
+    assert "accepts" not in released.status(), "it runs the release"
+
+    def skipped(job: str, *volunteers: small.Volunteer) -> bool:
+        known = [{one["id"]: one["state"] for one in v.client.call("jobs")} for v in volunteers]
+        return all(states.get(job) == "refused" for states in known)
+
+    gelu = net.submit(model(tmp_path / "gelu.onnx", "Gelu", "com.microsoft"), files)
+    wait_until("both skip it", lambda: skipped(gelu, released, strict))
+    reason = (
+        "2 connected: 1 refuses com.microsoft operators, "
+        "1 runs a p2pfleet that is too old for this model"
+    )
+    wait_until("the job says why", lambda: owner.call("job", job=gelu)["reason"] == reason)
+    default = net.volunteer()
+    over = finished(owner, gelu)
+    assert (over["settled"], over["volunteers"]) == (UNITS, 1)
+    assert strict.status()["executed"] == 0
+
+    wide = net.submit(model(tmp_path / "wide.onnx", "Relu", outputs=65), files)
+    assert finished(owner, wide)["settled"] == UNITS
+    assert released.status()["executed"] == 0
+    assert released.peer not in net.records()
+
+    for one in (strict, default):
+        one.node.stop()
+    plain = net.submit(model(tmp_path / "plain.onnx", "Relu"), files)
+    assert finished(owner, plain)["settled"] == UNITS
+    assert released.status()["executed"] >= UNITS
+    assert all(contradicted == 0 for _, contradicted in net.records().values())
+    assert owner.call("bans") == released.client.call("bans") == []

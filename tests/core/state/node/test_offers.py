@@ -1,0 +1,249 @@
+"""Offers: what a volunteer tells, and how a publisher explains a job that waits."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from p2pfleet.core import effects as ef
+from p2pfleet.core import events as ev
+from p2pfleet.core.inbound import message_event
+from p2pfleet.core.model.capability import Capability
+from p2pfleet.core.model.choice import Choice
+from p2pfleet.core.model.ids import JobId, PeerId
+from p2pfleet.core.model.job import Limits
+from p2pfleet.core.model.needs import DEFAULT_ACCEPTS, accepted_needs
+from p2pfleet.core.model.permission import LEAVING, PAUSED, Permission
+from p2pfleet.core.state.node.consent import Consent
+from p2pfleet.core.state.node.survey import OFFER_LIFE_MS, short_of_volunteers
+from p2pfleet.core.wire import messages as ms
+from p2pfleet.runtime.views import ended_view, job_view
+from tests.core.bench import Bench, only
+from tests.core.cluster import Cluster, sign
+from tests.core.samples import (
+    ALICE,
+    BOB,
+    CAPABILITY,
+    CAROL,
+    NETWORK,
+    PAULA,
+    manifest,
+    peer,
+    record,
+)
+
+MOST = Limits(2048 * 2**20, 3_600_000, 2048 * 2**20)
+ASKED = Limits(512 * 2**20, 60_000, 64 * 2**20)
+WEAK = Capability("C", b"", "1.32.0")
+DAVE = peer("dave")
+
+
+def offer(available: bool = True, accepts: tuple[str, ...] = DEFAULT_ACCEPTS, **most: int) -> Any:
+    return ms.Offer(msgspec.structs.replace(MOST, **most), accepts, available)
+
+
+def answer(bench: Bench) -> Any:
+    (send,) = only(ef.Send, bench.tell(ev.OfferRequested(PAULA)))
+    assert send.peers == (PAULA,)
+    return send.message
+
+
+def volunteer(**consent: Any) -> Bench:
+    bench = Bench(consent=Consent(**{"capability": CAPABILITY, "most": MOST, **consent}))
+    bench.meet(PAULA)
+    return bench
+
+
+def publisher(offers: dict[PeerId, Any], **limits: int) -> tuple[Bench, JobId]:
+    """A publisher with one job; a volunteer whose offer is ``None`` runs release 0.1.0."""
+    bench = Bench(PAULA, slots=0)
+    for other, made in offers.items():
+        bench.tell(ev.PeerConnected(other))
+        bench.tell(ev.HelloReceived(other, record(other), offers=made is not None))
+        if made is not None:
+            bench.tell(ev.OfferReceived(other, made))
+    asked = msgspec.structs.replace(ASKED, **limits)
+    signed = sign(msgspec.structs.replace(manifest(), limits=asked))
+    bench.tell(ev.ManifestReceived(PAULA, signed))
+    return bench, signed.job
+
+
+def view(bench: Bench, job: JobId) -> dict[str, Any]:
+    return job_view(bench.node, bench.node.jobs[job], bench.now, {})
+
+
+def causes(bench: Bench, job: JobId) -> dict[str, int]:
+    return {one["cause"]: one["count"] for one in view(bench, job)["waiting"]["causes"]}
+
+
+def test_a_volunteer_offers_its_limits_and_what_it_accepts() -> None:
+    assert answer(volunteer()) == offer()
+    assert answer(volunteer(accepts=accepted_needs(False))).accepts == ("many_tensors",)
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        ev.PermissionChanged(PAUSED),
+        ev.PermissionChanged(LEAVING),
+        ev.PermissionChanged(Permission("pause", False, reason="the battery is at 12 %")),
+        ev.PermissionChanged(Permission("run", False, reason="the car leaves at 07:30")),
+        ev.DiskChanged("the disk is full"),
+        ev.StopRequested(),
+        ev.PeerRefused(PAULA, 60_000),
+        ev.ChoiceMade(Choice(deny=(PAULA,))),
+        ev.ChoiceMade(Choice(strangers=False)),
+    ],
+)
+def test_every_reason_for_not_working_gives_the_same_offer(event: ev.Event) -> None:
+    bench = volunteer()
+    bench.tell(event)
+    assert answer(bench) == offer(available=False)
+
+
+def test_a_weak_sandbox_is_available_to_trusted_publishers_only() -> None:
+    assert not answer(volunteer(capability=WEAK)).available
+    assert answer(volunteer(capability=WEAK, trusted=(PAULA,))).available
+
+
+def test_offers_pass_only_between_peers_that_greeted_and_only_on_request() -> None:
+    bench = volunteer()
+    bench.tell(ev.PermissionChanged(PAUSED))
+    assert only(ef.Send, bench.tell(ev.OfferRequested(BOB))) == []
+    bench.wait(30_000)
+    assert not any(isinstance(send.message, ms.Offer) for send in only(ef.Send, bench.effects))
+    bench.tell(ev.OfferReceived(BOB, offer()))
+    assert bench.node.membership.offers == {}
+
+
+@pytest.mark.parametrize(("minor", "asked"), [(0, False), (1, False), (2, True), (3, True)])
+def test_only_nodes_that_know_offers_are_asked(minor: int, asked: bool) -> None:
+    bench, told = Bench(PAULA, slots=0), record(BOB)
+    bench.tell(ev.PeerConnected(BOB))
+    event: Any = message_event(BOB, ms.Hello(NETWORK, 1, 1, minor, told.sealed), lambda _: told)
+    bench.tell(event)
+    sent = only(ef.Send, bench.tell(ev.OffersWanted()))
+    assert sent == ([ef.Send((BOB,), ms.OfferWanted())] if asked else [])
+
+
+def test_the_reason_counts_volunteers_by_cause() -> None:
+    offers = {
+        ALICE: offer(),
+        BOB: offer(memory_bytes=2**30),
+        CAROL: offer(available=False),  # its limit would outlast its pause
+        DAVE: offer(available=False, memory_bytes=2**33),
+    }
+    found = view(*publisher(offers, memory_bytes=2**32))
+    assert found["reason"] == "4 connected: 3 allow at most 2,048 MiB, 1 is not available"
+    assert (found["waiting"]["able"], found["waiting"]["needed"]) == (0, 2)
+    assert "4,096 MiB of memory" in found["waiting"]["advice"]
+    assert "--memory-mb 2048" in found["waiting"]["advice"]
+    assert "firewall" not in found["waiting"]["advice"]
+
+
+@pytest.mark.parametrize(
+    ("made", "needs", "cause", "remedy"),
+    [
+        (offer(cpu_ms=30_000), (), "cpu", "--cpu-s 30"),
+        (offer(output_bytes=2**25), (), "output", "--output-mb 32"),
+        (offer(accepts=accepted_needs(False)), ("contrib_ops",), "contrib_ops", "= false"),
+        (offer(), ("all_contrib_ops", "contrib_ops"), "all_contrib_ops", "= true"),
+        (offer(accepts=()), ("many_tensors",), "version", "upgrade"),
+        (None, ("contrib_ops",), "version", "upgrade"),
+        (None, ("many_tensors",), "version", "upgrade"),
+        (None, (), "unknown", "0.1.0"),
+        (offer(memory_bytes=ASKED.memory_bytes), ("contrib_ops",), "willing", "--quorum"),
+    ],
+)
+def test_each_cause_has_a_remedy(
+    made: Any, needs: tuple[str, ...], cause: str, remedy: str
+) -> None:
+    bench, job = publisher({BOB: made})
+    bench.tell(ev.InputsKnown(job, (), needs=needs))
+    assert causes(bench, job) == {cause: 1}
+    assert remedy in view(bench, job)["waiting"]["advice"]
+
+
+def test_private_jobs_weak_sandboxes_and_exclusions_are_causes() -> None:
+    bench, job = publisher({ALICE: offer(), BOB: offer()})
+    bench.tell(ev.PeerConnected(CAROL))
+    bench.tell(ev.HelloReceived(CAROL, record(CAROL, capability=WEAK)))
+    bench.tell(ev.InputsKnown(job, (), chosen=tuple(sorted((BOB, CAROL)))))
+    bench.node.jobs[job].settlement.excluded[BOB] = True
+    assert causes(bench, job) == {"sandbox": 1, "not_chosen": 1, "distrusted": 1}
+
+
+def test_an_offer_expires_and_leaves_with_its_peer() -> None:
+    bench, job = publisher({BOB: offer(available=False)})
+    bench.wait(OFFER_LIFE_MS + 1)
+    assert causes(bench, job) == {"unknown": 1}
+    bench.tell(ev.PeerDisconnected(BOB))
+    assert bench.node.membership.offers == {}
+    assert view(bench, job)["reason"] == "no volunteer is connected"
+
+
+def fleet() -> Cluster:
+    cluster = Cluster(seed=3)
+    cluster.add("paula", slots=0)
+    for name in ("alice", "bob", "carol"):
+        cluster.add(name)
+    cluster.wait(1_000)
+    return cluster
+
+
+def test_a_job_says_who_is_paused_and_stops_waiting_when_they_resume() -> None:
+    cluster = fleet()
+    paula = cluster["paula"]
+    node = paula.node
+    assert node is not None
+    for name in ("bob", "carol"):
+        cluster[name].tell(ev.PermissionChanged(PAUSED))
+    job = cluster.publish("paula", units=200)
+    cluster.wait(1_000)
+    paula.tell(ev.OffersWanted())
+    cluster.wait(1_000)
+    found = job_view(node, node.jobs[job], paula.clock.monotonic(cluster.now), {})
+    assert found["reason"] == "3 connected: 1 takes part, 2 are not available; a unit needs 2"
+    cluster["bob"].tell(ev.PermissionChanged(Permission()))
+    cluster.wait(2_000)
+    assert not short_of_volunteers(node, node.jobs[job], paula.clock.monotonic(cluster.now))
+
+
+def test_false_offers_change_no_result() -> None:
+    cluster = fleet()
+    node = cluster["paula"].node
+    assert node is not None
+    job = cluster.publish("paula", units=6)
+    for name in ("alice", "bob", "carol"):
+        cluster["paula"].tell(
+            ev.OfferReceived(peer(name), ms.Offer(Limits(2**20, 1, 1), (), False))
+        )
+    cluster.run(lambda: cluster.closed(job), 120_000)
+    assert node.ended[job].counts == {"settled": 6}
+
+
+def test_a_completed_job_is_done_on_every_node_and_counted_by_its_publisher() -> None:
+    cluster = fleet()
+    cluster["carol"].tell(ev.PermissionChanged(PAUSED))
+    job = cluster.publish("paula", units=6)
+    cluster.run(lambda: cluster.closed(job), 120_000)
+    cluster.kill("paula")
+    cluster.start("paula")
+    views = {}
+    for name in ("paula", "alice", "carol"):
+        node = cluster[name].node
+        assert node is not None
+        views[name] = ended_view(node.ended[job])
+    assert [(one["done"], one["open"]) for one in views.values()] == [(6, 0)] * 3
+    assert [one["counted"] for one in views.values()] == [True, False, False]
+    assert (views["paula"]["settled"], views["carol"]["settled"]) == (6, 0)
+
+
+def test_progress_of_another_publishers_job_is_unknown() -> None:
+    bench = volunteer()
+    signed = sign(manifest())
+    bench.tell(ev.ManifestReceived(PAULA, signed))
+    assert view(bench, signed.job)["done"] is None
+    assert view(*publisher({}))["done"] == 0

@@ -1,0 +1,48 @@
+"""The error and the progress line of a job that no volunteer takes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from p2pfleet.cli.output import Output
+from p2pfleet.cli.progress import JobProgress
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout
+from tests.core.samples import ALICE, BOB
+from tests.core.state.node.test_offers import offer, publisher, view
+
+
+def error_of(job: dict[str, Any]) -> str:
+    with pytest.raises(P2pfleetError) as raised:
+        NoVolunteerTimeout(0).check(job, "The job is kept.")
+    assert raised.value.code == ExitCode.NO_PEERS
+    assert str(raised.value).endswith("The job is kept.")
+    return str(raised.value)
+
+
+def test_the_firewall_is_suspected_only_if_no_volunteer_is_connected() -> None:
+    assert "firewall" in error_of(view(*publisher({})))
+    paused = error_of(view(*publisher({ALICE: offer(False), BOB: offer(False)})))
+    assert "2 connected: 2 are not available" in paused
+    assert "first minute" in paused
+    assert "firewall" not in paused
+
+
+def test_the_view_of_an_older_node_still_times_out() -> None:
+    job = view(*publisher({}))
+    del job["waiting"]
+    assert "no volunteer answered" in error_of(job)
+
+
+@pytest.mark.parametrize(("memory_mb", "shown"), [(4096, True), (2048, False)])
+def test_progress_shows_obstacles_but_not_volunteers_about_to_join(
+    memory_mb: int, shown: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    job = view(*publisher({ALICE: offer(), BOB: offer()}, memory_bytes=memory_mb * 2**20))
+    with JobProgress(Output(as_json=False, debug=False)) as progress:
+        progress.update(job)
+    line = capsys.readouterr().err
+    assert ("waiting (2 connected: 2 allow at most 2,048 MiB)" in line) == shown
+    assert ("0 volunteers" in line) != shown
