@@ -66,6 +66,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         departures: The car's scheduled departures, from ``[[energy.departures]]``.
         sources: Telemetry sources, if parsed (see ``p2pfleet.node.telemetry_setup``).
         slow_s: Extra seconds for which a testnet node holds each unit; not settable in a file.
+        file: The configuration file that was read, if any.
     """
 
     data_dir: Path
@@ -79,7 +80,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     custody_mb: int = DISK_MB // 4
     unit_cpu_s: int = 3600
     cpu_percent: int = 100
-    contrib_ops: bool = False
+    contrib_ops: bool | None = None
     trusted_publishers: tuple[PeerId, ...] = ()
     log_level: str = "info"
     recording: bool = False
@@ -97,6 +98,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     agreed: bool = False
     sources: tuple[Any, ...] = ()
     slow_s: float = 0.0
+    file: Path | None = None
 
     @property
     def unit_limits(self) -> Limits:
@@ -232,6 +234,7 @@ def load_config(
         departures=departures,
         sources=sources,
         meter=meter or MeterConfig(),
+        file=None if file is None else file.absolute(),
         **{
             key: values[key]
             for key in (

@@ -120,6 +120,14 @@ class SandboxJob(Protocol):
         """
         ...
 
+    def peak_memory(self) -> int | None:
+        """Return the most memory that the child has used, in bytes, as its limit counts it.
+
+        ``None`` if the child has ended or the system does not tell. Call it after loading as well
+        as after units: the earlier reading makes the later ones exact.
+        """
+        ...
+
     def freeze(self) -> None:
         """Stop the child at once (SIGSTOP)."""
         ...

@@ -284,7 +284,7 @@ def test_a_commented_default_in_a_profile_is_the_default(folder: Path) -> None:
         ]
         assert shown
         config = configured(folder, "\n".join(shown))
-        assert config == plain, profile
+        assert msgspec.structs.replace(config, file=None) == plain, profile
 
 
 def test_a_network_file_survives_being_written_and_read(tmp_path: Path) -> None:

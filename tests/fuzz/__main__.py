@@ -6,7 +6,8 @@
 Exits with 1 when the node suffered: a server that ended, an honest model that was not served, a
 process, a descriptor or shared memory left behind, or an error that is no answer. Children that
 die are counted and told with their index; --only runs one of them again (on the same versions of
-onnx and numpy), --save writes its model and its inputs to a folder.
+onnx and numpy), --save writes its model and its inputs to a folder. A seed that starts with
+"contrib" mutates only the models of com.microsoft operators.
 """
 
 from __future__ import annotations
@@ -60,7 +61,8 @@ def describe(seed: str, index: int, folder: Path | None) -> None:
 def summarize(seed: str, result: Result, seconds: float) -> dict[str, Any]:
     """The result as it is written down."""
     return {
-        "what": "models mutated from the node tests of the onnx package, through the sandbox",
+        "what": "models mutated from the node tests of the onnx package and from seeds of "
+        "the reviewed com.microsoft operators, through the sandbox",
         "machine": f"{psutil.cpu_count()} cores, {platform.machine()}, {platform.system()}",
         "python": platform.python_version(),
         "onnxruntime": version("onnxruntime"),

@@ -12,6 +12,7 @@ import onnx
 from onnx import AttributeProto, GraphProto, NodeProto, TensorProto
 
 from tests.conformance.cases import all_cases
+from tests.fuzz.contrib import contrib_cases
 
 Random = random.Random
 
@@ -58,7 +59,7 @@ def tensors_of(draft: Draft) -> list[TensorProto]:
 def attributes_of_operators() -> dict[str, dict[str, bytes]]:
     """By operator and name: an attribute that some test sets, encoded."""
     found: dict[str, dict[str, bytes]] = {}
-    for case in all_cases():
+    for case in (*all_cases(), *contrib_cases()):
         for _, node in nodes_of(onnx.load_from_string(case.model).graph):
             for one in node.attribute:
                 found.setdefault(node.op_type, {})[one.name] = one.SerializeToString()
@@ -69,7 +70,7 @@ def attributes_of_operators() -> dict[str, dict[str, bytes]]:
 def nodes_by_arity() -> dict[tuple[int, int], tuple[bytes, ...]]:
     """One node of each operator, by its number of inputs and of outputs."""
     found: dict[tuple[int, int], dict[str, bytes]] = {}
-    for case in all_cases():
+    for case in (*all_cases(), *contrib_cases()):
         for node in onnx.load_from_string(case.model).graph.node:
             arity = len(node.input), len(node.output)
             found.setdefault(arity, {})[node.op_type] = node.SerializeToString()

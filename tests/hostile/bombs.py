@@ -266,9 +266,9 @@ MEMORY = [
     Hostile("output_100_mb", "output", "more output than is allowed",
             lambda: model([node("Expand", ["x", "s"], ["y"])], {"s": np.array([25 * 2**20])}),
             ("output",)),
-    Hostile("output_many", "output", "sixty-five outputs",
-            lambda: model([node("Identity", ["x"], [f"y{i}"]) for i in range(65)],
-                          outputs=[value(f"y{i}") for i in range(65)]), ("model",)),
+    Hostile("output_many", "output", "1,025 outputs",
+            lambda: model([node("Identity", ["x"], [f"y{i}"]) for i in range(1025)],
+                          outputs=[value(f"y{i}") for i in range(1025)]), ("model",)),
 ]  # fmt: skip
 
 

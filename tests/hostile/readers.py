@@ -194,7 +194,7 @@ def foreign(domain: str, op: str, imported: str | None = None, **attributes: obj
 
 
 def foreign_in_a_branch() -> bytes:
-    then = branch([node("Gelu", ["x"], ["o"], domain="com.microsoft")])
+    then = branch([node("Inverse", ["x"], ["o"], domain="com.microsoft")])
     other = branch([node("Identity", ["x"], ["o"])])
     return model(
         [node("If", ["c"], ["y"], then_branch=then, else_branch=other)],
@@ -221,10 +221,10 @@ def borrowed_name(domain: str, op: str) -> bytes:
 FOREIGN = [
     Hostile("foreign_domain", "foreign operators", "an operator that nobody knows",
             partial(foreign, "evil.ops", "Pwn"), STANDARD),
-    Hostile("foreign_contrib", "foreign operators", "an operator of onnxruntime's own",
-            partial(foreign, "com.microsoft", "Gelu"), STANDARD),
+    Hostile("foreign_contrib", "foreign operators", "an unreviewed operator of onnxruntime",
+            partial(foreign, "com.microsoft", "Inverse"), STANDARD),
     Hostile("foreign_unimported", "foreign operators", "the same without importing it",
-            partial(foreign, "com.microsoft", "Gelu", "ai.onnx.ml"), STANDARD),
+            partial(foreign, "com.microsoft", "Inverse", "ai.onnx.ml"), STANDARD),
     Hostile("foreign_branch", "foreign operators", "the same inside a branch",
             foreign_in_a_branch, STANDARD, {**ONE, **TRUTH}),
     Hostile("foreign_context", "foreign operators", "a compiled context read from a path",

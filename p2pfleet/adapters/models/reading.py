@@ -38,13 +38,12 @@ def read_model(path: Path) -> tuple[bytes, tuple[str, ...]]:
     side_files = SideFiles(path)
     try:
         pieces, notes = without_zipmap(data)
-        if notes:
-            data = _join(path, pieces)
-        pieces = side_files.fold(data)
+        changed = _join(path, pieces) if notes else data
+        pieces = side_files.fold(changed)
     except Unreadable:
         return data, ()
     if not side_files.used:
-        return data, notes
+        return changed, notes
     names = [repr(name) for name in sorted(side_files.used)]
     more = f" and {len(names) - _SHOWN_FILES} more files" if len(names) > _SHOWN_FILES else ""
     folded = f"the weights in {', '.join(names[:_SHOWN_FILES])}{more} were folded into the model"

@@ -35,6 +35,7 @@ class Spec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
 
 Specs = Annotated[tuple[Spec, ...], Meta(max_length=MAX_TENSORS)]
+Need = Literal["all_contrib_ops", "contrib_ops", "many_tensors"]
 
 
 class Ready(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="ready"):
@@ -43,10 +44,12 @@ class Ready(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     request: RequestId
     inputs: Specs
     outputs: Specs
+    needs: Annotated[tuple[Need, ...], Meta(max_length=3)] = ()
 
     def signature(self) -> ModelSignature:
         """Raises :class:`BadReply` if two tensors share a name."""
-        return ModelSignature(_tensor_specs(self.inputs), _tensor_specs(self.outputs))
+        needs = tuple(sorted(set(self.needs)))
+        return ModelSignature(_tensor_specs(self.inputs), _tensor_specs(self.outputs), needs)
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="done"):

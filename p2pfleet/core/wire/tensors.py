@@ -25,7 +25,7 @@ ITEM_BYTES: dict[str, int] = {
     "bool": 1, "int8": 1, "int16": 2, "int32": 4, "int64": 8, "uint8": 1, "uint16": 2,
     "uint32": 4, "uint64": 8, "float16": 2, "float32": 4, "float64": 8,
 }  # fmt: skip
-MAX_TENSORS = 64
+MAX_TENSORS = 1024
 MAX_RANK = 16
 
 

@@ -24,7 +24,9 @@ class LocalModel:
             self._model = Model(lambda: data)
         except ModelError as fault:
             raise ExecutionFault(fault.kind, fault.reason) from None
-        self.signature = ModelSignature(_specs(self._model.inputs), _specs(self._model.outputs))
+        self.signature = ModelSignature(
+            _specs(self._model.inputs), _specs(self._model.outputs), self._model.needs
+        )
 
     def run(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
         """The outputs for one unit by name, to the bit what volunteers with this processor give.

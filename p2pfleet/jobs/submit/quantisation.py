@@ -7,7 +7,7 @@ this only for the publisher's own models, which its sandbox has admitted.
 
 from __future__ import annotations
 
-from p2pfleet.adapters.sandbox.inside.admission.onnx_graph import Graph, Reader
+from p2pfleet.adapters.sandbox.inside.admission.onnx_graph import Graph, Node, Reader
 from p2pfleet.adapters.sandbox.inside.admission.protobuf import Wire
 
 # DequantizeLinear is absent on purpose: alone it only unpacks weights, equally on every CPU.
@@ -36,10 +36,17 @@ def quantisation_notes(model: bytes) -> tuple[str, ...]:
     return (NOTE,) if is_quantised(model) else ()
 
 
+def _rounds_activations(node: Node) -> bool:
+    """MatMulNBits only unpacks its weights, unless accuracy_level 4 lets it compute in int8."""
+    level = node.attributes.get(b"accuracy_level")
+    return node.op == "MatMulNBits" and level is not None and level.i == 4
+
+
 def _quantises(graph: Graph) -> bool:
     return any(
         node.op in _OPERATORS
         or node.op.startswith(_PREFIXES)
+        or _rounds_activations(node)
         or any(_quantises(inner) for given in node.attributes.values() for inner in given.graphs)
         for node in graph.nodes
     )

@@ -146,7 +146,7 @@ def test_a_claim_of_size_makes_nobody_take_memory(tmp_path: Path) -> None:
 
 
 def test_a_file_over_the_limit_is_not_read(tmp_path: Path) -> None:
-    bundle = encode_bundle((Tensor("x", "uint8", (2**21,), bytes(2**21)),))
+    bundle = encode_bundle((Tensor("x", "uint8", (2**23,), bytes(2**23)),))
     path = write_outputs(tmp_path, 0, bundle)
 
     assert "more than the 1000 allowed" in refusal(path, limit=1000).message
@@ -155,7 +155,7 @@ def test_a_file_over_the_limit_is_not_read(tmp_path: Path) -> None:
 
 
 def test_more_tensors_than_a_bundle_has_are_refused(tmp_path: Path) -> None:
-    many = tuple(Tensor(f"x{number}", "uint8", (), b"a") for number in range(65))
+    many = tuple(Tensor(f"x{number}", "uint8", (), b"a") for number in range(1025))
     path = tmp_path / "x.npz"
     path.write_bytes(b"".join(outputs_module._file_pieces(many)))
     assert "unexpected archive member" in refusal(path).message

@@ -46,7 +46,7 @@ X = ["x"]
 Y = ["y"]
 
 
-def sentence(data: bytes, *, contrib_ops: bool = False) -> str:
+def sentence(data: bytes, *, contrib_ops: bool | None = None) -> str:
     """What a publisher would read; empty if the model is admitted."""
     try:
         admit(data, contrib_ops=contrib_ops)
@@ -59,7 +59,7 @@ def sentence(data: bytes, *, contrib_ops: bool = False) -> str:
     return told
 
 
-def rule(data: bytes, *, contrib_ops: bool = False) -> str:
+def rule(data: bytes, *, contrib_ops: bool | None = None) -> str:
     return sentence(data, contrib_ops=contrib_ops).partition('the rule "')[2].partition('"')[0]
 
 
@@ -141,8 +141,12 @@ def test_onnxruntimes_own_operators_are_the_owners_choice_but_never_its_loaders(
             [node(op, X, Y, domain="com.microsoft", **attributes)], imports={"com.microsoft": 1}
         )
 
-    assert rule(contrib("Gelu")) == "standard operators"
-    assert rule(contrib("Gelu"), contrib_ops=True) == ""
+    assert rule(contrib("Gelu"), contrib_ops=False) == "standard operators"
+    assert rule(contrib("Gelu")) == rule(contrib("Gelu"), contrib_ops=True) == ""
+    assert rule(contrib("Inverse")) == "standard operators"
+    assert rule(contrib("Inverse"), contrib_ops=True) == ""
+    assert rule(contrib("Sampling")) == "deterministic operators"
+    assert rule(contrib("Attention", num_heads=0)) == "sound attributes"
     for loader in ("EPContext", "Snpe"):
         assert rule(contrib(loader), contrib_ops=True) == "standard operators"
     for random in ("Sampling", "BitmaskDropout", "BiasDropout"):

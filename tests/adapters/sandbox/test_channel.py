@@ -96,7 +96,8 @@ READY_LIES: dict[str, Any] = {
     "one name twice": ["ready", 0, [["x", "float32", [1]], ["x", "float32", [1]]], []],
     "a negative axis": ["ready", 0, [["x", "float32", [-1]]], []],
     "seventeen axes": ["ready", 0, [["x", "float32", [1] * 17]], []],
-    "65 inputs": ["ready", 0, [[f"x{i}", "float32", [1]] for i in range(65)], []],
+    "1,025 inputs": ["ready", 0, [[f"x{i}", "float32", [1]] for i in range(1025)], []],
+    "an unknown need": ["ready", 0, [], [], ["root"]],
     "deep nesting": b"\x91" * 5000,
     "a huge list": b"\xdd\xff\xff\xff\xff",
     "too long a message": bytes(MAX_MESSAGE_BYTES + 1),
@@ -136,7 +137,7 @@ DONE_LIES: dict[str, Callable[[int], Any]] = {
     "no output": lambda n: ["done", n, bundle(), 1],
     "zeros in the arena": lambda n: ["done", n, INLINE_BYTES + 1, 1],
     "a fault of another kind": lambda n: ["fault", n, "killed", "it was you"],
-    "an endless reason": lambda n: ["fault", n, "model", "x" * 301],
+    "an endless reason": lambda n: ["fault", n, "model", "x" * 1001],
 }
 
 

@@ -55,9 +55,9 @@ async def test_what_is_no_model_is_refused_with_a_sentence() -> None:
 @guarded()
 async def test_what_cannot_travel_is_the_models_fault() -> None:
     many = models.model(
-        [helper.make_node("Identity", ["x"], [f"y{i}"]) for i in range(65)],
+        [helper.make_node("Identity", ["x"], [f"y{i}"]) for i in range(1025)],
         [("x", 1, [1])],
-        [(f"y{i}", 1, [1]) for i in range(65)],
+        [(f"y{i}", 1, [1]) for i in range(1025)],
     )
     long_name = models.model(
         [helper.make_node("Identity", ["x" * 300], ["y"])],
@@ -68,7 +68,7 @@ async def test_what_cannot_travel_is_the_models_fault() -> None:
         for model, word in (
             (models.sequence_output(), "seq(tensor(float))"),
             (models.string_input(), "tensor(string)"),
-            (many, "65 outputs"),
+            (many, "1025 outputs"),
             (long_name, "too long"),
         ):
             fault = await fault_of_loading(sandbox, model)

@@ -152,7 +152,7 @@ def test_a_tolerance_survives_its_encoding_beside_exact() -> None:
 
 
 def test_as_many_outputs_can_be_named_as_a_bundle_holds() -> None:
-    assert MAX_OUTPUTS == MAX_TENSORS
+    assert MAX_OUTPUTS <= MAX_TENSORS
     names = sorted(f"y{number}" for number in range(MAX_OUTPUTS + 1))
     outputs = [["y" + name, 1, 1] for name in names]
     assert both(encode(["tolerance", outputs[:-1]]))

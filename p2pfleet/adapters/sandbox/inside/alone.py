@@ -160,7 +160,7 @@ def _work(channel: _Channel, raw_terms: list[Any], model_bytes: bytearray) -> No
     try:
         model = Model(lambda: bytes(model_bytes), contrib_ops=terms.contrib_ops)
         limits.stop_cpu()
-        channel.send(["ready", 0, model.inputs, model.outputs])
+        channel.send(["ready", 0, model.inputs, model.outputs, model.needs])
     except ModelError as fault:
         fail(0, fault)
         return

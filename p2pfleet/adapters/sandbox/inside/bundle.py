@@ -15,7 +15,7 @@ ITEM_BYTES: dict[str, int] = {
     "bool": 1, "int8": 1, "int16": 2, "int32": 4, "int64": 8, "uint8": 1, "uint16": 2,
     "uint32": 4, "uint64": 8, "float16": 2, "float32": 4, "float64": 8,
 }  # fmt: skip
-MAX_TENSORS = 64
+MAX_TENSORS = 1024
 MAX_RANK = 16
 MAX_NAME_CHARS = 256
 MAX_DIM = 2**40 - 1
@@ -39,6 +39,7 @@ def read_bundle(data: memoryview) -> list[Entry]:
     """Where the tensors of the canonical bundle ``data`` lie. Raises :class:`BadBundle`."""
     cursor = _Cursor(data)
     entries: list[Entry] = []
+    names: set[str] = set()
     for index in range(cursor.array(MAX_TENSORS, "the bundle")):
         what = f"tensor {index}"
         if cursor.array(4, what) != 4:
@@ -46,8 +47,9 @@ def read_bundle(data: memoryview) -> list[Entry]:
         name = cursor.text(4 * MAX_NAME_CHARS, f"the name of {what}")
         if not 1 <= len(name) <= MAX_NAME_CHARS:
             raise BadBundle(f"the name of {what} is not 1 to {MAX_NAME_CHARS} characters long")
-        if any(entry.name == name for entry in entries):
+        if name in names:
             raise BadBundle(f"two tensors are named {name!r}")
+        names.add(name)
         what = f"tensor {name!r}"
         dtype = cursor.text(16, f"the dtype of {what}")
         if dtype not in ITEM_BYTES:

@@ -59,7 +59,7 @@ def live(terms: Terms, origin: Origin, fds: tuple[int, int, int, int]) -> None:
     try:
         model = Model(lambda: bytes(model_bytes.view), contrib_ops=terms.contrib_ops)
         budget.stop()
-        _send(["ready", 0, model.inputs, model.outputs])
+        _send(["ready", 0, model.inputs, model.outputs, model.needs])
     except ModelError as fault:
         _send_fault(0, fault)
         return

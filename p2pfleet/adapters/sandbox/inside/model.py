@@ -9,7 +9,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import onnxruntime as ort
 
-from .admission import Refusal, admit
+from .admission import Admitted, Refusal, admit
+from .admission.contrib import REVIEWED
+from .admission.rules import BFLOAT16_REMEDY, STANDARD_REMEDY
 from .bundle import (
     ITEM_BYTES,
     MAX_NAME_CHARS,
@@ -40,6 +42,20 @@ _DTYPES = {
 }  # fmt: skip
 
 _OUT_OF_MEMORY = re.compile(r"bad_alloc|bad allocation|failed to allocate|out of memory", re.I)
+_NEW_IR = re.compile(r"Unsupported model IR version: (\d+), max supported IR version: (\d+)")
+_NEW_OPSET = re.compile(
+    r"Opset (\d+) is under development.*?support for domain (\S*) is till opset (\d+)", re.S
+)
+_NO_KERNEL = "Could not find an implementation for"
+_NO_OPERATOR = re.compile(
+    r"No Op registered for .{1,100}|\S{1,100} is not a registered function/op"
+)
+
+_QUOTED_CHARS = 600
+"""How much of onnxruntime's own message leaves room for a remedy."""
+
+_RELEASED_MAX_TENSORS = 64
+"""The inputs, and the outputs, that release 0.1.0 admits."""
 
 
 class ModelError(Exception):
@@ -85,19 +101,21 @@ def open_session(model: bytes) -> ort.InferenceSession:
 class Model:
     """A loaded model. Every failure is a :class:`ModelError`.
 
-    ``contrib_ops``: whether onnxruntime's own operators (com.microsoft) are admitted.
+    ``contrib_ops`` is as in :func:`admit`, ``needs`` as in ``ModelSignature``.
     """
 
-    def __init__(self, read: Callable[[], bytes], *, contrib_ops: bool = False) -> None:
+    def __init__(self, read: Callable[[], bytes], *, contrib_ops: bool | None = None) -> None:
         self._reader = BundleReader()
         try:
-            self._unranked, self._session = _admitted_session(read(), contrib_ops)
+            admitted, self._session = _admitted_session(read(), contrib_ops)
             self.inputs = _specs("input", self._session.get_inputs())
             self.outputs = _specs("output", self._session.get_outputs())
         except ModelError:
             raise
         except Exception as error:
             raise _fault_of(error) from None
+        self._unranked = admitted.unranked
+        self.needs = _needs(admitted, max(len(self.inputs), len(self.outputs)))
 
     def run(self, bundle: memoryview, limit: int) -> Result:
         """The outputs for the input ``bundle``; they must fit ``limit`` bytes once written."""
@@ -119,14 +137,56 @@ class Model:
 
 
 def _admitted_session(
-    model: bytes, contrib_ops: bool
-) -> tuple[frozenset[str], ort.InferenceSession]:
-    """The inputs of undeclared rank, and a session; onnxruntime sees only what was admitted."""
+    model: bytes, contrib_ops: bool | None
+) -> tuple[Admitted, ort.InferenceSession]:
+    """Admit the model, and only then show it to onnxruntime."""
     try:
         admitted = admit(model, contrib_ops=contrib_ops)
     except Refusal as refusal:
-        raise ModelError("model", str(refusal)) from None
-    return admitted.unranked, open_session(model)
+        reason = f"{refusal}. {refusal.remedy}" if refusal.remedy else str(refusal)
+        raise ModelError("model", reason) from None
+    try:
+        return admitted, open_session(model)
+    except Exception as error:
+        explained = _explain(str(error))
+        if explained:
+            raise ModelError("model", explained) from None
+        raise
+
+
+def _explain(error: str) -> str:
+    """Reword the load errors of onnxruntime that have a known remedy; else return ""."""
+    runtime = f"onnxruntime {ort.__version__}"
+    if found := _NEW_IR.search(error):
+        return (
+            f"it has IR version {found[1]}; {runtime} reads up to {found[2]}. Set "
+            f"model.ir_version = {found[2]} with the onnx package and save it again."
+        )
+    if found := _NEW_OPSET.search(error):
+        return (
+            f"it uses opset {found[1]} of {found[2] or 'ai.onnx'}; {runtime} supports up to "
+            f"{found[3]}. Export it again with opset {found[3]} or lower."
+        )
+    if found := _NO_OPERATOR.search(error):
+        return f"{found[0]} in {runtime}. {STANDARD_REMEDY}"
+    reason = error.split(" : ", 3)[-1].strip().rstrip(".")[:_QUOTED_CHARS]
+    if "bfloat16" in error:
+        return f"{reason}. {BFLOAT16_REMEDY}"
+    if _NO_KERNEL in error:
+        return (
+            f"{reason}. {runtime} cannot run this operator with these types on a CPU. The usual "
+            f"cause is bfloat16 or float64. {BFLOAT16_REMEDY}"
+        )
+    return ""
+
+
+def _needs(admitted: Admitted, tensors: int) -> tuple[str, ...]:
+    needed = {
+        "all_contrib_ops": not admitted.contrib_used <= REVIEWED,
+        "contrib_ops": bool(admitted.contrib_used),
+        "many_tensors": tensors > _RELEASED_MAX_TENSORS,
+    }
+    return tuple(name for name in needed if needed[name])
 
 
 class Result:
@@ -163,7 +223,11 @@ class Result:
 
 def _specs(role: str, nodes: list[Any]) -> tuple[Spec, ...]:
     if len(nodes) > MAX_TENSORS:
-        raise ModelError("model", f"it has {len(nodes)} {role}s, at most {MAX_TENSORS} are allowed")
+        raise ModelError(
+            "model",
+            f"it has {len(nodes)} {role}s, at most {MAX_TENSORS} are allowed. Export it with "
+            f"{role}s of equal shape stacked into one tensor.",
+        )
     specs: list[Spec] = []
     for node in nodes:
         if node.type not in _DTYPES:

@@ -14,7 +14,7 @@ CALL_UNITS_MAX = 256
 CALL_US = 50_000
 """One call holds so many units at most, and none is begun after so much CPU time."""
 
-MAX_REASON_CHARS = 300
+MAX_REASON_CHARS = 1000
 
 EXIT_MEMORY = 86
 """How a child ends that has no memory left even to say so."""
@@ -56,5 +56,5 @@ class Terms(NamedTuple):
     idle: bool = True
     """Whether it computes only where the machine has nothing else to do (SCHED_IDLE)."""
 
-    contrib_ops: bool = False
-    """Whether the model may use operators of the domain com.microsoft."""
+    contrib_ops: bool | None = None
+    """Which com.microsoft operators the model may use: the reviewed list (None), none, or all."""

@@ -4,11 +4,12 @@ Credit is based on this count, so it depends on neither the machine nor onnxrunt
 
 - Products (MatMul, Gemm, Conv, ConvTranspose, Einsum, their quantised forms) and recurrent cells
   (LSTM, GRU, RNN): two per multiply-add, padding included.
+- Fused attention of com.microsoft: its projection, its scores and its weighted sum, as products.
 - Pooling: output elements times kernel elements.
 - Reductions (ReduceSum, ArgMax, GlobalAveragePool, ...): input elements.
 - Renaming and reshaping (Identity, Reshape, Shape, Constant, ...): zero.
-- Any other operator: output elements. This undercounts sorting, transcendental functions and fused
-  attention.
+- Any other operator: output elements. This undercounts sorting, transcendental functions and
+  ONNX's own Attention.
 
 A Loop or Scan body counts once, an If as its costlier branch, and a local function at every call.
 An output with a data-dependent shape (NonZero) counts as the operator's largest input; see

@@ -29,19 +29,31 @@ class Admitted(NamedTuple):
     unranked: frozenset[str]
     """Inputs for which the model declares no shape at all, not even a number of axes."""
 
+    contrib_used: frozenset[str] = frozenset()
+    """The com.microsoft operators that the model uses."""
 
-def admit(model: Buffer, *, contrib_ops: bool) -> Admitted:
-    """Hold ``model`` against every rule.
 
-    ``contrib_ops``: whether onnxruntime's own operators (com.microsoft) may be used. Raises
-    :class:`Refusal`, which names the node and the rule.
+def admit(model: Buffer, *, contrib_ops: bool | None) -> Admitted:
+    """Check a model against every rule.
+
+    Args:
+        model: The bytes of an ONNX file.
+        contrib_ops: Which com.microsoft operators are allowed: the reviewed list (``None``), none,
+            or all that no other rule refuses.
+
+    Returns:
+        What the checks learned about the model.
+
+    Raises:
+        Refusal: The model breaks a rule.
     """
     if bytes(model[4:8]) == _ORT_FORMAT:
         raise Refusal(AN_ONNX_MODEL, "it", "it is in onnxruntime's ORT format, not ONNX")
     wire = Wire(model)
     try:
         onnx_model = Reader(wire).model()
-        Walk(wire, onnx_model, contrib_ops=contrib_ops).run()
+        walk = Walk(wire, onnx_model, contrib_ops=contrib_ops)
+        walk.run()
     except BadMessage as error:
         raise Refusal(AN_ONNX_MODEL, "it", str(error)) from None
     graph = onnx_model.graph
@@ -51,5 +63,6 @@ def admit(model: Buffer, *, contrib_ops: bool) -> Admitted:
             value.name.decode()
             for value in graph.inputs
             if value.name not in constants and (value.kind is None or value.kind.shape is None)
-        )
+        ),
+        frozenset(walk.contrib_used),
     )

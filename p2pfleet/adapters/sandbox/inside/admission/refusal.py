@@ -9,11 +9,12 @@ _SHOWN_LEVELS = 2
 
 
 class Refusal(Exception):
-    """The model breaks a rule; ``str()`` is a sentence for the publisher."""
+    """The model breaks a rule. ``str()`` says where and why; ``remedy``, if any, what to do."""
 
-    def __init__(self, rule: str, who: str, why: str) -> None:
+    def __init__(self, rule: str, who: str, why: str, remedy: str = "") -> None:
         super().__init__(f'{who} breaks the rule "{rule}": {why}')
         self.rule = rule
+        self.remedy = remedy
 
 
 def shown(name: bytes | str) -> str:
@@ -38,9 +39,9 @@ class GraphLocation(NamedTuple):
             parts.append("…")
         return " in ".join(parts)
 
-    def refuse(self, rule: str, why: str) -> Refusal:
+    def refuse(self, rule: str, why: str, remedy: str = "") -> Refusal:
         """The refusal of what stands here."""
-        return Refusal(rule, str(self), why)
+        return Refusal(rule, str(self), why, remedy)
 
 
 THE_MODEL = GraphLocation("the model", None)

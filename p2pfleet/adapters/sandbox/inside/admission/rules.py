@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Container
 from math import prod
 
+from .contrib import REVIEWED
 from .onnx_graph import Attribute, FunctionKey, OnnxModel, normal
 from .onnx_tensor import ELEMENT_TYPES, MAX_AXES, STRING, SparseTensor, Tensor
 from .products import PRODUCTS, overflows
@@ -31,13 +32,13 @@ INFERENCE_ONLY = "inference only"
 NO_SETTINGS = "no settings"
 
 _STANDARD = frozenset(("", "ai.onnx.ml"))
-_CONTRIB = "com.microsoft"
-KNOWN_DOMAINS = _STANDARD | {_CONTRIB}
+CONTRIB = "com.microsoft"
+KNOWN_DOMAINS = _STANDARD | {CONTRIB}
 
 # Models that onnxruntime's own tools wrote import all of these and use none: that harms nobody.
 _IMPORTED_IN_VAIN = frozenset((
     "com.microsoft", "com.microsoft.experimental", "com.microsoft.nchwc", "com.ms.internal.nhwc",
-    "com.microsoft.dml", "com.ms.internal.nhwc", "ai.onnx.training", "ai.onnx.preview",
+    "com.microsoft.dml", "com.microsoft.mlfeaturizers", "ai.onnx.training", "ai.onnx.preview",
     "ai.onnx.preview.training", "org.pytorch.aten",
 ))  # fmt: skip
 _RESERVED = ("ai.onnx", "com.microsoft", "com.ms", "org.pytorch")
@@ -56,6 +57,21 @@ _TEXT = frozenset((
     "Tokenizer",
 ))  # fmt: skip
 TYPE_ATTRIBUTES = (b"to", b"dtype")
+
+STANDARD_REMEDY = "Export the model with standard ONNX operators only."
+TEXT_REMEDY = (
+    "Tokenise or encode text before submitting, and export the model with numeric inputs, outputs "
+    "and class labels."
+)
+BFLOAT16_REMEDY = "Convert the model to float32 (in PyTorch: model.float()) and export it again."
+_RANDOM_REMEDY = (
+    "Volunteers' results could not be compared. Make the random numbers an input of the model and "
+    "draw them yourself, or export it without sampling."
+)
+_LAYOUT_REMEDY = (
+    "The model was optimised for one kind of processor. Use the original, or optimise it at the "
+    "level ORT_ENABLE_EXTENDED."
+)
 
 _STRING_DATA = 6
 _TRAVELLING = frozenset(range(1, 14)) - {STRING}
@@ -91,7 +107,9 @@ def standard_imports(model: OnnxModel) -> None:
     ):
         for domain in imports:
             if domain not in known:
-                raise place.refuse(STANDARD_OPERATORS, f"it imports {shown(domain)}")
+                raise place.refuse(
+                    STANDARD_OPERATORS, f"it imports {shown(domain)}", STANDARD_REMEDY
+                )
     for function in model.functions:
         domain = function.key[0]
         if not domain or any(
@@ -112,31 +130,62 @@ def tensors_in_and_out(model: OnnxModel) -> None:
             if value.kind.dtype not in _TRAVELLING:
                 raise place.refuse(
                     TENSORS_IN_AND_OUT,
-                    f"it is a {value.kind.name}; only numeric and boolean tensors are supported",
+                    f"it is a {value.kind.name}; only tensors of booleans, integers of 8 to 64 "
+                    "bits, float16, float32 and float64 are supported",
+                    _type_remedy(value.kind.name),
                 )
             dims = value.kind.shape or ()
             if any(dim is not None and dim >= MAX_DIM for dim in dims):
                 raise place.refuse(SOUND_SHAPES, "an axis is longer than any memory")
 
 
+def _type_remedy(name: str) -> str:
+    if "string" in name:
+        return TEXT_REMEDY
+    if "bfloat16" in name:
+        return BFLOAT16_REMEDY
+    if "map" in name:
+        return "Export it without ZipMap (in skl2onnx: options={'zipmap': False})."
+    return "Export the model so that each input and output is one tensor, for example of float32."
+
+
 # ---- one node --------------------------------------------------------------------------------
 
 
-def standard_operator(site: Site, functions: Container[FunctionKey], *, contrib_ops: bool) -> None:
-    """It is of ONNX's own domains, a function of the model, or a harmless one of onnxruntime's."""
+def standard_operator(
+    site: Site, functions: Container[FunctionKey], *, contrib_ops: bool | None
+) -> None:
+    """Require a standard domain, a local function, or an allowed com.microsoft operator."""
     node = site.node
     domain = normal(node.domain)
     if domain in _STANDARD or (domain, node.op, node.overload) in functions:
         return
-    if domain != _CONTRIB:
+    if domain != CONTRIB:
         raise site.refuse(
-            STANDARD_OPERATORS, f"the domain {shown(domain)} is not a standard ONNX domain"
+            STANDARD_OPERATORS,
+            f"the domain {shown(domain)} is not a standard ONNX domain",
+            _LAYOUT_REMEDY if domain.endswith((".nchwc", ".nhwc")) else STANDARD_REMEDY,
         )
     if node.op in _LOADERS:
-        raise site.refuse(STANDARD_OPERATORS, "it loads data from outside the model")
-    if not contrib_ops:
         raise site.refuse(
-            STANDARD_OPERATORS, "operators of com.microsoft are not allowed on this machine"
+            STANDARD_OPERATORS, "it loads data from outside the model", STANDARD_REMEDY
+        )
+    if contrib_ops is False:
+        raise site.refuse(
+            STANDARD_OPERATORS,
+            "operators of com.microsoft are not allowed on this machine",
+            "Remove contrib_ops = false from its node.toml, or export the model with standard "
+            "ONNX operators only.",
+        )
+    # Random and text operators are left to their own rules, since no setting admits them.
+    if contrib_ops is None and not any(
+        node.op in ops for ops in (REVIEWED, _CONTRIB_RANDOM, _TEXT)
+    ):
+        raise site.refuse(
+            STANDARD_OPERATORS,
+            "it is not among the com.microsoft operators that volunteers accept by default",
+            "Export the model without it, or set contrib_ops = true in node.toml here and on the "
+            "volunteers that are to run it.",
         )
 
 
@@ -146,26 +195,30 @@ def deterministic_operator(site: Site) -> None:
     A seed does not help: it makes only the first run of a session repeatable.
     """
     node = site.node
-    if node.op in (_CONTRIB_RANDOM if node.domain == _CONTRIB else _RANDOM):
-        raise site.refuse(DETERMINISTIC_OPERATORS, "its output is random")
+    if node.op in (_CONTRIB_RANDOM if node.domain == CONTRIB else _RANDOM):
+        raise site.refuse(DETERMINISTIC_OPERATORS, "its output is random", _RANDOM_REMEDY)
     if node.op == "Dropout":
         mode = site.input(2)
         if mode and site.scope.integers(mode, 1) != [0]:
-            raise site.refuse(DETERMINISTIC_OPERATORS, "its training_mode is not a constant false")
+            raise site.refuse(
+                DETERMINISTIC_OPERATORS,
+                "its training_mode is not a constant false",
+                "Export the model for inference (in PyTorch: model.eval()).",
+            )
 
 
 def numbers_only(site: Site) -> None:
     """It makes no text, as far as it says so itself (see ``text_parameters``)."""
     node = site.node
     if node.op in _TEXT:
-        raise site.refuse(NUMBERS_ONLY, "it works on text")
+        raise site.refuse(NUMBERS_ONLY, "it works on text", TEXT_REMEDY)
     for name, given in node.attributes.items():
         if name in TYPE_ATTRIBUTES and _says_text(given):
-            raise site.refuse(NUMBERS_ONLY, "it produces text")
+            raise site.refuse(NUMBERS_ONLY, "it produces text", TEXT_REMEDY)
         if name in (b"value_string", b"value_strings") or (
             given.strings and name.endswith(b"_strings")
         ):
-            raise site.refuse(NUMBERS_ONLY, f"its attribute {shown(name)} is text")
+            raise site.refuse(NUMBERS_ONLY, f"its attribute {shown(name)} is text", TEXT_REMEDY)
 
 
 def sound_attributes(site: Site) -> None:
@@ -186,9 +239,13 @@ _SLIDING = ((b"strides", 1), (b"kernel_shape", 1), (b"dilations", 1))
 LEAST: dict[str, tuple[tuple[bytes, int], ...]] = {
     "GatherND": ((b"batch_dims", 0),),
     "Split": ((b"num_outputs", 1),),
-    **dict.fromkeys(("Conv", "ConvTranspose", "ConvInteger", "QLinearConv"),
+    **dict.fromkeys(("Conv", "ConvTranspose", "ConvInteger", "QLinearConv", "FusedConv"),
                     (*_SLIDING, (b"group", 1))),
-    **dict.fromkeys(("MaxPool", "AveragePool", "LpPool", "MaxUnpool"), _SLIDING),
+    **dict.fromkeys(("MaxPool", "AveragePool", "LpPool", "MaxUnpool", "QLinearAveragePool"),
+                    _SLIDING),
+    **dict.fromkeys(("Attention", "QAttention", "MultiHeadAttention", "GroupQueryAttention"),
+                    ((b"num_heads", 1),)),
+    **dict.fromkeys(("MatMulNBits", "MatMulBnb4"), ((b"K", 1), (b"N", 1), (b"block_size", 1))),
 }  # fmt: skip
 
 
@@ -228,13 +285,17 @@ def sound_constant_shape(site: Site) -> None:
 def one_file(tensor: Tensor, place: GraphLocation) -> None:
     """Its data are in the model."""
     if tensor.external:
-        raise place.refuse(ONE_FILE, f"tensor {shown(tensor.name)} is stored in an external file")
+        raise place.refuse(
+            ONE_FILE,
+            f"tensor {shown(tensor.name)} is stored in an external file",
+            "Save the model as one file, or submit it by its path with its side files beside it.",
+        )
 
 
 def sound_tensor(tensor: Tensor, place: GraphLocation) -> None:
     """It holds as many numbers as it declares, and declares a possible number of them."""
     if tensor.dtype == STRING or _STRING_DATA in tensor.counts:
-        raise place.refuse(NUMBERS_ONLY, f"tensor {shown(tensor.name)} is text")
+        raise place.refuse(NUMBERS_ONLY, f"tensor {shown(tensor.name)} is text", TEXT_REMEDY)
     why = _unsound(tensor)
     if why:
         raise place.refuse(SOUND_SHAPES, f"tensor {shown(tensor.name)} {why}")

@@ -133,6 +133,6 @@ class Site:
         """For a sentence."""
         return self.node.place(self.wire, self.within)
 
-    def refuse(self, rule: str, why: str) -> Refusal:
+    def refuse(self, rule: str, why: str, remedy: str = "") -> Refusal:
         """The refusal of this node."""
-        return self.place.refuse(rule, why)
+        return self.place.refuse(rule, why, remedy)

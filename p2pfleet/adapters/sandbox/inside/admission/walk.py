@@ -52,10 +52,11 @@ class Cost(NamedTuple):
 class Walk:
     """One model on its way through the rules. Raises Refusal."""
 
-    def __init__(self, wire: Wire, model: OnnxModel, *, contrib_ops: bool) -> None:
+    def __init__(self, wire: Wire, model: OnnxModel, *, contrib_ops: bool | None) -> None:
         self._wire = wire
         self._model = model
         self._contrib_ops = contrib_ops
+        self.contrib_used: set[str] = set()
         self._functions: dict[FunctionKey, Function] = {}
         self._costs: dict[FunctionKey, Cost | None] = {}
         self._calls: list[tuple[FunctionKey | None, FunctionKey, list[Attribute]]] = []
@@ -127,6 +128,8 @@ class Walk:
             site.node = node
             if node.domain:
                 rules.standard_operator(site, self._functions, contrib_ops=self._contrib_ops)
+                if node.domain == rules.CONTRIB:
+                    self.contrib_used.add(node.op)
             trips = 1
             if node.op in _KNOWN_OPS and normal(node.domain) in rules.KNOWN_DOMAINS:
                 trips = self._known(site)
@@ -158,7 +161,7 @@ class Walk:
         rules.deterministic_operator(site)
         rules.numbers_only(site)
         rules.reproducible_product(site)
-        if node.op in rules.LEAST and not normal(node.domain):
+        if node.op in rules.LEAST:
             rules.sound_attributes(site)
         if node.op == "ConstantOfShape" and not normal(node.domain):
             rules.sound_constant_shape(site)
@@ -219,4 +222,4 @@ class Walk:
         )
         for key, parameter, place in self._types_by_parameter:
             if parameter in texts[key]:
-                raise place.refuse(rules.NUMBERS_ONLY, "it produces text")
+                raise place.refuse(rules.NUMBERS_ONLY, "it produces text", rules.TEXT_REMEDY)

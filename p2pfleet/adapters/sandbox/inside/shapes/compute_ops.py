@@ -13,11 +13,11 @@ PRODUCTS = frozenset((
     "MatMul", "MatMulInteger", "QLinearMatMul", "FusedMatMul", "MatMulIntegerToFloat",
     "DynamicQuantizeMatMul", "Gemm", "FusedGemm", "QGemm",
 ))  # fmt: skip
-POOLS = frozenset(("MaxPool", "AveragePool", "LpPool"))
+POOLS = frozenset(("MaxPool", "AveragePool", "LpPool", "QLinearAveragePool"))
 REDUCTIONS = frozenset((
     "ReduceSum", "ReduceMean", "ReduceMax", "ReduceMin", "ReduceProd", "ReduceL1", "ReduceL2",
     "ReduceLogSum", "ReduceLogSumExp", "ReduceSumSquare", "ArgMax", "ArgMin", "GlobalAveragePool",
-    "GlobalMaxPool", "GlobalLpPool",
+    "GlobalMaxPool", "GlobalLpPool", "QLinearGlobalAveragePool",
 ))  # fmt: skip
 
 
@@ -179,7 +179,7 @@ def _recurrent(call: Call) -> list[Guess]:
     steps, again = call.dims(0), call.dims(2)
     if steps is None or again is None:
         return [NOTHING]
-    ways, hidden = again[0], again[2]
+    ways, hidden = again[0], again[1 if call.op == "DynamicQuantizeLSTM" else 2]
     if call.integer(b"layout", 0):
         last = guess_of((steps[0], ways, hidden))
         return [guess_of((steps[0], steps[1], ways, hidden)), last, last]
@@ -240,8 +240,8 @@ def _dynamic_quantize(call: Call) -> list[Guess]:
     return [guess_of(call.dims(0)), guess_of(()), guess_of(())]
 
 
-def _normalised(call: Call) -> list[Guess]:
-    """The first output like the input; statistics are left unknown."""
+def like_first_input(call: Call) -> list[Guess]:
+    """Give the first output the shape of the first input, and leave the others unknown."""
     return [guess_of(call.dims(0)), *[NOTHING] * (call.outputs - 1)]
 
 
@@ -253,16 +253,17 @@ COMPUTED: dict[str, Rule] = {
     **dict.fromkeys(POOLS, _pool),
     **dict.fromkeys(REDUCTIONS, _reduced),
     **dict.fromkeys(("GlobalAveragePool", "GlobalMaxPool", "GlobalLpPool"), _global_pool),
-    **dict.fromkeys(("LSTM", "GRU", "RNN"), _recurrent),
+    "QLinearGlobalAveragePool": _global_pool,
+    **dict.fromkeys(("LSTM", "GRU", "RNN", "DynamicQuantizeLSTM"), _recurrent),
     "Einsum": _einsum,
     "DynamicQuantizeLinear": _dynamic_quantize,
     **dict.fromkeys(
         (
             "BatchNormalization", "InstanceNormalization", "GroupNormalization",
-            "LayerNormalization", "SkipLayerNormalization", "LRN", "QuantizeLinear",
+            "LayerNormalization", "LRN", "QuantizeLinear",
             "DequantizeLinear", "Dropout", "PRelu", "Softmax", "LogSoftmax", "CumSum", "Trilu",
             "ScatterND", "ScatterElements", "Scatter", "CastLike", "RotaryEmbedding",
         ),
-        _normalised,
+        like_first_input,
     ),
 }  # fmt: skip

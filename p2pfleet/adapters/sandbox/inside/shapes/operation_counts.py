@@ -6,6 +6,7 @@ from math import prod
 
 from .call import Call
 from .compute_ops import POOLS, PRODUCTS, REDUCTIONS, labels
+from .contrib_ops import PACKED_PRODUCTS, attention_operations, fused_operand
 from .guess import Guess
 from .layout_ops import VIEWS
 
@@ -19,8 +20,8 @@ def operations(call: Call, outputs: list[Guess]) -> int:
     if op in VIEWS:
         return 0
     out = sum(_size(call, one) for one in outputs[: max(1, call.outputs)])
-    if op in PRODUCTS:
-        left = call.dims(0)
+    if op in PRODUCTS or op in PACKED_PRODUCTS:
+        left = fused_operand(call, 0) if op == "FusedMatMul" else call.dims(0)
         if left:
             transposed = op.endswith("Gemm") and call.integer(b"transA", 0)
             return 2 * _size(call, outputs[0]) * left[0 if transposed else -1]
@@ -46,7 +47,7 @@ def operations(call: Call, outputs: list[Guess]) -> int:
         taken = call.dims(0)
         if taken is not None:
             return prod(taken)
-    return out
+    return attention_operations(call, outputs[0]) or out
 
 
 def _size(call: Call, output: Guess) -> int:

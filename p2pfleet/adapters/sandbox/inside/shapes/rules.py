@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from .call import Call, Rule
 from .compute_ops import COMPUTED, element_by_element
+from .contrib_ops import CONTRIB
 from .guess import NOTHING, Guess
 from .layout_ops import MOVED
 
-_RULES: dict[str, Rule] = {**COMPUTED, **MOVED}
+_RULES: dict[str, Rule] = {**COMPUTED, **MOVED, **CONTRIB}
 
 
 def outputs_of(call: Call) -> list[Guess]:

@@ -1,0 +1,171 @@
+"""Finding a model: a file, a folder, or a repository on a mock of the hub."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx2
+import huggingface_hub
+import pytest
+from huggingface_hub import constants
+from huggingface_hub.utils._http import default_client_factory
+
+from p2pfleet.adapters.models import read_model, resolve_model
+from p2pfleet.core.errors import P2pfleetError
+from tests.adapters.models.test_reading import WEIGHTS, computed, external
+from tests.hostile.building import model, node
+
+COMMIT = "c0ffee00" * 5
+
+
+def refusal(spec: str | Path) -> str:
+    with pytest.raises(P2pfleetError) as caught:
+        read_model(resolve_model(spec).onnx)
+    return str(caught.value)
+
+
+def folder_with(folder: Path, *files: str) -> Path:
+    for file in files:
+        (folder / file).parent.mkdir(parents=True, exist_ok=True)
+        (folder / file).touch()
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("files", "chosen"),
+    [
+        (("onnx/model.onnx", "onnx/model_q4.onnx", "model.safetensors"), "onnx/model.onnx"),
+        (("model.onnx", "other.onnx"), "model.onnx"),
+        (("resnet.onnx", "._resnet.onnx"), "resnet.onnx"),
+    ],
+)
+def test_a_folder_gives_its_default_or_only_model(
+    tmp_path: Path, files: tuple[str, ...], chosen: str
+) -> None:
+    source = resolve_model(folder_with(tmp_path / "bert", *files))
+
+    assert (source.onnx, source.name) == (tmp_path / "bert" / chosen, "bert")
+
+
+def test_companions_are_found_beside_the_model_and_then_in_its_root(tmp_path: Path) -> None:
+    root = tmp_path / "bert"
+    folder_with(root, "onnx/q4.onnx", "onnx/config.json", "config.json", "1_Pooling/config.json")
+    (tmp_path / "outside.json").touch()
+
+    source = resolve_model(root / "onnx" / "q4.onnx")
+
+    assert source.file("config.json") == root / "onnx" / "config.json"
+    assert source.file("1_Pooling/config.json") == root / "1_Pooling" / "config.json"
+    assert source.file("tokenizer.json") is source.file("../outside.json") is None
+
+
+def test_what_is_no_model_is_refused_with_the_way_on(tmp_path: Path) -> None:
+    several = folder_with(tmp_path / "t5", "onnx/encoder.onnx", "onnx/decoder.onnx")
+    weights = folder_with(tmp_path / "bert", "model.safetensors")
+
+    assert "onnx/decoder.onnx, onnx/encoder.onnx" in refusal(several)
+    assert f"optimum-cli export onnx --model {weights}" in refusal(weights)
+    assert "optimum-cli export onnx" in refusal(weights / "model.safetensors")
+    assert "has no ONNX file" in refusal(tmp_path)
+    assert "write hf:org/name" in refusal("org/name")
+
+
+class Hub:
+    """Serves one repository, org/name, and records which files were downloaded."""
+
+    def __init__(self) -> None:
+        self.files = {
+            "onnx/model.onnx": model([node("Add", ["x", "w"], ["y"])], {"w": external("w.bin")}),
+            "onnx/w.bin": WEIGHTS.tobytes(),
+            "onnx/small.onnx": model([node("Neg", ["x"], ["y"])]),
+            "model.safetensors": b"weights",
+            "tokenizer.json": b"{}",
+            "1_Pooling/config.json": b"[]",
+        }
+        self.downloaded: set[str] = set()
+        self.failure: httpx2.Response | None = None
+        self.reachable = True
+
+    def answer(self, request: httpx2.Request) -> httpx2.Response:
+        if not self.reachable:
+            raise httpx2.ConnectError("Network is unreachable")
+        if self.failure is not None:
+            return self.failure
+        path = request.url.path
+        if path.startswith("/api/models/org/name/"):
+            siblings = [{"rfilename": name, "size": len(data)} for name, data in self.files.items()]
+            return httpx2.Response(200, json={"id": "org/name", "siblings": siblings})
+        name = path.removeprefix("/org/name/resolve/").partition("/")[2]
+        if name not in self.files:
+            return httpx2.Response(404)
+        self.downloaded.add(name)
+        data = self.files[name]
+        headers = {"X-Repo-Commit": COMMIT, "ETag": hashlib.sha256(data).hexdigest()}
+        return httpx2.Response(200, headers=headers, content=data)
+
+
+@pytest.fixture
+def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
+    mock = Hub()
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+    monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
+    monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
+    huggingface_hub.set_client_factory(
+        lambda: httpx2.Client(transport=httpx2.MockTransport(mock.answer))
+    )
+    yield mock
+    huggingface_hub.set_client_factory(default_client_factory)
+
+
+def test_only_the_model_its_side_files_and_its_companions_are_downloaded(hub: Hub) -> None:
+    source = resolve_model("hf:org/name")
+
+    assert computed(source.onnx) == [2, 3, 4, 5]
+    assert source.name == "name"
+    assert source.file("1_Pooling/config.json") is not None
+    assert hub.downloaded == hub.files.keys() - {"onnx/small.onnx", "model.safetensors"}
+
+
+@pytest.mark.parametrize("spec", ["hf:org/name/onnx/small.onnx", "hf:org/name@v2/small.onnx"])
+def test_a_download_is_used_again_without_a_network(hub: Hub, spec: str) -> None:
+    source = resolve_model(spec)
+    hub.reachable = False
+
+    assert resolve_model(spec) == source
+    assert computed(source.onnx) == [-1] * 4
+    for other in ("hf:org/name", "hf:org/name@v3/small.onnx"):
+        assert "not in the cache" in refusal(other)
+
+
+def test_a_model_cannot_make_the_publisher_fetch_from_outside_its_folder(hub: Hub) -> None:
+    hub.files["onnx/model.onnx"] = model([], {"w": external("../model.safetensors")})
+
+    assert "outside the model's folder" in refusal("hf:org/name")
+    assert "model.safetensors" not in hub.downloaded
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "expected"),
+    [
+        (401, "RepoNotFound", "HF_TOKEN"),
+        (404, "", "Check the spelling"),
+        (403, "GatedRepo", "Accept its terms"),
+        (404, "RevisionNotFound", "no revision 'v9'"),
+    ],
+)
+def test_a_refusal_of_the_hub_is_explained(hub: Hub, status: int, code: str, expected: str) -> None:
+    hub.failure = httpx2.Response(status, headers={"X-Error-Code": code})
+
+    assert expected in refusal("hf:org/name@v9")
+
+
+def test_a_wrong_name_is_refused_before_any_download(hub: Hub) -> None:
+    assert "onnx/model.onnx, onnx/small.onnx" in refusal("hf:org/name/large.onnx")
+    for spec in ("hf:", "hf:name", "hf:org/na me", "hf:org/name/../x.onnx", "hf:org/name@.."):
+        assert "Write hf:org/name" in refusal(spec)
+    hub.files = {"model.safetensors": b"weights"}
+    assert "optimum-cli export onnx --model org/name" in refusal("hf:org/name")
+    assert not hub.downloaded

@@ -1,0 +1,137 @@
+"""One small valid model for each com.microsoft operator that volunteers accept by default."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import numpy as np
+from onnx import helper
+
+from tests.conformance.cases import Case
+from tests.hostile.building import Array, model, node, value
+
+BATCH, TOKENS, WIDTH, HEADS = 2, 3, 32, 2
+HEAD = WIDTH // HEADS
+SCALE, ZERO = np.array(0.05, np.float32), np.array(128, np.uint8)
+
+
+def floats(*shape: int) -> Array:
+    return np.random.default_rng(shape).standard_normal(shape).astype(np.float32)
+
+
+def octets(*shape: int) -> Array:
+    return np.random.default_rng(shape).integers(0, 256, shape, np.uint8)
+
+
+def case(
+    op: str,
+    fed: tuple[int, ...],
+    *inputs: Array | None,
+    outputs: int = 1,
+    dtype: str = "float32",
+    domain: str = "com.microsoft",
+    **attributes: Any,
+) -> Case:
+    """Build a model of one node. The inputs at the positions ``fed`` are fed, the rest constant."""
+    names = ["" if given is None else f"i{index}" for index, given in enumerate(inputs)]
+    arrays = {name: given for name, given in zip(names, inputs, strict=True) if given is not None}
+    feeds = {names[index]: arrays.pop(names[index]) for index in fed}
+    results = [f"o{index}" for index in range(outputs)]
+    data = model(
+        [node(op, names, results, domain=domain, **attributes)],
+        arrays,
+        inputs=[
+            value(name, helper.np_dtype_to_tensor_dtype(given.dtype), given.shape)
+            for name, given in feeds.items()
+        ],
+        outputs=[value("o0", helper.np_dtype_to_tensor_dtype(np.dtype(dtype)), None)],
+        imports={"com.microsoft": 1},
+    )
+    return Case(f"contrib_{op}", data, feeds, (f"{domain}:{op}".lstrip(":"),), True, {}, 0.0, 0.0)
+
+
+@functools.cache
+def contrib_cases() -> tuple[Case, ...]:
+    """Return the seed models, sorted by name."""
+    cases = (*_attention(), *_normalisation(), *_products(), *_quantised())
+    return tuple(sorted(cases, key=lambda one: one.name))
+
+
+def _attention() -> list[Case]:
+    x, mask = floats(BATCH, TOKENS, WIDTH), np.ones((BATCH, TOKENS), np.int32)
+    bias, past, shared = floats(3 * WIDTH), floats(BATCH, HEADS, 4, HEAD), floats(BATCH, 1, 4, HEAD)
+    token, key = floats(BATCH, 1, WIDTH), floats(BATCH, 1, HEAD)
+    angles, positions = floats(8, HEAD // 2), np.tile(np.arange(TOKENS), (BATCH, 1))
+    return [
+        case("Attention", (0, 3), x, floats(WIDTH, 3 * WIDTH), bias, mask, num_heads=HEADS),
+        case("QAttention", (0, 5), octets(BATCH, TOKENS, WIDTH), octets(WIDTH, 3 * WIDTH), bias,
+             SCALE, SCALE, mask, ZERO, ZERO, num_heads=HEADS),
+        case("MultiHeadAttention", (0, 1, 2, 6, 7), x, x, x, bias, None, None, past, past,
+             outputs=3, num_heads=HEADS, unidirectional=1),
+        case("GroupQueryAttention", (0, 1, 2, 3, 4, 5, 6), token, key, key, shared, shared,
+             np.full(BATCH, 4, np.int32), np.array(5, np.int32), angles, angles,
+             outputs=3, num_heads=HEADS, kv_num_heads=1, do_rotary=1, local_window_size=-1),
+        case("RotaryEmbedding", (0, 1), x, positions, angles, angles, interleaved=0),
+    ]  # fmt: skip
+
+
+def _normalisation() -> list[Case]:
+    x, row = floats(BATCH, TOKENS, WIDTH), floats(WIDTH)
+    ids, table, small = np.ones((BATCH, TOKENS), np.int32), floats(8, WIDTH), octets(8, WIDTH)
+    return [
+        case("EmbedLayerNormalization", (0, 1, 7), ids, ids, table, table, table, row, row, ids,
+             outputs=2, epsilon=1e-5),
+        case("QEmbedLayerNormalization", (0, 1, 7), ids, ids, small, small, small, octets(WIDTH),
+             octets(WIDTH), ids, *[SCALE] * 5, *[ZERO] * 5, outputs=2, epsilon=1e-5),
+        case("SkipLayerNormalization", (0, 1), x, x, row, row, row, epsilon=1e-5),
+        case("SkipSimplifiedLayerNormalization", (0, 1), x, x, row, epsilon=1e-5),
+        # onnxruntime registers this one in ONNX's own domain.
+        case("SimplifiedLayerNormalization", (0,), x, row, domain="", axis=-1, epsilon=1e-5),
+        case("BiasGelu", (0,), x, row),
+        case("FastGelu", (0,), x, row),
+        case("Gelu", (0,), x),
+        case("QuickGelu", (0,), x, alpha=1.702),
+    ]  # fmt: skip
+
+
+def _products() -> list[Case]:
+    x = floats(TOKENS, WIDTH)
+    return [
+        case("FusedConv", (0,), floats(1, 2, 5, 5), floats(4, 2, 3, 3), floats(4),
+             activation="Relu", group=1, strides=[1, 1], pads=[1, 1, 1, 1]),
+        case("FusedGemm", (0,), x, floats(8, WIDTH), floats(8), activation="Relu", transB=1),
+        case("FusedMatMul", (0, 1), floats(BATCH, WIDTH, TOKENS), floats(BATCH, 8, WIDTH),
+             transA=1, transB=1, alpha=0.5),
+        case("MatMulNBits", (0,), x, octets(8, 2, 8), floats(8, 2), octets(8, 1),
+             K=WIDTH, N=8, bits=4, block_size=16, accuracy_level=0),
+        case("MatMulBnb4", (0,), x, octets(8 * WIDTH // 2), floats(16),
+             K=WIDTH, N=8, block_size=16, quant_type=1),
+        case("GatherBlockQuantized", (1,), octets(8, WIDTH // 2), np.array([[1, 7, 0]]),
+             floats(8, 2), bits=4, block_size=16, gather_axis=0, quantize_axis=1),
+    ]  # fmt: skip
+
+
+def _quantised() -> list[Case]:
+    x, weights, grid = floats(TOKENS, WIDTH), octets(WIDTH, 8), (SCALE, ZERO)
+    a, image = (octets(TOKENS, WIDTH), *grid), (octets(1, 2, 4, 4), *grid)
+    each = (SCALE.reshape(1), ZERO.reshape(1))
+    quantised = functools.partial(case, dtype="uint8")
+    return [
+        case("DequantizeLinear", (0,), *a),
+        case("DynamicQuantizeMatMul", (0,), x, weights, *grid, floats(8)),
+        case("DynamicQuantizeLSTM", (0,), floats(TOKENS, BATCH, 8), octets(1, 8, 16),
+             octets(1, 4, 16), *[None] * 5, *each, *each, hidden_size=4),
+        case("MatMulIntegerToFloat", (0,), a[0], weights, SCALE, SCALE, ZERO, ZERO),
+        quantised("QuantizeLinear", (0,), x, *grid),
+        quantised("QGemm", (0,), *a, weights, *grid, np.ones(8, np.int32), *grid, transB=0),
+        quantised("QLinearAdd", (0, 3), *a, *a, *grid),
+        quantised("QLinearMul", (0, 3), *a, *a, *grid),
+        quantised("QLinearSigmoid", (0,), *a, *grid),
+        quantised("QLinearLeakyRelu", (0,), *a, *grid, alpha=0.1),
+        quantised("QLinearSoftmax", (0,), *a, *grid, axis=-1, opset=13),
+        quantised("QLinearConcat", (2, 5), *grid, *a, *a, axis=1),
+        quantised("QLinearWhere", (0, 1, 4), x > 0, *a, *a, *grid),
+        quantised("QLinearAveragePool", (0,), *image, *grid, kernel_shape=[2, 2], strides=[2, 2]),
+        quantised("QLinearGlobalAveragePool", (0,), *image, *grid, channels_last=0),
+    ]  # fmt: skip

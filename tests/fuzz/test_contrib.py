@@ -1,0 +1,63 @@
+"""The seed models of the reviewed com.microsoft operators."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from p2pfleet.adapters.sandbox.inside.admission.contrib import REVIEWED
+from p2pfleet.adapters.sandbox.inside.admission.onnx_graph import Reader
+from p2pfleet.adapters.sandbox.inside.admission.protobuf import Wire
+from p2pfleet.adapters.sandbox.inside.work import count, counted_graph
+from p2pfleet.jobs.submit.local_model import LocalModel
+from tests.conformance.cases import Case
+from tests.fuzz.contrib import contrib_cases
+
+
+def test_every_reviewed_operator_has_a_seed() -> None:
+    seeded = {op for case in contrib_cases() for op in case.op_types if ":" in op}
+
+    assert seeded == {f"com.microsoft:{op}" for op in REVIEWED}
+
+
+@pytest.mark.parametrize("case", contrib_cases(), ids=lambda case: case.name)
+def test_a_seed_runs_by_default_and_gives_the_predicted_shape(case: Case) -> None:
+    loaded = LocalModel(case.model)
+    output = loaded.run(case.feeds)["o0"]
+    wire = Wire(case.model)
+    _, (predicted,) = counted_graph(wire, Reader(wire).model(), {})
+
+    assert loaded.signature.needs == (("contrib_ops",) if ":" in case.op_types[0] else ())
+    assert np.isfinite(output).all()
+    assert np.array_equal(output, loaded.run(case.feeds)["o0"])
+    assert predicted.dims == output.shape
+
+
+@pytest.mark.parametrize(
+    ("op", "expected"),
+    [
+        ("MatMulNBits", 2 * 3 * 32 * 8),
+        ("MatMulBnb4", 2 * 3 * 32 * 8),
+        ("FusedMatMul", 2 * 2 * 3 * 32 * 8),
+        # The projection to queries, keys and values, then two products over 3 keys.
+        ("Attention", 2 * 2 * 3 * 32 * 96 + 2 * 2 * 2 * 3 * 32 * 3),
+        ("QAttention", 2 * 2 * 3 * 32 * 96 + 2 * 2 * 2 * 3 * 32 * 3),
+        # Four cached keys besides the new ones.
+        ("MultiHeadAttention", 2 * 2 * 2 * 3 * 32 * (3 + 4)),
+        ("GroupQueryAttention", 2 * 2 * 2 * 1 * 32 * (1 + 4)),
+    ],
+)
+def test_heavy_operators_count_two_operations_per_multiply_add(op: str, expected: int) -> None:
+    (case,) = (case for case in contrib_cases() if case.name == f"contrib_{op}")
+
+    assert count(case.model, {}) == expected
+
+
+def test_the_documentation_lists_exactly_the_reviewed_operators() -> None:
+    page = (Path(__file__).parents[2] / "docs" / "models.md").read_text(encoding="utf-8")
+    table = page.partition("| kind | operators |")[2].partition("\n\n")[0]
+
+    assert set(re.findall(r"`(\w+)`", table)) == REVIEWED
