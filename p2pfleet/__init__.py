@@ -16,9 +16,9 @@ _compat.install()
 __version__ = "0.1.0"
 
 _API = (
-    "SGD", "Adam", "Client", "Fitted", "Job", "JobWarning", "P2pfleetError", "Progress",
-    "PublishedJob", "Round", "Terms", "TrioClient", "TrioJob", "UnitFailed", "UnitResult",
-    "as_completed", "fit_here", "open_client",
+    "SGD", "Adam", "Classification", "Client", "Fitted", "Job", "JobWarning", "P2pfleetError",
+    "Progress", "PublishedJob", "Round", "Terms", "TrioClient", "TrioJob", "UnitFailed",
+    "UnitResult", "as_completed", "fit_here", "open_client",
 )  # fmt: skip
 
 

@@ -5,6 +5,9 @@ from p2pfleet.api import (
     Adam as Adam,
 )
 from p2pfleet.api import (
+    Classification as Classification,
+)
+from p2pfleet.api import (
     Client as Client,
 )
 from p2pfleet.api import (

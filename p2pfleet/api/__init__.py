@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from p2pfleet.api.client import Client, PublishedJob
     from p2pfleet.api.fit import fit_here
     from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
+    from p2pfleet.api.tasks import Classification
     from p2pfleet.api.terms import Terms, UnitFailed
     from p2pfleet.api.trio_client import Job, TrioClient, open_client
     from p2pfleet.core.errors import P2pfleetError
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 __all__ = [
     "SGD",
     "Adam",
+    "Classification",
     "Client",
     "Fitted",
     "Job",
@@ -43,6 +45,7 @@ _MODULES = {
     ".client": ("Client", "PublishedJob"),
     ".fit": ("fit_here",),
     ".job": ("JobWarning", "Progress", "TrioJob", "UnitResult"),
+    ".tasks": ("Classification",),
     ".terms": ("Terms", "UnitFailed"),
     ".trio_client": ("Job", "TrioClient", "open_client"),
     "..core.errors": ("P2pfleetError",),

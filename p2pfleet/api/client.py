@@ -31,10 +31,12 @@ from p2pfleet.api.files import Arrays, Model, named
 from p2pfleet.api.fit import TrainStep, Volunteers, step_of
 from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
 from p2pfleet.api.local import local_client
+from p2pfleet.api.tasks import Classification, Status, TaskRows
 from p2pfleet.api.terms import Terms, checked_terms, in_python, merged
-from p2pfleet.api.trio_client import Job, KnownModel, TrioClient, open_client
+from p2pfleet.api.trio_client import Items, Job, KnownModel, TrioClient, open_client
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
+from p2pfleet.jobs.tasks import Classify, Embed
 from p2pfleet.training import ADAM, Fitted, Optimizer, Plan, Round, fit
 
 AHEAD = 4_096
@@ -167,7 +169,7 @@ class Client:
         """Submit one unit. Calls made in quick succession are published as one job.
 
         Args:
-            model: Path of an ONNX file, its bytes, or an ``onnx.ModelProto``.
+            model: An ONNX file, a model folder, ``"hf:org/name"``, ONNX bytes or a ``ModelProto``.
             **arrays: The inputs by name. They are copied before the call returns.
 
         Returns:
@@ -186,7 +188,7 @@ class Client:
         """Submit one unit per batch, up to 4,096 ahead of the consumer.
 
         Args:
-            model: Path of an ONNX file, its bytes, or an ``onnx.ModelProto``.
+            model: An ONNX file, a model folder, ``"hf:org/name"``, ONNX bytes or a ``ModelProto``.
             batches: Dictionaries of arrays, or plain arrays if the model has one input.
             **terms: :class:`Terms` that override the client's defaults.
 
@@ -269,6 +271,107 @@ class Client:
         with _in_python():
             client = self._background.resource()
             return self._background.call(client.estimate, job, self._terms)
+
+    # ---- tasks -------------------------------------------------------------------------------
+
+    def embed(
+        self,
+        model: str | os.PathLike[str],
+        texts: Items,
+        *,
+        column: str | None = None,
+        normalize: bool | None = None,
+        max_tokens: int | None = None,
+        pooling: str | None = None,
+        prefix: str = "",
+        progress: bool | None = None,
+        **terms: Unpack[Terms],
+    ) -> Array:
+        """Compute one embedding per text on the volunteer network.
+
+        After an interruption, the same call continues the same job.
+
+        Args:
+            model: An ONNX file, a model folder, or ``"hf:org/name"``.
+            texts: Strings, a DataFrame or Arrow table, or the path of a table or of a folder of
+                ``.txt`` files. Texts longer than the model's limit are truncated, with a warning.
+            column: A table's column of texts. The default is the only plausible one.
+            normalize: Scale each vector to unit length. The default follows the model.
+            max_tokens: Truncate texts to this many tokens instead of the model's limit.
+            pooling: ``"mean"``, ``"cls"``, ``"max"`` or ``"last"``. The default follows the model.
+            prefix: Text to put before each text, such as ``"query: "`` for E5 models.
+            progress: Show progress on standard error. The default does in terminals and notebooks.
+            **terms: :class:`Terms` that override the client's defaults.
+
+        Returns:
+            A float32 array of shape ``[len(texts), dimensions]``, in input order. A text that is
+            empty or whose unit failed has a row of NaN, and a :class:`JobWarning` is issued.
+
+        Raises:
+            UnitFailed: Volunteers could compute none of the texts.
+            P2pfleetError: The model is no text encoder or has no tokenizer, the input cannot be
+                read, or no volunteer joined in time.
+        """
+        with _in_python():
+            task = Embed(column, normalize, max_tokens, pooling, prefix)
+            return self._run_task(task, model, texts, progress, terms).embeddings()
+
+    def classify(
+        self,
+        model: str | os.PathLike[str],
+        items: Items,
+        *,
+        column: str | None = None,
+        top: int = 1,
+        max_tokens: int | None = None,
+        progress: bool | None = None,
+        **terms: Unpack[Terms],
+    ) -> list[Classification]:
+        """Find the most probable labels of each text or picture on the volunteer network.
+
+        After an interruption, the same call continues the same job.
+
+        Args:
+            model: An ONNX file, a model folder, or ``"hf:org/name"``.
+            items: Texts, or pictures as paths, PIL images or arrays ``[height, width, channels]``;
+                a DataFrame or Arrow table; or the path of a table, a folder or a picture.
+            column: A table's column of texts or picture paths. The default is the only plausible
+                one.
+            top: Number of labels per item.
+            max_tokens: Truncate texts to this many tokens instead of the model's limit.
+            progress: Show progress on standard error. The default does in terminals and notebooks.
+            **terms: :class:`Terms` that override the client's defaults.
+
+        Returns:
+            One :class:`Classification` per item, in input order. An item that cannot be read or
+            whose unit failed has an ``error``, and a :class:`JobWarning` is issued.
+
+        Raises:
+            UnitFailed: Volunteers could compute none of the items.
+            P2pfleetError: The model is no classifier or lacks its configuration, the input cannot
+                be read, or no volunteer joined in time.
+        """
+        with _in_python():
+            task = Classify(column, top, max_tokens)
+            return self._run_task(task, model, items, progress, terms).classifications()
+
+    def _run_task(
+        self,
+        task: Embed | Classify,
+        model: str | os.PathLike[str],
+        items: Items,
+        progress: bool | None,
+        terms: Mapping[str, Any],
+    ) -> TaskRows:
+        # Two calls, so that warnings come from the caller's thread, the first ones before the wait.
+        terms, status = merged(self._terms, checked_terms(terms)), Status(progress)
+        client, call = self._background.resource(), self._background.call
+        job, rows, concerns = call(client._publish_task, task, model, items, terms, status)
+        for text in concerns:
+            warnings.warn(text, JobWarning, stacklevel=3)
+        for text in call(client._finish_task, job, rows, status):
+            warnings.warn(text, JobWarning, stacklevel=3)
+        return rows
 
     # ---- training ----------------------------------------------------------------------------
 

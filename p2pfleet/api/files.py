@@ -20,7 +20,9 @@ import numpy as np
 from numpy.lib import format as npy
 
 from p2pfleet.adapters.inputs import Array, arrays_from_bundle
+from p2pfleet.adapters.models import ModelSource, read_model, resolve_model
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
 from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.ports.sandbox import ModelSignature
 
@@ -35,7 +37,7 @@ class ModelProto(Protocol):
 
 
 Model = str | os.PathLike[str] | bytes | ModelProto
-"""A path to an ONNX file, its bytes, or an ``onnx.ModelProto``."""
+"""An ONNX file, a model folder, ``"hf:org/name"``, ONNX bytes, or an ``onnx.ModelProto``."""
 
 Arrays = Mapping[str, Array]
 """One unit's inputs by the names that the model gives them."""
@@ -50,6 +52,7 @@ class Files:
         self._folder = self._in_use.enter_context(scratch_folder(data_dir))
         # Bytes know their own hash once it was asked for, so a model is looked at only once.
         self._models: dict[bytes, Path] = {}
+        self._downloaded: dict[str, ModelSource] = {}
         self._lock = threading.Lock()
 
     def close(self) -> None:
@@ -57,10 +60,13 @@ class Files:
         self._in_use.close()
 
     def model(self, model: Model) -> Path:
-        """The file that holds ``model``; written if there was none. Raises
-        :class:`P2pfleetError` for what cannot be a model."""
+        """Return the ONNX file of ``model``, after downloading or writing it if necessary.
+
+        Raises:
+            P2pfleetError: It is no model, or cannot be downloaded.
+        """
         if isinstance(model, str | os.PathLike):
-            return Path(os.fsdecode(model)).expanduser().absolute()
+            return self._source(os.fsdecode(model)).onnx
         data = model if isinstance(model, bytes) else _serialized(model)
         if not data:
             raise _wrong("the model is empty.", "Export it again.")
@@ -71,6 +77,22 @@ class Files:
                 path.write_bytes(data)
                 self._models[data] = path
         return path
+
+    def model_name(self, model: Model) -> str | None:
+        """Return a job name for a model that ``model`` has found, or ``None`` if it has none."""
+        if not isinstance(model, str | os.PathLike):
+            return None
+        name = self._source(os.fsdecode(model)).name
+        return (
+            "".join(char if char.isprintable() else "_" for char in name)[:MAX_NAME_CHARS] or None
+        )
+
+    def _source(self, spec: str) -> ModelSource:
+        # Every submit() names its model, and must not ask the hub again.
+        source = self._downloaded.get(spec) or resolve_model(spec, progress=True)
+        if spec.startswith("hf:"):
+            self._downloaded[spec] = source
+        return source
 
     def units(self, bundles: Iterable[bytes]) -> Path:
         """A new folder with one file a unit, in their order; for ``remove``."""
@@ -149,15 +171,9 @@ def named(given: Arrays | Array, signature: ModelSignature) -> Arrays:
 
 
 def model_bytes(model: Model) -> bytes:
-    """The ONNX file itself. Raises :class:`P2pfleetError` for what cannot be a model."""
+    """Return the self-contained ONNX file, or raise :class:`P2pfleetError` if it is no model."""
     if isinstance(model, str | os.PathLike):
-        path = Path(os.fsdecode(model)).expanduser()
-        try:
-            return path.read_bytes()
-        except OSError as error:
-            raise _wrong(
-                f"the model {path} cannot be read: {error.strerror or error}.", "Check the path."
-            ) from error
+        return read_model(resolve_model(model, progress=True).onnx)[0]
     return model if isinstance(model, bytes) else _serialized(model)
 
 

@@ -11,22 +11,26 @@ import warnings
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, Unpack
+from typing import Any, Protocol, Unpack
 
 import msgspec
 import numpy as np
 import trio
 
 from p2pfleet.adapters.inputs import Array, bundle_from_arrays
+from p2pfleet.adapters.inputs.tables import is_table, write_table_input
 from p2pfleet.api.batching import Answer, Outputs, SubmitBatcher
 from p2pfleet.api.files import Arrays, Files, Model, named
 from p2pfleet.api.job import JobWarning, TrioJob
 from p2pfleet.api.link import Link, open_link
+from p2pfleet.api.tasks import Classification, Status, TaskRows
 from p2pfleet.api.terms import Terms, checked_terms, in_python, merged, request_fields
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
+from p2pfleet.jobs.tasks import Classify, Embed, prepare_task
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.sandbox import ModelSignature
 
@@ -34,18 +38,27 @@ _PATHS = (str, os.PathLike)
 _LIMITS = ("memory_mb", "cpu_s", "output_mb")
 
 AnyPath = str | os.PathLike[str]
-Inputs = AnyPath | Iterable[AnyPath] | Arrays | Array | Iterable[Arrays] | Iterable[Array]
+
+
+class Table(Protocol):
+    """A pandas DataFrame or an Arrow table, without a need for either package."""
+
+    def __arrow_c_stream__(self) -> object: ...
+
+
+Inputs = AnyPath | Iterable[AnyPath] | Table | Arrays | Array | Iterable[Arrays] | Iterable[Array]
+Items = AnyPath | Table | Iterable[object]
 
 
 class Job:
     """A model and its inputs, ready to publish.
 
     Args:
-        model: Path of an ONNX file, its bytes, or an ``onnx.ModelProto``.
-        inputs: Files (``.npz``, ``.npy``, ``.safetensors``, ``.parquet``), folders or patterns such
-            as ``"scans/*.npy"``, one unit per file; or a dictionary of arrays, as one unit; or an
-            iterable of dictionaries, read one unit at a time. A plain array can replace a
-            dictionary if the model has one input.
+        model: An ONNX file, a model folder, ``"hf:org/name"``, ONNX bytes or a ``ModelProto``.
+        inputs: Files of arrays (``.npz``, ``.npy``, ``.safetensors``) or tables (CSV, TSV, JSONL,
+            Parquet), folders or patterns such as ``"scans/*.npy"``; or a DataFrame or Arrow table;
+            or a dictionary of arrays, as one unit; or an iterable of dictionaries, read one unit at
+            a time. A plain array can replace a dictionary if the model has one input.
         split: Split files or arrays along an axis: ``"0:50"`` makes units of 50 rows.
         unit_seconds: Split into units of about this duration, along the axis that ``split`` names
             (default 0).
@@ -115,7 +128,7 @@ class TrioClient:
         """Compute one unit. Calls made in quick succession are published as one job.
 
         Args:
-            model: Path of an ONNX file, its bytes, or an ``onnx.ModelProto``.
+            model: An ONNX file, a model folder, ``"hf:org/name"``, ONNX bytes or a ``ModelProto``.
             **arrays: The inputs by name.
 
         Returns:
@@ -197,22 +210,129 @@ class TrioClient:
         """Return the figures of :meth:`Client.estimate`. Arguments and errors: ``publish``."""
         return await self._ask("estimate", job, terms)
 
+    # ---- tasks -------------------------------------------------------------------------------
+
+    async def embed(
+        self,
+        model: str | os.PathLike[str],
+        texts: Items,
+        *,
+        column: str | None = None,
+        normalize: bool | None = None,
+        max_tokens: int | None = None,
+        pooling: str | None = None,
+        prefix: str = "",
+        progress: bool | None = None,
+        **terms: Unpack[Terms],
+    ) -> Array:
+        """Compute one embedding per text, exactly like :meth:`Client.embed`."""
+        with self._plain():
+            task = Embed(column, normalize, max_tokens, pooling, prefix)
+        return (await self._run_task(task, model, texts, progress, terms)).embeddings()
+
+    async def classify(
+        self,
+        model: str | os.PathLike[str],
+        items: Items,
+        *,
+        column: str | None = None,
+        top: int = 1,
+        max_tokens: int | None = None,
+        progress: bool | None = None,
+        **terms: Unpack[Terms],
+    ) -> list[Classification]:
+        """Find the labels of each text or picture, exactly like :meth:`Client.classify`."""
+        with self._plain():
+            task = Classify(column, top, max_tokens)
+        return (await self._run_task(task, model, items, progress, terms)).classifications()
+
+    async def _run_task(
+        self,
+        task: Embed | Classify,
+        model: AnyPath,
+        items: Items,
+        progress: bool | None,
+        terms: Mapping[str, Any],
+    ) -> TaskRows:
+        terms, status = merged(self._terms, checked_terms(terms)), Status(progress)
+        job, rows, concerns = await self._publish_task(task, model, items, terms, status)
+        for text in concerns:
+            warnings.warn(text, JobWarning, stacklevel=3)
+        for text in await self._finish_task(job, rows, status):
+            warnings.warn(text, JobWarning, stacklevel=3)
+        return rows
+
+    async def _publish_task(
+        self,
+        task: Embed | Classify,
+        model: AnyPath,
+        items: Items,
+        terms: Mapping[str, Any],
+        status: Status,
+    ) -> tuple[TrioJob, TaskRows, list[str]]:
+        """Publish ``task``; return its job, its empty rows and its warnings. Used by ``Client``."""
+        if not isinstance(model, _PATHS):
+            raise P2pfleetError(
+                f"the model of a task cannot be of type {type(model).__name__}.",
+                'Pass an ONNX file beside its configuration, a model folder, or "hf:org/name".',
+                ExitCode.USAGE,
+            )
+
+        def progress(count: int) -> None:
+            trio.from_thread.check_cancelled()
+            status.update(f"{count:,} items read")
+
+        try:
+            with self._plain(), self._files.folder() as folder:
+                prepare = partial(prepare_task, show_download=status.shown)
+                task_files = await trio.to_thread.run_sync(
+                    prepare, task, model, items, folder, progress
+                )
+                rows = await trio.to_thread.run_sync(TaskRows, task_files.rows)
+                status.update(f"{task_files.count:,} items read; testing the first unit", now=True)
+                answer = await self._ask_files(
+                    "submit", task_files.model, [task_files.inputs], {"resume": True, **terms},
+                    task_files.name, rows=task_files.rows,
+                )  # fmt: skip
+        finally:
+            status.clear()
+        job = self._job(answer)
+        for text in (*task_files.notes, *job.notes):
+            status.note(_for_python(text))
+        return job, rows, [_for_python(text) for text in (*task_files.warnings, *job.warnings)]
+
+    async def _finish_task(self, job: TrioJob, rows: TaskRows, status: Status) -> list[str]:
+        """Wait for a task's job, fill ``rows`` and return warnings. Used by ``Client``."""
+        try:
+            concerns = await rows.collect(job, status)
+        finally:
+            status.clear()
+        await self._link.call("fetched", job=job.id)
+        return concerns
+
+    # ---- requests ----------------------------------------------------------------------------
+
     def _job(self, answer: Mapping[str, Any]) -> TrioJob:
         return TrioJob(self._link, answer, self._timeout_s, self._files)
 
     async def _ask(self, method: str, job: Job, terms: Mapping[str, Any] | None) -> dict[str, Any]:
-        """What the node answers to ``method`` about a job."""
+        """Write the job's inputs to disk if necessary, and call the node's ``method``."""
         terms = merged(self._terms if terms is None else terms, job.terms)
         path = await trio.to_thread.run_sync(self._files.model, job.model)
+        name = self._files.model_name(job.model) if job.name is None else job.name
         inputs: Any = job.inputs
         if isinstance(inputs, str | os.PathLike):
             inputs = [inputs]
+        elif is_table(inputs):
+            with self._plain(), self._files.folder() as folder:
+                table = await trio.to_thread.run_sync(write_table_input, inputs, folder)
+                return await self._ask_files(method, path, [table], terms, name, job)
         if isinstance(inputs, np.ndarray):
             inputs = named(inputs, await self._signature(path, terms))
         if isinstance(inputs, Mapping):
             folder = await trio.to_thread.run_sync(self._files.arrays, inputs)
             try:
-                return await self._ask_files(method, path, [folder], terms, job.name, job)
+                return await self._ask_files(method, path, [folder], terms, name, job)
             finally:
                 self._files.remove(folder)
         if not isinstance(inputs, Iterable):
@@ -224,7 +344,7 @@ class TrioClient:
         # In a thread: it may take its time.
         paths, units = await trio.to_thread.run_sync(_told_apart, iter(inputs))
         if paths:
-            return await self._ask_files(method, path, paths, terms, job.name, job)
+            return await self._ask_files(method, path, paths, terms, name, job)
         if job.split is not None or job.unit_seconds is not None:
             raise P2pfleetError(
                 "split and unit_seconds apply to files and arrays, not to an iterable of units.",
@@ -232,7 +352,7 @@ class TrioClient:
                 ExitCode.USAGE,
             )
         signature = await self._signature(path, terms)
-        return await self._ask_units(method, path, _bundles(units, signature), terms, job.name)
+        return await self._ask_units(method, path, _bundles(units, signature), terms, name)
 
     async def _ask_units(
         self,
@@ -256,6 +376,7 @@ class TrioClient:
         terms: Mapping[str, Any],
         name: str | None,
         cut: Job | None = None,
+        rows: Path | None = None,
     ) -> dict[str, Any]:
         with self._plain():
             fields = await trio.to_thread.run_sync(
@@ -268,6 +389,8 @@ class TrioClient:
                     unit_seconds=None if cut is None else cut.unit_seconds,
                 )
             )
+            if rows is not None:
+                fields["rows"] = str(rows)
             answer: dict[str, Any] = await self._link.call(method, **fields)
         return answer
 
@@ -323,6 +446,11 @@ async def open_client(
                 nursery.cancel_scope.cancel()
         finally:
             files.close()
+
+
+def _for_python(text: str) -> str:
+    """Name the command line's options in ``text`` as keyword arguments."""
+    return in_python(P2pfleetError(text)).message
 
 
 def _path(given: str | os.PathLike[str] | None) -> Path | None:

@@ -1,0 +1,276 @@
+"""Read a task's items from a table, files and folders, or Python values, a few at a time."""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+import stat
+import sys
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass
+from itertools import chain, islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from p2pfleet.adapters.inputs.row_index import printable
+from p2pfleet.adapters.inputs.tables import is_table, open_table
+from p2pfleet.jobs.tasks.options import BadItem, refusal
+
+TEXT_SUFFIXES = (".txt",)
+# HEIC cannot be decoded. It is listed so that such photos get an error instead of being skipped.
+PICTURE_SUFFIXES = (
+    ".jpg", ".jpeg", ".jpe", ".jfif", ".png", ".webp", ".avif", ".tif", ".tiff", ".gif", ".bmp",
+    ".ppm", ".pgm", ".pbm", ".jp2", ".heic", ".heif",
+)  # fmt: skip
+CHUNK_TEXTS, CHUNK_PICTURES = 256, 16
+SAMPLE_ROWS = 200
+
+_DIGITS = re.compile(r"([0-9]{1,18})")
+# Two words, or a run of letters of a script that is written without spaces.
+_PROSE = re.compile(r"[^\W\d_]\S{0,40}\s+\S{0,40}[^\W\d_]|[\u0e00-\u0eff\u3040-\u9fff]{4}")
+
+
+@dataclass(frozen=True, slots=True)
+class Chunk:
+    """Consecutive rows: their ``items``, the ``columns`` to carry over, and the table's name.
+
+    An item is a :class:`BadItem` if its row is already known to be unusable.
+    """
+
+    items: list[object]
+    columns: pa.RecordBatch
+    source: str = ""
+    of_files: bool = False
+
+    def name(self, at: int, row: int) -> str:
+        """Name the item ``at``, which is number ``row`` of the input from 0, for a message."""
+        if self.of_files:
+            return str(self.columns[0][at].as_py())
+        return f"row {row + 1}" if self.source else f"item {row}"
+
+
+def read_source(
+    source: object, column: str | None, notes: list[str], *, pictures: bool
+) -> Generator[Chunk]:
+    """Yield the rows of ``source`` in order.
+
+    Raises:
+        P2pfleetError: The source cannot be read, or its column is missing or ambiguous.
+    """
+    size = CHUNK_PICTURES if pictures else CHUNK_TEXTS
+    if isinstance(source, str | os.PathLike):
+        source = _existing(source)
+    if not (isinstance(source, Path) and source.is_dir()) and is_table(source):
+        yield from _table(source, column, notes, pictures, size)
+        return
+    if column is not None:
+        raise refusal("--column applies only to a table.", "Omit it for files and lists.")
+    if isinstance(source, Path):
+        source = [source]
+    if isinstance(source, list | tuple) and source and all(isinstance(p, Path) for p in source):
+        files = _files(source, PICTURE_SUFFIXES if pictures else TEXT_SUFFIXES, notes)
+        while some := list(islice(files, size)):
+            names = pa.record_batch({"file": [printable(name) for name, _ in some]})
+            yield Chunk([path for _, path in some], names, of_files=True)
+        return
+    values, start = _values(source), 0
+    while items := list(islice(values, size)):
+        rows = pa.record_batch({"row": np.arange(start, start + len(items), dtype=np.int64)})
+        yield Chunk([_present(item) for item in items], rows)
+        start += len(items)
+
+
+def check_item_file(path: Path, limit: int) -> None:
+    """Raise :class:`BadItem` unless ``path`` is a regular file of at most ``limit`` bytes."""
+    try:
+        status = path.stat()
+    except (OSError, ValueError) as error:
+        reason = getattr(error, "strerror", None) or error
+        raise BadItem(f"the file cannot be read: {reason}") from None
+    if not stat.S_ISREG(status.st_mode):
+        raise BadItem("not a regular file")
+    if status.st_size > limit:
+        raise BadItem(f"the file has {status.st_size:,} bytes; the limit is {limit:,}")
+
+
+def _existing(given: str | os.PathLike[str]) -> Path | list[Path]:
+    name = os.path.expanduser(given)
+    if os.path.exists(name):
+        return Path(name)
+    if matches := _matches(name):
+        return matches
+    raise refusal(
+        f"the input {name[:200]!r} does not exist.",
+        "Name a table, a folder or a file."
+        + (" To pass one text, put it in a list." if isinstance(given, str) else ""),
+    )
+
+
+def _matches(pattern: str) -> list[Path]:
+    found = [] if "\0" in pattern else glob.glob(pattern, recursive=True)
+    return [Path(one) for one in sorted(found, key=_natural) if not os.path.isdir(one)]
+
+
+def _values(source: Any) -> Iterator[object]:
+    if isinstance(source, pa.Array | pa.ChunkedArray):
+        return (value.as_py() for value in source)
+    is_picture = isinstance(source, np.ndarray) and source.ndim == 3 and source.shape[2] in (3, 4)
+    if is_picture or hasattr(source, "getexif"):
+        return iter([source])
+    if not isinstance(source, Iterable) or isinstance(source, Mapping | Set | bytes):
+        raise refusal(
+            f"the input cannot be of type {type(source).__name__}.",
+            "Pass a list of texts or pictures, a DataFrame, or the path of a table or folder.",
+        )
+    return iter(source)
+
+
+def _present(item: object) -> object:
+    missing = getattr(sys.modules.get("pandas"), "NA", None)
+    if item is None or item is missing or (isinstance(item, float) and np.isnan(item)):
+        return BadItem("the value is missing")
+    return item
+
+
+# ---- files -------------------------------------------------------------------------------------
+
+
+def _files(
+    paths: Sequence[Path], suffixes: tuple[str, ...], notes: list[str]
+) -> Iterator[tuple[str, Path]]:
+    """Yield each file's name for the results, and its path."""
+    for path in paths:
+        if os.path.isdir(path):
+            for name in _folder(path, suffixes, notes):
+                yield name if len(paths) == 1 else str(path / name), path / name
+        elif not os.path.lexists(path) and (matches := _matches(str(path))):
+            yield from ((str(match), match) for match in matches)
+        elif path.suffix.lower() not in suffixes and is_table(path):
+            raise refusal(f"the table {path} is given in a list of files.", "Name it alone.")
+        else:
+            yield str(path), path
+
+
+def _folder(folder: Path, suffixes: tuple[str, ...], notes: list[str]) -> list[str]:
+    def unreadable(error: OSError) -> None:
+        raise refusal(
+            f"the folder {error.filename} cannot be read: {error.strerror}.",
+            "Check its permissions, or move it away.",
+        )
+
+    found, others, seen = [], [], set()
+    for parent, folders, files in os.walk(folder, onerror=unreadable, followlinks=True):
+        real = os.path.realpath(parent)
+        if real in seen:  # a link that leads in a circle
+            folders.clear()
+            continue
+        seen.add(real)
+        folders[:] = sorted(name for name in folders if not name.startswith("."))
+        for file in files:
+            if not file.startswith("."):
+                name = os.path.relpath(os.path.join(parent, file), folder)
+                (found if file.lower().endswith(suffixes) else others).append(name)
+    if not found:
+        raise refusal(
+            f"the folder {folder} has no file that this model can read.",
+            f"It takes {', '.join(suffixes[:8])} files, or a table.",
+        )
+    if others:
+        notes.append(f"skipped files of other types in {folder}: {len(others):,} ({min(others)})")
+    return sorted(found, key=_natural)
+
+
+def _natural(name: str) -> tuple[list[str | int], str]:
+    """Sort ``scan9`` before ``scan10``."""
+    return [int(part) if at % 2 else part for at, part in enumerate(_DIGITS.split(name))], name
+
+
+# ---- tables ------------------------------------------------------------------------------------
+
+
+def _table(
+    source: object, asked: str | None, notes: list[str], pictures: bool, size: int
+) -> Iterator[Chunk]:
+    folder = source.parent if isinstance(source, Path) else Path()
+    with open_table(source) as table:
+        batches = table.batches()
+        first = next((batch for batch in batches if batch.rows.num_rows), None)
+        if first is None:
+            return
+        if asked is None:
+            column = _only_column(table.name, first.rows.slice(0, SAMPLE_ROWS), pictures)
+            if first.rows.num_columns > 1:
+                notes.append(f"using the column {column!r} of {table.name}")
+        else:
+            column = table.column(asked)
+            kind = table.schema.field(column).type
+            if not _can_hold(kind, pictures):
+                raise refusal(
+                    f"the column {column!r} of {table.name} holds {kind}, not "
+                    f"{'pictures or their paths' if pictures else 'texts'}.",
+                    "Choose another with --column.",
+                )
+        for batch in chain([first], batches):
+            for start in range(0, batch.rows.num_rows, size):
+                rows = batch.rows.slice(start, size)
+                items = [
+                    BadItem(batch.errors[at])
+                    if at in batch.errors
+                    else _present(_picture(cell, folder) if pictures else cell)
+                    for at, cell in enumerate(rows.column(column).to_pylist(), start)
+                ]
+                yield Chunk(items, rows, table.name)
+        notes.extend(table.notes)
+
+
+def _picture(cell: object, folder: Path) -> object:
+    """Resolve a cell: a path beside the table or from here, bytes, or the hub's image struct."""
+    if isinstance(cell, dict):
+        cell = cell.get("bytes") or cell.get("path")
+    if not isinstance(cell, str):
+        return cell
+    if not cell.strip():
+        return None
+    name = os.path.expanduser(cell.strip())
+    return folder / name if os.path.exists(folder / name) else Path(name)
+
+
+def _can_hold(kind: pa.DataType, pictures: bool) -> bool:
+    kind = kind.value_type if pa.types.is_dictionary(kind) else kind
+    if pa.types.is_struct(kind):
+        return pictures and kind.get_field_index("bytes") >= 0
+    return str(kind) in ("string", "large_string", "string_view") or (
+        pictures and str(kind) in ("binary", "large_binary", "binary_view")
+    )
+
+
+def _only_column(table: str, sample: pa.RecordBatch, pictures: bool) -> str:
+    """Return the only column that can hold items, or the only one whose values look like them."""
+
+    def is_item(cell: object) -> bool:
+        if not isinstance(cell, str):
+            return True
+        if pictures:
+            return cell.strip().lower().endswith(PICTURE_SUFFIXES)
+        return _PROSE.search(cell[:200]) is not None
+
+    def is_plausible(name: str) -> bool:
+        cells = [cell for cell in sample.column(name).to_pylist() if cell]
+        # An empty column may be filled further down, so it cannot be ruled out for texts.
+        return 4 * sum(map(is_item, cells)) > len(cells) or not (cells or pictures)
+
+    names: list[str] = [field.name for field in sample.schema if _can_hold(field.type, pictures)]
+    if len(names) > 1:
+        names = [name for name in names if is_plausible(name)]
+    if len(names) != 1:
+        shown = ", ".join(repr(name[:80]) for name in sample.schema.names[:40])
+        raise refusal(
+            f"cannot tell which column of {table} holds the {'pictures' if pictures else 'texts'}"
+            f"; its columns are {shown}.",
+            "Choose one with --column.",
+        )
+    return names[0]
