@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
+import warnings
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 import trio
@@ -18,12 +19,19 @@ from p2pfleet.api.files import Files
 from p2pfleet.api.link import Link
 from p2pfleet.api.terms import UnitFailed
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.extras import require
+from p2pfleet.jobs.results.failures import failure_text
 from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, LETTERS, Answer
-from p2pfleet.jobs.results.single_file import destination, write_results_file
+from p2pfleet.jobs.results.single_file import destination, results_table, write_results_file
 from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+T = TypeVar("T")
 
 LOOK_S, SOON_S = 2.0, 0.2
 READ_BYTES = 16 * 2**20
@@ -33,7 +41,7 @@ _FINAL = "sf"
 
 
 class JobWarning(UserWarning):
-    """Warns that a job was published although volunteers may disagree on its results."""
+    """Warns that volunteers may disagree on a job's results, or that saved results are unusual."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,12 +100,14 @@ class UnitResult:
         state: ``settled`` (final), ``certified`` (agreed, but may be overturned) or ``failed``.
         outputs: The model's outputs by name; empty if the unit failed.
         reason: Why the unit failed.
+        name: The file or rows that the unit came from; empty if that is not known.
     """
 
     index: int
     state: str
     outputs: dict[str, Array] = field(default_factory=dict)
     reason: str = ""
+    name: str = ""
 
     def answer(self) -> dict[str, Array]:
         """Return the outputs by name.
@@ -107,7 +117,7 @@ class UnitResult:
         """
         if self.state == "failed":
             raise UnitFailed(
-                f"unit {self.index} failed: {self.reason.rstrip('.')}.",
+                failure_text(self.index, self.name, f"{self.reason.rstrip('.')}."),
                 "Correct the model or the input, or raise --replicas-max.",
             )
         return self.outputs
@@ -178,11 +188,7 @@ class TrioJob:
                     ExitCode.DAMAGED,
                 )
             if not over:
-                self._timeout.check(
-                    view,
-                    "The job is kept and continues when a node runs in the data folder. To wait "
-                    "for volunteers indefinitely, create the client with volunteer_timeout_s=None.",
-                )
+                self._check_volunteers(view)
             seen = letters
 
     async def wait(self) -> Progress:
@@ -207,22 +213,43 @@ class TrioJob:
         return proofs
 
     async def save(
-        self, to: str | os.PathLike[str], *, format: str | None = None, stack: bool = False
+        self,
+        to: str | os.PathLike[str],
+        *,
+        format: str | None = None,
+        stack: bool = False,
+        wait: bool = True,
     ) -> Path:
-        """Write the final results so far, exactly like :meth:`PublishedJob.save`."""
+        """Wait for the job and write its results, exactly like :meth:`PublishedJob.save`."""
         path, form = destination(to, format)
         if form is None:
             await trio.to_thread.run_sync(check_results_folder, path, self.id)
+        if wait:
+            await self._ended()
+        if form is None:
             written = await self._link.call("results", job=self.id, output=str(path))
             await trio.to_thread.run_sync(remember_publisher, written["job"]["publisher"])
-            await self._link.call("fetched", job=self.id)
-            return path
-        with self._files.folder() as folder:
-            await self._link.call("results", job=self.id, output=str(folder))
-            write = partial(write_results_file, folder, path, form, stack=stack)
-            await trio.to_thread.run_sync(write)
+        else:
+            await self._joined(partial(write_results_file, path=path, form=form, stack=stack))
         await self._link.call("fetched", job=self.id)
         return path
+
+    async def table(self, *, wait: bool = True) -> pa.Table:
+        """Wait for the job and return its results as an Arrow table.
+
+        Args:
+            wait: With ``False``, return at once; unfinished rows have an ``error``.
+
+        Returns:
+            The rows in input order, with the columns that :meth:`save` writes to Parquet.
+
+        Raises:
+            P2pfleetError: No volunteer joined in time, or pyarrow is not installed.
+        """
+        require("pyarrow", "a table of results")
+        if wait:
+            await self._ended()
+        return await self._joined(results_table)
 
     async def cancel(self) -> None:
         """Cancel the job. Certified results are kept."""
@@ -231,6 +258,34 @@ class TrioJob:
     async def remove(self) -> None:
         """Delete the finished job and its results. See :meth:`PublishedJob.remove`."""
         await self._link.call("remove", jobs=[self.id], unfetched=True)
+
+    async def _ended(self) -> None:
+        """Wait until the job ends, without reading its outputs."""
+        seen = ""
+        while True:
+            found = await self._link.call("follow", job=self.id, seen=seen, wait_s=LOOK_S)
+            if is_over(found["job"]):
+                return
+            self._check_volunteers(found["job"])
+            seen = found["letters"]
+
+    def _check_volunteers(self, view: Mapping[str, Any]) -> None:
+        self._timeout.check(
+            view,
+            "The job is kept and continues when a node runs in the data folder. To wait "
+            "for volunteers indefinitely, create the client with volunteer_timeout_s=None.",
+        )
+
+    async def _joined(self, join: Callable[..., T]) -> T:
+        """Call ``join`` on a temporary results folder, and turn its notes into warnings."""
+        notes: list[str] = []
+        with self._files.folder() as folder:
+            await self._link.call("results", job=self.id, output=str(folder))
+            call = partial(join, folder, data_dir=folder.parents[2], note=notes.append)
+            joined = await trio.to_thread.run_sync(call)
+        for text in notes:
+            warnings.warn(text, JobWarning, stacklevel=3)
+        return joined
 
     async def _answers(self, units: Sequence[int]) -> list[Answer]:
         found = await self._link.call("answers", job=self.id, units=list(units))
@@ -277,7 +332,7 @@ def _read_all(answers: Sequence[Answer]) -> list[tuple[Answer, UnitResult | None
 
 def _read(answer: Answer) -> UnitResult | None:
     if answer.state == "failed":
-        return UnitResult(answer.unit, "failed", reason=answer.reason)
+        return UnitResult(answer.unit, "failed", reason=answer.reason, name=answer.name)
     if not answer.path:
         return None
     try:
@@ -291,4 +346,5 @@ def _read(answer: Answer) -> UnitResult | None:
     if answer.key:
         lock = UnitCipher(bytes.fromhex(answer.key), bytes.fromhex(answer.salt), answer.unit)
         bundle = lock.open("output", bundle)
-    return UnitResult(answer.unit, answer.state, arrays_from_bundle(bundle, len(bundle)))
+    outputs = arrays_from_bundle(bundle, len(bundle))
+    return UnitResult(answer.unit, answer.state, outputs, name=answer.name)

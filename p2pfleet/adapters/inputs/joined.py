@@ -1,226 +1,140 @@
-"""Write the outputs of many units to one ``.npz``, ``.safetensors`` or ``.parquet`` file.
+"""Write the outputs of many units to one file, joined to the inputs that they belong to.
 
-Results arrive unit by unit but are stored output by output, so each output is first spooled to an
-anonymous temporary file. Memory holds one unit or a few rows at a time.
+``output_spool`` holds the outputs, ``result_rows`` decides the rows and columns, and
+``table_writers`` and ``array_writers`` encode them.
 """
 
 from __future__ import annotations
 
 import os
 import secrets
-import tempfile
-import zipfile
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from math import prod
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from typing import IO
+from typing import IO, TYPE_CHECKING
 
-import numpy as np
-from numpy.lib import format as npy
-
-from p2pfleet.adapters.inputs.bundles import Array, describe
-from p2pfleet.adapters.inputs.parquet_file import need_pyarrow
+from p2pfleet.adapters.inputs.array_writers import write_npz, write_tensors
+from p2pfleet.adapters.inputs.output_spool import SpooledOutput
 from p2pfleet.adapters.inputs.reading import Refused
-from p2pfleet.adapters.inputs.safetensors_file import write_safetensors
+from p2pfleet.adapters.inputs.result_rows import JobInputs, Join
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.core.wire.tensors import ITEM_BYTES, Tensor, decode_bundle
+from p2pfleet.core.wire.tensors import decode_bundle
+from p2pfleet.extras import require
 
-UNIT = "unit"
+if TYPE_CHECKING:
+    import pyarrow as pa
 
-_PIECE_BYTES = 2**20
-_GROUP_BYTES = 64 * 2**20
+ARRAY_FORMATS = ("npz", "safetensors")
+FORMATS = (*ARRAY_FORMATS, "parquet", "csv", "tsv", "jsonl")
 
 
-def write_joined(path: Path, form: str, units: Iterable[tuple[int, bytes]], stack: bool) -> int:
-    """Write the canonical output bundles of numbered ``units`` into one file; how many there were.
+def write_joined(
+    path: Path,
+    form: str,
+    units: Iterable[tuple[int, bytes]],
+    stack: bool,
+    job: JobInputs | None = None,
+    note: Callable[[str], None] = lambda text: None,
+) -> int:
+    """Write the results of a job to one file, which replaces an earlier one atomically.
 
-    Every output becomes one array: what the units gave, one behind the other along the first axis,
-    or with ``stack`` each as one row. Beside ``y`` lies ``y.unit``, the unit that each row is of;
-    in a parquet file, where all columns have the same rows, it is the column ``unit``. ``form`` is
-    a key of :data:`FORMATS`. An earlier file is replaced, by the whole new one. Raises
-    :class:`P2pfleetError` if outputs do not fit together or into the format, or cannot be written.
+    Args:
+        path: The file to write.
+        form: One of :data:`FORMATS`.
+        units: The number and canonical output bundle of each finished unit, in ascending order.
+        stack: Store each unit's outputs as one row instead of concatenating them.
+        job: The job's inputs and failures, if they are known.
+        note: Receives remarks for the user, such as a renamed column.
+
+    Returns:
+        The number of finished units.
+
+    Raises:
+        P2pfleetError: The file cannot be written, or there is nothing to write.
     """
-    part = path.with_name(f".{path.name}.{secrets.token_hex(8)}.part")
-    try:
-        joined = _Joined(path.parent, stack)
+    if form not in ARRAY_FORMATS:
+        require("pyarrow", f"writing {path.name}")
+    part = path.with_name(f".{path.name[:48]}.{secrets.token_hex(8)}.part")
+    with _joining(str(path), path.parent, units, job, stack, form == "parquet", note) as join:
+        if not join.outputs and not join.by_input_row and (form in ARRAY_FORMATS or not join.count):
+            raise P2pfleetError(
+                "No unit has a final answer, so there is nothing to write.",
+                "Check the job's progress with: p2pfleet job list",
+            )
         try:
-            for unit, bundle in units:
-                joined.add(unit, decode_bundle(bundle, len(bundle)))
-            if not joined.units:
-                raise P2pfleetError(
-                    "No unit has a final answer, so there is nothing to write.",
-                    "Check the job's progress with: p2pfleet job list",
-                )
             with part.open("xb") as stream:
-                FORMATS[form](stream, joined)
+                _write(stream, form, join, path.parent)
                 stream.flush()
                 os.fsync(stream.fileno())
             part.replace(path)
         finally:
-            joined.close()
             part.unlink(missing_ok=True)
+        return int(join.done.sum())
+
+
+def joined_table(
+    scratch: Path,
+    units: Iterable[tuple[int, bytes]],
+    job: JobInputs,
+    note: Callable[[str], None] = lambda text: None,
+) -> pa.Table:
+    """Return the table that :func:`write_joined` writes. Temporary files go to ``scratch``."""
+    require("pyarrow", "a table of results")
+    from p2pfleet.adapters.inputs.table_writers import arrow_table
+
+    with _joining("The table of results", scratch, units, job, False, False, note) as join:
+        return arrow_table(join)
+
+
+@contextmanager
+def _joining(
+    subject: str,
+    scratch: Path,
+    units: Iterable[tuple[int, bytes]],
+    job: JobInputs | None,
+    stack: bool,
+    parquet: bool,
+    note: Callable[[str], None],
+) -> Iterator[Join]:
+    """Spool the outputs, and explain errors that occur in the block."""
+    try:
+        with ExitStack() as spools:
+            outputs: dict[str, SpooledOutput] = {}
+            for count, (unit, bundle) in enumerate(units):
+                tensors = decode_bundle(bundle, len(bundle))
+                for tensor in () if count else tensors:
+                    output = SpooledOutput(scratch, tensor.dtype)
+                    outputs[tensor.name] = spools.enter_context(closing(output))
+                if {tensor.name for tensor in tensors} != outputs.keys():
+                    raise Refused(
+                        f"cannot hold unit {unit}: its outputs have other names than the first's",
+                        "Fetch a folder instead, with one file per unit: --output DIR",
+                    )
+                for tensor in tensors:
+                    outputs[tensor.name].add(unit, tensor)
+            for output in outputs.values():
+                output.finish()
+            yield Join(outputs, job or JobInputs(), stack=stack, parquet=parquet, note=note)
     except Refused as refused:
         raise P2pfleetError(
-            f"{path} {refused.clause}.", refused.advice, ExitCode.USAGE
+            f"{subject} {refused.clause}.", refused.advice, ExitCode.USAGE
         ) from refused
     except OSError as error:
         raise P2pfleetError(
-            f"{path} cannot be written: {error.strerror or error}.",
+            f"{subject} cannot be written: {error.strerror or error}.",
             "Free some space or choose another path, then fetch the results again.",
         ) from error
-    return joined.units
 
 
-class _Column:
-    """Rows of one type and shape, kept in a file without a name."""
+def _write(stream: IO[bytes], form: str, join: Join, scratch: Path) -> None:
+    if form in ARRAY_FORMATS:
+        (write_npz if form == "npz" else write_tensors)(stream, join, scratch)
+        return
+    from p2pfleet.adapters.inputs import table_writers
 
-    def __init__(self, folder: Path, dtype: str, row: tuple[int, ...]) -> None:
-        self.dtype = dtype
-        self.row = row
-        self.rows = 0
-        self.stream: IO[bytes] = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        return (self.rows, *self.row)
-
-    @property
-    def row_bytes(self) -> int:
-        return prod(self.row) * ITEM_BYTES[self.dtype]
-
-    def add(self, rows: int, data: bytes) -> None:
-        self.stream.write(data)
-        self.rows += rows
-
-    def pieces(self) -> Iterator[bytes]:
-        self.stream.seek(0)
-        while data := self.stream.read(_PIECE_BYTES):
-            yield data
-
-    def next_rows(self, count: int) -> Array:
-        data = self.stream.read(count * self.row_bytes)
-        return np.frombuffer(data, np.dtype(self.dtype).newbyteorder("<")).reshape(-1, *self.row)
-
-
-class _Joined:
-    """The outputs by name, and the numbers of their units; ``uneven`` names two outputs of which a
-    unit gave different numbers of rows."""
-
-    def __init__(self, folder: Path, stack: bool) -> None:
-        self.units = 0
-        self.outputs: dict[str, _Column] = {}
-        self.numbers: dict[str, _Column] = {}
-        self.uneven: tuple[str, str] | None = None
-        self._folder = folder
-        self._stack = stack
-
-    def add(self, unit: int, tensors: Iterable[Tensor]) -> None:
-        first: tuple[str, int] | None = None
-        for tensor in tensors:
-            whole = self._stack or not tensor.shape
-            rows, row = (1, tensor.shape) if whole else (tensor.shape[0], tensor.shape[1:])
-            column = self.outputs.get(tensor.name)
-            if column is None:
-                column = self.outputs[tensor.name] = _Column(self._folder, tensor.dtype, row)
-                self.numbers[tensor.name] = _Column(self._folder, "int64", ())
-            if (tensor.dtype, row) != (column.dtype, column.row):
-                raise Refused(
-                    f"cannot hold the output {tensor.name!r} as one array: unit {unit} gave "
-                    f"{describe(tensor.dtype, tensor.shape)}, but others gave rows of "
-                    f"{describe(column.dtype, column.row)}",
-                    "Fetch a folder instead, with one file per unit: --output DIR",
-                )
-            column.add(rows, tensor.data)
-            self.numbers[tensor.name].add(rows, np.full(rows, unit, "<i8").tobytes())
-            first = first or (tensor.name, rows)
-            if rows != first[1]:
-                self.uneven = first[0], tensor.name
-        self.units += 1
-
-    def arrays(self) -> Mapping[str, _Column]:
-        """Each output, and after it the numbers of its units."""
-        found: dict[str, _Column] = {}
-        for name, column in self.outputs.items():
-            found[name] = column
-            found[f"{name}.{UNIT}"] = self.numbers[name]
-        if len(found) < 2 * len(self.outputs):
-            raise Refused(
-                f"cannot be written: adding {UNIT!r} to each output's name gives two arrays the "
-                "same name",
-                "Fetch a folder instead, with one file per unit: --output DIR",
-            )
-        return found
-
-    def close(self) -> None:
-        for column in (*self.outputs.values(), *self.numbers.values()):
-            column.stream.close()
-
-
-# ---- formats ---------------------------------------------------------------------------------
-
-
-def _write_npz(stream: IO[bytes], joined: _Joined) -> None:
-    with zipfile.ZipFile(stream, "w") as archive:
-        for name, column in joined.arrays().items():
-            # A ZipInfo has a fixed date: equal results make equal files.
-            with archive.open(zipfile.ZipInfo(f"{name}.npy"), "w", force_zip64=True) as member:
-                dtype = np.dtype(column.dtype).newbyteorder("<")
-                header = {
-                    "descr": npy.dtype_to_descr(dtype), "fortran_order": False,
-                    "shape": column.shape,
-                }  # fmt: skip
-                npy.write_array_header_1_0(member, header)
-                for piece in column.pieces():
-                    member.write(piece)
-
-
-def _write_safetensors(stream: IO[bytes], joined: _Joined) -> None:
-    arrays = joined.arrays().items()
-    write_safetensors(stream, {name: (one.dtype, one.shape, one.pieces()) for name, one in arrays})
-
-
-def _write_parquet(stream: IO[bytes], joined: _Joined) -> None:
-    pyarrow = need_pyarrow()
-    advice = "Choose --format npz or safetensors."
-    if joined.uneven is not None:
-        one, other = joined.uneven
-        raise Refused(
-            f"cannot hold both outputs {one!r} and {other!r}: a unit gave different numbers of "
-            "rows for them",
-            f"Use --stack to get one row per unit. Or: {advice}",
-        )
-    if UNIT in joined.outputs:
-        raise Refused(f"reserves the name {UNIT!r}, but an output has that name", advice)
-    columns = {UNIT: next(iter(joined.numbers.values())), **joined.outputs}
-    kinds = {}
-    for name, column in columns.items():
-        kind = pyarrow.from_numpy_dtype(np.dtype(column.dtype))
-        if 0 in column.row:
-            raise Refused(f"cannot hold the output {name!r}: it has no elements", advice)
-        if len(column.row) > 1:
-            kind = pyarrow.fixed_shape_tensor(kind, column.row)
-        elif column.row:
-            kind = pyarrow.list_(kind, column.row[0])
-        kinds[name] = kind
-        column.stream.seek(0)
-    schema = pyarrow.schema(list(kinds.items()))
-    group = max(1, _GROUP_BYTES // sum(column.row_bytes for column in columns.values()))
-    with pyarrow.parquet.ParquetWriter(stream, schema) as writer:
-        for _ in range(0, columns[UNIT].rows, group):
-            arrays = []
-            for name, kind in kinds.items():
-                numbers = pyarrow.array(columns[name].next_rows(group).reshape(-1))
-                storage = getattr(kind, "storage_type", kind)
-                if columns[name].row:
-                    numbers = pyarrow.FixedSizeListArray.from_arrays(numbers, type=storage)
-                if storage is not kind:
-                    numbers = pyarrow.ExtensionArray.from_storage(kind, numbers)
-                arrays.append(numbers)
-            writer.write_batch(pyarrow.record_batch(arrays, schema=schema))
-
-
-FORMATS: Mapping[str, Callable[[IO[bytes], _Joined], None]] = {
-    "npz": _write_npz,
-    "safetensors": _write_safetensors,
-    "parquet": _write_parquet,
-}
+    if form == "parquet":
+        table_writers.write_parquet(stream, join)
+    elif form == "jsonl":
+        table_writers.write_jsonl(stream, join)
+    else:
+        table_writers.write_delimited(stream, join, "," if form == "csv" else "\t")

@@ -7,6 +7,7 @@ units whose letter changed.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -28,6 +29,7 @@ LETTERS = {"open": "o", "certified": "c", "settled": "s", "contested": "x", "fai
 ANSWERS_MAX = 1_000
 WAIT_MAX_S = 30.0
 _PAUSE_S, _PAUSE_A_UNIT_S = 0.02, 2e-6
+_JOBS_NAMED = 16
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -35,7 +37,8 @@ class Answer(msgspec.Struct, frozen=True):
     file ``path`` in the node's data folder; ``path`` is empty while the bytes are not here.
 
     ``certificate`` is the unit's line of ``certificates.jsonl`` (``protocol/results.md``). Of a
-    private job the bytes are encrypted; ``key`` and ``salt`` open them.
+    private job the bytes are encrypted; ``key`` and ``salt`` open them. ``name`` is the file or
+    rows that the unit came from.
     """
 
     unit: int
@@ -48,10 +51,14 @@ class Answer(msgspec.Struct, frozen=True):
     certificate: UnitLine | None = None
     key: str = ""
     salt: str = ""
+    name: str = ""
 
 
 class Outcomes:
-    """Tells of the units of one node's jobs; ``view`` describes a job as a whole."""
+    """Reports on the units of one node's jobs.
+
+    ``view`` describes a job as a whole, and ``names_of`` reads the names of its units.
+    """
 
     def __init__(
         self,
@@ -61,6 +68,7 @@ class Outcomes:
         view: Callable[[JobId], dict[str, Any]],
         manifest_of: Callable[[JobId], Manifest],
         secret_of: SecretOf,
+        names_of: Callable[[JobId], Sequence[str]] = lambda job: (),
     ) -> None:
         self._driver = driver
         self._store = store
@@ -68,6 +76,12 @@ class Outcomes:
         self._view = view
         self._manifest_of = manifest_of
         self._secret_of = secret_of
+        self._names_of = lru_cache(maxsize=_JOBS_NAMED)(names_of)
+
+    def name_failures(self, job: JobId, view: dict[str, Any]) -> dict[str, Any]:
+        """Return the job's ``view`` with the unit's ``name`` in each of its failures."""
+        failures = [{**one, "name": self._name(job, one["unit"])} for one in view["failures"]]
+        return {**view, "failures": failures}
 
     async def follow(self, job: JobId, seen: str | None, wait_s: float) -> dict[str, Any]:
         """The job, and as ``letters`` the states of its units, as soon as they are not ``seen`` any
@@ -107,9 +121,14 @@ class Outcomes:
 
         def read() -> list[Answer]:
             lock = own_lock(self._packs, manifest, self._secret_of)
-            return [self._answer(*each, lock, manifest.salt) for each in found]
+            answers = (self._answer(*each, lock, manifest.salt) for each in found)
+            return [msgspec.structs.replace(one, name=self._name(job, one.unit)) for one in answers]
 
         return await trio.to_thread.run_sync(read)
+
+    def _name(self, job: JobId, unit: int) -> str:
+        names = self._names_of(job)
+        return names[unit] if unit < len(names) else ""
 
     def _open_letters(self, job: JobId) -> str:
         """Empty for a job that the core does not work on any more."""

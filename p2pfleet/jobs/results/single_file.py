@@ -1,32 +1,76 @@
-"""Combine the outputs in a results folder into one file, in input order."""
+"""Combine the outputs in a results folder into one file or table, joined to the job's inputs."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from importlib.util import find_spec
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.extras import require
+from p2pfleet.jobs.results.failures import failure_text
 
-FORMATS = ("npz", "safetensors", "parquet")
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+    from p2pfleet.adapters.inputs.result_rows import JobInputs
+
+FORMATS = ("npz", "safetensors", "parquet", "csv", "tsv", "jsonl")
+
+Note = Callable[[str], None]
 
 
 class _RetryOf(msgspec.Struct, frozen=True):
+    job: str
     units: tuple[int, ...]
 
 
+class _Job(msgspec.Struct, frozen=True):
+    id: str = ""
+    units: int = 0
+    state: str = "active"
+
+
 class _Report(msgspec.Struct, frozen=True):
-    retry_of: _RetryOf | None
+    job: _Job = _Job()
+    retry_of: _RetryOf | None = None
+    unit_names: tuple[str, ...] = ()
+
+
+class _Line(msgspec.Struct, frozen=True):
+    unit: int
+    state: str
+    reason: str = ""
+
+
+class _Request(msgspec.Struct, frozen=True):
+    rows: str | None = None
+
+
+class _Submitted(msgspec.Struct, frozen=True):
+    request: _Request
 
 
 def destination(to: str | os.PathLike[str], asked: str | None) -> tuple[Path, str | None]:
-    """The absolute path of ``to``, and the format that is ``asked`` for or that its name means;
-    ``None`` stands for a results folder. Raises :class:`P2pfleetError` if no such file can be."""
+    """Check where results are to go, before the job is run.
+
+    Args:
+        to: A file or a folder.
+        asked: The file's format; ``None`` takes it from the name.
+
+    Returns:
+        The absolute path and the format, which is ``None`` for a results folder.
+
+    Raises:
+        P2pfleetError: Such a file cannot be written.
+    """
     path = Path(to).expanduser().absolute()
     suffix = path.suffix.lower().removeprefix(".")
+    suffix = "jsonl" if suffix == "ndjson" else suffix
     form = asked or (suffix if suffix in FORMATS and not path.is_dir() else None)
     if form is None:
         return path, None
@@ -34,46 +78,165 @@ def destination(to: str | os.PathLike[str], asked: str | None) -> tuple[Path, st
         raise _wrong(f"unknown results format {form!r}.", f"Choose one of {', '.join(FORMATS)}.")
     if path.is_dir():
         raise _wrong(f"{path} is a folder.", f"Name a file, as in results.{form}.")
-    if form == "parquet" and find_spec("pyarrow") is None:
-        # Not after a job that took the night.
-        raise _wrong(
-            f"{path} cannot be written: pyarrow, which writes parquet files, is not installed.",
-            "Install it in p2pfleet's environment: pip install pyarrow",
-        )
+    if form not in ("npz", "safetensors"):
+        require("pyarrow", f"writing {path.name}")
     if not path.parent.is_dir():
         raise _wrong(f"the folder {path.parent} does not exist.", "Create it first.")
+    if not os.access(path.parent, os.W_OK | os.X_OK):
+        raise _wrong(f"{path} cannot be written: permission denied.", "Choose another folder.")
     return path, form
 
 
-def write_results_file(folder: Path, path: Path, form: str, *, stack: bool = False) -> int:
-    """Write the outputs of all settled units in a results folder into one file; how many there are.
+def write_results_file(
+    folder: Path,
+    path: Path,
+    form: str,
+    *,
+    stack: bool = False,
+    data_dir: Path | None = None,
+    note: Note = lambda text: None,
+) -> int:
+    """Write the results in a results folder to one file, in input order.
 
-    What a retry answered stands where the unit stood in the first job. For ``form`` and ``stack``
-    see :func:`p2pfleet.adapters.inputs.joined.write_joined`. Raises :class:`P2pfleetError`.
+    The result of a retried unit takes the unit's place in the first job.
+
+    Args:
+        folder: The results folder.
+        path: The file to write.
+        form: One of :data:`FORMATS`.
+        stack: Store each unit's outputs as one row instead of concatenating them.
+        data_dir: The publisher's data folder, which has the columns of input tables.
+        note: Receives remarks for the user, such as a renamed column.
+
+    Returns:
+        The number of units that have a final result.
+
+    Raises:
+        P2pfleetError: The file cannot be written, or the folder is damaged.
     """
-    from p2pfleet.adapters.inputs import read_outputs_file, write_joined
+    from p2pfleet.adapters.inputs.joined import write_joined
 
-    files = dict(_output_files(folder))
-    units = ((unit, read_outputs_file(files[unit])) for unit in sorted(files))
-    return write_joined(path, form, units, stack)
+    results = _Results(folder)
+    return write_joined(path, form, results.bundles(), stack, results.inputs(data_dir, note), note)
 
 
-def _output_files(folder: Path) -> Iterator[tuple[int, Path]]:
-    """Each unit that has an output, by its number in the first job."""
-    from p2pfleet.jobs.results.writer import REPORT, RETRY
+def results_table(folder: Path, data_dir: Path | None, note: Note = lambda text: None) -> pa.Table:
+    """Return the table that :func:`write_results_file` writes, in memory."""
+    from p2pfleet.adapters.inputs.joined import joined_table
 
-    numbers: tuple[int, ...] | None = None
-    while True:
-        for file in (folder / "outputs").glob("[0-9]*.npz"):
-            unit = int(file.stem)
-            yield (unit if numbers is None else numbers[unit]), file
-        folder = folder / RETRY
-        if not folder.is_dir():
-            return
-        report = msgspec.json.decode((folder / REPORT).read_bytes(), type=_Report)
-        assert report.retry_of is not None, "only a retry is written there"
-        again = report.retry_of.units
-        numbers = again if numbers is None else tuple(numbers[unit] for unit in again)
+    results = _Results(folder)
+    return joined_table(folder, results.bundles(), results.inputs(data_dir, note), note)
+
+
+def row_counts(folder: Path, data_dir: Path) -> tuple[int, int] | None:
+    """Count the rows of a job's input tables, and those of them that have no result.
+
+    Returns ``None`` if the job has no row index.
+    """
+    from p2pfleet.adapters.inputs.row_index import read_row_index
+
+    results = _Results(folder)
+    index = results.row_index(data_dir)
+    if index is None:
+        return None
+    rows = failed = 0
+    for batch in read_row_index(index):
+        rows += len(batch.units)
+        failed += sum(unit not in results.files for unit in batch.units.to_pylist())
+    return rows, failed
+
+
+class _Results:
+    """A results folder with its retries. Units have their numbers in the first job."""
+
+    def __init__(self, folder: Path) -> None:
+        from p2pfleet.jobs.results.writer import CERTIFICATES, REPORT, RETRY
+
+        self.files: dict[int, str] = {}
+        self._reasons: dict[int, str] = {}
+        numbers: Sequence[int] | None = None
+        try:
+            self._report = report = msgspec.json.decode(
+                (folder / REPORT).read_bytes(), type=_Report
+            )
+            while True:
+                self._state = report.job.state
+                for file in (folder / "outputs").glob("[0-9]*.npz"):
+                    unit = int(file.stem)
+                    self.files[unit if numbers is None else numbers[unit]] = str(file)
+                for unit, reason in _failures(folder / CERTIFICATES):
+                    self._reasons[unit if numbers is None else numbers[unit]] = reason
+                folder = folder / RETRY
+                if not folder.is_dir():
+                    return
+                report = msgspec.json.decode((folder / REPORT).read_bytes(), type=_Report)
+                assert report.retry_of is not None, "only a retry is written there"
+                again = report.retry_of.units
+                numbers = again if numbers is None else [numbers[unit] for unit in again]
+        except (OSError, msgspec.MsgspecError) as error:
+            raise P2pfleetError(
+                f"the results in {folder} cannot be read: {error}.",
+                "Fetch the results of the job again.",
+                ExitCode.DAMAGED,
+            ) from error
+
+    def bundles(self) -> Iterator[tuple[int, bytes]]:
+        from p2pfleet.adapters.inputs.outputs import read_outputs_file
+
+        for unit in sorted(self.files):
+            yield unit, read_outputs_file(Path(self.files[unit]))
+
+    def row_index(self, data_dir: Path | None) -> Path | None:
+        from p2pfleet.adapters.inputs.row_index import row_index_path
+
+        # A retry numbers its units anew, so no row index describes it.
+        if data_dir is None or self._report.retry_of is not None:
+            return None
+        path = row_index_path(data_dir, self._report.job.id)
+        return path if path.is_file() else None
+
+    def inputs(self, data_dir: Path | None, note: Note) -> JobInputs:
+        from p2pfleet.adapters.inputs.result_rows import JobInputs
+
+        report, index = self._report, self.row_index(data_dir)
+        if report.retry_of is not None:
+            note(
+                f"These are only the retried units of job {report.retry_of.job[:12]}. The results "
+                "of that job include them, in input order."
+            )
+        elif index is None and data_dir is not None and self._lost_rows(data_dir):
+            note(
+                "This data folder has no record of the job's inputs, so their names and columns "
+                "are missing. Rows are in the order of the units. That is not the input's order "
+                "for embed, classify, or a table with ragged or unreadable rows."
+            )
+        return JobInputs(report.job.units, report.unit_names, self._error, index)
+
+    def _lost_rows(self, data_dir: Path) -> bool:
+        """Whether the job was recovered from the network, or was submitted with a row index."""
+        from p2pfleet.adapters.inputs.row_index import row_index_path
+
+        job = self._report.job.id
+        with suppress(OSError, msgspec.MsgspecError):
+            data = row_index_path(data_dir, job).with_name(f"{job}.json").read_bytes()
+            return msgspec.json.decode(data, type=_Submitted).request.rows is not None
+        return not self._report.unit_names
+
+    def _error(self, unit: int) -> str:
+        names = self._report.unit_names
+        name = names[unit] if unit < len(names) else ""
+        if unit in self._reasons:
+            return failure_text(unit, name, self._reasons[unit])
+        return f"unit {unit} is not finished: the job is {self._state}"
+
+
+def _failures(certificates: Path) -> Iterator[tuple[int, str]]:
+    """Yield each failed unit and its reason."""
+    with suppress(FileNotFoundError), certificates.open("rb") as file:
+        for text in file:
+            line = msgspec.json.decode(text, type=_Line)
+            if line.state == "failed":
+                yield line.unit, line.reason
 
 
 def _wrong(message: str, advice: str) -> P2pfleetError:

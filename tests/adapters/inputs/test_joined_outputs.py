@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
@@ -13,14 +12,22 @@ from hypothesis.extra import numpy as hnp
 from pyarrow import parquet
 from safetensors.numpy import load_file
 
-from p2pfleet.adapters.inputs import bundle_from_arrays, joined, read_input_file, write_joined
+from p2pfleet.adapters.inputs import (
+    bundle_from_arrays,
+    joined,
+    read_input_file,
+    result_rows,
+    table_writers,
+    write_joined,
+)
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import ITEM_BYTES
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 
 Arrays = dict[str, np.ndarray]
 
-FORMS = pytest.mark.parametrize("form", sorted(joined.FORMATS))
+BINARY = ("npz", "parquet", "safetensors")
+FORMS = pytest.mark.parametrize("form", BINARY)
 
 
 def signature(arrays: Arrays) -> ModelSignature:
@@ -47,6 +54,7 @@ def read(path: Path) -> Arrays:
             return load_file(path)
         case _:
             table = parquet.read_table(path)
+            table = table.filter(table["error"].is_null())
             found = {name: table[name].combine_chunks() for name in table.column_names}
             return {
                 name: column.to_numpy_ndarray()
@@ -96,7 +104,7 @@ def test_stacked_outputs_have_a_row_a_unit(tmp_path: Path, form: str) -> None:
     st.sampled_from(sorted(ITEM_BYTES)).flatmap(
         lambda name: hnp.arrays(name, hnp.array_shapes(min_dims=1, max_dims=4, max_side=4))
     ),
-    st.sampled_from(sorted(joined.FORMATS)),
+    st.sampled_from(BINARY),
 )
 @settings(max_examples=30)
 def test_what_is_written_can_be_the_input_of_the_next_job(
@@ -126,28 +134,30 @@ def test_equal_results_make_equal_files(tmp_path: Path) -> None:
 def test_a_large_table_has_several_row_groups(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(joined, "_GROUP_BYTES", 160)
+    monkeypatch.setattr(result_rows, "_BATCH_BYTES", 80)
+    monkeypatch.setattr(table_writers, "_GROUP_BYTES", 160)
     path = write(tmp_path / "out.parquet", {unit: {"y": np.arange(7)} for unit in range(10)})
 
     assert parquet.ParquetFile(path).metadata.num_row_groups == 7
     assert read(path)["y"].tolist() == list(range(7)) * 10
 
 
-def test_outputs_that_are_no_single_array_are_refused(tmp_path: Path) -> None:
-    npz, table = tmp_path / "out.npz", tmp_path / "out.parquet"
-    uneven = {0: {"y": np.zeros((2, 3))}, 1: {"y": np.zeros((2, 4))}}
-    told = refusal(npz, uneven)
-    assert "unit 1 gave float64[2,4], but others gave rows of float64[3]" in told
-    assert "--output DIR" in told
-    lengths: Any = {0: {"y": np.zeros(2)}, 1: {"y": np.zeros(3)}}
-    assert "as one array" in refusal(npz, lengths, stack=True)
+def test_what_is_no_result_of_one_model_is_refused(tmp_path: Path) -> None:
+    npz = tmp_path / "out.npz"
     assert "nothing to write" in refusal(npz, {})
-    assert "the same name" in refusal(npz, {0: {"y": np.zeros(1), "y.unit": np.zeros(1)}})
+    assert "int64 in unit 1" in refusal(npz, {0: {"y": np.zeros(1)}, 1: {"y": np.arange(1)}})
+    assert "other names" in refusal(npz, {0: {"y": np.zeros(1)}, 1: {"z": np.zeros(1)}})
 
-    hits: dict[int, Arrays] = {0: {"hits": np.zeros((5, 3)), "noise": np.array(1.0)}}
-    assert "both outputs 'hits' and 'noise'" in refusal(table, hits)
-    assert "reserves the name 'unit'" in refusal(table, {0: {"unit": np.zeros(1)}})
-    assert "it has no elements" in refusal(table, {0: {"y": np.zeros((2, 0))}})
+
+@FORMS
+def test_a_squeezed_last_unit_is_one_row(tmp_path: Path, form: str) -> None:
+    units: dict[int, Arrays] = {0: {"y": np.zeros((2, 3))}, 1: {"y": np.ones(3)}}
+    assert read(write(tmp_path / f"out.{form}", units))["y"][:, 0].tolist() == [0, 0, 1]
+
+
+@FORMS
+def test_rows_may_be_empty(tmp_path: Path, form: str) -> None:
+    assert read(write(tmp_path / f"out.{form}", {0: {"y": np.zeros((2, 0))}}))["y"].shape == (2, 0)
 
 
 def test_a_place_that_cannot_be_written_is_told(tmp_path: Path) -> None:

@@ -123,6 +123,6 @@ def test_a_name_says_whether_it_is_a_file(tmp_path: Path) -> None:
         ("a.txt", None, None), ("a", "parquet", "parquet"), ("old.npz", None, None),
     ):  # fmt: skip
         assert destination(tmp_path / name, asked) == (tmp_path / name, form)
-    for name, asked in (("old.npz", "npz"), ("gone/a.npz", None), ("a", "csv")):
+    for name, asked in (("old.npz", "npz"), ("gone/a.npz", None), ("a", "xlsx")):
         with pytest.raises(P2pfleetError):
             destination(tmp_path / name, asked)

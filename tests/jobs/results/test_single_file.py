@@ -1,0 +1,431 @@
+"""Results in one file, joined to the job's inputs and read back as users read them."""
+
+from __future__ import annotations
+
+import csv
+import json
+import os
+from collections.abc import Mapping, Sequence
+from datetime import date
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from safetensors.numpy import load_file
+
+from p2pfleet.adapters.inputs import result_rows
+from p2pfleet.adapters.inputs.bundles import bundle_from_arrays
+from p2pfleet.adapters.inputs.outputs import write_outputs
+from p2pfleet.adapters.inputs.row_index import RowIndexWriter, row_index_path
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.jobs.results.single_file import results_table, row_counts, write_results_file
+from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
+
+JOB = "ab" * 32
+F32 = np.float32
+TABLES = pytest.mark.parametrize("form", ["parquet", "csv", "tsv", "jsonl"])
+Unit = Mapping[str, Any] | str | None
+"""A unit's outputs, the reason why it failed, or ``None`` if it is open."""
+Place = tuple[int, int] | str
+"""A row's unit and offset, or the reason why it was not sent."""
+
+
+class Job:
+    """A results folder and a data folder."""
+
+    def __init__(self, root: Path) -> None:
+        self.root, self.folder = root, root / "results"
+        self.notes: list[str] = []
+        self.index = row_index_path(root, JOB)
+        self.index.parent.mkdir()
+
+    def units(
+        self, *units: Unit, names: Sequence[str] | None = None, retry_of: Sequence[int] = ()
+    ) -> None:
+        folder = self.folder / "retry" if retry_of else self.folder
+        folder.mkdir()
+        lines = ""
+        for number, unit in enumerate(units):
+            if isinstance(unit, str):
+                lines += json.dumps({"unit": number, "state": "failed", "reason": unit}) + "\n"
+            elif unit is not None:
+                arrays = {name: np.asarray(value) for name, value in unit.items()}
+                specs = [TensorSpec(k, v.dtype.name, (None,) * v.ndim) for k, v in arrays.items()]
+                bundle = bundle_from_arrays(arrays, ModelSignature(tuple(specs), ()))
+                write_outputs(folder, number, bundle)
+        report = {
+            "job": {"id": JOB, "units": len(units), "state": "cancelled"},
+            "retry_of": {"job": JOB, "units": list(retry_of)} if retry_of else None,
+            "unit_names": [f"part{n}" for n in range(len(units))] if names is None else names,
+        }
+        (folder / "certificates.jsonl").write_text(lines)
+        (folder / "report.json").write_text(json.dumps(report))
+
+    def rows(self, *tables: tuple[str, Any, Sequence[Place]], task: Any = None) -> None:
+        with RowIndexWriter(self.index, task) as index:
+            for source, columns, places in tables:
+                index.add(
+                    pa.record_batch(columns),
+                    [None if isinstance(one, str) else one[0] for one in places],
+                    [0 if isinstance(one, str) else one[1] for one in places],
+                    {row: one for row, one in enumerate(places) if isinstance(one, str)},
+                    source=source,
+                )
+
+    def write(self, form: str, stack: bool = False) -> Path:
+        path = self.root / f"out.{form}"
+        write_results_file(
+            self.folder, path, form, stack=stack, data_dir=self.root, note=self.notes.append
+        )
+        return path
+
+    def arrays(self) -> dict[str, Any]:
+        with np.load(self.write("npz")) as archive:
+            return {name: archive[name].tolist() for name in archive}
+
+    def read(self, form: str, *parsed: str, stack: bool = False) -> dict[str, list[Any]]:
+        """The columns of a table. In CSV, those that are ``parsed`` hold JSON."""
+        path = self.write(form, stack)
+        if form == "parquet":
+            return dict(pq.read_table(path).to_pydict())
+        if form == "jsonl":
+            lines = path.read_bytes().splitlines()
+            rows = [json.loads(line, parse_constant=pytest.fail) for line in lines]
+        else:
+            with path.open(encoding="utf-8-sig", newline="") as file:
+                rows = [
+                    {k: (json.loads(v) if k in parsed else v) if v else None for k, v in r.items()}
+                    for r in csv.DictReader(file, delimiter="," if form == "csv" else "\t")
+                ]
+        return {name: [row[name] for row in rows] for name in rows[0]}
+
+
+@pytest.fixture
+def job(tmp_path: Path) -> Job:
+    return Job(tmp_path)
+
+
+@pytest.fixture
+def embedded(job: Job) -> Job:
+    """Six scattered rows: one unreadable, one in a failed unit, one in an open unit."""
+    padded = np.array([[3, 3.5], [0, 0.5], [9, 9]], F32)
+    job.units({"embedding": padded}, "out of memory", {"embedding": F32([[1, 1.5]])}, None)
+    places: list[Place] = [(0, 1), (2, 0), "line 4 is cut off", (0, 0), (1, 0), (3, 0)]
+    ids = {"id": ["007", "1e3", None, "a\nb", 'é,"', "x\ty"]}
+    job.rows(("papers.csv", ids, places), task={"kind": "embed"})
+    return job
+
+
+ERRORS = [
+    None, None, "line 4 is cut off", None, "part1: unit 1 failed: out of memory",
+    "unit 3 is not finished: the job is cancelled",
+]  # fmt: skip
+
+
+@TABLES
+@pytest.mark.parametrize("batch", [2, 100])
+def test_embeddings_are_in_input_order(
+    embedded: Job, form: str, batch: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(result_rows, "_BATCH_ROWS", batch)
+    assert embedded.read(form, "embedding") == {
+        "id": ["007", "1e3", None, "a\nb", 'é,"', "x\ty"],
+        "embedding": [[0, 0.5], [1, 1.5], None, [3, 3.5], None, None],
+        "error": ERRORS,
+    }
+    assert embedded.notes == []
+
+
+def test_pandas_reads_embeddings_with_failed_rows(embedded: Job) -> None:
+    frame = pd.read_parquet(embedded.write("parquet"))
+    vectors = np.stack(frame[frame.error.isna()].embedding)
+    assert (vectors.dtype, vectors[:, 0].tolist()) == (F32, [0, 1, 3])
+    assert pd.read_csv(embedded.write("csv"), dtype=str).id[4] == 'é,"'
+    assert results_table(embedded.folder, embedded.root) == pq.read_table(embedded.write("parquet"))
+    assert row_counts(embedded.folder, embedded.root) == (6, 3)
+
+
+def test_embeddings_in_arrays_have_nan_for_failed_rows(embedded: Job) -> None:
+    found = embedded.arrays()
+    expected = [0, 1, np.nan, 3, np.nan, np.nan]
+    np.testing.assert_array_equal(np.array(found["embedding"])[:, 0], expected)
+    np.testing.assert_array_equal(
+        load_file(embedded.write("safetensors"))["embedding"][:, 0], expected
+    )
+    assert found["id"] == ["007", "1e3", "", "a\nb", 'é,"', "x\ty"]
+    assert found["error"] == [error or "" for error in ERRORS]
+
+
+def test_a_retry_fills_in_its_rows(embedded: Job) -> None:
+    embedded.units({"embedding": F32([[4, 4.5]])}, "too slow", retry_of=[1, 3])
+    found = embedded.read("parquet")
+    assert found["embedding"][4] == [4, 4.5]
+    assert found["error"][4:] == [None, "part3: unit 3 failed: too slow"]
+
+    embedded.folder /= "retry"
+    assert embedded.read("parquet")["unit"] == [0, 1]
+    assert "only the retried units" in embedded.notes[0]
+
+
+@TABLES
+def test_the_best_labels_are_columns(job: Job, form: str) -> None:
+    scores = F32([[0.125, 0.25, 0.625], [0.5, 0.5, 0], [np.nan] * 3])
+    job.units({"scores": scores})
+    columns = {"label": list("abcd"), "input_label": list("efgh"), "error": list("ijkl")}
+    task = {"kind": "classify", "labels": ["cat", "dog", "owl"], "top": 2}
+    job.rows(("x", columns, [(0, 1), "not a picture", (0, 0), (0, 2)]), task=task)
+
+    found = job.read(form)
+
+    assert list(found) == [
+        "input_input_label", "input_label", "input_error", "label", "score", "label_2", "score_2",
+        "error",
+    ]  # fmt: skip
+    assert list(found.values())[:3] == list(columns.values())
+    assert found["label"] == ["cat", None, "owl", None]
+    assert found["label_2"] == ["dog", None, "dog", None]
+    assert [float(found[name][2]) for name in ("score", "score_2")] == [0.625, 0.25]
+    assert "'label' is written as 'input_input_label'" in job.notes[0]
+    assert job.arrays()["label"] == ["cat", "", "owl", ""]
+
+
+@TABLES
+@pytest.mark.parametrize(
+    "task", [None, {"kind": "embed"}, {"kind": "classify", "labels": ["a", "b"], "top": 2}]
+)
+def test_a_job_without_any_result_has_its_table(job: Job, form: str, task: Any) -> None:
+    job.units("broken")
+    assert job.read(form)["file"] == ["part0"]
+    job.rows(("a.csv", {"id": ["1", "2"]}, [(0, 0), (0, 1)]), task=task)
+    found = job.read(form)
+    assert (found["id"], found["error"]) == (["1", "2"], ["part0: unit 0 failed: broken"] * 2)
+    assert job.arrays()["id" if task else "failed.id"] == ["1", "2"]
+
+
+@TABLES
+def test_array_files_are_named(job: Job, form: str) -> None:
+    job.units({"y": [[1, 2], [3, 4]]}, "broken", {"y": [[5, 6]]}, names=["zebra", "ant", "bee"])
+    assert list(job.read(form, "unit", "y").items()) == [
+        ("unit", [0, 0, 1, 2]),
+        ("y", [[1, 2], [3, 4], None, [5, 6]]),
+        ("file", ["zebra", "zebra", "ant", "bee"]),
+        ("error", [None, None, "ant: unit 1 failed: broken", None]),
+    ]
+    assert job.arrays() == {
+        "y": [[1, 2], [3, 4], [5, 6]],
+        "y.unit": [0, 0, 2],
+        "unit.file": ["zebra", "ant", "bee"],
+        "unit.error": ["", "ant: unit 1 failed: broken", ""],
+    }
+    assert set(load_file(job.write("safetensors"))) == {"y", "y.unit"}
+
+
+def test_arrays_of_a_table_describe_the_same_rows(job: Job) -> None:
+    job.units({"y": [30, 10]}, "broken")
+    columns = {"n": [2**60 + 1, 2, 3, 4], "gap": [2**60 + 1, None, None, 4], "y": list("abcd")}
+    job.rows(("a.parquet", columns, [(0, 1), (1, 0), (0, 0), "empty"]))
+    found = job.arrays()
+    assert (found["y"], found["y.unit"], found["row"]) == ([10, 30], [0, 0], [0, 2])
+    assert (found["n"], found["gap"]) == ([2**60 + 1, 3], [str(2**60 + 1), ""])
+    assert found["input_y"] == ["a", "c"]
+    assert (found["failed.row"], found["failed.y"]) == ([1, 3], ["b", "d"])
+    assert found["failed.error"] == ["part1: unit 1 failed: broken", "empty"]
+
+
+def test_one_long_text_does_not_pad_all_others(job: Job) -> None:
+    texts = ["é" * 100_000, *["a"] * 999]
+    job.units({"y": np.arange(1000)})
+    job.rows(("a.csv", {"text": texts}, [(0, row) for row in range(1000)]))
+    assert job.write("npz").stat().st_size < 2**20
+    found = job.arrays()
+    start, end = found["text.offsets"][:2]
+    assert bytes(found["text.utf8"][start:end]).decode() == texts[0]
+    assert "text.utf8" in job.notes[0]
+
+
+def test_the_columns_of_the_input_keep_their_types(job: Job) -> None:
+    table = pa.record_batch({
+        "day": [date(2024, 2, 29), None],
+        "at": pa.array([1, None], pa.timestamp("ns")),
+        "price": [Decimal("-1.10"), None],
+        "kind": pa.array(["a", None]).dictionary_encode(),
+        "tags": [["x", None], None],
+        "more": [{"a": [1.5], "b": "é"}, None],
+        "pairs": pa.array([[("k", 1)], None], pa.map_(pa.string(), pa.int8())),
+        "raw": [b"\xff", None],
+        "any": pa.array(['{"k":\n[1]}', '"=1"'], pa.json_()),
+        "yes": [True, None],
+    })  # fmt: skip
+    job.units({"y": [1, 2]})
+    job.rows(("a.parquet", table, [(0, 0), (0, 1)]))
+
+    assert pq.read_table(job.write("parquet")).select(table.schema.names) == pa.table(table)
+    found = job.read("jsonl")
+    assert [found[name][0] for name in table.schema.names] == [
+        "2024-02-29", "1970-01-01 00:00:00.000000001", -1.1, "a", ["x", None],
+        {"a": [1.5], "b": "é"}, [["k", 1]], "/w==", {"k": [1]}, True,
+    ]  # fmt: skip
+    assert {found[name][1] for name in table.schema.names} == {None, "=1"}
+    cells = job.read("csv", "more")
+    assert (cells["more"], cells["price"]) == (found["more"], ["-1.10", None])
+    assert cells["any"][1] == "'=1"
+    assert job.arrays()["day"] == ["2024-02-29", ""]
+
+
+@TABLES
+def test_tables_with_different_columns_and_array_files(job: Job, form: str) -> None:
+    job.units({"y": [0]}, {"y": [1]}, {"y": [2, 3]}, {"y": [4]}, {"y": [5]})
+    job.rows(
+        ("a.csv", {"id": [None]}, ["empty"]),
+        ("a.csv", {"id": ["007"], "unit": ["kg"]}, [(1, 0)]),
+        ("b.parquet", {"id": [8], "city": ["Oslo"]}, [(3, 0)]),
+    )
+    found = job.read(form, "y", "unit")
+    assert found["file"] == ["part0", "a.csv", "a.csv", "part2", "part2", "b.parquet", "part4"]
+    assert found["y"] == [0, None, 1, 2, 3, 4, 5]
+    assert found["unit"] == [0, None, 1, 2, 2, 3, 4]
+    assert [found["id"][2], found["id"][5]] == ["007", 8 if form == "jsonl" else "8"]
+    assert (found["input_unit"][2], found["city"][5], found["city"][2]) == ("kg", "Oslo", None)
+    assert job.arrays()["id"] == ["", "007", "", "", "8", ""]
+
+
+@TABLES
+def test_ragged_outputs(job: Job, form: str) -> None:
+    job.units({"y": [[[1], [2]]]}, {"y": [[[3, 4]], [[5, 6]]]}, {"y": np.zeros((1, 0, 2), int)})
+    rows = [[[1], [2]], [[3, 4]], [[5, 6]], []]
+
+    def unpacked() -> list[Any]:
+        found = job.arrays()
+        pieces = np.split(found["y"], found["y.offsets"][1:-1])
+        return [one.reshape(to).tolist() for one, to in zip(pieces, found["y.shape"], strict=True)]
+
+    assert job.read(form, "y")["y"] == unpacked() == rows
+    assert load_file(job.write("safetensors"))["y.offsets"].tolist() == [0, 2, 4, 6, 6]
+    job.rows(("a.jsonl", {"id": list("abcd")}, [(2, 0), (1, 1), (1, 0), (0, 0)]))
+    assert job.read(form, "y")["y"] == unpacked() == rows[::-1]
+
+
+def test_an_output_for_the_whole_unit_is_in_its_first_row(job: Job) -> None:
+    job.units({"loss": 0.5, "y": [1, 2]}, {"loss": 1.5, "y": [3]})
+    assert job.read("parquet")["y"] == [[1, 2], [3]]
+    job.rows(("a.csv", {"id": list("abc")}, [(0, 0), (0, 1), (1, 0)]))
+    found = job.read("parquet")
+    assert (found["y"], found["loss"]) == ([1, 2, 3], [0.5, None, 1.5])
+    assert "'loss' does not have one row per input row" in job.notes[0]
+    assert job.arrays()["loss"] == [0.5, 1.5]
+
+
+def test_outputs_that_belong_to_no_input_row(job: Job) -> None:
+    job.units({"hit": [7, 8, 9]}, "broken")
+    job.rows(("a.csv", {"id": list("abcde")}, [(0, 0), (0, 1), "empty", (1, 0), (1, 1)]))
+    assert job.read("parquet") == {
+        "unit": [0, 0, 0, None, 1],
+        "hit": [7, 8, 9, None, None],
+        "file": ["part0"] * 3 + ["a.csv", "part1"],
+        "error": [None] * 3 + ["empty", "part1: unit 1 failed: broken"],
+    }
+    assert "--split 0:1" in job.notes[0]
+    assert job.read("parquet", stack=True)["hit"] == [[7, 8, 9], None, None]
+    assert job.arrays()["failed.row"] == [2, 3]
+
+
+@pytest.mark.parametrize(
+    ("source", "ids", "hits"),
+    [("a.csv", ["a", "b"], [[7, 8], []]), ("a.parquet", ["a", "a", "b"], [7, 8, None])],
+)
+def test_units_of_one_row_keep_their_columns(job: Job, source: str, ids: Any, hits: Any) -> None:
+    """From Parquet to Parquet, the output's rows stay rows, as in release 0.1.0."""
+    job.units({"hit": [7, 8]}, {"hit": np.zeros(0, int)})
+    job.rows((source, {"id": ["a", "b"]}, [(0, 0), (1, 0)]))
+    found = job.read("parquet")
+    assert (found["id"], found["hit"]) == (ids, hits)
+
+
+def test_outputs_keep_their_names(job: Job) -> None:
+    job.units({"unit": [5], "error": [6], "unit.unit": [7]})
+    found = job.read("parquet")
+    assert (found["unit"], found["error"], found["p2pfleet_unit"]) == ([5], [6], [0])
+    arrays = job.arrays()
+    assert (arrays["unit.unit"], arrays["p2pfleet_unit.unit"]) == ([7], [0])
+
+
+@pytest.mark.parametrize("form", ["csv", "tsv"])
+def test_formulas_stay_text_and_numbers_stay_numbers(job: Job, form: str) -> None:
+    formulas = ["=1+1", "+A1", "-2+3", "@SUM(1)", "\t=1", "\r=1", " =1", "-1\n=2"]
+    harmless = ["-5", "-1,5", "+3.5e-2", "-", "a=b", "'x"]
+    cells = formulas + harmless
+    job.units({"scores": F32([[1]] * len(cells))})
+    task = {"kind": "classify", "labels": ["=cat"], "top": 1}
+    places: list[Place] = [(0, row) for row in range(1, len(cells))]
+    job.rows(("a.csv", {"=A": cells}, ["=bad", *places]), task=task)
+
+    found = job.read(form)
+
+    assert found["'=A"] == [f"'{cell}" for cell in formulas] + harmless
+    assert (found["error"][0], found["label"][1]) == ("'=bad", "'=cat")
+    assert job.read("jsonl")["=A"] == cells
+
+
+def test_file_names_are_text(job: Job) -> None:
+    job.units({"y": [-1.0]}, "broken", names=["=cmd", "@me"])
+    found = job.read("csv")
+    assert (found["file"], found["y"][0]) == (["'=cmd", "'@me"], "-1.0")
+    assert found["error"][1].startswith("'@me")
+    name = os.fsdecode(b"caf\xe9.csv")
+    job.rows((name, {"id": ["1", "2"]}, [(0, 0), f"{name}: empty"]))
+    found = job.read("csv")
+    assert (found["file"][0], found["error"][1]) == ("caf\\xe9.csv", "caf\\xe9.csv: empty")
+
+
+def test_only_a_csv_that_needs_one_has_a_byte_order_mark(job: Job) -> None:
+    job.units({"y": [1]}, {"y": [2]})
+    job.rows(("a", {"id": ["a"]}, [(0, 0)]), ("a", {"id": ["b"]}, [(1, 0)]))
+    assert job.write("csv").read_bytes() == b"id,y,unit,error\r\na,1,0,\r\nb,2,1,\r\n"
+    job.rows(("a", {"id": ["a"]}, [(0, 0)]), ("a", {"id": ["é"]}, [(1, 0)]))
+    assert job.write("csv").read_bytes().decode() == "\ufeffid,y,unit,error\r\na,1,0,\r\né,2,1,\r\n"
+
+
+@pytest.mark.parametrize("form", ["csv", "jsonl"])
+@pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
+def test_floats_read_back_exactly(job: Job, form: str, dtype: str) -> None:
+    values = np.frombuffer(np.random.default_rng(0).bytes(4000), dtype).copy()
+    values[:5] = [np.nan, np.inf, -np.inf, -0.0, 3]
+    values[np.isnan(values)] = np.nan
+    job.units({"list": values[:, None], "one": values})
+    found = job.read(form, "list")
+    for column in ([cell[0] for cell in found["list"]], found["one"]):
+        assert np.array([float(one) for one in column], dtype).tobytes() == values.tobytes()
+    assert found["list"][:3] == [["NaN"], ["Infinity"], ["-Infinity"]]
+
+
+def test_without_its_row_index_a_job_gives_its_outputs_and_a_note(job: Job) -> None:
+    job.units({"embedding": F32([[1, 2]])}, names=[])
+    found = job.read("parquet")
+    assert (found["unit"], found["embedding"]) == ([0], [[1, 2]])
+    assert "not the input's order" in job.notes[0]
+    assert row_counts(job.folder, job.root) is None
+
+
+def test_a_deleted_row_index_is_noticed(embedded: Job) -> None:
+    embedded.index.unlink()
+    embedded.index.with_name(f"{JOB}.json").write_text('{"request": {"rows": "rows.arrow"}}')
+    embedded.write("csv")
+    assert "not the input's order" in embedded.notes[0]
+
+
+def test_a_failed_write_keeps_the_earlier_file(embedded: Job) -> None:
+    path = embedded.write("csv")
+    before, files = path.read_bytes(), set(embedded.root.iterdir())
+    embedded.index.write_bytes(embedded.index.read_bytes()[:-40])
+    with pytest.raises(P2pfleetError, match="row index") as caught:
+        embedded.write("csv")
+    assert caught.value.code == ExitCode.DAMAGED
+    embedded.rows(("a.csv", {}, [(0, 3)]), task={"kind": "embed"})
+    with pytest.raises(P2pfleetError, match="cannot be joined"):
+        embedded.write("csv")
+    assert (path.read_bytes(), set(embedded.root.iterdir())) == (before, files)
