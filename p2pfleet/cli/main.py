@@ -43,7 +43,9 @@ _COMMANDS = {
         "node.agreement:agreement",
         "Show the volunteer agreement and whether it has been accepted.",
     ),
-    "submit": ("jobs.submit:submit", "Publish a job that runs MODEL.onnx on each of INPUTS."),
+    "embed": ("jobs.tasks:embed", "Compute a vector for each text in INPUTS."),
+    "classify": ("jobs.tasks:classify", "Label each picture or text in INPUTS."),
+    "submit": ("jobs.submit:submit", "Publish a job that runs MODEL on each of INPUTS."),
     "job": ("jobs.job:job", "Inspect and manage jobs."),
     "unit": ("jobs.unit:unit", "Debug single work units of a job."),
     "verify": (

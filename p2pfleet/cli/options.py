@@ -55,7 +55,9 @@ def located(command: Callable[..., Any]) -> Callable[..., Any]:
     )  # fmt: skip
     @functools.wraps(command)
     def with_place(*args: Any, data_dir: Path | None, network: Path | None, **options: Any) -> Any:
-        return command(*args, place=DataDir(data_dir, network), **options)
+        place = DataDir(data_dir, network)
+        click.get_current_context().ensure_object(Output).place = place
+        return command(*args, place=place, **options)
 
     return with_place
 

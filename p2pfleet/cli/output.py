@@ -8,14 +8,20 @@ from __future__ import annotations
 
 import json
 import sys
+import threading
 import traceback
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import click
 
+from p2pfleet.cli.hints import with_place
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.logs import clean
+
+BUSY_EVERY_S = 10.0
 
 MEANINGS = {
     ExitCode.OK: "success",
@@ -48,15 +54,37 @@ class CommandFailed(P2pfleetError):
 
 
 class Output:
-    """Where a command talks to: standard output for its result, standard error for the rest."""
+    """Prints a command's result on standard output and everything else on standard error.
+
+    Suggested commands get the options that select ``place``, the command's data folder.
+    """
 
     def __init__(self, as_json: bool = False, debug: bool = False) -> None:
         self.as_json = as_json
         self.debug = debug
+        self.place: DataDir | None = None
 
     def note(self, text: str) -> None:
-        """A line on standard error, for the person who waits."""
-        click.echo(clean(text), err=True)
+        """Print a line on standard error."""
+        click.echo(clean(with_place(text, self.place)), err=True)
+
+    @contextmanager
+    def while_busy(self, status: Callable[[], str]) -> Iterator[None]:
+        """Print ``status()``, unless it is empty, every ``BUSY_EVERY_S`` while the block runs."""
+        done = threading.Event()
+
+        def report() -> None:
+            while not done.wait(BUSY_EVERY_S):
+                if text := status():
+                    self.note(text)
+
+        thread = threading.Thread(target=report, daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            done.set()
+            thread.join()
 
     def early(self, text: str) -> None:
         """A line of the result that somebody may need before the end; no part of the JSON."""
@@ -69,18 +97,19 @@ class Output:
             click.echo(json.dumps(document, indent=2))
             return
         for line in lines:
-            click.echo(clean(line))
+            click.echo(clean(with_place(line, self.place)))
 
     def error(self, error: P2pfleetError) -> None:
         """``error`` for a person, and as the document with ``--json``."""
         if self.debug:
             traceback.print_exception(error)
-        click.echo(clean(f"error: {error}", keep="\n"), err=True)
+        message, advice = (with_place(text, self.place) for text in (error.message, error.advice))
+        click.echo(clean(with_place(f"error: {error}", self.place), keep="\n"), err=True)
         if not self.as_json:
             return
         problem: dict[str, Any] = {
-            "message": error.message,
-            "advice": error.advice,
+            "message": message,
+            "advice": advice,
             "code": int(error.code),
         }
         mistakes = getattr(error, "mistakes", None)

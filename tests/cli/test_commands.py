@@ -47,8 +47,7 @@ def test_the_commands_are_those_that_scripts_rely_on() -> None:
         "doctor", "identity show", "identity export", "identity import",
         "status", "pause", "finish", "resume", "work allow", "work deny",
         "work share", "work strangers", "work subjects", "work reset", "agreement accept",
-        "agreement withdraw", "submit", "job list", "job show",
-        "job watch",
+        "agreement withdraw", "embed", "classify", "submit", "job list", "job show", "job watch",
         "job results", "job report", "job retry", "job cancel", "job remove", "unit run", "verify",
         "peers", "reputation", "credit",
         "energy", "policy preview", "privacy", "machines list", "machines add", "machines remove",
@@ -102,6 +101,11 @@ def test_a_wrong_option_is_one_document_and_exit_code_2(
         ("peers",),
         ("reputation",),
         ("job", "list"),
+        ("job", "show", JOB),
+        ("job", "watch", JOB),
+        ("job", "cancel", JOB),
+        ("job", "retry", JOB),
+        ("job", "remove", JOB),
         ("job", "results", JOB, "--output", "out"),
     ],
     ids=" ".join,
@@ -198,7 +202,8 @@ def test_the_command_line_stays_thin() -> None:
 import sys
 from p2pfleet.cli.main import cli
 for args in (["--help"], ["submit", "--help"], ["status", "--data-dir", "/nonexistent"],
-             ["testnet", "status", "--dir", "/nonexistent"], ["submit", "a", "b"]):
+             ["testnet", "status", "--dir", "/nonexistent"], ["submit", "a", "b"],
+             ["embed", "--help"]):
     try:
         cli.main(args)
     except SystemExit:

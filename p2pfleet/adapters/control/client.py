@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import socket
 from pathlib import Path
 from typing import Any
@@ -27,7 +28,7 @@ class ControlClient:
             return False
         return True
 
-    def call(self, method: str, **params: Any) -> Any:
+    def call(self, method: str, /, **params: Any) -> Any:
         """The result of ``method``. Raises :class:`P2pfleetError`, also the node's own."""
         request = msgspec.json.encode({"method": method, "params": params}) + b"\n"
         try:
@@ -42,7 +43,7 @@ class ControlClient:
         except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError) as error:
             raise P2pfleetError(
                 f"No node is running in {self._data_dir}.",
-                f"Start one with: p2pfleet run --data-dir {self._data_dir}",
+                f"Start one with: p2pfleet run --data-dir {shlex.quote(str(self._data_dir))}",
                 ExitCode.NO_NODE,
             ) from error
         except TimeoutError as error:

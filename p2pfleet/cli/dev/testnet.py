@@ -73,7 +73,7 @@ def up(
         [
             f"{nodes} nodes are up, {liars} of them lying",
             f"network   {network.network_file}",
-            f"publish   p2pfleet submit MODEL.onnx INPUTS... --network {file} --output DIR",
+            f"publish   p2pfleet submit MODEL.onnx INPUTS... --network {file} --output results",
             f"stop      p2pfleet testnet down --dir {shlex.quote(str(network.directory))}",
         ],
     )

@@ -8,63 +8,78 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from p2pfleet.cli.hints import command
+from p2pfleet.cli.jobs import reattach
 from p2pfleet.cli.jobs.custody import custody_text
-from p2pfleet.cli.jobs.reattach import collectable_job, known_jobs
+from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination
 from p2pfleet.cli.jobs.remove import remove
 from p2pfleet.cli.jobs.report import report
 from p2pfleet.cli.jobs.retry import retry
-from p2pfleet.cli.jobs.saving import Destination, Saved, save_results
-from p2pfleet.cli.jobs.session import with_job_node, with_running_node
+from p2pfleet.cli.jobs.saving import Saved, rows_field, save_results, saved_lines, tell_missing
+from p2pfleet.cli.jobs.session import is_embedded, with_job_node
 from p2pfleet.cli.jobs.summary_text import account_lines
-from p2pfleet.cli.jobs.waiting import basis_lines, outcome, succeeded, verify_command, wait_for_job
-from p2pfleet.cli.node.control import client_of
+from p2pfleet.cli.jobs.waiting import basis_lines, outcome, succeeded, wait_for_job
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, duration, exit_codes, table
-from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.jobs.results.single_file import FORMATS, destination
-from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
+from p2pfleet.core.errors import ExitCode
+from p2pfleet.jobs.results.single_file import FORMATS
+from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S, is_over
 from p2pfleet.node.data_dir import DataDir
 
 if TYPE_CHECKING:
     from p2pfleet.api.link import Link
 
-_TALKS = exit_codes(ExitCode.NO_NODE)
-_COLLECTS = exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS)
+_EXIT_CODES = exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS)
 _job_argument = click.argument("job_id", metavar="ID", type=parse_job_text)
 
 
 @click.group()
 def job() -> None:
-    """Inspect and manage jobs."""
+    """Inspect and manage jobs.
+
+    If no node is running in the data folder, these commands act as its publisher while they run.
+    """
 
 
-@job.command("list", epilog=_COLLECTS)
+@job.command("list", epilog=_EXIT_CODES)
 @click.option("--own", is_flag=True, help="List only the jobs that this node published.")
+@click.option(
+    "--refresh", is_flag=True,
+    help="Without a running node: ask the network even if all stored jobs have ended.",
+)  # fmt: skip
 @located
 @common
 @click.pass_obj
-def list_jobs(output: Output, place: DataDir, own: bool) -> None:
+def list_jobs(output: Output, place: DataDir, own: bool, refresh: bool) -> None:
     """List jobs.
 
-    If no node is running, ask the network for the jobs published by the data folder's identity.
+    If no node is running, list those published by the data folder's identity. The network is asked
+    if the folder has no jobs, or active ones.
     """
-    jobs = with_job_node(output, place, lambda link: known_jobs(link, output, False))
+    jobs = with_job_node(output, place, lambda link: reattach.known_jobs(link, output, refresh))
     found = [one for one in jobs if one["own"] or not own]
     rows = [
         (
-            one["id"][:12], one["name"], one["subject"], one["state"], one["own"],
-            f"{one['certified'] + one['settled']}/{one['units']}", one["failed"], one["volunteers"],
+            one["id"][:12], one["name"], one["subject"], one["state"], one["own"], _done_text(one),
+            one["failed"] if one.get("counted", True) else None, one["volunteers"],
             duration(one["seconds"]),
         )
         for one in found
     ]  # fmt: skip
-    headings = (
-        "job", "name", "subject", "state", "own", "certified", "failed", "volunteers", "since",
-    )  # fmt: skip
+    headings = ("job", "name", "subject", "state", "own", "done", "failed", "volunteers", "since")
     output.result(found, table(headings, rows) if rows else ["no jobs"])
 
 
-@job.command(epilog=_TALKS)
+def _done_text(job: dict[str, Any]) -> str:
+    """Format the units that need no more work; "-" if this node cannot know their number."""
+    if job["state"] == "completed":
+        done = job["units"]
+    else:  # a node of release 0.1.0 does not report "done"
+        done = job.get("done", job["certified"] + job["settled"] + job["failed"])
+    return f"{'-' if done is None else done}/{job['units']}"
+
+
+@job.command(epilog=_EXIT_CODES)
 @_job_argument
 @located
 @common
@@ -74,12 +89,18 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
 
     The name, purpose, subject and licence come from the publisher and are not verified.
     """
-    client = client_of(place)
-    found: dict[str, Any] = client.call("job", job=job_id)
-    account = client.call("account", job=found["id"])
-    hidden = (
+
+    async def body(link: Link) -> tuple[dict[str, Any], dict[str, Any] | None]:
+        found = await reattach.current_job(link, output, job_id)
+        return found, await link.call("account", job=found["id"])
+
+    found, account = with_job_node(output, place, body)
+    hidden = [
         "failures", "reason", "custody", "energy", "priority", "deadline_ms", "budget", "basis",
-    )  # fmt: skip
+        "counted", "done", "waiting",
+    ]  # fmt: skip
+    if not found.get("counted", True):
+        hidden += ["open", "certified", "settled", "contested", "failed"]
     lines = [f"{key:<14}{value}" for key, value in found.items() if key not in hidden]
     lines += [f"{'effort':<14}{effort_text(found)}"]
     lines += [f"{'custody':<14}{custody_text(found['custody'])}"] if found["custody"] else []
@@ -107,23 +128,34 @@ def energy_text(spent: dict[str, Any]) -> str:
     return f"about {amount}, reported by {who} ({spent['measured']} of them measured it)"
 
 
-@job.command(epilog=_TALKS)
+@job.command(epilog=_EXIT_CODES)
 @_job_argument
+@click.option(
+    "--wait-for-peers", is_flag=True,
+    help="Without a running node: wait for volunteers without a time limit.",
+)  # fmt: skip
 @located
 @common
 @click.pass_obj
-def watch(output: Output, place: DataDir, job_id: str) -> int:
+def watch(output: Output, place: DataDir, job_id: str, wait_for_peers: bool) -> int:
     """Wait until a job ends. Interrupting this command does not stop the job."""
-    found = with_running_node(place.folder, lambda link: wait_for_job(link, job_id, output))
+    kept = "The job is saved."
+
+    async def body(link: Link) -> dict[str, Any]:
+        found = await reattach.find_job(link, output, job_id)
+        timeout_s = VOLUNTEER_TIMEOUT_S if is_embedded(link) and not wait_for_peers else None
+        return await wait_for_job(link, found["id"], output, timeout_s, kept)
+
+    found = with_job_node(output, place, body, kept)
     output.result(found, outcome(found))
     return ExitCode.OK if succeeded(found) else ExitCode.FAILED
 
 
-@job.command(epilog=_COLLECTS)
+@job.command(epilog=_EXIT_CODES)
 @_job_argument
 @click.option(
     "--output", "to", required=True, metavar="DIR|FILE", type=click.Path(path_type=Path),
-    help="Destination: a folder (created if missing), or a .npz, .safetensors or .parquet file.",
+    help=f"Destination: a folder (created if missing), or a {FORMAT_NAMES} file.",
 )  # fmt: skip
 @click.option(
     "--format", "asked", type=click.Choice(FORMATS),
@@ -142,78 +174,71 @@ def results(
 
     A folder contains outputs, certificates and a report, which 'p2pfleet verify' checks. A file
     contains only the outputs, in input order: one array per output, concatenated along the first
-    axis. For an output y, the array y.unit gives each row's unit number; in a parquet file that is
-    the column unit.
+    axis. For an output y, the array y.unit gives each row's unit number; in a table that is the
+    column unit. If the input was a table, or the job came from embed or classify, a file has the
+    input's rows and columns, and the column error says why a row has no result.
 
     If no node is running, this command acts as the publisher while it collects. A new data folder
     with only the publisher's identity.key is enough to find what volunteers store. The input names
     (replaced by numbers) and the list of hidden test units are then lost.
     """
-    path, form = destination(to, asked)
-    if stack and form is None:
-        raise P2pfleetError(
-            "--stack applies only to a single output file, not to a folder.",
-            "Name a file, e.g. --output results.npz, or omit --stack.",
-            ExitCode.USAGE,
-        )
+    target = checked_destination(to, (), asked, stack)
 
     async def body(link: Link) -> Saved:
-        job = await collectable_job(link, output, job_id)
-        return await save_results(link, place.folder, job, Destination(path, form, stack))
+        job = await reattach.collectable_job(link, output, job_id)
+        return await save_results(link, output, place.folder, job, target)
 
     advice = "The data folder keeps what was collected. Run the command again for the rest."
     saved = with_job_node(output, place, body, advice)
-    found = saved.job
-    if saved.units is None:
-        told = f"check them: {verify_command(path, place)}"
-    else:
-        told = f"certificates: p2pfleet job results {found['id'][:12]} --output DIR"
-        if saved.units < found["units"]:
-            missing = f"{found['units'] - saved.units} of {found['units']} units"
-            output.note(f"{missing} have no final result and are omitted.")
-    return _tell_results(output, found, saved.retries, path, [f"results: {path}", told])
-
-
-def _tell_results(
-    output: Output,
-    found: dict[str, Any],
-    retried: list[dict[str, Any]],
-    path: Path,
-    told: list[str],
-) -> int:
-    # The last retry is of all that was still without an answer.
-    last = retried[-1] if retried else found
+    tell_missing(output, saved)
+    # The last retry covers every unit that still had no result.
+    last = saved.retries[-1] if saved.retries else saved.job
     complete = succeeded(last) and is_over(last)
     if not is_over(last):
         output.note("The job is still active: ask again later for the remaining units.")
-    lines = outcome(found)
-    for again in retried:
+    lines = outcome(saved.job)
+    for again in saved.retries:
         lines += [f"retried as {again['id'][:12]}: {outcome(again)[0]}", *basis_lines(again)]
-    output.result(
-        {"output": str(path), "complete": complete, "job": found, "retries": retried},
-        [*lines, *told],
-    )
+    document = {
+        "output": str(saved.path), "complete": complete, "job": saved.job,
+        "retries": saved.retries, **rows_field(saved),
+    }  # fmt: skip
+    output.result(document, [*lines, *saved_lines(saved, place)])
     return ExitCode.OK if complete else ExitCode.FAILED
 
 
-@job.command(epilog=_TALKS)
+@job.command(epilog=_EXIT_CODES)
 @_job_argument
 @located
 @common
 @click.pass_obj
 def cancel(output: Output, place: DataDir, job_id: str) -> None:
     """Cancel a job that this node published. Settled results are kept."""
-    client = client_of(place)
-    before: dict[str, Any] = client.call("job", job=job_id)
-    if is_over(before):
-        raise CommandFailed(
-            f"the job has already ended ({before['state']}).",
-            "There is nothing to cancel.",
-            ExitCode.FAILED,
-            {"job": before},
-        )
-    client.call("cancel", job=before["id"])
-    found: dict[str, Any] = client.call("job", job=before["id"])
+
+    async def body(link: Link) -> dict[str, Any]:
+        import trio
+
+        before = await reattach.find_job(link, output, job_id)
+        heard = True
+        if is_embedded(link) and not is_over(before):
+            heard = await reattach.connected(link, reattach.CONNECT_S)
+            before = await link.call("job", job=before["id"])
+        if is_over(before):
+            raise CommandFailed(
+                f"the job has already ended ({before['state']}).",
+                "There is nothing to cancel.",
+                ExitCode.FAILED,
+                {"job": before},
+            )
+        await link.call("cancel", job=before["id"])
+        if not heard:
+            run = command(place, "run")
+            output.note(f"no other node answered; volunteers are told once a node runs here: {run}")
+        elif is_embedded(link):
+            await trio.sleep(reattach.SETTLE_S)  # let the cancellation spread before leaving
+        return dict(await link.call("job", job=before["id"]))
+
+    found = with_job_node(output, place, body)
     output.result(found, outcome(found))
 
 

@@ -1,21 +1,31 @@
-"""Submit a job over a client link, wait as the options require, and report the outcome."""
+"""Publish a job over a client link, wait as the options require, and report the outcome."""
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait
+from p2pfleet.cli.jobs.destination import Destination
 from p2pfleet.cli.jobs.interrupt_prompt import InterruptPrompt
-from p2pfleet.cli.jobs.saving import Destination, Saved, save_results
+from p2pfleet.cli.jobs.saving import (
+    Saved,
+    results_command,
+    rows_field,
+    save_results,
+    saved_lines,
+    tell_missing,
+)
 from p2pfleet.cli.jobs.session import Stopped, with_embedded_node, with_running_node
-from p2pfleet.cli.jobs.waiting import outcome, poll, succeeded, verify_command, wait_for_job
+from p2pfleet.cli.jobs.waiting import outcome, poll, succeeded, wait_for_job
 from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
-from p2pfleet.node.data_dir import DataDir, folder_option
+from p2pfleet.node.data_dir import DataDir
 
 if TYPE_CHECKING:
     from p2pfleet.api.link import Link
@@ -23,79 +33,130 @@ if TYPE_CHECKING:
 
 @dataclass
 class Submission:
-    """The node's reply to ``submit``. ``detached``: volunteers take over from this publisher."""
+    """The progress of a command that publishes a job.
+
+    Attributes:
+        job: The job's id, once it is published.
+        first: For a retry, the original job, whose results include this one's.
+        detached: Volunteers take over from this publisher.
+        local: The data folder and the network end with the command.
+        output: The ``--output`` of suggested commands, if not a folder named after the job.
+        saved: The results, once they are written.
+    """
 
     job: str = ""
+    first: str = ""
     warnings: list[str] = field(default_factory=list)
-    notes: list[str] = field(default_factory=list)
     terms: dict[str, Any] = field(default_factory=dict)
     resumed: bool = False
     detached: bool = False
+    local: bool = False
+    output: Path | None = None
     saved: Saved | None = None
 
-    async def submit(self, link: Link, output: Output, request: dict[str, Any]) -> None:
-        """Publish the job, then print its id and the findings of the checks."""
-        answer = await link.call("submit", **request)
+    def published(self, output: Output, answer: dict[str, Any]) -> None:
+        """Record the node's reply, and print the job's id and the findings of the checks."""
         self.job, self.terms = answer["job"], answer.get("terms", {})
-        self.warnings, self.notes = answer.get("warnings", []), answer.get("notes", [])
         self.resumed = answer.get("resumed", False)
         output.early(self.job)
         if self.resumed:
             output.note("resuming the identical job that is already active (--anew: a new one)")
-        for text in self.warnings:
+        self.tell(output, answer.get("warnings", []), answer.get("notes", []))
+
+    def tell(self, output: Output, warnings: Iterable[str], notes: Iterable[str]) -> None:
+        """Print findings, and keep the warnings for the JSON document."""
+        for text in warnings:
+            self.warnings.append(text)
             output.note(f"warning: {text}")
-        for text in self.notes:
+        for text in notes:
             output.note(f"note: {text}")
+
+    def fetch_command(self, place: DataDir) -> str:
+        """Return the command that saves the results later."""
+        return results_command(place, self.first or self.job, self.output)
 
 
 def publish(
     output: Output,
     place: DataDir,
-    request: dict[str, Any],
+    start: Callable[[Link], Awaitable[Any]],
     submission: Submission,
     *,
     to: Destination | None,
     timeout_s: float | None,
     wait: bool,
 ) -> dict[str, Any]:
-    """Publish a job, fill in ``submission``, and return the job's last state.
+    """Publish a job through the running node, or through one embedded in this command.
 
-    ``wait`` matters only with a running node. An embedded node always runs until the job ends or,
-    when detaching, until volunteers store its data.
+    Args:
+        output: Receives the job's id and progress.
+        place: The publisher's data folder.
+        start: Makes the call that publishes the job, and returns the node's reply.
+        submission: Filled in as the job proceeds.
+        to: Where to save the results once the job has ended.
+        timeout_s: How long to wait for a first volunteer; ``None`` means no limit.
+        wait: Wait for the end of the job. An embedded node always does, unless it detaches.
+
+    Returns:
+        The job's last state.
+
+    Raises:
+        P2pfleetError: The job was refused. Once it is published, errors are ``CommandFailed``.
     """
     from p2pfleet.api.link import node_is_running
 
     embedded = not node_is_running(place)
-    where = folder_option(place.folder)
-    stay = f"p2pfleet run{where}" if embedded else "keep this node running until the job is over"
-    kept = f"The job is saved. Resume it with: {stay}" if embedded else "The node keeps the job."
     prompt = InterruptPrompt(output)
 
+    def stay() -> str:
+        return command(place, "run") if embedded else "keep this node running until the job is over"
+
+    def kept() -> str:
+        if submission.local:
+            return ""
+        if not embedded:
+            return "The node keeps the job."
+        return f"The job is saved. Resume it with: {stay()}  "
+
     async def body(link: Link) -> dict[str, Any]:
-        await submission.submit(link, output, request)
+        with output.while_busy(lambda: "checking the model and the inputs"):
+            submission.published(output, await start(link))
         job = submission.job
 
         async def until_stored() -> dict[str, Any]:
-            custody = CustodyWait(output, None if timeout_s is None else CUSTODY_TIMEOUT_S, stay)
+            custody = CustodyWait(output, None if timeout_s is None else CUSTODY_TIMEOUT_S, stay())
             return dict(await poll(link, custody.done, "job", job=job))
 
         found = None
         cancel = partial(link.call, "cancel", job=job)
-        if submission.detached:
+        until_over = partial(wait_for_job, link, job, output, timeout_s, kept())
+        if submission.local:  # there is nobody to detach to
+            found = await until_over()
+        elif submission.detached:
             found = None if embedded else await prompt.wait(until_stored, cancel)
         elif wait or embedded:
-            until_over = partial(wait_for_job, link, job, output, timeout_s, kept)
             found = await prompt.wait(until_over, cancel)
         if found is None:
             submission.detached |= embedded
             found = await (until_stored() if embedded else link.call("job", job=job))
-        if to is not None and is_over(found) and (found["settled"] or to.form is None):
-            submission.saved = await save_results(link, place.folder, job, to)
+        # A file without a single result would only replace an earlier one.
+        if to and is_over(found) and (found["settled"] or submission.first or to.form is None):
+            await save(link, to)
         return found
 
+    async def save(link: Link, to: Destination) -> None:
+        job = submission.first or submission.job
+        try:
+            submission.saved = await save_results(link, output, place.folder, job, to)
+        except P2pfleetError as error:
+            if not submission.local:
+                error.advice += f"   The results are kept: {results_command(place, job)}"
+            raise
+
+    document: dict[str, Any] = {}
     try:
         if embedded:
-            return with_embedded_node(output, place, body, kept, on_interrupt=prompt.on_interrupt)
+            return with_embedded_node(output, place, body, "", on_interrupt=prompt.on_interrupt)
         return with_running_node(place.folder, body, prompt.on_interrupt)
     except Stopped as stop:
         if not submission.job:
@@ -103,48 +164,55 @@ def publish(
                 "interrupted before the job was published.", "Nothing was saved.",
                 ExitCode.INTERRUPTED,
             ) from None  # fmt: skip
-        fetch = f"p2pfleet job results {submission.job[:12]} --output DIR{where}"
-        message, advice, code = stop.message, f"{kept}   Then get its results: {fetch}", stop.code
+        message, code = stop.message, stop.code
+        advice = f"{kept()} Then get its results: {submission.fetch_command(place)}"
+        advice = "" if submission.local else advice
     except KeyboardInterrupt:
         if not submission.job:
             raise
-        advice = f"The job continues on the node: p2pfleet job watch {submission.job[:12]}{where}"
+        watch = command(place, "job", "watch", submission.job[:12])
         message, code = "interrupted.", ExitCode.INTERRUPTED
-    raise CommandFailed(message, advice, code, {"job": {"id": submission.job}})
+        advice = f"The job continues on the node: {watch}"
+    except P2pfleetError as error:
+        if not submission.job:
+            raise
+        message, advice, code = error.message, error.advice, error.code
+        document = getattr(error, "document", {})
+    told = {"job": {"id": submission.job}, "warnings": submission.warnings}
+    raise CommandFailed(message, advice, code, {**told, "terms": submission.terms, **document})
 
 
-def finish(
-    output: Output,
-    found: dict[str, Any],
-    results: Path | None,
-    submission: Submission,
-    place: DataDir,
-) -> int:
+def finish(output: Output, found: dict[str, Any], submission: Submission, place: DataDir) -> int:
     """Print the job's state and the next step, and return the command's exit code."""
+    saved = submission.saved
     document = {
         "job": found,
-        "output": str(results) if results else None,
+        "output": None if saved is None else str(saved.path),
         "warnings": submission.warnings,
         "terms": submission.terms,
         "resumed": submission.resumed,
+        **rows_field(saved),
     }
-    fetch = f"p2pfleet job results {found['id'][:12]} --output DIR"
     if not is_over(found):
         output.result(document, [])
+        watch = command(place, "job", "watch", found["id"][:12])
         output.note(
-            f"This machine may go offline. Get the results: {fetch}{folder_option(place.folder)}"
+            f"This machine may go offline. Get the results: {submission.fetch_command(place)}"
             if submission.detached
-            else f"published {found['units']} units; see: p2pfleet job watch {found['id'][:12]}"
+            else f"published {found['units']} units; see: {watch}"
         )
         return ExitCode.OK
     for line in [] if output.as_json else outcome(found):
         output.note(line)
-    if results is not None:
-        output.note(f"results: {results}")
-        output.note(
-            f"check them: {verify_command(results, place)}"
-            if results.is_dir()
-            else f"certificates: {fetch}"
-        )
+    if saved is not None:
+        tell_missing(output, saved)
+        for line in saved_lines(saved, None if submission.local else place):
+            output.note(line)
+    elif found["settled"] and not submission.local:
+        output.note(f"get the results: {submission.fetch_command(place)}")
+    if found["failed"] and not submission.local:
+        again = () if submission.output is None else ("--output", submission.output)
+        retry = command(place, "job", "retry", found["id"][:12], *again)
+        output.note(f"to try the failed units again: {retry}")
     output.result(document, [])
     return ExitCode.OK if succeeded(found) else ExitCode.FAILED

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfleet.cli.jobs.interrupt_prompt import can_ask
+from p2pfleet.cli.jobs.saving import results_command
 from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, exit_codes
@@ -38,7 +39,7 @@ def remove(output: Output, place: DataDir, job_ids: tuple[str, ...], yes: bool) 
         if not yes:
             raise CommandFailed(
                 lost,
-                f"Fetch them: p2pfleet job results {done['unfetched'][0][:12]} --output DIR   "
+                f"Fetch them: {results_command(place, done['unfetched'][0])}   "
                 "Or add --yes to delete them.",
                 ExitCode.FAILED,
                 done,

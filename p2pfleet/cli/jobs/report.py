@@ -10,6 +10,7 @@ import click
 
 from p2pfleet.cli.jobs.reattach import collectable_job
 from p2pfleet.cli.jobs.session import with_job_node
+from p2pfleet.cli.jobs.waiting import verify_command
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode, P2pfleetError
@@ -69,7 +70,7 @@ def report(
         raise _unwritable(file, error.strerror or str(error)) from error
     output.result(
         {"file": str(file.absolute()), "bytes": octets},
-        [f"report: {file}", f"check it: p2pfleet verify {file}"],
+        [f"report: {file}", f"check it: {verify_command(file, place)}"],
     )
 
 

@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
-from typing import Any
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
-from p2pfleet.cli.node.control import client_of
+from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination
+from p2pfleet.cli.jobs.publication import Submission, finish, publish
+from p2pfleet.cli.jobs.session import check_used
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.job import BUDGET_MAX
+from p2pfleet.jobs.results.folder import check_results_folder
+from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.node.data_dir import DataDir
 
+if TYPE_CHECKING:
+    from p2pfleet.api.link import Link
 
-@click.command(epilog=exit_codes(ExitCode.NO_NODE))
+
+@click.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS))
 @click.argument("job_id", metavar="ID", type=parse_job_text)
 @click.option("--memory-mb", type=click.IntRange(16, 2**20), help="Memory limit per unit, in MiB.")
 @click.option(
@@ -35,23 +45,63 @@ from p2pfleet.node.data_dir import DataDir
     "--budget", type=click.IntRange(1, BUDGET_MAX), metavar="N",
     help="As for submit (default: none).",
 )  # fmt: skip
+@click.option("--wait", is_flag=True, help="Wait until the new job ends.")
+@click.option("--wait-for-peers", is_flag=True, help="Wait for volunteers without a time limit.")
+@click.option(
+    "--output", "to", metavar="DIR|FILE", type=click.Path(path_type=Path),
+    help="Wait, then write the results of the original job and its retries to DIR or to a "
+    f"{FORMAT_NAMES} file.",
+)  # fmt: skip
 @located
 @common
 @click.pass_obj
-def retry(output: Output, /, place: DataDir, job_id: str, **limits: Any) -> None:
+def retry(
+    output: Output,
+    /,
+    place: DataDir,
+    job_id: str,
+    wait: bool,
+    wait_for_peers: bool,
+    to: Path | None,
+    **limits: Any,
+) -> int:
     """Republish the units of one of your finished jobs that have no result.
 
-    This creates a new job and prints its id. It uses the first job's options, except those given
-    here. 'p2pfleet job results' for the first job also writes the retry's results, to retry/. The
-    model and inputs must still be at their original paths.
+    This creates a new job from the model and inputs in the data folder, and prints its id. It uses
+    the first job's options, except those given here; limits that were never given are fitted again.
+    'p2pfleet job results' for the first job includes the retry's results (in a folder: retry/).
+
+    If no node is running, this command acts as the publisher until the new job ends.
     """
     changes = {name: value for name, value in limits.items() if value is not None}
-    client = client_of(place)
-    answer: dict[str, Any] = client.call("retry", job=job_id, changes=changes)
-    found: dict[str, Any] = client.call("job", job=answer["job"])
-    for text in answer["warnings"]:
-        output.note(f"warning: {text}")
-    output.result(
-        {"job": found, "warnings": answer["warnings"], "terms": answer["terms"]}, [found["id"]]
-    )
-    output.note(f"published {found['units']} units; see: p2pfleet job watch {found['id'][:12]}")
+    target = None if to is None else checked_destination(to)
+    check_used(place)
+    submission = Submission(output=to)
+
+    async def start(link: Link) -> Any:
+        submission.first = _first_job(place.folder, (await link.call("job", job=job_id))["id"])
+        if target is not None and target.form is None:
+            check_results_folder(target.path, submission.first)
+        return await link.call("retry", job=job_id, changes=changes)
+
+    found = publish(
+        output, place, start, submission, to=target,
+        timeout_s=None if wait_for_peers else VOLUNTEER_TIMEOUT_S,
+        wait=wait or wait_for_peers or target is not None,
+    )  # fmt: skip
+    return finish(output, found, submission, place)
+
+
+def _first_job(data_dir: Path, job: str) -> str:
+    """Follow a chain of retries back to the earliest job that is still stored."""
+    from p2pfleet.jobs.submit.submitter import SUBMITTED
+
+    def note(job: str) -> Path:
+        return data_dir / SUBMITTED / f"{job}.json"
+
+    with suppress(OSError, KeyError, msgspec.MsgspecError):
+        while earlier := msgspec.json.decode(note(job).read_bytes())["retry_of"]:
+            if not note(earlier["job"]).exists():
+                break
+            job = earlier["job"]
+    return job

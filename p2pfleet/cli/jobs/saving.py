@@ -8,10 +8,15 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from p2pfleet.cli.hints import command
+from p2pfleet.cli.jobs.destination import Destination, results_folder
+from p2pfleet.cli.jobs.waiting import verify_command
+from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.folder import check_results_folder
-from p2pfleet.jobs.results.single_file import write_results_file
+from p2pfleet.jobs.results.single_file import row_counts, write_results_file
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
+from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.scratch import scratch_folder
 
 if TYPE_CHECKING:
@@ -19,42 +24,81 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Destination:
-    """Where results go: a file of format ``form``, or a results folder if that is ``None``."""
-
-    path: Path
-    form: str | None = None
-    stack: bool = False
-
-
-@dataclass(frozen=True)
 class Saved:
-    """What was written: the job's state, its retries in order, and the units in a file."""
+    """The results that were written to ``path``.
+
+    Attributes:
+        job: The job's state.
+        retries: The states of its retries, in order.
+        units: Number of units in a file; ``None`` for a folder.
+        rows: For a file joined to an input table, its rows and those without a result.
+    """
 
     path: Path
     job: dict[str, Any]
     retries: list[dict[str, Any]]
     units: int | None = None
+    rows: tuple[int, int] | None = None
 
 
-async def save_results(link: Link, data_dir: Path, job: str, to: Destination) -> Saved:
+async def save_results(
+    link: Link, output: Output, data_dir: Path, job: str, to: Destination
+) -> Saved:
     """Write the results of the job with the full id ``job``, then let the node evict them."""
     import trio
 
-    units = None
-    if to.form is None:
-        retries = await _write_folder(link, job, check_results_folder(to.path, job))
-    else:
-        with scratch_folder(data_dir) as folder:
-            retries = await _write_folder(link, job, folder)
-            write = partial(write_results_file, folder, to.path, to.form, stack=to.stack)
-            units = await trio.to_thread.run_sync(write)
+    units = rows = None
+    with output.while_busy(lambda: f"writing {to.path}"):
+        if to.form is None:
+            retries = await _write_folder(link, job, check_results_folder(to.path, job))
+        else:
+            with scratch_folder(data_dir) as folder:
+                retries = await _write_folder(link, job, folder)
+                write = partial(
+                    write_results_file, folder, to.path, to.form, stack=to.stack, data_dir=data_dir,
+                    note=lambda text: output.note(f"note: {text}"),
+                )  # fmt: skip
+                units = await trio.to_thread.run_sync(write)
+                rows = await trio.to_thread.run_sync(row_counts, folder, data_dir)
     found = await link.call("job", job=job)
-    # A file has no certificates, but it is what the user asked for. If this fails, the data stays.
-    with suppress(P2pfleetError):
+    with suppress(P2pfleetError):  # the data then stays on disk, which is no reason to fail
         for one in filter(is_over, (found, *retries)):
             await link.call("fetched", job=one["id"])
-    return Saved(to.path, found, retries, units)
+    return Saved(to.path, found, retries, units, rows)
+
+
+def rows_field(saved: Saved | None) -> dict[str, Any]:
+    """Return the JSON field ``rows``, if the results were joined to an input table."""
+    if saved is None or saved.rows is None:
+        return {}
+    return {"rows": {"total": saved.rows[0], "failed": saved.rows[1]}}
+
+
+def tell_missing(output: Output, saved: Saved) -> None:
+    """Say how many rows or units of a results file have no result."""
+    if saved.rows is not None:
+        rows, failed = saved.rows
+        if failed:
+            output.note(f"{failed:,} of {rows:,} rows have no result; the column 'error' says why.")
+    elif saved.units is not None and saved.units < saved.job["units"]:
+        missing = f"{saved.job['units'] - saved.units} of {saved.job['units']} units"
+        output.note(f"{missing} have no final result and are omitted.")
+
+
+def saved_lines(saved: Saved, place: DataDir | None) -> list[str]:
+    """Say where the results are and how to check them. ``place`` is ``None`` if it is deleted."""
+    lines = [f"results: {saved.path}"]
+    if saved.units is None:
+        publisher = saved.job["publisher"] if place is None else None
+        lines.append(f"check them: {verify_command(saved.path, place, publisher)}")
+    elif place is not None:
+        lines.append(f"to save them with their proof: {results_command(place, saved.job['id'])}")
+    return lines
+
+
+def results_command(place: DataDir, job: str, to: Path | None = None) -> str:
+    """Return the command that saves a job's results to ``to``, or to a folder named after it."""
+    return command(place, "job", "results", job[:12], "--output", to or results_folder(job))
 
 
 async def _write_folder(link: Link, job: str, folder: Path) -> list[dict[str, Any]]:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeGuard, TypeVar
 
 from p2pfleet.cli.node.agreement import tell_address
+from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import ExitCode, P2pfleetError
@@ -51,7 +52,13 @@ def with_job_node(
 
     if node_is_running(place):
         return with_running_node(place.folder, body)
-    if not _was_used(place.folder):
+    check_used(place)
+    return with_embedded_node(output, place, body, advice, "results.log")
+
+
+def check_used(place: DataDir) -> None:
+    """Raise :class:`P2pfleetError` (NO_NODE) if the folder has no node, identity or jobs."""
+    if not _was_used(place.folder) and not client_of(place).alive():
         others = sorted(filter(_was_used, place.folder.glob("networks/*")))
         named = " or".join(map(folder_option, others))
         raise P2pfleetError(
@@ -61,7 +68,6 @@ def with_job_node(
             else "Give the --network or --data-dir that the job was published with.",
             ExitCode.NO_NODE,
         )
-    return with_embedded_node(output, place, body, advice, "results.log")
 
 
 def _was_used(folder: Path) -> bool:

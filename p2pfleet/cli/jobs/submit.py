@@ -1,212 +1,91 @@
-"""``submit``: publish a job through the running node, or through one embedded in the command."""
+"""``submit``, and its path from options to results, which ``embed`` and ``classify`` share."""
 
 from __future__ import annotations
 
+import os
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import click
 
+from p2pfleet.adapters.control.socket_path import SOCKET_NAME
+from p2pfleet.adapters.models import resolve_model
+from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination, unused_path
 from p2pfleet.cli.jobs.estimate import show_estimate
 from p2pfleet.cli.jobs.publication import Submission, finish, publish
-from p2pfleet.cli.jobs.saving import Destination
+from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options
 from p2pfleet.cli.options import common, located
-from p2pfleet.cli.output import CommandFailed, Output, exit_codes
+from p2pfleet.cli.output import Output
+from p2pfleet.config.network_file import NETWORK_FILE
+from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.core.model.job import (
-    BUDGET_MAX,
-    MAX_SHARDS,
-    NORMAL,
-    PRIORITIES,
-    WINDOW_MAX_MS,
-    WINDOW_MIN_MS,
-    Trust,
-)
-from p2pfleet.core.model.labels import OTHER, SUBJECTS
-from p2pfleet.core.rules.shards import CROWD
-from p2pfleet.core.wire.messages import RINGERS_MAX
 from p2pfleet.jobs.results.folder import check_results_folder
-from p2pfleet.jobs.results.single_file import destination
+from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
-from p2pfleet.jobs.submit.request import alone_tolerances, make_request
+from p2pfleet.jobs.submit.request import MAX_NAME_CHARS, check_terms, make_request
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.node.signals import Interruptions
+
+LOCAL_TIMEOUT_S = 120.0
+"""Local volunteers are known to be there, but a busy machine may delay their first claim."""
 
 
-class _Submit(click.Command):
-    """``--tolerance`` may stand alone or have a value, whatever follows it."""
+@dataclass(frozen=True)
+class JobSource:
+    """What differs between the commands that publish a job.
 
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        return super().parse_args(ctx, alone_tolerances(args))
+    Attributes:
+        prepare: Builds the request. It gets a stack that holds its files until the command ends,
+            the data folder, the terms, and the submission that collects warnings.
+        reads: Inputs that ``--output`` must not overwrite.
+        default_output: Where results go if they must be saved and ``--output`` is missing.
+        always_saves: Wait and save the results even without ``--output`` or ``--local``.
+    """
+
+    prepare: Callable[[ExitStack, Path, dict[str, Any], Submission], dict[str, Any]]
+    reads: Sequence[Path]
+    default_output: Path
+    always_saves: bool = False
 
 
-@click.command(cls=_Submit, epilog=exit_codes(ExitCode.NO_PEERS, ExitCode.DAMAGED, ExitCode.UNKEPT))
-@click.argument("model", type=click.Path(path_type=Path), metavar="MODEL.onnx")
+@click.command(cls=PublishingCommand, epilog=EXIT_CODES)
+@click.argument("model", metavar="MODEL")
 @click.argument("inputs", type=click.Path(path_type=Path), nargs=-1, required=True)
 @click.option(
-    "--quorum", type=click.IntRange(1, 32),
-    help="Number of volunteers that must agree on a unit (default: 2).",
-)  # fmt: skip
-@click.option(
-    "--confidence", metavar="THETA", type=click.FloatRange(0.5, 1, max_open=True),
-    help="Instead of --quorum: the required probability that a unit is right, e.g. 0.999.",
-)  # fmt: skip
-@click.option(
-    "--assume-faulty", metavar="SHARE", type=click.FloatRange(0, 0.5, min_open=True),
-    help="With --confidence: the assumed fraction of faulty volunteers (default: 0.1).",
-)  # fmt: skip
-@click.option(
-    "--replicas-max", type=click.IntRange(1, 64),
-    help="Fail a unit after this many replicas (default: twice the votes needed, plus 3).",
-)  # fmt: skip
-@click.option(
-    "--exact", is_flag=True,
-    help="Compare outputs byte for byte (default: floats within a tolerance, integers exactly).",
-)  # fmt: skip
-@click.option(
-    "--tolerance", "tolerances", metavar="[NAME=ABS,REL]", multiple=True,
-    help="Allow the float output NAME to differ by ABS + REL x its largest element, e.g. "
-    "y=1e-6,1e-4 (float32 default: 1e-5,1e-4). Repeatable. Without a value: the default.",
-)  # fmt: skip
-@click.option(
-    "--audit", metavar="SHARE", type=click.FloatRange(0, 1),
-    help="Fraction of units that the publisher re-executes before results are settled (default: "
-    "10 % of a small job, falling to 2 % of a large one, with --quorum or --confidence). 0 "
-    "disables sampling.",
-)  # fmt: skip
-@click.option(
-    "--ringers", metavar="N", type=click.IntRange(0, RINGERS_MAX),
-    help="Precompute N hidden units here to test volunteers (default with --confidence: 2 % of "
-    "the units, at most 30 s of work; otherwise none).",
-)  # fmt: skip
-@click.option(
-    "--model-class", metavar="NAME", default="any", show_default=True,
-    help="Category of work. Volunteers' reputation is tracked per class.",
+    "--output", "to", metavar="DIR|FILE", type=click.Path(path_type=Path),
+    help="Wait, then write the results to DIR (new or empty), or only the outputs to a "
+    f"{FORMAT_NAMES} file, like 'p2pfleet job results'.",
 )  # fmt: skip
 @click.option(
     "--split", metavar="AXIS[:SIZE]", help="Split inputs along AXIS into units of SIZE (default 1)."
-)
+)  # fmt: skip
 @click.option(
     "--unit-seconds", metavar="SECONDS", type=click.FloatRange(0.01, 43200),
     help="Split inputs along the --split axis (default: 0) into units of about this duration, "
     "measured by running some locally.",
 )  # fmt: skip
-@click.option("--name", help="Display name of the job (default: the model's file name).")
 @click.option(
-    "--purpose", metavar="TEXT", default="",
-    help="One short sentence on what the job is for. Volunteers see it and may choose by it.",
+    "--columns", metavar="A,B,C",
+    help="Columns of a table to use as the model's input, in order; FIRST:LAST selects a range. "
+    "For a model with several inputs, one column for each.",
 )  # fmt: skip
-@click.option(
-    "--subject", type=click.Choice(SUBJECTS), default=OTHER, show_default=True,
-    help="The job's field of research.",
-)  # fmt: skip
-@click.option(
-    "--licence", metavar="SPDX", default="",
-    help="Licence of the model and the results, e.g. CC-BY-4.0.",
-)  # fmt: skip
-@click.option(
-    "--memory-mb", type=click.IntRange(16, 2**20), default=512, show_default=True,
-    help="Memory limit per unit, in MiB.",
-)  # fmt: skip
-@click.option(
-    "--cpu-s", type=click.FloatRange(0.001, 86400), default=60.0, show_default=True,
-    help="CPU time limit per unit, in seconds.",
-)  # fmt: skip
-@click.option(
-    "--output-mb", type=click.IntRange(1, 4096), default=64, show_default=True,
-    help="Output size limit per unit, in MiB.",
-)  # fmt: skip
-@click.option(
-    "--lease-s", type=click.FloatRange(1, 86400), default=30.0, show_default=True,
-    help="Seconds a volunteer may hold a unit without returning a result.",
-)  # fmt: skip
-@click.option(
-    "--window", "window_s", metavar="SECONDS",
-    type=click.FloatRange(WINDOW_MIN_MS / 1000, WINDOW_MAX_MS / 1000),
-    help="Seconds a volunteer waits for other commitments before revealing its result. Raise it "
-    f"if volunteers differ in speed (default: {Trust().window_ms / 1000:g}).",
-)  # fmt: skip
-@click.option(
-    "--shards", type=click.IntRange(1, MAX_SHARDS), metavar="NUMBER",
-    help=f"Number of shards, each computed by its own volunteers (default: one per {CROWD} "
-    "connected volunteers). Raise it if the network is larger than this node sees.",
-)  # fmt: skip
-@click.option(
-    "--expires-h", type=click.FloatRange(0.01, 720), default=24.0, show_default=True,
-    help="Hours until volunteers may discard the job (at most 30 days).",
-)  # fmt: skip
-@click.option(
-    "--priority", type=click.Choice(PRIORITIES), default=PRIORITIES[NORMAL], show_default=True,
-    help="Priority among your own jobs. It does not affect other publishers' jobs.",
-)  # fmt: skip
-@click.option(
-    "--deadline", metavar="WHEN",
-    help="Stop computing at this time and fail unfinished units: 6h, or 2027-03-01T18:00.",
-)  # fmt: skip
-@click.option(
-    "--budget", metavar="N", type=click.IntRange(1, BUDGET_MAX),
-    help="Allow at most N unit executions in the whole job; the remaining units then fail.",
-)  # fmt: skip
-@click.option(
-    "--strict", is_flag=True,
-    help="Treat warnings as errors, such as outputs that are sensitive to rounding.",
-)  # fmt: skip
-@click.option(
-    "--private", is_flag=True,
-    help="Encrypt inputs and outputs (not the model) so that only a unit's volunteers can read "
-    "them. This machine distributes the keys, so units wait while it is offline.",
-)  # fmt: skip
-@click.option(
-    "--volunteers", metavar="FILE|PEER,...",
-    help="With --private: give keys only to these peer ids, or those in a file (one per line).",
-)  # fmt: skip
-@click.option(
-    "--key-delegate", metavar="PEER",
-    help="With --private: a volunteer that distributes keys while this machine is offline (for "
-    "--detach) and can read all data. Its owner must run: p2pfleet work allow YOUR-PEER.",
-)  # fmt: skip
-@click.option(
-    "--anew", is_flag=True,
-    help="Publish a new job even if one with the same model, inputs and options is active.",
-)  # fmt: skip
-@click.option(
-    "--dry-run",
-    is_flag=True,
-    help="Run all checks and estimate the cost without publishing.",
-)
-@click.option("--wait", is_flag=True, help="Wait until the job ends.")
-@click.option(
-    "--detach", is_flag=True,
-    help="Return once three volunteers store the model and every input. This machine can then go "
-    "offline and fetch the results later.",
-)  # fmt: skip
-@click.option("--wait-for-peers", is_flag=True, help="Wait for volunteers without a time limit.")
-@click.option(
-    "--output", "to", metavar="DIR|FILE", type=click.Path(path_type=Path),
-    help="Wait, then write the results to DIR (new or empty), or only the outputs to a .npz, "
-    ".safetensors or .parquet file, like 'p2pfleet job results'.",
-)  # fmt: skip
+@job_options()
 @located
 @common
 @click.pass_obj
 def submit(
-    output: Output,
-    /,
-    place: DataDir,
-    model: Path,
-    inputs: tuple[Path, ...],
-    to: Path | None,
-    anew: bool,
-    dry_run: bool,
-    wait: bool,
-    detach: bool,
-    wait_for_peers: bool,
-    **terms: Any,
+    output: Output, /, place: DataDir, model: str, inputs: tuple[Path, ...], **options: Any
 ) -> int:
-    """Publish a job that runs MODEL.onnx on each of INPUTS.
+    """Publish a job that runs MODEL on each of INPUTS.
 
-    INPUTS are .npz, .npy, .safetensors or .parquet files, folders of them, or quoted patterns
-    ('scans/*.npy'). Each file is one work unit unless --split divides it. The first line printed is
-    the job's id; by then the job is saved on disk and survives a restart.
+    MODEL is an ONNX file, a model folder, or hf:ORG/NAME[/FILE]. INPUTS are arrays (.npz, .npy,
+    .safetensors), tables (.parquet, .csv, .tsv, .jsonl), folders of them, or quoted patterns
+    ('scans/*.npy'). An array file is one work unit and a table gives units of up to 1,000 rows,
+    unless --split is given. The first line printed is the job's id; by then the job is saved on
+    disk and survives a restart.
 
     The model and all inputs are checked first, and the first unit runs three times in the local
     sandbox. Processors round differently, so you get a warning (with --strict, an error) if the
@@ -224,11 +103,125 @@ def submit(
 
     With --detach the publisher can go offline. Volunteers finish the job and store the results
     until it returns ('p2pfleet job results' or 'p2pfleet run') or the job expires.
+
+    With --local the job runs on a temporary network, which is deleted afterwards. The results go to
+    --output or to the folder MODEL-results.
     """
-    if detach and (wait or to is not None):
+
+    def prepare(_: ExitStack, __: Path, terms: dict[str, Any], ___: Submission) -> dict[str, Any]:
+        found = resolve_model(model, progress=True)
+        return make_request(found.onnx, inputs, **named(terms, found.name))
+
+    default = unused_path(f"{Path(model).name.removesuffix('.onnx')}-results")
+    return launch(output, place, JobSource(prepare, input_files(inputs), default), **options)
+
+
+def launch(
+    output: Output,
+    place: DataDir,
+    source: JobSource,
+    *,
+    to: Path | None,
+    local: bool,
+    anew: bool,
+    dry_run: bool,
+    wait: bool,
+    detach: bool,
+    wait_for_peers: bool,
+    **terms: Any,
+) -> int:
+    """Check the options, prepare and publish a job, save its results, and return the exit code."""
+    if local:
+        _check_local(place, terms, detach)
+    _check_conflicts(terms, detach, wait or to is not None)
+    check_terms(**terms)
+    saves = (local or source.always_saves) and not detach
+    target = None
+    if to is not None or saves:
+        target = checked_destination(to or source.default_output, source.reads)
+    if not local:
+        _check_network(place)
+    suggested = source.default_output if source.always_saves else None
+    submission = Submission(detached=detach, local=local, output=to or suggested)
+    interruptions = Interruptions()
+    with interruptions.raised(), ExitStack() as held:
+        if target is not None and not dry_run:
+            if target.form is None:
+                _reserve_folder(held, target.path)
+            if to is None:
+                output.note(f"the results will be written to {source.default_output}")
+        if local:
+            from p2pfleet.cli.jobs import local_network
+
+            place = held.enter_context(local_network.temporary_place(output, interruptions))
+        request = {**source.prepare(held, place.folder, terms, submission), "resume": not anew}
+        if local:
+            held.enter_context(local_network.local_volunteers(output, interruptions, place, terms))
+        if dry_run:
+            return show_estimate(output, place, request)
+        timeout_s = LOCAL_TIMEOUT_S if local else VOLUNTEER_TIMEOUT_S
+        try:
+            found = publish(
+                output, place, lambda link: link.call("submit", **request), submission, to=target,
+                timeout_s=None if wait_for_peers else timeout_s,
+                wait=wait or wait_for_peers or target is not None,
+            )  # fmt: skip
+        except BaseException:
+            if local and submission.job and target is not None:
+                local_network.rescue_results(output, place, submission.job, target)
+            raise
+    return finish(output, found, submission, place)
+
+
+def named(terms: dict[str, Any], name: str) -> dict[str, Any]:
+    """Return ``terms`` with ``name`` as the job's name, unless ``--name`` was given."""
+    valid = "".join(char if char.isprintable() else "_" for char in name)[:MAX_NAME_CHARS]
+    return terms if terms["name"] is not None or not valid else {**terms, "name": valid}
+
+
+def _reserve_folder(held: ExitStack, folder: Path) -> None:
+    """Create the results folder now, and remove it again if nothing is written into it."""
+
+    def remove_if_empty() -> None:
+        with suppress(OSError):
+            folder.rmdir()
+
+    if not os.path.lexists(folder):
+        held.callback(remove_if_empty)
+    check_results_folder(folder)
+
+
+def _check_network(place: DataDir) -> None:
+    signs = (NETWORK_FILE, NODE_FILE, SOCKET_NAME)
+    if place.network is None and not any(os.path.exists(place.folder / name) for name in signs):
+        raise P2pfleetError(
+            f"{place.folder} has not joined a network yet.",
+            "Add --local to run on this machine alone, or --network with your network's file.",
+            ExitCode.USAGE,
+        )
+
+
+def _check_local(place: DataDir, terms: dict[str, Any], detach: bool) -> None:
+    for option, given, reason in (
+        ("--detach", detach, "the temporary network ends with this command"),
+        ("--network", place.network, "it starts a network of its own"),
+        ("--data-dir", place.data_dir, "it uses a temporary data folder"),
+        ("--volunteers", terms["volunteers"], "its volunteers get new peer ids"),
+        ("--key-delegate", terms["key_delegate"], "its volunteers get new peer ids"),
+    ):
+        if given:
+            raise P2pfleetError(
+                f"--local conflicts with {option}: {reason}.",
+                "Remove one of these options.",
+                ExitCode.USAGE,
+            )
+
+
+def _check_conflicts(terms: dict[str, Any], detach: bool, waits: bool) -> None:
+    if detach and waits:
         raise P2pfleetError(
             "--detach returns before there are results, so it conflicts with --wait and --output.",
-            "Remove one of these options.",
+            "Remove one of these options. After --detach, 'job results' saves the results.",
             ExitCode.USAGE,
         )
     if detach and terms["private"] and terms["key_delegate"] is None:
@@ -244,22 +237,3 @@ def submit(
                 "Add --private.",
                 ExitCode.USAGE,
             )
-    request = {**make_request(model, inputs, **terms), "resume": not anew}
-    if dry_run:
-        return show_estimate(output, place, request)
-    target = None if to is None else Destination(*destination(to, None))
-    if target is not None and target.form is None:
-        check_results_folder(target.path)
-    submission = Submission(detached=detach)
-    try:
-        found = publish(
-            output, place, request, submission, to=target,
-            timeout_s=None if wait_for_peers else VOLUNTEER_TIMEOUT_S,
-            wait=wait or wait_for_peers or target is not None,
-        )  # fmt: skip
-    except CommandFailed as failed:
-        failed.document.setdefault("warnings", submission.warnings)
-        failed.document.setdefault("terms", submission.terms)
-        raise
-    path = None if submission.saved is None else submission.saved.path
-    return finish(output, found, path, submission, place)

@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from p2pfleet.cli.hints import command
+from p2pfleet.cli.jobs.destination import unused_path
+from p2pfleet.cli.jobs.saving import results_command
 from p2pfleet.cli.node.control import check_peer
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes
@@ -94,7 +97,7 @@ def verify(
             f"the job is from {peer_text(found.publisher)}, not from the publisher named"
         )
     root = "named by --publisher" if named is not None else _root(found.publisher, data_dir)
-    doubts = [] if problems else _doubts(found, root, page)
+    doubts = [] if problems else _doubts(found, root, page, DataDir(data_dir, None))
     if problems:
         code = ExitCode.FAILED
     elif doubts:
@@ -120,15 +123,16 @@ def verify(
     return code
 
 
-def _doubts(found: Verification, root: str | None, page: CheckedPage | None) -> list[str]:
+def _doubts(
+    found: Verification, root: str | None, page: CheckedPage | None, place: DataDir
+) -> list[str]:
     """Return the reasons why consistent results cannot be trusted; none means exit code 0."""
     doubts = []
     if not found.signed:
         doubts.append(
             "internally consistent, but not signed by the publisher (format 1 has no signature): "
             "anyone who knows the job can forge such results with new keys. The publisher gets "
-            f"signed ones from an up-to-date node: p2pfleet job results {found.job[:12]} "
-            "--output DIR"
+            f"signed ones from an up-to-date node: {results_command(place, found.job)}"
         )
     elif root is None:
         doubts.append(
@@ -136,9 +140,12 @@ def _doubts(found: Verification, root: str | None, page: CheckedPage | None) -> 
             "new keys. If you know who published the job, name them with --publisher ID."
         )
     if page is not None and page.text is None:
+        again = command(
+            place, "job", "report", found.job[:12], "--html", unused_path("report", ".html")
+        )
         doubts.append(
-            "the report's text could not be checked. Verify it with the version that wrote it, "
-            "or regenerate it: p2pfleet job report --results DIR --html FILE"
+            "the report's text could not be checked. Verify it with the version that wrote it. "
+            f"Its publisher can regenerate it: {again}"
         )
     return doubts
 

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from p2pfleet.cli.hints import command
 from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over
-from p2pfleet.node.data_dir import DataDir, folder_option
+from p2pfleet.node.data_dir import DataDir
 
 if TYPE_CHECKING:
     from p2pfleet.api.link import Link
@@ -56,15 +56,16 @@ async def wait_for_job(
 def outcome(job: Mapping[str, Any]) -> list[str]:
     """Describe a job's outcome."""
     units = job["units"]
-    lines = [f"{job['settled']} of {units} units settled"]
-    if job["certified"]:
-        lines[0] += f", {job['certified']} certified"
-    if job["failed"]:
-        lines[0] += f", {job['failed']} failed"
-    lines[0] += f" ({job['state']})"
+    if not job.get("counted", True):  # another publisher's job: this node saw only some votes
+        lines = [f"{units} units ({job['state']})"]
+    else:
+        counts = "".join(f", {job[key]} {key}" for key in ("certified", "failed") if job[key])
+        lines = [f"{job['settled']} of {units} units settled{counts} ({job['state']})"]
     lines += basis_lines(job)
     if job.get("reason"):
         lines.append(f"reason: {job['reason']}")
+    if advice := (job.get("waiting") or {}).get("advice"):
+        lines.append(f"to do: {advice}")
     lines += [
         f"unit {failure['unit']} failed: {failure['reason']}" for failure in job.get("failures", ())
     ]
@@ -77,12 +78,16 @@ def basis_lines(job: Mapping[str, Any]) -> list[str]:
     return [f"basis: {basis['sentence']}"] if basis and job["settled"] else []
 
 
-def verify_command(results: Path, place: DataDir | None) -> str:
-    """Return the command that verifies own results, with the data folder if one was named."""
-    where = "" if place is None or place.data_dir is None else folder_option(place.folder)
-    return f"p2pfleet verify {shlex.quote(str(results))}{where}"
+def verify_command(results: Path, place: DataDir | None, publisher: str | None = None) -> str:
+    """Return the command that verifies own results, or those of ``publisher``."""
+    named = () if publisher is None else ("--publisher", publisher)
+    # Without --data-dir, verify finds the folder of every network by itself.
+    folder = None if place is None or place.data_dir is None else DataDir(place.folder, None)
+    return command(folder, "verify", results, *named)
 
 
 def succeeded(job: Mapping[str, Any]) -> bool:
     """Return whether every unit has a certified or settled result."""
+    if not job.get("counted", True):
+        return bool(job["state"] == "completed")
     return int(job["certified"]) + int(job["settled"]) == int(job["units"]) and not job["failed"]

@@ -17,6 +17,7 @@ from nacl.signing import VerifyKey
 from p2pfleet import __version__
 from p2pfleet.adapters.inputs import write_outputs
 from p2pfleet.cli.jobs.publication import Submission, finish
+from p2pfleet.cli.jobs.saving import Saved
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import BadSignature, ExitCode
 from p2pfleet.core.model.audit import AuditTally
@@ -323,7 +324,9 @@ def test_the_summary_of_submit_tells_the_basis_and_a_command_that_finds_the_key(
 ) -> None:
     basis = basis_view(made.manifest, AuditTally(executed=1), 10)
     over = job(state="completed", settled=10, open=0, basis=basis)
-    finish(Output(), over, results, Submission(), DataDir(tmp_path / "data", None))
+    finish(
+        Output(), over, Submission(saved=Saved(results, over, [])), DataDir(tmp_path / "data", None)
+    )
     told = capsys.readouterr().err
     assert basis["sentence"] in told
     assert f"verify {results} --data-dir {tmp_path / 'data'}" in told

@@ -185,7 +185,7 @@ def files(tmp_path: Path) -> Path:
         (("model.onnx", "in", "--purpose", "a\nb"), "valid purpose"),
         (("model.onnx", "in", "--purpose", "p" * 161), "valid purpose"),
         (("model.onnx", "in", "--licence", "mine, all mine"), "SPDX"),
-        (("in", "in"), "not a regular file"),
+        (("in", "in"), "has no ONNX file"),
         (("empty.onnx", "in"), "is empty"),
         (("pipe", "in"), "not a regular file"),
         (("model.onnx", "missing.npz"), "missing.npz"),
@@ -226,7 +226,7 @@ def files(tmp_path: Path) -> Path:
         (("model.onnx", "in", "--priority", "urgent"), "priority"),
         (("model.onnx", "in", "--budget", "0"), "budget"),
         (("model.onnx", "in", "--unit-seconds", "5", "--split", "0:5"), "both set the size"),
-        (("model.onnx", "in", "--unit-seconds", "31"), "may be 2 times slower"),
+        (("model.onnx", "in", "--unit-seconds", "31", "--cpu-s", "60"), "may be 2 times slower"),
         (("model.onnx", "in", "--cpu-s", "nan"), "cpu"),
         (("model.onnx", "in", "--lease-s", "inf"), "lease"),
         (("model.onnx", "in", "--window", "0.05"), "window"),
@@ -571,7 +571,7 @@ def test_a_publisher_of_its_own_ends_when_its_job_is_kept(
     result = invoke("submit", "model.onnx", "in", "--network", "fake.toml", "--detach")
     assert result.exit_code == ExitCode.OK
     assert app.closed == 1
-    assert f"job results {JOB[:12]} --output DIR" in result.stderr
+    assert f"job results {JOB[:12]} --output results-{JOB[:12]} --data-dir" in result.stderr
 
 
 def test_to_leave_and_to_wait_cannot_both_be_wanted(invoke: Invoke, files: Path) -> None:

@@ -251,7 +251,7 @@ def test_results_that_nobody_has_fetched_are_removed_only_with_yes(
     result = invoke("job", "remove", JOB, "--json")
     assert result.exit_code == ExitCode.FAILED
     assert document(result)["unfetched"] == [JOB]
-    assert f"p2pfleet job results {JOB[:12]} --output DIR" in result.stderr
+    assert f"p2pfleet job results {JOB[:12]} --output results-{JOB[:12]}" in result.stderr
     assert document(invoke("job", "remove", JOB, "--yes", "--json"))["removed"] == [JOB]
     assert [asked["unfetched"] for asked in node.of("remove")] == [False, True]
 

@@ -1,0 +1,117 @@
+"""``--local``: a temporary network of volunteers on this machine, for one job."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from p2pfleet.cli.dev.local_publication import temporary_folder
+from p2pfleet.cli.hints import without_folder_commands
+from p2pfleet.cli.jobs.destination import Destination, unused_path
+from p2pfleet.cli.jobs.saving import Saved, save_results, saved_lines
+from p2pfleet.cli.jobs.session import with_embedded_node
+from p2pfleet.cli.output import Output
+from p2pfleet.config.network_file import load_network
+from p2pfleet.config.node_file import NODE_FILE
+from p2pfleet.config.toml_file import write_file
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
+from p2pfleet.jobs.submit.request import VOLUNTEER_MEMORY_MB
+from p2pfleet.node.data_dir import DataDir, join_network, make_folder
+from p2pfleet.node.signals import Interruptions
+from p2pfleet.testnet.cluster import LocalNetwork
+
+if TYPE_CHECKING:
+    from p2pfleet.api.link import Link
+
+MAX_VOLUNTEERS = 4
+"""More cores become more slots: every further node costs memory and a copy of the job's data."""
+CONFIDENCE_VOLUNTEERS = 6
+"""With ``--confidence``, unknown volunteers need several votes for each unit."""
+DISK_MB = 2**20
+"""No quota in effect: the nodes hold one job, and notice a full disk themselves."""
+
+
+def network_size(terms: Mapping[str, Any], cores: int, memory_mb: int) -> tuple[int, int]:
+    """Return the number of volunteers, and of slots for each, that suit a job and a machine."""
+    votes = CONFIDENCE_VOLUNTEERS if terms.get("confidence") else terms.get("quorum") or 2
+    parallel = min(cores, memory_mb // (terms.get("memory_mb") or VOLUNTEER_MEMORY_MB))
+    volunteers = max(votes, min(parallel, MAX_VOLUNTEERS))
+    return volunteers, max(1, parallel // volunteers)
+
+
+@contextmanager
+def temporary_place(output: Output, interruptions: Interruptions) -> Iterator[DataDir]:
+    """Yield a temporary data folder. Errors suggest no command that needs it afterwards."""
+    with temporary_folder(output, interruptions, "local", keep=False) as folder:
+        try:
+            yield DataDir(folder / "publisher", None)
+        except P2pfleetError as error:
+            error.advice = without_folder_commands(error.advice)
+            raise
+
+
+@contextmanager
+def local_volunteers(
+    output: Output, interruptions: Interruptions, place: DataDir, terms: Mapping[str, Any]
+) -> Iterator[None]:
+    """Run volunteers beside the temporary ``place``, and make it join their network."""
+    import psutil
+
+    memory_mb = psutil.virtual_memory().total // 2**20
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    volunteers, slots = network_size(terms, cores or 1, memory_mb)
+    network = LocalNetwork(place.folder.parent / "network", lambda _: None)
+    # The user owns these volunteers, so they accept any job that the machine can hold.
+    unit_mb = min(2**20, max(memory_mb, VOLUNTEER_MEMORY_MB, terms.get("memory_mb") or 0))
+    limits = f"memory_mb = {unit_mb}\nunit_cpu_s = 86400\ndisk_mb = {DISK_MB}\nmdns = false\n"
+    for folder in (place.folder, *map(network.folder, range(volunteers))):
+        make_folder(folder)
+        write_file(folder / NODE_FILE, limits)
+    output.note(f"starting a temporary network of {volunteers} volunteers on this machine")
+    try:
+        network.up(volunteers, 0, interruptions, slots=slots, while_we_live=True)
+        join_network(place.folder, load_network(network.network_file))
+        yield
+    finally:
+        network.down(interruptions)
+
+
+def rescue_results(output: Output, place: DataDir, job: str, to: Destination) -> None:
+    """Save what is settled before the temporary folder is deleted, and say where.
+
+    An existing file is never replaced by partial results. If no file can be written, a results
+    folder is, in the system's temporary folder as a last resort.
+    """
+
+    async def body(link: Link) -> list[Saved]:
+        found = await link.call("job", job=job)
+        if not found["settled"]:
+            return []
+        stem, parent = to.path.stem, to.path.parent
+        choices = [
+            Destination(unused_path(f"{stem}-results", "", folder))
+            for folder in (parent, Path(tempfile.gettempdir()))
+        ]
+        if to.form is None:
+            choices.insert(0, to)
+        elif not is_over(found):
+            choices.insert(
+                0, Destination(unused_path(f"{stem}-partial", to.path.suffix, parent), to.form)
+            )
+        for choice in choices:
+            with suppress(P2pfleetError):
+                return [await save_results(link, output, place.folder, job, choice)]
+        return []
+
+    with suppress(P2pfleetError):  # the error that brought us here is the one to report
+        for saved in with_embedded_node(output, place, body, ""):
+            output.note(
+                f"saved the {saved.job['settled']} of {saved.job['units']} units that were done"
+            )
+            for line in saved_lines(saved, None):
+                output.note(line)

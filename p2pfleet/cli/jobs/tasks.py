@@ -1,0 +1,163 @@
+"""``embed`` and ``classify``: prepare a task's files here, then publish them like ``submit``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import click
+
+from p2pfleet.cli.jobs.destination import FORMAT_NAMES, unused_path
+from p2pfleet.cli.jobs.publication import Submission
+from p2pfleet.cli.jobs.submit import JobSource, launch, named
+from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options
+from p2pfleet.cli.options import Command, common, located
+from p2pfleet.cli.output import Output
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.jobs.submit.request import make_request
+from p2pfleet.jobs.tasks import POOLINGS, Classify, Embed, prepare_task
+from p2pfleet.node.data_dir import DataDir, make_folder
+from p2pfleet.node.scratch import scratch_folder
+
+_EPILOG = (
+    "Rows that cannot be read are counted in a warning and marked in the column 'error'; the exit "
+    "code stays 0 unless --strict is given. The job options of 'p2pfleet submit --help', such as "
+    f"--quorum, --private and --deadline, also work here.\n\n{EXIT_CODES}"
+)
+# With one of these, --output surely does not mean a results folder.
+_OTHER_FORMATS = (".arrow", ".feather", ".h5", ".json", ".npy", ".pkl", ".txt", ".xls", ".xlsx")
+
+_model = click.argument("model", metavar="MODEL")
+_inputs = click.argument("inputs", type=click.Path(path_type=Path), nargs=-1, required=True)
+_column = click.option(
+    "--column", metavar="NAME", help="The table's column to read, if there is a choice."
+)
+_max_tokens = click.option(
+    "--max-tokens", metavar="N", type=click.IntRange(1),
+    help="Truncate texts to N tokens (default: the model's limit).",
+)  # fmt: skip
+
+
+def _output(default: str) -> Callable[[Command], Command]:
+    return click.option(
+        "--output", "to", metavar="FILE|DIR", type=click.Path(path_type=Path),
+        help=f"A {FORMAT_NAMES} file, or a results folder with certificates (default: {default}).",
+    )  # fmt: skip
+
+
+@click.command(cls=PublishingCommand, epilog=_EPILOG)
+@_model
+@_inputs
+@_column
+@_output("INPUT-embeddings.parquet")
+@_max_tokens
+@click.option(
+    "--normalize/--no-normalize", default=None,
+    help="Scale vectors to unit length (default: as the model's configuration says).",
+)  # fmt: skip
+@click.option(
+    "--pooling", type=click.Choice(POOLINGS),
+    help="How token vectors become one vector (default: as the model's configuration says).",
+)  # fmt: skip
+@click.option("--prefix", metavar="TEXT", default="", help="Put TEXT before every text.")
+@job_options(brief=True)
+@located
+@common
+@click.pass_obj
+def embed(
+    output: Output, /, place: DataDir, model: str, inputs: tuple[Path, ...], **options: Any
+) -> int:
+    """Compute a vector for each text in INPUTS.
+
+    MODEL is hf:ORG/NAME, a model folder, or an ONNX file with its tokenizer.json. INPUTS are a
+    table (CSV, TSV, JSONL, parquet), a text file with one text per line, or folders of text files.
+    The output has the input's rows and columns, and the column 'embedding'.
+
+    \b
+    p2pfleet embed hf:Xenova/all-MiniLM-L6-v2 papers.csv --column abstract --local
+    """
+    names = ("column", "max_tokens", "normalize", "pooling", "prefix")
+    task = Embed(**{name: options.pop(name) for name in names})
+    return _run(output, place, task, model, inputs, ("embeddings", ".parquet"), options)
+
+
+@click.command(cls=PublishingCommand, epilog=_EPILOG)
+@_model
+@_inputs
+@click.option(
+    "--top", metavar="N", type=click.IntRange(1), default=1, show_default=True,
+    help="Number of labels for each item.",
+)  # fmt: skip
+@_column
+@_output("INPUT-labels.csv")
+@_max_tokens
+@job_options(brief=True)
+@located
+@common
+@click.pass_obj
+def classify(
+    output: Output, /, place: DataDir, model: str, inputs: tuple[Path, ...], **options: Any
+) -> int:
+    """Label each picture or text in INPUTS.
+
+    MODEL is hf:ORG/NAME, a model folder, or an ONNX file with its config.json. INPUTS are pictures,
+    folders, a table (CSV, TSV, JSONL, parquet), or a text file with one text per line. The output
+    has a row for each item, with its file name or columns, its labels and their scores.
+
+    \b
+    p2pfleet classify ./resnet50/ photos/ --top 3 --output labels.csv --local
+    """
+    task = Classify(**{name: options.pop(name) for name in ("column", "max_tokens", "top")})
+    return _run(output, place, task, model, inputs, ("labels", ".csv"), options)
+
+
+def _run(
+    output: Output,
+    place: DataDir,
+    task: Embed | Classify,
+    model: str,
+    inputs: tuple[Path, ...],
+    default: tuple[str, str],
+    options: dict[str, Any],
+) -> int:
+    """Publish ``task``. ``default`` has the last word and suffix of the default output's name."""
+    to = options["to"]
+    if to is not None and to.suffix.lower() in _OTHER_FORMATS and not to.is_dir():
+        raise P2pfleetError(
+            f"results cannot be written as {to.suffix}.",
+            f"Name a {FORMAT_NAMES} file, or a folder.",
+            ExitCode.USAGE,
+        )
+    inputs = tuple(path.expanduser() for path in inputs)
+
+    def prepare(
+        held: ExitStack, data_dir: Path, terms: dict[str, Any], submission: Submission
+    ) -> dict[str, Any]:
+        make_folder(data_dir)
+        folder = held.enter_context(scratch_folder(data_dir))
+        read = 0
+
+        def count(rows: int) -> None:
+            nonlocal read
+            read = rows
+
+        output.note(f"loading the model {model}")
+        # Until the first row, a download shows its own progress.
+        with output.while_busy(lambda: f"preparing: {read:,} rows read" if read else ""):
+            source = inputs[0] if len(inputs) == 1 else list(inputs)
+            prepared = prepare_task(task, model, source, folder, count)
+        if terms["strict"] and prepared.warnings:
+            raise P2pfleetError(
+                " ".join(prepared.warnings), "Nothing was published, because of --strict."
+            )
+        output.note(f"prepared {prepared.count:,} rows as {prepared.units:,} units")
+        submission.tell(output, prepared.warnings, prepared.notes)
+        terms = named(terms, prepared.name)
+        return make_request(prepared.model, [prepared.inputs], rows=prepared.rows, **terms)
+
+    word, suffix = default
+    stem = inputs[0].absolute().stem if len(inputs) == 1 else ""
+    source = JobSource(prepare, inputs, unused_path(f"{stem}-{word}", suffix), always_saves=True)
+    return launch(output, place, source, **options)

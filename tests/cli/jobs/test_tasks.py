@@ -1,0 +1,131 @@
+"""``embed``, ``classify`` and ``--local``: options, outputs, and what reaches the node."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pfleet.cli.jobs import tasks
+from p2pfleet.cli.jobs.local_network import network_size
+from p2pfleet.core.errors import ExitCode
+from p2pfleet.jobs.tasks import Classify, Embed, PreparedTask
+from tests.cli.conftest import Invoke, document
+from tests.cli.fake_node import ESTIMATE, JOB, KEPT, FakeNode, job
+
+UNREADABLE = "1 of 3 rows cannot be read."
+
+
+@pytest.fixture
+def prepared(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
+    """The arguments of each call of a fake ``prepare_task``."""
+    calls: list[tuple[Any, ...]] = []
+
+    def prepare(task: object, model: str, source: object, folder: Path, _: object) -> PreparedTask:
+        calls.append((task, model, source))
+        (folder / "units").mkdir()
+        for name in ("task.onnx", "units/0.npz", "rows.arrow"):
+            (folder / name).write_bytes(b"x")
+        files = (folder / name for name in ("task.onnx", "units", "rows.arrow"))
+        model_file, units, rows = files
+        return PreparedTask(model_file, units, rows, "mini", 3, (), (UNREADABLE,), 1, 1)
+
+    monkeypatch.setattr(tasks, "prepare_task", prepare)
+    Path("texts.csv").write_text("text\na\n")
+    return calls
+
+
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        (("--output", "texts.csv"), "would overwrite an input"),
+        (("--output", "link.csv"), "would overwrite an input"),
+        (("*.tsv", "--output", "more.tsv"), "would overwrite an input"),
+        (("--output", "missing/out.csv"), "does not exist"),
+        (("--output", "out.xlsx"), "cannot be written as .xlsx"),
+        (("--output", "."), "not empty"),
+        (("--quorum", "3", "--confidence", "0.9"), "cannot be combined"),
+        (("--detach", "--output", "out.csv"), "--detach returns before"),
+        (("--local", "--detach"), "--local conflicts with --detach"),
+        (("--local", "--network", "net.toml"), "--local conflicts with --network"),
+        (("--local", "--data-dir", "data"), "--local conflicts with --data-dir"),
+    ],
+)
+def test_mistakes_are_refused_before_any_work(
+    invoke: Invoke, node: FakeNode, prepared: list[Any], arguments: tuple[str, ...], said: str
+) -> None:
+    Path("link.csv").symlink_to("texts.csv")
+    Path("more.tsv").write_text("text\nb\n")
+    result = invoke("embed", "hf:a/b", "texts.csv", *arguments)
+    assert result.exit_code == ExitCode.USAGE
+    assert said in result.stderr
+    assert (prepared, node.requests) == ([], [])
+
+
+@pytest.mark.parametrize("name", ["embed", "classify", "submit"])
+def test_without_a_network_the_error_suggests_local(
+    invoke: Invoke, home: Path, prepared: list[Any], name: str
+) -> None:
+    result = invoke(name, "hf:a/b", "texts.csv", "--json")
+    assert result.exit_code == ExitCode.USAGE
+    assert "--local" in document(result)["error"]["advice"]
+    assert not prepared
+    assert not home.exists()
+
+
+def test_a_task_is_an_ordinary_job_with_the_terms_given(
+    invoke: Invoke, node: FakeNode, home: Path, prepared: list[Any]
+) -> None:
+    node.answers["job"] = lambda _: job(custody=KEPT)
+    Path("texts-embeddings.parquet").write_text("an earlier result")
+    options = ("--column", "text", "--no-normalize", "--quorum", 3, "--detach", "--json")
+
+    result = invoke("embed", "hf:a/b", "texts.csv", *options)
+
+    assert result.exit_code == ExitCode.OK, result.output
+    assert prepared == [(Embed(column="text", normalize=False), "hf:a/b", Path("texts.csv"))]
+    (sent,) = node.of("submit")
+    assert (sent["name"], sent["quorum"], sent["resume"]) == ("mini", 3, True)
+    assert Path(sent["rows"]).name == "rows.arrow"
+    assert not {"memory_mb", "cpu_s", "output_mb", "lease_s"} & set(sent), "these are fitted"
+    assert document(result)["warnings"] == [UNREADABLE]
+    assert f"job results {JOB[:12]} --output texts-embeddings-2.parquet\n" in result.stderr
+    assert list((home / "client").iterdir()) == []
+
+
+def test_a_dry_run_publishes_and_writes_nothing(
+    invoke: Invoke, node: FakeNode, prepared: list[Any]
+) -> None:
+    options = ("--top", 3, "--output", "out", "--dry-run", "--json")
+    assert document(invoke("classify", "m", "a.jpg", "b.jpg", *options)) == ESTIMATE
+    assert prepared == [(Classify(top=3), "m", [Path("a.jpg"), Path("b.jpg")])]
+    assert node.of("submit") == []
+    assert not Path("out").exists()
+
+
+def test_strict_refuses_unreadable_rows_and_leaves_no_folder(
+    invoke: Invoke, node: FakeNode, prepared: list[Any]
+) -> None:
+    result = invoke("classify", "m", "texts.csv", "--strict", "--output", "out")
+    assert result.exit_code == ExitCode.FAILED
+    assert UNREADABLE in result.stderr
+    assert node.of("submit") == []
+    assert not Path("out").exists()
+
+
+@pytest.mark.parametrize(
+    ("terms", "cores", "memory_gb", "size"),
+    [
+        ({}, 1, 2, (2, 1)),
+        ({}, 16, 64, (4, 4)),
+        ({}, 16, 6, (3, 1)),
+        ({"memory_mb": 16384}, 16, 32, (2, 1)),
+        ({"quorum": 5}, 2, 8, (5, 1)),
+        ({"confidence": 0.999}, 2, 8, (6, 1)),
+    ],
+)
+def test_a_local_network_fits_the_machine_and_reaches_the_quorum(
+    terms: dict[str, Any], cores: int, memory_gb: int, size: tuple[int, int]
+) -> None:
+    assert network_size(terms, cores, memory_gb * 1024) == size

@@ -1,0 +1,107 @@
+"""``embed`` with real processes: on a network, detached, and with ``--local``."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import numpy as np
+import onnx
+import psutil
+import pyarrow.parquet
+import pytest
+from onnx import TensorProto, helper, numpy_helper
+from tokenizers import Tokenizer, models, pre_tokenizers
+
+from tests.cli.test_hints import printed
+from tests.e2e.local import Testnet, p2pfleet, running_testnet
+
+pytestmark = pytest.mark.e2e
+
+WORDS = ("[PAD]", "[UNK]", "red", "green", "blue")
+VECTORS = np.arange(len(WORDS) * 4, dtype=np.float32).reshape(-1, 4) ** 2
+TABLE = "id,text\n007,red green\n008,\n009,blue blue red\n"
+EMBED = ("embed", "tiny model", "my texts.csv", "--column", "text", "--pooling", "mean")
+
+
+@pytest.fixture(scope="module")
+def net(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testnet]:
+    with running_testnet(tmp_path_factory.mktemp("tasks") / "the net", 3) as network:
+        yield network
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Work in a folder with a table, and a model that looks up one vector per word."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path / "my data"))
+    Path("my texts.csv").write_text(TABLE)
+    Path("tiny model").mkdir()
+    tokenizer = Tokenizer(models.WordLevel({word: n for n, word in enumerate(WORDS)}, "[UNK]"))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    tokenizer.save("tiny model/tokenizer.json")
+    tensor = helper.make_tensor_value_info
+    graph = helper.make_graph(
+        [helper.make_node("Gather", ["vectors", "input_ids"], ["last_hidden_state"])],
+        "tiny",
+        [tensor(name, TensorProto.INT64, ["n", "t"]) for name in ("input_ids", "attention_mask")],
+        [tensor("last_hidden_state", TensorProto.FLOAT, ["n", "t", 4])],
+        [numpy_helper.from_array(VECTORS, "vectors")],
+    )
+    model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8)
+    onnx.save(model, "tiny model/model.onnx")
+
+
+def succeed(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
+    done = p2pfleet(*arguments)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done
+
+
+def check_table(file: str) -> None:
+    first, empty, last = pyarrow.parquet.read_table(file).to_pylist()
+    assert [row["id"] for row in (first, empty, last)] == ["007", "008", "009"]
+    assert np.allclose(first["embedding"], VECTORS[[2, 3]].mean(axis=0))
+    assert np.allclose(last["embedding"], VECTORS[[4, 4, 2]].mean(axis=0))
+    assert (first["error"], empty["embedding"]) == (None, None)
+    assert empty["error"]
+
+
+def test_embed_writes_a_table_and_prints_commands_that_prove_it(net: Testnet) -> None:
+    done = succeed(*EMBED, "--no-normalize", "--network", net.network, "--json")
+
+    check_table("my_texts-embeddings.parquet")
+    assert json.loads(done.stdout)["rows"] == {"total": 3, "failed": 1}
+    assert "1 of 3 rows have no result" in done.stderr
+    saved = succeed(*printed(done.stderr, "job results"))
+    succeed(*printed(saved.stdout, "verify"))
+
+
+def test_a_detached_job_gives_the_same_table_later_without_a_node(net: Testnet) -> None:
+    done = succeed(*EMBED, "--no-normalize", "--network", net.network, "--detach")
+    job = done.stdout.strip()
+
+    succeed("job", "watch", job, "--network", net.network)
+    succeed("job", "results", job, "--network", net.network, "--output", "later.parquet")
+
+    check_table("later.parquet")
+
+
+def test_local_needs_no_set_up_and_leaves_only_the_results(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    temporary = tmp_path_factory.mktemp("tmp")
+    monkeypatch.setenv("TMPDIR", str(temporary))
+
+    done = succeed(*EMBED, "--no-normalize", "--local", "--output", "vectors.parquet")
+
+    check_table("vectors.parquet")
+    assert "p2pfleet job" not in done.stderr
+    assert not (tmp_path / "my data").exists()
+    assert list(temporary.glob("p2pfleet-local-*")) == []
+    for process in psutil.process_iter():
+        with suppress(psutil.Error):
+            assert str(temporary) not in " ".join(process.cmdline())
