@@ -182,6 +182,18 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
     async def choose(params: Mapping[str, Any]) -> Any:
         return await node.choose(parse_change(params))
 
+    async def reputation_history(_: Mapping[str, Any]) -> Any:
+        return await node.reputation_history()
+
+    async def timeline(_: Mapping[str, Any]) -> Any:
+        return node.timeline.view()
+
+    async def settings(_: Mapping[str, Any]) -> Any:
+        return node.settings.view()
+
+    async def configure(params: Mapping[str, Any]) -> Any:
+        return await node.settings.change(params)
+
     async def pause(params: Mapping[str, Any]) -> Any:
         for_ms = params.get("for_ms")
         if for_ms is not None and (not isinstance(for_ms, int) or for_ms <= 0):
@@ -204,7 +216,8 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
             ping, status, peers, jobs, job, cancel, remove, recall, results, fetched, account,
             submit, retry, estimate, signature, follow, answers, unit_run, reputation, credit,
             energy, pause, finish, resume, stop, members, reload_network, bans, unban, machines,
-            machine_add, machine_remove, work, choose,
+            machine_add, machine_remove, work, choose, reputation_history, timeline, settings,
+            configure,
         )
     }  # fmt: skip
 

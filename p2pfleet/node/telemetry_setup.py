@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import functools
 import logging
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import trio
 
 from p2pfleet import __version__
@@ -103,13 +103,8 @@ class OpenSources:
         self.clock, self.rate = clock, 1.0
         self.telemetry: list[Telemetry] = []
         self.discovery: Discovery | None = None
-        sources = list(config.sources)
-        replay = any(isinstance(source, ReplaySource) for source in sources)
-        machine = any(isinstance(source, MachineSource) for source in sources)
-        needed = {name for _, names in lacking(config.energy) for name in names}
-        if not replay and not machine and needed & MACHINE_TELLS:
-            sources.append(MachineSource(charge=not _has_car(config)))
-        for source in sources:
+        self._config, self._metering, self._moved_bytes = config, metering, moved_bytes
+        for source in config.sources:
             match source:
                 case Discovery():
                     self.discovery = source
@@ -124,10 +119,28 @@ class OpenSources:
                 case MachineSource():
                     self.telemetry.append(MachineTelemetry(source, own_cpu_s))
                 case _:
-                    wanted = functools.partial(_wants_tariff, config.energy)
-                    self.telemetry.append(TariffTelemetry(source, wanted))
-        if needed & OWN_TELLS or config.energy.power_source in ("solar", "solar-or-cheap"):
-            self.telemetry.append(OwnUse(metering, moved_bytes, self.rate))
+                    self.telemetry.append(TariffTelemetry(source, self._wants_tariff))
+        self.follow(config.energy)
+
+    def follow(self, preferences: Preferences) -> list[Telemetry]:
+        """Adopt ``preferences``; add and return the built-in sources that they newly need."""
+        self._config = msgspec.structs.replace(self._config, energy=preferences)
+        needed = {name for _, names in lacking(preferences) for name in names}
+        running = {type(source) for source in self.telemetry}
+        added: list[Telemetry] = []
+        if needed & MACHINE_TELLS and not running & {Replay, MachineTelemetry}:
+            machine = MachineSource(charge=not _has_car(self._config))
+            added.append(MachineTelemetry(machine, own_cpu_s))
+        solar = preferences.power_source in ("solar", "solar-or-cheap")
+        if (needed & OWN_TELLS or solar) and OwnUse not in running:
+            added.append(OwnUse(self._metering, self._moved_bytes, self.rate))
+        self.telemetry += added
+        return added
+
+    def _wants_tariff(self) -> bool:
+        """Whether a limit depends on the tariff. Otherwise the service is not contacted."""
+        energy = self._config.energy
+        return energy.max_price_per_kwh is not None or energy.max_carbon_g_per_kwh is not None
 
 
 class OwnUse:
@@ -277,12 +290,6 @@ def tells(source: Any) -> frozenset[str]:
             return frozenset()
         case _:
             return frozenset({"price_per_kwh", "carbon_g_per_kwh"})
-
-
-def _wants_tariff(preferences: Preferences) -> bool:
-    """Whether anything hangs on prices: else nobody is asked for them."""
-    limits = preferences.max_price_per_kwh, preferences.max_carbon_g_per_kwh
-    return any(limit is not None for limit in limits)
 
 
 def _has_car(config: NodeConfig) -> bool:

@@ -7,7 +7,7 @@ reset.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -85,12 +85,35 @@ class WorkFilter:
         """Keep what the owner says, then live by it: ``tell`` takes it to the core, which gives
         claims back that are not wanted any more. Raises :class:`P2pfleetError` for nonsense."""
         async with self._changing:
-            said = _with(self._said, _checked(change))
-            choice = said.over(self._configured)
-            await trio.to_thread.run_sync(self._said_file.save, said)
-            self._said = said
-            self._turns.weights = choice.weights
-            await tell(ChoiceMade(choice))
+            await self._adopt(_with(self._said, _checked(change)), tell)
+
+    async def reconfigure(
+        self, configured: Choice, keys: Collection[str], tell: Callable[[Event], Awaitable[None]]
+    ) -> None:
+        """Adopt a new ``[work]`` section, and drop earlier overrides of the changed ``keys``."""
+        async with self._changing:
+            self._configured = configured
+            dropped: dict[str, Any] = {
+                key: None for key in ("strangers", "subjects") if key in keys
+            }
+            dropped["allowed"] = {
+                peer: allowed
+                for peer, allowed in self._said.allowed.items()
+                if ("allow" if allowed else "deny") not in keys
+            }
+            await self._adopt(msgspec.structs.replace(self._said, **dropped), tell)
+
+    @property
+    def choice(self) -> Choice:
+        """The filter in force."""
+        return self._said.over(self._configured)
+
+    async def _adopt(self, said: Said, tell: Callable[[Event], Awaitable[None]]) -> None:
+        choice = said.over(self._configured)
+        await trio.to_thread.run_sync(self._said_file.save, said)
+        self._said = said
+        self._turns.weights = choice.weights
+        await tell(ChoiceMade(choice))
 
     async def run(self) -> None:
         """Write down now and then how publishers stand, until cancelled; and once more then."""

@@ -120,6 +120,10 @@ class Store(AddressBook, Protocol):
         """What was saved of a private job's delegate last."""
         ...
 
+    def latest_moves(self, most: int) -> list[tuple[PeerId, str, int | None]]:
+        """The last ``most`` moves, newest first: (peer, kind, when its unit was decided)."""
+        ...
+
     def story(self, peer: PeerId) -> list[tuple[JobId, int, str, int]]:
         """Every move of one peer's record over all jobs: (job, unit, kind, place), by place.
 

@@ -44,7 +44,7 @@ MAX_NODES = 200
 MAX_RECORD_BYTES = 2**20
 PEERS_WANTED = 4
 BEGIN_AT_ONCE = 6 * (os.cpu_count() or 1)
-STOP_PATIENCE_S = 10.0
+STOP_TIMEOUT_S = 10.0
 _LOOK_EVERY_S = 0.2
 _ASK_TIMEOUT_S = 10.0
 _TAIL_LINES = 8
@@ -56,7 +56,7 @@ Note = Callable[[str], None]
 class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One node: its process (``None`` once stopped), and what it said of itself when it was up.
 
-    A ``publisher`` runs no units.
+    A ``publisher`` runs no units. ``options`` are those of ``testnet node``, for a restart.
     """
 
     number: int
@@ -65,6 +65,7 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     peer: str = ""
     address: str = ""
     publisher: bool = False
+    options: tuple[str, ...] = ("--slots", "1")
 
 
 @dataclass(frozen=True)
@@ -199,18 +200,19 @@ class LocalNetwork:
         seat: Seat,
         role: str = "volunteer",
     ) -> None:
-        folder = self.folder(number)
-        make_folder(folder)
+        make_folder(self.folder(number))
+        record = NodeRecord(number, liar, publisher=role == "publisher", options=tuple(options))
+        self._commands[number] = seat.command(self._command(record))
+        self._spawn(record, f"/ip4/{seat.address}/tcp/{seat.port}", interruptions)
+
+    def _command(self, record: NodeRecord) -> list[str]:
         command = [
             *PROGRAM, "testnet", "node",
-            "--data-dir", str(folder), "--network", str(self.network_file),
-            "--role", role, *options,
+            "--data-dir", str(self.folder(record.number)), "--network", str(self.network_file),
+            "--role", "publisher" if record.publisher else "volunteer", *record.options,
         ]  # fmt: skip
-        command += ["--role", "bootstrap"] if number == 0 else []
-        command += ["--liar"] if liar else []
-        self._commands[number] = seat.command(command)
-        record = NodeRecord(number, liar, publisher=role == "publisher")
-        self._spawn(record, f"/ip4/{seat.address}/tcp/{seat.port}", interruptions)
+        command += ["--role", "bootstrap"] if record.number == 0 else []
+        return command + (["--liar"] if record.liar else [])
 
     def _spawn(self, record: NodeRecord, listen: str, interruptions: Interruptions) -> None:
         """Start the process of a node, and write down which it is."""
@@ -322,15 +324,29 @@ class LocalNetwork:
             signal_session(process, what)
 
     def restart(self, number: int, interruptions: Interruptions) -> None:
-        """Start a node that was started here anew, at its address; one that runs is killed."""
+        """Kill a node if it runs, and start it again at its address."""
         with self._locked():
-            child = self._children[number]
-            self.signal(number, signal.SIGKILL)
-            child.wait(STOP_PATIENCE_S)
-            if child.stdin is not None:
-                child.stdin.close()
+            self.reload()
             record = self.nodes[number]
+            if number not in self._commands:  # another process started it
+                if not record.address.startswith(f"/ip4/{HERE.address}/"):
+                    raise P2pfleetError(
+                        f"node {number} does not run on the loopback device.",
+                        "Only the scenario that started it can restart it.",
+                        ExitCode.USAGE,
+                    )
+                self._commands[number] = self._command(record)
+            self.signal(number, signal.SIGKILL)
+            stop_processes([] if record.process is None else [record.process], STOP_TIMEOUT_S)
+            if (child := self._children.get(number)) is not None:
+                child.wait(STOP_TIMEOUT_S)
+                if child.stdin is not None:
+                    child.stdin.close()
             self._spawn(record, record.address.partition("/p2p/")[0], interruptions)
+
+    def reload(self) -> None:
+        """Read the list of nodes again; another command may have changed it."""
+        self.nodes = self._load()
 
     # ---- status and down -----------------------------------------------------------------
 
@@ -357,12 +373,12 @@ class LocalNetwork:
         ]
         for process in running:
             signal_session(process, signal.SIGCONT)  # who is frozen could not stop
-        stop_processes(running, STOP_PATIENCE_S, self._note)
+        stop_processes(running, STOP_TIMEOUT_S, self._note)
         for child in self._children.values():
             if child.stdin is not None:
                 child.stdin.close()
             with suppress(subprocess.TimeoutExpired):
-                child.wait(STOP_PATIENCE_S)
+                child.wait(STOP_TIMEOUT_S)
         self._children.clear()
         self._starter.close()
         self.nodes = tuple(msgspec.structs.replace(node, process=None) for node in self.nodes)

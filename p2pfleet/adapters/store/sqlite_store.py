@@ -283,6 +283,17 @@ class SqliteStore:
             return SaveDelegation(job, box, bool(listed))
         return None
 
+    def latest_moves(self, most: int) -> list[tuple[PeerId, str, int | None]]:
+        """See the port."""
+        rows = self._database.rows(
+            "SELECT peers.peer, kind, coalesce(certified_ms, over_ms) FROM moves"
+            " JOIN peers ON peers.number = moves.peer"
+            " LEFT JOIN units ON units.job = moves.job AND units.unit = moves.unit"
+            " ORDER BY place DESC LIMIT ?",
+            (most,),
+        )
+        return self._checked(rows, tuple[PeerIdField, Kind, int | None])
+
     def story(self, peer: PeerId) -> list[tuple[JobId, int, str, int]]:
         """Every move of one peer's record: (job, unit, kind, place), by place.
 

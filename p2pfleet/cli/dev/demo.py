@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -12,6 +15,7 @@ from p2pfleet.cli.dev.local_publication import publish_here, temporary_folder
 from p2pfleet.cli.jobs.waiting import outcome, succeeded
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes, table
+from p2pfleet.cli.ui import open_browser, wait_for_ctrl_c
 from p2pfleet.config.network_file import load_network
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.data_dir import join_network
@@ -26,6 +30,8 @@ if TYPE_CHECKING:
 
 UNIT_IMAGES = 50
 QUORUM = 2
+WATCHED_UNIT_S = 1.0
+"""With --ui each unit takes this much longer, so that there is something to watch."""
 
 
 @click.command(epilog=exit_codes(ExitCode.NO_PEERS))
@@ -42,9 +48,16 @@ QUORUM = 2
     help="Give up after this many seconds.",
 )  # fmt: skip
 @click.option("--keep", is_flag=True, help="Keep the folder with logs and results.")
+@click.option(
+    "--ui", is_flag=True,
+    help="Run slower, show the demo in the browser, and keep the network up until Ctrl-C.",
+)  # fmt: skip
+@click.option("--no-open", is_flag=True, help="With --ui: only print the dashboard's address.")
 @common
 @click.pass_obj
-def demo(output: Output, nodes: int, liars: int, timeout_s: int, keep: bool) -> int:
+def demo(
+    output: Output, nodes: int, liars: int, timeout_s: int, keep: bool, ui: bool, no_open: bool
+) -> int:
     """Classify 1797 handwritten digits on a local network with one lying volunteer.
 
     Starts a network on 127.0.0.1, publishes the job, waits for certified results, verifies them,
@@ -58,32 +71,58 @@ def demo(output: Output, nodes: int, liars: int, timeout_s: int, keep: bool) -> 
         )
     begin = time.monotonic()
     interruptions = Interruptions()
-    with interruptions.raised(), temporary_folder(output, interruptions, "demo", keep) as folder:
+    with (
+        interruptions.raised(),
+        temporary_folder(output, interruptions, "demo", keep) as folder,
+        ExitStack() as running,
+    ):
         network = LocalNetwork(folder / "network", output.note)
-        try:
-            output.note(f"starting {nodes} volunteers, {liars} of them lying")
-            network.up(nodes, liars, interruptions, while_we_live=True)
-            job, reputation = _publish(output, network, folder, begin + timeout_s)
-        finally:
-            network.down(interruptions)
+        running.callback(network.down, interruptions)
+        output.note(f"starting {nodes} volunteers, {liars} of them lying")
+        slow_s = WATCHED_UNIT_S if ui else 0.0
+        network.up(nodes, liars, interruptions, while_we_live=True, slow_s=slow_s)
+        if ui:
+            data_dir = network.folder(network.add_publisher(interruptions))
+            url = running.enter_context(_dashboard(output, network, no_open))
+        else:
+            data_dir = folder / "publisher"
+            join_network(data_dir, load_network(network.network_file))
+        job, reputation = _publish(output, network, data_dir, folder, begin + timeout_s)
+        if not ui:
+            running.close()
         document, lines = _judge(network, folder, job, reputation)
         if keep:
             remember_publisher(job["publisher"])
-    document["seconds"] = round(time.monotonic() - begin, 1)
-    document["directory"] = str(folder) if keep else None
-    lines.append(f"{document['seconds']} s in total; all processes have stopped")
-    output.result(document, lines)
+        document["seconds"] = seconds = round(time.monotonic() - begin, 1)
+        document["directory"] = str(folder) if keep else None
+        if ui:
+            output.result({**document, "url": url}, [*lines, f"{seconds} s in total"])
+            sys.stdout.flush()
+            with suppress(KeyboardInterrupt):
+                wait_for_ctrl_c(output)
+    if not ui:
+        output.result(document, [*lines, f"{seconds} s in total; all processes have stopped"])
     return ExitCode.OK if document["ok"] else ExitCode.FAILED
 
 
+@contextmanager
+def _dashboard(output: Output, network: LocalNetwork, no_open: bool) -> Iterator[str]:
+    from p2pfleet.ui.fleet import Fleet
+    from p2pfleet.ui.server import serving
+
+    with serving(Fleet(None, network)) as served:
+        output.note(f"dashboard: {served.url}")
+        if not no_open:
+            open_browser(served)
+        yield served.url
+
+
 def _publish(
-    output: Output, network: LocalNetwork, folder: Path, deadline: float
+    output: Output, network: LocalNetwork, data_dir: Path, folder: Path, deadline: float
 ) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-    """Publish the digits from a node in this process; the finished job and the records of peers."""
+    """Publish the digits from ``data_dir``; return the finished job and the peers' records."""
     from p2pfleet.jobs.submit.submission import SubmitRequest
 
-    data_dir = folder / "publisher"
-    join_network(data_dir, load_network(network.network_file))
     digits = resource_path("testnet", "jobs", "digits")
     published = publish_here(
         output,
@@ -123,7 +162,7 @@ def _judge(
     comparison = compare(results, resource_path("testnet", "jobs", "digits"), UNIT_IMAGES)
     records = {record["peer"]: record for record in reputation}
     nodes = []
-    for node in network.nodes:
+    for node in (one for one in network.nodes if not one.publisher):
         record = records.get(node.peer, {"agreed": 0, "contradicted": 0, "score": 0.0})
         nodes.append(
             {

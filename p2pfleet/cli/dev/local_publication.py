@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from p2pfleet.cli.jobs.session import with_running_node
 from p2pfleet.cli.jobs.waiting import poll, wait_for_job
 from p2pfleet.cli.output import Output
 from p2pfleet.config.node_file import load_config
+from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.logs import log_to_file
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.cluster import LocalNetwork
@@ -61,20 +63,16 @@ def publish_here(
     until: Callable[[], float],
     advice: str,
 ) -> Published:
-    """Publish from an embedded node in ``data_dir``, wait, and write the results to ``results``.
+    """Publish from the node in ``data_dir``, wait, and write the results to ``results``.
 
+    If no node runs there, one is embedded in this process.
     ``until`` returns the deadline on the monotonic clock; it is called before and after publishing.
     ``advice`` is shown if no volunteer joins. Raises :class:`KeyboardInterrupt` on a signal.
     """
     import trio
 
-    from p2pfleet.api.link import open_embedded
+    from p2pfleet.api.link import node_is_running, open_embedded
     from p2pfleet.cli.embedded import supervise
-
-    log_to_file(data_dir / "node.log", "debug" if output.debug else "info")
-    config = load_config(
-        None, data_dir=data_dir, listen=("/ip4/127.0.0.1/tcp/0",), roles=("publisher",)
-    )
 
     async def body(link: Link) -> Published:
         await wait_for_volunteers(link, network, until() - time.monotonic())
@@ -83,6 +81,12 @@ def publish_here(
             await wait_for_job(link, job, output, VOLUNTEER_TIMEOUT_S, advice)
         return await collect(link, job, results, waiting.cancelled_caught)
 
+    if node_is_running(DataDir(data_dir, None)):
+        return with_running_node(data_dir, body)
+    log_to_file(data_dir / "node.log", "debug" if output.debug else "info")
+    config = load_config(
+        None, data_dir=data_dir, listen=("/ip4/127.0.0.1/tcp/0",), roles=("publisher",)
+    )
     ended = supervise(open_embedded(config), body, stop_note=lambda: output.note("stopping"))
     if ended.result is None:
         raise KeyboardInterrupt

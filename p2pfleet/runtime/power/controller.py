@@ -122,7 +122,7 @@ class PowerController:
         self.sensors = Sensors()
         self.decision = Decision("run", 100, Reason("free"), True)
         self.order = Order()
-        self._sources = tuple(sources)
+        self._sources = list(sources)
         self._ears = [_SensorListener(self, heard) for _ in sources]
         self._recording = heard
         self._clock = clock
@@ -142,6 +142,7 @@ class PowerController:
         self._stirred = trio.Event()
         self.decided = trio.Event()
         self.house: Reporting | None = None
+        self._listeners: trio.Nursery | None = None
 
     @property
     def sources(self) -> list[SourceState]:
@@ -154,6 +155,26 @@ class PowerController:
         readings = Readings(self.sensors, 0, self.now())
         silent = {name: readings.silent_ms((name,)) for name in KINDS}
         return {name: each / 1000 for name, each in silent.items() if each is not None}
+
+    def readings(self) -> dict[str, dict[str, Any]]:
+        """Each known sensor's last value, its age, and whether it is too old to count.
+
+        A price from a tariff has no age.
+        """
+        found: dict[str, dict[str, Any]] = {}
+        for name, age_s in self.heard_s().items():
+            stale = age_s >= self.preferences.stale_after_s
+            found[name] = {
+                "value": getattr(self.sensors, name).value,
+                "age_s": age_s,
+                "stale": stale,
+            }
+        now = self.circumstances()
+        for name in ("price_per_kwh", "carbon_g_per_kwh"):
+            value = getattr(now, name)
+            if value is not None and found.get(name, {"stale": True})["stale"]:
+                found[name] = {"value": value, "age_s": None, "stale": False}
+        return found
 
     def circumstances(self) -> Circumstances:
         """Where energy comes from now, as far as it is known."""
@@ -197,6 +218,21 @@ class PowerController:
         await self._save()
         return self.decision
 
+    async def reconfigure(
+        self, preferences: Preferences, departures: Sequence[Departure], added: Sequence[Telemetry]
+    ) -> None:
+        """Obey new preferences from now on, and start the sources that they need in addition."""
+        assert self._listeners is not None, "the controller runs"
+        self.preferences, self._departures = preferences, tuple(departures)
+        for source in added:
+            self._sources.append(source)
+            self._ears.append(_SensorListener(self, self._recording))
+            self._listeners.start_soon(_listen, source, self._ears[-1])
+        # The dwell damps sensors. The owner's own change takes effect at once.
+        self._energy.recent, self._energy.action, self._share_pct = [], None, 0
+        await self._decide()
+        self.stir()
+
     # ---- the loop ----------------------------------------------------------------------------
 
     async def load(self) -> None:
@@ -209,6 +245,7 @@ class PowerController:
         """Decide, and listen to all sources, until cancelled."""
         await self._decide()
         async with trio.open_nursery() as nursery:
+            self._listeners = nursery
             for source, ear in zip(self._sources, self._ears, strict=True):
                 nursery.start_soon(_listen, source, ear)
             if self._recording is not None:

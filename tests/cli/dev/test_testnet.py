@@ -112,7 +112,7 @@ def test_a_node_that_dies_at_its_start_is_explained_and_the_others_are_stopped(
 def test_a_node_that_ignores_sigterm_is_killed(
     invoke: Invoke, net: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cluster, "STOP_PATIENCE_S", 0.5)
+    monkeypatch.setattr(cluster, "STOP_TIMEOUT_S", 0.5)
     monkeypatch.setenv("FAKE_NODE_STUBBORN", "0")
     nodes = document(invoke("testnet", "up", "--nodes", 1, "--dir", net, "--json"))["nodes"]
     down = invoke("testnet", "down", "--dir", net)

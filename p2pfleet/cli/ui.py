@@ -1,0 +1,107 @@
+"""``ui``: serve the dashboard and open it in the browser."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import sys
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from p2pfleet.cli.options import common, located
+from p2pfleet.cli.output import Output, exit_codes
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.node.data_dir import DataDir
+from p2pfleet.node.signals import Interruptions
+
+if TYPE_CHECKING:
+    from p2pfleet.ui.fleet import Fleet
+    from p2pfleet.ui.server import Served
+
+
+@click.command(epilog=exit_codes())
+@click.option(
+    "--testnet", metavar="DIR", type=click.Path(path_type=Path, file_okay=False),
+    help="Show all nodes of the testnet in DIR, and the node that publishes to it.",
+)  # fmt: skip
+@click.option("--no-open", is_flag=True, help="Only print the address; do not open a browser.")
+@click.option(
+    "--port", type=click.IntRange(0, 65535), default=0, help="TCP port (default: any free one)."
+)
+@click.option(
+    "--listen", metavar="ADDRESS", default="127.0.0.1", show_default=True,
+    help="Address to listen on. 0.0.0.0 serves other machines, without encryption.",
+)  # fmt: skip
+@located
+@common
+@click.pass_obj
+def ui(
+    output: Output, place: DataDir, testnet: Path | None, no_open: bool, port: int, listen: str
+) -> None:
+    """Open a dashboard of this node in the browser.
+
+    It shows what the machine is doing, your jobs and the network, and can pause the node and change
+    its main preferences. It runs until Ctrl-C, also while the node is stopped.
+
+    The printed address contains a random token that gives full access. The environment variable
+    P2PFLEET_UI_TOKEN sets a fixed one, such as for Prometheus, which reads /metrics.
+    """
+    from p2pfleet.ui.server import serving
+
+    with (
+        suppress(KeyboardInterrupt),
+        Interruptions().raised(),
+        serving(_fleet(output, place, testnet), listen, port) as served,
+    ):
+        if served.exposed:
+            output.note(
+                f"warning: other machines can reach the dashboard on {listen}, over plain HTTP. "
+                "Anyone who sees the token can control this node. Outside a trusted network, use "
+                "an SSH tunnel instead."
+            )
+        click.echo(json.dumps({"url": served.url}) if output.as_json else served.url)
+        sys.stdout.flush()
+        if not no_open:
+            open_browser(served)
+        wait_for_ctrl_c(output)
+
+
+def _fleet(output: Output, place: DataDir, directory: Path | None) -> Fleet:
+    from p2pfleet.testnet.cluster import LocalNetwork
+    from p2pfleet.ui.fleet import Fleet
+
+    if directory is None:
+        return Fleet(place.folder)
+    testnet = LocalNetwork(directory, output.note)
+    if not testnet.nodes:
+        raise P2pfleetError(
+            f"there is no testnet in {testnet.directory}.",
+            f"Start one: p2pfleet testnet up --dir {shlex.quote(str(testnet.directory))}",
+            ExitCode.USAGE,
+        )
+    if place.data_dir is None and any(node.publisher for node in testnet.nodes):
+        return Fleet(None, testnet)
+    return Fleet(DataDir(place.data_dir, testnet.network_file).folder, testnet)
+
+
+def open_browser(served: Served) -> None:
+    """Open the dashboard, unless there is no screen: a text browser could not show it."""
+    import webbrowser
+
+    screens = ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")
+    if sys.platform != "linux" or any(map(os.environ.get, screens)):
+        # Some browsers return only when their window is closed.
+        threading.Thread(target=webbrowser.open, args=(served.launch_url,), daemon=True).start()
+
+
+def wait_for_ctrl_c(output: Output) -> None:
+    """Block until a signal raises :class:`KeyboardInterrupt`."""
+    output.note("serving the dashboard; press Ctrl-C to stop")
+    while True:
+        time.sleep(1)  # the signal may reach another thread, which would not end a longer sleep

@@ -1,0 +1,100 @@
+"""Change the owner's main preferences in ``node.toml``, keeping its comments and layout."""
+
+from __future__ import annotations
+
+import secrets
+import stat
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import tomlkit
+from tomlkit.exceptions import TOMLKitError
+
+from p2pfleet.config.energy import energy_document
+from p2pfleet.config.node_file import NodeConfig
+from p2pfleet.config.toml_file import ConfigError, write_file
+from p2pfleet.config.work import work_document
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.choice import Choice
+from p2pfleet.core.model.energy import Preferences
+
+SECTIONS: Final = {
+    "cpu_percent": "",
+    "min_soc_pct": "energy",
+    "max_price_per_kwh": "energy",
+    "windows": "energy",
+    "strangers": "work",
+    "allow": "work",
+    "deny": "work",
+    "subjects": "work",
+}
+"""The keys that can be changed while the node runs, each with its section."""
+
+
+def editable_values(energy: Preferences, work: Choice) -> dict[str, Any]:
+    """Return the value of each key of ``SECTIONS`` as the file has it; ``False`` is no limit."""
+    price = None if energy.power_source == "any" else energy.max_price_per_kwh
+    return {
+        "cpu_percent": energy.cpu_share_pct,
+        "min_soc_pct": False if energy.min_soc_pct is None else energy.min_soc_pct,
+        "max_price_per_kwh": False if price is None else price,
+        "windows": energy_document(energy, ()).get("windows", []),
+        **{key: value for key, value in work_document(work).items() if key in SECTIONS},
+    }
+
+
+def edited(text: str, changes: Mapping[str, Any], energy: Preferences) -> str:
+    """Return ``text`` with ``changes``, which are not validated. ``energy`` is what is in force."""
+    unknown = sorted(changes.keys() - SECTIONS.keys())
+    if unknown:
+        raise P2pfleetError(
+            f"{unknown[0][:80]!r} cannot be changed while the node runs.",
+            "Edit node.toml and restart the node.",
+            ExitCode.USAGE,
+        )
+    try:
+        document = tomlkit.parse(text)
+        for key, value in changes.items():
+            section = SECTIONS[key]
+            table: Any = document.setdefault(section, {}) if section else document
+            if key == "windows" and not value:
+                table.pop(key, None)
+            else:
+                table[key] = value
+            _follow(table, key, value, energy)
+        return tomlkit.dumps(document)
+    except (TOMLKitError, TypeError, AttributeError) as error:
+        raise P2pfleetError(
+            f"the change cannot be written to node.toml: {str(error)[:200]}.",
+            "Run 'p2pfleet config check', or edit the file by hand.",
+            ExitCode.USAGE,
+        ) from error
+
+
+def _follow(table: Any, key: str, value: Any, energy: Preferences) -> None:
+    """Adjust the keys without which the new ``value`` would be invalid or have no effect."""
+    if key == "max_price_per_kwh" and value is not False and energy.power_source == "any":
+        table["power_source"] = "cheap"
+    resume = table.get("resume_soc_pct") if key == "min_soc_pct" else None
+    if resume is not None and value is False:
+        table["resume_soc_pct"] = False
+    elif resume is not None and isinstance(value, int | float) and resume <= value <= 100:
+        table["resume_soc_pct"] = min(100, value + 5)
+
+
+def replace_if_valid(file: Path, text: str, load: Callable[[Path], NodeConfig]) -> NodeConfig:
+    """Replace ``file`` atomically with ``text`` if ``load`` accepts it, and return the result."""
+    candidate = file.with_name(f".{file.name}.{secrets.token_hex(8)}.new")
+    write_file(candidate, text)
+    try:
+        found = load(candidate)
+    except ConfigError as error:
+        raise ConfigError(file.name, error.mistakes, "Nothing was changed.") from error
+    finally:
+        candidate.unlink()
+    target = file.resolve()  # a symbolic link stays one
+    mode = stat.S_IMODE(target.stat().st_mode) if target.exists() else 0o600
+    write_file(target, text)
+    target.chmod(mode)
+    return found

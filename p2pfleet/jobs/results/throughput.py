@@ -1,0 +1,26 @@
+"""Estimate a job's rate and time left from its recent progress."""
+
+from __future__ import annotations
+
+from collections import deque
+
+RATE_OVER_S = 60.0
+RATE_FROM_S = 3.0
+
+
+class Throughput:
+    """Estimates the time left from the units done in the last minute."""
+
+    def __init__(self) -> None:
+        self._seen: deque[tuple[float, int]] = deque()
+
+    def update(self, done: int, units: int, now_s: float) -> float | None:
+        """Return the seconds left, or ``None`` while there is no estimate."""
+        self._seen.append((now_s, done))
+        while len(self._seen) > 2 and self._seen[1][0] < now_s - RATE_OVER_S:
+            self._seen.popleft()
+        first_s, first = self._seen[0]
+        span_s = now_s - first_s
+        if span_s < RATE_FROM_S or done <= first:
+            return None
+        return (units - done) * span_s / (done - first)

@@ -1,0 +1,135 @@
+"""The dashboard's routes. GET reads a page's views; only POST changes anything."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any, Final, Literal, TypeVar
+
+import msgspec
+import trio
+from prometheus_client import CONTENT_TYPE_LATEST
+from starlette.applications import Starlette
+from starlette.background import BackgroundTask
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import FileResponse, Response
+from starlette.routing import Mount, Route
+from starlette.staticfiles import StaticFiles
+
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.ui import pages
+from p2pfleet.ui.downloads import Downloads
+from p2pfleet.ui.fleet import Fleet
+from p2pfleet.ui.job_page import JobPages
+from p2pfleet.ui.metrics import exposition
+
+STATIC: Final = Path(__file__).with_name("static")
+BODY_MAX_BYTES: Final = 256 * 1024
+NODE_METHODS: Final = ("pause", "finish", "resume", "configure", "cancel", "retry")
+Parsed = TypeVar("Parsed")
+
+
+class _Query(msgspec.Struct):
+    page: Literal["machine", "jobs", "job", "network"] = "machine"
+    node: str | None = None
+    job: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    start: int = 0
+    end: int | None = None
+
+
+class _Action(msgspec.Struct, forbid_unknown_fields=True):
+    node: str | None = None
+    params: dict[str, Any] = {}
+
+
+class Dashboard:
+    """The Starlette ``app`` for a fleet. It must be served behind ``access.Guard``."""
+
+    def __init__(self, fleet: Fleet) -> None:
+        self.downloads = Downloads()
+        self._fleet = fleet
+        self._jobs = JobPages()
+        self.app = Starlette(
+            routes=[
+                Route("/api/view", self._view),
+                Route("/api/actions/{name}", self._action, methods=["POST"]),
+                Route("/download/{key}", self._download),
+                Route("/metrics", self._metrics),
+                Mount("/", StaticFiles(directory=STATIC, html=True)),
+            ],
+            exception_handlers={P2pfleetError: _refusal},
+        )
+
+    def _view(self, request: Request) -> Response:
+        query = _parsed(dict(request.query_params), _Query)
+        member = self._fleet.member(query.node)
+        found = pages.frame(self._fleet, member)
+        running = found["status"] is not None
+        if query.page == "network":
+            found |= pages.network_page(self._fleet, member, running)
+        if running and query.page == "machine":
+            found |= pages.machine_page(member)
+        elif running and query.page == "job":
+            found |= self._jobs.job(member.reader, query.job, query.start, query.end)
+        elif running:
+            found["jobs"] = self._jobs.jobs(member.reader)
+        return _json(found)
+
+    async def _action(self, request: Request) -> Response:
+        body = bytearray()
+        async for chunk in request.stream():
+            body += chunk
+            if len(body) > BODY_MAX_BYTES:
+                raise HTTPException(413, f"A request has at most {BODY_MAX_BYTES} bytes.")
+        action, name = _parsed(bytes(body), _Action), request.path_params["name"]
+        return _json(await trio.to_thread.run_sync(self._act, name, action, abandon_on_cancel=True))
+
+    def _act(self, name: str, action: _Action) -> Any:
+        reader, params = self._fleet.member(action.node).reader, action.params
+        try:
+            if name in NODE_METHODS:
+                return reader.call(name, **params)
+            if name == "download":
+                key = self.downloads.prepare(
+                    reader, str(params.get("job")), str(params.get("kind"))
+                )
+                return {"url": f"/download/{key}"}
+            if name in ("kill", "freeze", "thaw", "restart"):
+                self._fleet.control(action.node, name)
+            elif name == "doctor":
+                reader.forget("doctor")
+            else:
+                raise HTTPException(404)
+            return {}
+        finally:
+            reader.forget("status", "jobs", "settings", "work", "timeline")
+
+    def _download(self, request: Request) -> Response:
+        found = self.downloads.take(request.path_params["key"])
+        if found is None:
+            raise HTTPException(404, "This download has expired. Request it again on the page.")
+        path, cleanup = found
+        return FileResponse(path, filename=path.name, background=BackgroundTask(cleanup.close))
+
+    def _metrics(self, _: Request) -> Response:
+        return Response(exposition(self._fleet), media_type=CONTENT_TYPE_LATEST)
+
+
+def _parsed(given: bytes | dict[str, str], kind: type[Parsed]) -> Parsed:
+    try:
+        if isinstance(given, bytes):
+            return msgspec.json.decode(given, type=kind)
+        return msgspec.convert(given, kind, strict=False)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        message = f"The request is invalid: {str(error)[:200]}."
+        raise P2pfleetError(message, "Reload the page.", ExitCode.USAGE) from error
+
+
+def _json(document: Any, status: int = 200) -> Response:
+    return Response(msgspec.json.encode(document), status, media_type="application/json")
+
+
+def _refusal(_: Request, error: Exception) -> Response:
+    assert isinstance(error, P2pfleetError)
+    problem = {"message": error.message, "advice": error.advice, "code": int(error.code)}
+    return _json({"error": problem}, 503 if error.code == ExitCode.NO_NODE else 400)

@@ -1,0 +1,116 @@
+"""Gather the node's views of its jobs: the list, and one job with the map of its units.
+
+A view that costs the node time per unit is refreshed at an interval that grows with the job.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections import deque
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final
+
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.jobs.results.throughput import Throughput
+from p2pfleet.ui.pages import LIVE_S
+from p2pfleet.ui.reader import NodeReader
+
+CELLS_MAX: Final = 500
+STATE_LETTERS: Final = "ocsxf"
+"""Open, certified, settled, contested and failed, as the node's method ``follow`` writes them."""
+MAP_UNITS_PER_S: Final = 10_000
+ACCOUNT_UNITS_PER_S: Final = 30
+SAMPLES_MAX: Final = 2_000
+
+
+@dataclass
+class _Watch:
+    """The progress of an active job, as seen while a page was open."""
+
+    throughput: Throughput = field(default_factory=Throughput)
+    samples: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=SAMPLES_MAX))
+
+
+class JobPages:
+    """Builds the job pages for any node. Methods block; any thread."""
+
+    def __init__(self) -> None:
+        self._watches: dict[NodeReader, dict[str, _Watch]] = {}
+        self._lock = threading.Lock()
+
+    def jobs(self, reader: NodeReader) -> list[dict[str, Any]]:
+        """Return the node's jobs, newest first, each with its ``rate`` and ``left_s``."""
+        jobs: list[dict[str, Any]] = reader.read("jobs", LIVE_S) or []
+        with self._lock:
+            before = self._watches.get(reader, {})
+            watches = self._watches[reader] = {
+                job["id"]: before.get(job["id"]) or _Watch()
+                for job in jobs
+                if job["state"] == "active"
+            }
+            return [{**job, **_pace(job, watches.get(job["id"]))} for job in reversed(jobs)]
+
+    def job(self, reader: NodeReader, job_id: str, start: int, end: int | None) -> dict[str, Any]:
+        """Return one job, with a map of its units from ``start`` to before ``end``."""
+        job = next((one for one in self.jobs(reader) if one["id"].startswith(job_id)), None)
+        if job is None:  # the list has only the jobs that ended last
+            older = reader.entry("job", 60, job=job_id)
+            if older.error is not None:
+                return {"job": None, "problem": str(older.error)}
+            job = {**older.value, **_pace(older.value, None)}
+        active = job["state"] == "active"
+        version = tuple(job[key] for key in ("state", "votes", "certified", "settled", "failed"))
+
+        def slowly(method: str, every_s: float, **params: Any) -> Any:
+            fetch = partial(reader.call, method, job=job["id"], **params)
+            key = (method, job["id"])
+            return reader.in_background(key, fetch, every_s if active else 0, version)
+
+        account = slowly("account", max(2, job["done"] / ACCOUNT_UNITS_PER_S))
+        followed = None
+        if job["own"]:
+            followed = slowly("follow", max(LIVE_S, job["units"] / MAP_UNITS_PER_S), wait_s=0).value
+        with self._lock:
+            watch = self._watches[reader].get(job["id"])
+            samples = [] if watch is None else list(watch.samples)
+        return {
+            "job": job,
+            "map": followed and unit_map(followed["letters"], start, end),
+            "account": account.value,
+            "account_age_s": time.monotonic() - account.at_s if account.value and active else 0,
+            "samples": samples[:: len(samples) // 200 + 1] + samples[-1:],
+            "reputation": reader.read("reputation", 3) if job["own"] else None,
+        }
+
+
+def _pace(job: dict[str, Any], watch: _Watch | None) -> dict[str, Any]:
+    units = job["units"]
+    done = min(units, job["certified"] + job["settled"] + job["failed"])
+    if watch is None:
+        rate = done / job["seconds"] if job["seconds"] and done else None
+        return {"done": done, "rate": rate, "left_s": None}
+    left_s = watch.throughput.update(done, units, time.monotonic())
+    now_ms = round(time.time() * 1000)
+    if not watch.samples or now_ms - watch.samples[-1][0] >= LIVE_S * 1000:
+        watch.samples.append((now_ms, done))
+    return {"done": done, "rate": (units - done) / left_s if left_s else None, "left_s": left_s}
+
+
+def unit_map(letters: str, start: int, end: int | None) -> dict[str, Any]:
+    """Group a range of units into at most ``CELLS_MAX`` cells, each with a count per state."""
+    end = len(letters) if end is None else min(end, len(letters))
+    if letters and not 0 <= start < end:
+        raise P2pfleetError(
+            f"the job has no units from {start} to {end}.",
+            f"Its units are numbered 0 to {len(letters) - 1}.",
+            ExitCode.USAGE,
+        )
+    step = max(1, math.ceil((end - start) / CELLS_MAX))
+    cells = [
+        [letters.count(letter, first, min(first + step, end)) for letter in STATE_LETTERS]
+        for first in range(start, end, step)
+    ]
+    return {"start": start, "end": end, "step": step, "cells": cells}

@@ -1,0 +1,116 @@
+"""Gather the node's views for the pages about the machine and the network.
+
+The numbers after each method are the seconds for which its answer is cached.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.node.data_dir import folder_option
+from p2pfleet.testnet.fork_server import PROGRAM
+from p2pfleet.ui.fleet import Fleet, Member
+
+LIVE_S: Final = 0.8
+ENERGY_DAYS: Final = 56
+DOCTOR_EVERY_S: Final = 3600.0
+DOCTOR_TIMEOUT_S: Final = 120.0
+
+
+def status_of(member: Member) -> tuple[dict[str, Any] | None, dict[str, str] | None]:
+    """Return the node's status, or why there is none and the command that starts it."""
+    state = member.process_state()
+    if state in ("frozen", "stopped"):
+        return None, {"message": f"This node is {state}.", "advice": "", "command": ""}
+    entry = member.reader.entry("status", LIVE_S)
+    error = entry.error
+    if error is None:
+        return entry.value, None
+    absent = FileNotFoundError | NotADirectoryError | ConnectionRefusedError
+    if not isinstance(error.__cause__, absent):
+        return None, {"message": error.message, "advice": error.advice, "command": ""}
+    if state == "running":
+        return None, {"message": "This node is starting.", "advice": "", "command": ""}
+    return None, {
+        "message": "No node is running.",
+        "advice": "Start one with this command. The page will follow by itself.",
+        "command": f"p2pfleet run{folder_option(member.reader.folder)}",
+    }
+
+
+def frame(fleet: Fleet, member: Member) -> dict[str, Any]:
+    """Return what every page needs: the nodes, the chosen one, and its status."""
+    status, absent = status_of(member)
+    return {
+        "nodes": [{"key": one.key, "name": one.name} for one in fleet.members()],
+        "node": member.key,
+        "folder_option": folder_option(member.reader.folder),
+        "testnet": None if fleet.testnet is None else str(fleet.testnet.network_file),
+        "status": status,
+        "absent": absent,
+    }
+
+
+def machine_page(member: Member) -> dict[str, Any]:
+    """Return the volunteer's views of a running node."""
+    reader = member.reader
+    energy = partial(reader.call, "energy", days=ENERGY_DAYS)
+    doctor = reader.in_background(("doctor",), partial(_doctor, reader.folder), DOCTOR_EVERY_S)
+    return {
+        "timeline": reader.read("timeline", 5),
+        "settings": reader.read("settings", 5),
+        "work": reader.read("work", 10),
+        "energy": reader.in_background(("energy",), energy, 20).value,
+        "credit": reader.in_background(("credit",), partial(reader.call, "credit"), 120).value,
+        "machines": reader.in_background(("machines",), partial(reader.call, "machines"), 30).value,
+        "doctor": doctor.value,
+        "doctor_error": None if doctor.error is None else str(doctor.error),
+    }
+
+
+def _doctor(folder: Path) -> Any:
+    """Run the doctor in its own process, so that its imports do not stay in this one."""
+    command = [*PROGRAM, "doctor", "--json", "--data-dir", str(folder)]
+    try:
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=DOCTOR_TIMEOUT_S,
+            check=False,
+        )  # fmt: skip
+        return json.loads(done.stdout)["checks"]
+    except (OSError, subprocess.TimeoutExpired, ValueError, KeyError) as error:
+        raise P2pfleetError(
+            "The checks did not finish.", f"Run: p2pfleet doctor{folder_option(folder)}"
+        ) from error
+
+
+def network_page(fleet: Fleet, chosen: Member, running: bool) -> dict[str, Any]:
+    """Return every node with its connections, and the reputations that ``chosen`` keeps."""
+    members = fleet.members()
+    with ThreadPoolExecutor(16) as pool:
+        nodes = list(pool.map(partial(_node_row, every_s=max(2, len(members) / 8)), members))
+    reader = chosen.reader
+    return {
+        "members": nodes,
+        "reputation": reader.read("reputation_history", 3) if running else None,
+        "bans": reader.read("bans", 5) if running else None,
+    }
+
+
+def _node_row(member: Member, every_s: float) -> dict[str, Any]:
+    status, _ = status_of(member)
+    record = member.record
+    return {
+        "key": member.key,
+        "name": member.name,
+        "peer": status["peer"] if status else record.peer if record else "",
+        "process": member.process_state(),
+        "set_to_lie": record is not None and record.liar,
+        "status": status and {key: status[key] for key in ("paused", "reason", "executed")},
+        "peers": (member.reader.read("peers", every_s) if status else None) or [],
+    }

@@ -1,0 +1,106 @@
+"""Read one node over its control socket, with a cache that bounds what open pages cost it."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.core.errors import P2pfleetError
+
+READ_TIMEOUT_S: Final = 15.0
+BACKGROUND_WAIT_S: Final = 0.15
+RETRY_S: Final = 0.8
+ENTRIES_MAX: Final = 64
+
+
+@dataclass
+class Entry:
+    """The last answer to one request: its ``value``, or the ``error`` that prevented it."""
+
+    value: Any = None
+    error: P2pfleetError | None = None
+    at_s: float = -math.inf
+    version: Hashable = None
+    loading: threading.Lock = field(default_factory=threading.Lock)
+
+    def due(self, every_s: float) -> bool:
+        """Whether to ask again."""
+        return time.monotonic() - self.at_s >= (RETRY_S if self.error else every_s)
+
+    def load(self, fetch: Callable[[], Any], version: Hashable = None) -> None:
+        """Replace the answer."""
+        try:
+            self.value, self.error = fetch(), None
+        except P2pfleetError as error:
+            self.value, self.error = None, error
+        self.at_s, self.version = time.monotonic(), version
+
+
+class NodeReader:
+    """The node in ``folder``, which may stop and start at any time. Methods block; any thread."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._entries: OrderedDict[Hashable, Entry] = OrderedDict()
+        self._lock = threading.Lock()
+
+    def entry(self, method: str, every_s: float, **params: Any) -> Entry:
+        """Return the answer to ``method``, at most ``every_s`` seconds old."""
+        entry = self._entry((method, *params.items()))
+        with entry.loading:
+            if entry.due(every_s):
+                client = ControlClient(self.folder, READ_TIMEOUT_S)
+                entry.load(partial(client.call, method, **params))
+        return entry
+
+    def read(self, method: str, every_s: float, **params: Any) -> Any:
+        """Return the value of :meth:`entry`; ``None`` if the node did not give one."""
+        return self.entry(method, every_s, **params).value
+
+    def in_background(
+        self, key: Hashable, fetch: Callable[[], Any], every_s: float, version: Hashable = None
+    ) -> Entry:
+        """Return the last result of the slow ``fetch``, without waiting long for a new one.
+
+        It is fetched again after ``every_s`` seconds. With a ``version``, only if that has changed.
+        """
+        entry = self._entry(key)
+        outdated = version is None or entry.version != version or entry.error is not None
+        if outdated and entry.due(every_s) and entry.loading.acquire(blocking=False):
+
+            def load() -> None:
+                try:
+                    entry.load(fetch, version)
+                finally:
+                    entry.loading.release()
+
+            thread = threading.Thread(target=load, daemon=True)
+            thread.start()
+            thread.join(BACKGROUND_WAIT_S)
+        return entry
+
+    def call(self, method: str, /, **params: Any) -> Any:
+        """Call ``method`` now, without the cache. Raises :class:`P2pfleetError`."""
+        return ControlClient(self.folder).call(method, **params)
+
+    def forget(self, *methods: str) -> None:
+        """Drop the cached answers to ``methods``, after a change."""
+        with self._lock:
+            for key in [k for k in self._entries if isinstance(k, tuple) and k[0] in methods]:
+                del self._entries[key]
+
+    def _entry(self, key: Hashable) -> Entry:
+        with self._lock:
+            entry = self._entries.setdefault(key, Entry())
+            self._entries.move_to_end(key)
+            while len(self._entries) > ENTRIES_MAX:
+                self._entries.popitem(last=False)
+            return entry

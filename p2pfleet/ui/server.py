@@ -1,0 +1,100 @@
+"""Serve the dashboard with Hypercorn's trio worker, in a background thread."""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+import secrets
+import socket
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+import trio
+from hypercorn.config import Config
+from hypercorn.trio import serve
+
+from p2pfleet.api.background import Background
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.ui.access import Access, Guard
+from p2pfleet.ui.app import Dashboard
+from p2pfleet.ui.fleet import Fleet
+
+LOOPBACK: Final = "127.0.0.1"
+TOKEN_VARIABLE: Final = "P2PFLEET_UI_TOKEN"  # noqa: S105
+STOP_S: Final = 3.0
+_TOKEN = re.compile(r"[A-Za-z0-9_.~-]{16,256}")
+
+
+@dataclass(frozen=True)
+class Served:
+    """``url`` has the token, ``launch_url`` one for a single use. ``exposed``: not on loopback."""
+
+    url: str
+    launch_url: str
+    exposed: bool
+
+
+@contextmanager
+def serving(fleet: Fleet, host: str = LOOPBACK, port: int = 0) -> Iterator[Served]:
+    """Serve the dashboard while the block runs. Port 0 is any free one.
+
+    Raises:
+        P2pfleetError: The address cannot be used, or the token from the environment is too weak.
+    """
+    token = _token()
+    listener = _listen(host, port)
+    bound, port = listener.getsockname()[:2]
+    address = ipaddress.ip_address(bound)
+    exposed = not address.is_loopback
+    machine = socket.gethostname()
+    names = (host, machine, f"{machine}.local") if exposed else (host,)
+    access = Access(token, port, names, any_address=exposed)
+    dashboard = Dashboard(fleet)
+    config = Config()
+    config.bind = [f"fd://{listener.detach()}"]
+    config.loglevel, config.include_server_header, config.graceful_timeout = "ERROR", False, 0
+    background = Background(partial(_running, Guard(dashboard.app, access), config), "dashboard")
+    shown = machine if address.is_unspecified else f"[{host}]" if ":" in host else host
+    base = f"http://{shown}:{port}/?token="
+    try:
+        background.resource()
+        yield Served(base + token, base + access.launch_token, exposed)
+    finally:
+        background.stop(STOP_S)
+        dashboard.downloads.close()
+
+
+@asynccontextmanager
+async def _running(app: Any, config: Config) -> AsyncIterator[None]:
+    async with trio.open_nursery() as nursery:
+        await nursery.start(partial(serve, app, config, mode="asgi"))
+        yield
+
+
+def _token() -> str:
+    token = os.environ.get(TOKEN_VARIABLE) or secrets.token_urlsafe(24)
+    if not _TOKEN.fullmatch(token):
+        raise P2pfleetError(
+            f"{TOKEN_VARIABLE} must be 16 to 256 letters, digits, or the characters _ . ~ -",
+            "Use the output of 'openssl rand -hex 16', or unset it to get a random token.",
+            ExitCode.USAGE,
+        )
+    return token
+
+
+def _listen(host: str, port: int) -> socket.socket:
+    try:
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        return socket.create_server((host, port), family=family)
+    except (OSError, UnicodeError, TypeError) as error:
+        reason = os.strerror(code) if (code := getattr(error, "errno", 0) or 0) > 0 else error
+        raise P2pfleetError(
+            f"the dashboard cannot listen on {host[:80]}, port {port}: {reason}.",
+            "Choose another --port (0: any free one). --listen takes an address of this machine, "
+            "without a port.",
+            ExitCode.USAGE,
+        ) from error

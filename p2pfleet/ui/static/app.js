@@ -1,0 +1,87 @@
+// Poll the server for the current page's data, and draw it.
+
+import { h, morph } from "./dom.js";
+import { jobPage } from "./job.js";
+import { jobsPage } from "./jobs.js";
+import { machinePage } from "./machine.js";
+import { networkPage } from "./network.js";
+import { command, hero, note } from "./parts.js";
+import { link, request, route } from "./session.js";
+
+const POLL_MS = 1000;
+const PAGES = { machine: machinePage, jobs: jobsPage, job: jobPage, network: networkPage };
+const TABS = { machine: "Machine", jobs: "Jobs", network: "Network" };
+const main = document.getElementById("page");
+let timer;
+let latest = 0;
+
+async function update() {
+  clearTimeout(timer);
+  if (document.hidden) return;
+  const turn = ++latest;
+  const asked = route();
+  const known = Object.hasOwn(PAGES, asked.page ?? "");
+  let data, problem;
+  try {
+    data = await request(`/api/view?${new URLSearchParams({ ...asked, page: known ? asked.page : "jobs" })}`);
+  } catch (error) {
+    problem = error;
+  }
+  if (turn !== latest) return;
+  timer = setTimeout(update, POLL_MS);
+  if (problem) morph(main, [problemPage(problem)]);
+  else if (known) draw(asked.page, data);
+  else location.replace(link({ page: firstPage(data) }));
+}
+
+function firstPage({ testnet, status }) {
+  return testnet ? "network" : status?.slots === 0 ? "jobs" : "machine";
+}
+
+function draw(page, data) {
+  const tab = page === "job" ? "jobs" : page;
+  document.title = `${TABS[tab]} · p2pfleet`;
+  morph(document.getElementById("header"), [header(tab, data)]);
+  const shown = data.status || (page === "network" && data.testnet);
+  morph(main, shown ? PAGES[page](data) : [absentPage(data)]);
+}
+
+function header(current, { nodes, node, status }) {
+  const tab = ([page, name]) => h("a", { href: link({ page }), "aria-current": page === current && "page" }, name);
+  const choose = (event) => location.assign(link({ page: current, node: event.target.value }));
+  const option = ({ key, name }) => h("option", { value: key, selected: key === node }, name);
+  return h(
+    "div",
+    h("span.brand", h("img", { src: "/icon.svg", alt: "", width: 28, height: 28 }), "p2pfleet"),
+    h("nav", { "aria-label": "Pages" }, Object.entries(TABS).map(tab)),
+    nodes.length > 1
+      ? h("select", { "aria-label": "Node", "data-key": node, onchange: choose }, nodes.map(option))
+      : h("span.note.where", status && `network ${status.network.name}`),
+  );
+}
+
+function absentPage({ absent, testnet }) {
+  return hero(
+    "idle",
+    absent.message,
+    absent.advice && note(absent.advice),
+    absent.command && command(absent.command),
+    testnet && h("p", h("a", { href: link({ page: "network" }) }, "Show the testnet")),
+  );
+}
+
+function problemPage(error) {
+  if (error.status) return hero("warning", error.message, h("p", h("a", { href: "#" }, "Go to the first page")));
+  return hero("warning", "The dashboard has stopped.", note("This does not affect the node. Start it again with:"), command("p2pfleet ui"));
+}
+
+// The token is in a cookie by now, and should not stay in the address bar.
+history.replaceState(null, "", `/${location.hash}`);
+window.addEventListener("hashchange", (event) => {
+  const page = (url) => new URLSearchParams(new URL(url).hash.slice(1)).get("page");
+  if (page(event.oldURL) !== page(event.newURL)) window.scrollTo(0, 0);
+  update();
+});
+window.addEventListener("refresh", update);
+document.addEventListener("visibilitychange", update);
+update();

@@ -1,0 +1,39 @@
+// Numbers, times and names for people.
+
+export const number = (value) => value.toLocaleString();
+export const rounded = (value) => value.toLocaleString(undefined, { maximumSignificantDigits: 3 });
+export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
+export const shortPeer = (peer) => `…${peer.slice(-6)}`;
+export const sum = (rows, key) => rows.reduce((total, row) => total + (row[key] ?? 0), 0);
+
+export function sentence(text) {
+  return text[0].toUpperCase() + text.slice(1) + (/[.!?]$/.test(text) ? "" : ".");
+}
+
+export function duration(seconds) {
+  const whole = Math.max(0, Math.round(seconds));
+  const parts = (size, name, smaller, other) => {
+    const rest = Math.floor((whole % size) / smaller);
+    return `${Math.floor(whole / size)} ${name}${rest ? ` ${rest} ${other}` : ""}`;
+  };
+  if (whole < 60) return `${whole} s`;
+  if (whole < 3600) return parts(60, "min", 1, "s");
+  return whole < 48 * 3600 ? parts(3600, "h", 60, "min") : parts(86400, "d", 3600, "h");
+}
+
+/** A time of day, with as much of the date or the seconds as a period of `spanMs` needs. */
+export function clock(ms, spanMs = 3.6e6) {
+  const options = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
+  if (spanMs < 6e5) options.second = "2-digit";
+  if (spanMs > 9e7) Object.assign(options, { month: "short", day: "numeric" });
+  return new Date(ms).toLocaleString(undefined, options);
+}
+
+export function rate(perSecond) {
+  if (perSecond >= 1) return `${rounded(perSecond)} units/s`;
+  return perSecond >= 1 / 60 ? `${rounded(perSecond * 60)} units/min` : `${rounded(perSecond * 3600)} units/h`;
+}
+
+export function energy(kwh) {
+  return kwh >= 1 ? `${rounded(kwh)} kWh` : kwh >= 1e-5 || !kwh ? `${rounded(kwh * 1000)} Wh` : "< 0.01 Wh";
+}

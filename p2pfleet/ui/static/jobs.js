@@ -1,0 +1,56 @@
+// The list of jobs, and how one job's progress is described.
+
+import { h } from "./dom.js";
+import { count, duration, number, rate, sentence } from "./format.js";
+import { badge, command, foreign, hero, note, notice, peerName, table, wideCard } from "./parts.js";
+import { link } from "./session.js";
+
+const OTHERS_SHOWN = 50;
+
+/** The tone and a few words for the state of a job. */
+export function jobState(job) {
+  if (job.state === "active") {
+    if (job.reason && !job.running) return ["paused", "Waiting"];
+    if (job.done >= job.units) return ["busy", "Checking the results"];
+    return ["busy", job.left_s == null ? "Running" : `About ${duration(job.left_s)} left`];
+  }
+  if (job.state !== "completed") return ["idle", sentence(job.state).slice(0, -1)];
+  return job.failed ? ["warning", `Done, ${count(job.failed, "unit")} failed`] : ["good", "Done"];
+}
+
+export function progressBar(job) {
+  const part = (state) => h(`span.${state}`, { style: { width: `${(100 * job[state]) / job.units}%` } });
+  const range = { role: "progressbar", "aria-label": "Units done", "aria-valuemax": job.units, "aria-valuenow": job.done };
+  return h("div.progress", range, ["settled", "certified", "failed"].map(part));
+}
+
+export function progressText(job) {
+  return [`${number(job.done)} of ${count(job.units, "unit")}`, job.rate && rate(job.rate), job.volunteers && count(job.volunteers, "volunteer")]
+    .filter(Boolean)
+    .join(" · ");
+}
+
+export function jobSummary(job) {
+  return h(
+    "article.job",
+    { "data-key": job.id },
+    h("div.spread", h("h3", h("a", { href: link({ page: "job", job: job.id }) }, foreign(job.name))), badge(...jobState(job))),
+    progressBar(job),
+    h("div.spread.note", h("span", progressText(job)), h("span.mono", job.id.slice(0, 12))),
+    job.reason && job.state === "active" && notice(foreign(sentence(job.reason))),
+  );
+}
+
+export function jobsPage({ jobs, folder_option: folder }) {
+  const own = jobs.filter((job) => job.own);
+  const others = jobs.filter((job) => !job.own);
+  const active = own.filter((job) => job.state === "active").length;
+  const row = (job) => [[foreign(job.name), job.purpose && note(foreign(job.purpose))], job.subject, peerName(job.publisher), [job.state, job.reason && note(foreign(job.reason))], number(job.units)];
+  return [
+    own.length
+      ? hero(active ? "busy" : "good", active ? `${count(active, "job")} of yours ${active > 1 ? "are" : "is"} active.` : "All your jobs have ended.")
+      : hero("idle", "You have not published a job from this node.", note("Publish one, and it appears here:"), command(`p2pfleet submit MODEL.onnx INPUTS${folder}`)),
+    own.length > 0 && wideCard("Your jobs", own.map(jobSummary)),
+    others.length > 0 && wideCard("Other publishers' jobs", table(["Job", "Subject", "Publisher", "State", ">Units"], others.slice(0, OTHERS_SHOWN).map(row))),
+  ];
+}

@@ -1,0 +1,155 @@
+// The developer's page: what is the network doing?
+
+import { legend, scoreChart } from "./charts.js";
+import { h } from "./dom.js";
+import { clock, count, number, sentence, shortPeer } from "./format.js";
+import { jobSummary } from "./jobs.js";
+import { badge, card, command, foreign, hero, isCaught, note, peerName, table, verdict, wideCard } from "./parts.js";
+import { act, link } from "./session.js";
+
+const LABELS_MAX = 24;
+const ROWS_SHOWN = 200;
+const MARKS = { caught: "✕", frozen: "❚❚", stopped: "–", publisher: "P" };
+
+export function networkPage(data) {
+  const peers = gather(data);
+  const up = peers.filter((one) => one.up).length;
+  const caught = peers.filter((one) => isCaught(one.record)).length;
+  const state = data.testnet ? `${up} of ${count(peers.length, "node")} ${up === 1 ? "is" : "are"} up` : `Connected to ${count(data.status.peers, "peer")}`;
+  const job = data.jobs?.find((one) => one.own);
+  return [
+    hero(
+      caught ? "warning" : up > 1 ? "good" : "idle",
+      `${state}${caught ? `; ${number(caught)} ${caught === 1 ? "was" : "were"} caught lying` : ""}.`,
+      !data.testnet && up <= 1 && note("The node keeps looking. The health checks on the page Machine test its bootstrap addresses."),
+      data.testnet && !data.status && data.absent.command && [note("To see jobs and reputations, start a publisher:"), command(`p2pfleet run --network ${data.testnet}${data.folder_option}`)],
+      job && jobSummary(job),
+    ),
+    graphCard(peers, data.members),
+    reputationCard(peers),
+    nodesCard(peers, data),
+    data.bans?.length > 0 && bansCard(data.bans),
+  ];
+}
+
+/** Merge the dashboard's own nodes, the peers that they see, and the chosen node's records. */
+function gather({ members, reputation, node }) {
+  const peers = new Map();
+  const entry = (peer) => peers.get(peer) ?? peers.set(peer, { peer, name: shortPeer(peer) }).get(peer);
+  for (const member of members.filter((one) => one.peer)) {
+    Object.assign(entry(member.peer), { member, name: member.name, up: Boolean(member.status), chosen: member.key === node });
+  }
+  for (const seen of members.flatMap((member) => member.peers)) {
+    const found = Object.assign(entry(seen.peer), { seen });
+    found.up ??= true;
+  }
+  for (const record of reputation ?? []) entry(record.peer).record = record;
+  return [...peers.values()];
+}
+
+const isRelayed = (seen) => seen.address.includes("/p2p-circuit");
+
+function kindOf({ record, member, seen, up }) {
+  if (member?.process === "frozen") return "frozen";
+  if (isCaught(record)) return "caught";
+  if (!up) return "stopped";
+  return member?.name === "publisher" || (seen && !seen.roles.includes("volunteer") && seen.roles.includes("publisher")) ? "publisher" : "plain";
+}
+
+function graphCard(all, members) {
+  const peers = all.filter((one) => one.up || one.member || isCaught(one.record));
+  const centre = members.length === 1 ? peers.find((one) => one.chosen) : null;
+  const ring = peers.filter((one) => one !== centre);
+  const places = new Map(centre ? [[centre.peer, [0, 0]]] : []);
+  ring.forEach((one, index) => {
+    const angle = (2 * Math.PI * index) / ring.length;
+    places.set(one.peer, [135 * Math.sin(angle), -120 * Math.cos(angle)]);
+  });
+  const edges = new Map();
+  for (const member of members) {
+    for (const seen of member.peers) {
+      const ends = [member.peer, seen.peer].sort();
+      if (ends.every((peer) => places.has(peer))) edges.set(ends.join(), [isRelayed(seen), `M${places.get(ends[0])}L${places.get(ends[1])}`]);
+    }
+  }
+  const lines = (relayed) => [...edges.values()].filter(([kind]) => kind === relayed).map(([, path]) => path);
+  const radius = Math.max(2, Math.min(15, 300 / ring.length));
+  const vertex = (one) => {
+    const [kind, [x, y]] = [kindOf(one), places.get(one.peer)];
+    const labelled = ring.length <= LABELS_MAX || kind === "caught" || one === centre;
+    const label = ["caught", "frozen", "stopped"].includes(kind) ? `${one.name}: ${kind}` : one.name;
+    return h(
+      `g.vertex.${kind}`,
+      { "data-key": one.peer, transform: `translate(${x} ${y})` },
+      h("title", `${label} ${one.peer}`),
+      h("circle", { r: radius }),
+      radius > 8 && h("text.mark", { y: 5 }, MARKS[kind]),
+      labelled && h("text", { y: y < 0 ? -radius - 7 : radius + 17 }, label),
+    );
+  };
+  const description = `${count(peers.length, "node")} with ${lines(false).length} direct and ${lines(true).length} relayed connections`;
+  return card(
+    "Connections",
+    h(
+      "svg.graph",
+      { viewBox: "-200 -165 400 330", role: "img", "aria-label": description },
+      h("path.direct", { d: lines(false).join("") }),
+      h("path.relayed", { d: lines(true).join("") }),
+      peers.map(vertex),
+    ),
+    legend([["direct", ["Direct", h("span.note", lines(false).length)]], ["relayed", ["Relayed", h("span.note", lines(true).length)]]]),
+  );
+}
+
+function reputationCard(peers) {
+  const rated = peers.filter((one) => one.record?.history.length);
+  if (!rated.length) return card("Reputation over time", note("A publisher rates volunteers by their results in its own jobs. This node has rated none yet."));
+  const caught = rated.filter((one) => isCaught(one.record));
+  const series = rated.map(({ record }) => ({ points: record.history, kind: isCaught(record) ? "caught" : "honest" }));
+  return card(
+    "Reputation over time",
+    note("The expected share of right results, as this node rates each volunteer."),
+    scoreChart(`Reputation of ${count(rated.length, "volunteer")}, ${caught.length} caught lying`, series),
+    legend([
+      rated.length > caught.length && ["honest", `${count(rated.length - caught.length, "volunteer")} with no wrong result`],
+      ...caught.slice(0, 8).map((one) => ["caught", `${one.name}: ${count(one.record.contradicted, "wrong result")}`]),
+    ]),
+  );
+}
+
+function stateOf({ member, seen, up }) {
+  if (member?.process === "frozen") return badge("paused", "Frozen");
+  if (member && !up) return badge("idle", member.process === "running" ? "Starting" : "Stopped");
+  if (!member) return up ? [badge("good", isRelayed(seen) ? "Relayed" : "Direct"), note(foreign(seen.software))] : badge("idle", "Not connected");
+  const { paused, reason } = member.status;
+  return h("span", { title: reason && sentence(reason) }, paused ? badge("paused", "Paused") : reason ? badge("good", "Up") : badge("busy", "Computing"));
+}
+
+function nodesCard(peers, { testnet }) {
+  const button = (member, action, label, disabled) =>
+    h("button.small", { "aria-label": `${label} ${member.name}`, disabled, onclick: () => act(action, {}, member.key) }, label);
+  const faults = (member) =>
+    member?.process &&
+    h(
+      "span.buttons",
+      button(member, "kill", "Kill", member.process === "stopped"),
+      member.process === "frozen" ? button(member, "thaw", "Thaw") : button(member, "freeze", "Freeze", member.process === "stopped"),
+      button(member, "restart", "Restart"),
+    );
+  const name = ({ member, peer }) => [
+    member && [h("a", { href: link({ page: member.name === "publisher" ? "jobs" : "machine", node: member.key }) }, member.name), " "],
+    peerName(peer),
+    member?.set_to_lie && h("span.note", " set to lie"),
+  ];
+  const row = (one) => [name(one), stateOf(one), one.chosen ? "" : verdict(one.record), one.record?.score.toFixed(2) ?? "–", ...(testnet ? [faults(one.member)] : [])];
+  return wideCard(
+    testnet ? "Nodes" : "Peers",
+    table(["Node", "State", "Record", ">Reputation", ...(testnet ? ["Faults"] : [])], peers.slice(0, ROWS_SHOWN).map(row)),
+    peers.length > ROWS_SHOWN && note(`And ${number(peers.length - ROWS_SHOWN)} more.`),
+  );
+}
+
+function bansCard(bans) {
+  const row = (ban) => [ban.peer ? peerName(ban.peer) : ban.address, foreign(ban.reason), clock(ban.until_ms, Infinity)];
+  return wideCard("Banned", table(["Peer or address", "Reason", "Until"], bans.slice(0, ROWS_SHOWN).map(row)));
+}

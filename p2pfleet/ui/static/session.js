@@ -1,0 +1,49 @@
+// The page's address, its requests to the server, and messages about their outcome.
+
+import { h, morph } from "./dom.js";
+
+/** The parameters after "#": page, node, job, and the range of the unit map. */
+export const route = () => Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
+
+/** An address with these parameters, on the current node unless they name another. */
+export function link(parameters) {
+  const { node } = route();
+  return `#${new URLSearchParams({ ...(node && { node }), ...parameters })}`;
+}
+
+export const refresh = () => window.dispatchEvent(new Event("refresh"));
+
+/** Fetch JSON. An error has the server's message and advice, and the HTTP status if there was one. */
+export async function request(url, options) {
+  const response = await fetch(url, options);
+  if (response.ok) return response.json();
+  const json = response.headers.get("content-type")?.includes("json");
+  const { message, advice } = json ? (await response.json()).error : { message: await response.text() };
+  throw Object.assign(new Error([message, advice].filter(Boolean).join(" ")), { status: response.status });
+}
+
+export function post(name, params = {}, node = route().node) {
+  const body = JSON.stringify({ node, params });
+  return request(`/api/actions/${name}`, { method: "POST", headers: { "Content-Type": "application/json" }, body });
+}
+
+/** Post an action and refresh the page. Shows an error, and then resolves to undefined. */
+export async function act(name, params, node) {
+  try {
+    return await post(name, params, node);
+  } catch (error) {
+    toast(error.status ? error.message : "The dashboard is not reachable.", { stays: true });
+  } finally {
+    refresh();
+  }
+}
+
+let toastTimer;
+
+export function toast(text, { stays = false } = {}) {
+  const place = document.getElementById("toast");
+  const close = () => morph(place, []);
+  morph(place, [h("div", h("span", text), h("button", { onclick: close }, "Close"))]);
+  clearTimeout(toastTimer);
+  if (!stays) toastTimer = setTimeout(close, 5000);
+}

@@ -1,0 +1,69 @@
+// Energy and work by period, from the node's energy ledger and its receipts.
+
+import { h } from "./dom.js";
+import { count, duration, energy, number, rounded, sum } from "./format.js";
+import { card, foreign, note, peerName, table, tiles } from "./parts.js";
+
+const DAY_MS = 86_400_000;
+
+/** Today, then each calendar week (from Monday) that has an entry, as [name, rows]. */
+function periods({ days, until }) {
+  const monday = (day) => Date.parse(day) - ((new Date(day).getUTCDay() + 6) % 7) * DAY_MS;
+  const weeks = [...new Set([until, ...days.map((row) => row.day)].map(monday))].filter(Number.isFinite);
+  const name = (week) =>
+    ["This week", "Last week"][(monday(until) - week) / (7 * DAY_MS)] ??
+    `Week of ${new Date(week).toLocaleDateString(undefined, { month: "short", day: "numeric", timeZone: "UTC" })}`;
+  return [
+    ["Today", days.filter((row) => row.day === until)],
+    ...weeks.sort((a, b) => b - a).slice(0, 8).map((week) => [name(week), days.filter((row) => monday(row.day) === week)]),
+  ];
+}
+
+/** Measurements and estimates are never added up; an estimate is marked with "≈". */
+function figure(rows, key, show, knownKey) {
+  const parts = [true, false].flatMap((measured) => {
+    const some = rows.filter((row) => row.measured === measured && row[key] != null);
+    return some.length ? [(measured ? "" : "≈ ") + show(sum(some, key))] : [];
+  });
+  if (!parts.length) return h("span.note", rows.length ? "unknown" : "–");
+  const known = knownKey ? rows.reduce((total, row) => total + row.kwh * row[knownKey], 0) / sum(rows, "kwh") : 1;
+  return [parts.join(" and "), known < 0.95 && note(`for ${Math.round(known * 100)} % of it`)];
+}
+
+export function energyCard(ledger) {
+  if (!ledger) return card("Energy", note("Loading…"));
+  const money = (value) => `${Math.abs(value) < 0.005 && value ? "< 0.01" : value.toFixed(2)} ${ledger.currency}`;
+  const grams = (value) => (value >= 1000 ? `${rounded(value / 1000)} kg` : `${rounded(value)} g`);
+  const row = ([name, rows]) => [
+    name,
+    figure(rows, "kwh", energy),
+    figure(rows, "cost", money, "cost_known"),
+    figure(rows, "carbon_g", grams, "carbon_known"),
+  ];
+  return card(
+    "Energy",
+    table(["", ">Energy", ">Cost", ">CO₂"], periods(ledger).map(row)),
+    note("≈ marks an estimate. Cost and CO₂ need a source of prices."),
+    h("details", h("summary", "How this is calculated"), ledger.assumptions.map((text) => note(text))),
+  );
+}
+
+export function workCard(ledger, credit) {
+  if (!ledger) return card("Work done", note("Loading…"));
+  const tile = ([name, rows]) => {
+    const units = rows.filter((row) => row.for === "units");
+    return [name, duration(sum(units, "cpu_s")), `of processor time, ${count(sum(units, "units"), "work unit")}`];
+  };
+  const jobs = (credit?.publishers ?? [])
+    .filter((one) => !one.own)
+    .flatMap((one) => one.jobs.map((job) => ({ ...job, publisher: one.publisher })))
+    .sort((a, b) => b.issued_ms - a.issued_ms);
+  const row = (job) => [foreign(job.name || job.job.slice(0, 12)), peerName(job.publisher), number(job.units)];
+  return card(
+    "Work done",
+    tiles(periods(ledger).slice(0, 2).map(tile)),
+    jobs.length
+      ? [note(`You have contributed to ${count(jobs.length, "job")}. Most recently:`), table(["Job", "Publisher", ">Units accepted"], jobs.slice(0, 5).map(row))]
+      : note("Jobs appear here once their publishers have accepted your results."),
+  );
+}

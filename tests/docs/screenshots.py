@@ -1,0 +1,117 @@
+"""Take the dashboard's screenshots from a real testnet.
+
+    python -m tests.docs.screenshots [FOLDER]
+
+Writes the README's picture, docs/dashboard.png. With FOLDER, it also writes every page there, at
+desktop and phone width, light and dark. Node 0 is a car that replays testnet/days/commuter.jsonl.
+"""
+
+from __future__ import annotations
+
+import itertools
+import sys
+import tempfile
+from pathlib import Path
+
+from p2pfleet.node.signals import Interruptions
+from p2pfleet.resources import resource_path
+from p2pfleet.testnet.cluster import LocalNetwork
+from p2pfleet.ui.fleet import Fleet
+from p2pfleet.ui.server import serving
+from tests.e2e.local import wait_until
+from tests.e2e.node.test_replayed_day import MINUTE, T0, part
+from tests.ui.browser import chromium
+
+PICTURE = Path(__file__).parents[2] / "docs" / "dashboard.png"
+DIGITS = resource_path("testnet", "jobs", "digits")
+SIZES = {"desktop": (1152, 720), "phone": (390, 844)}
+CAR = """
+[energy]
+based_on = "vehicle"
+max_price_per_kwh = 0.35
+stale_after_s = 900
+
+[[telemetry]]
+kind = "replay"
+file = "day.jsonl"
+rate = {rate}
+
+[meter]
+currency = "EUR"
+"""
+
+
+def replay(folder: Path, begin: str, end: str, rate: int) -> None:
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    part(folder / "day.jsonl", begin, end)
+    (folder / "node.toml").write_text(CAR.format(rate=rate))
+
+
+def submit(network: LocalNetwork, publisher: int, name: str, rows: int) -> str:
+    answer = network.ask(
+        publisher, "submit", model=str(DIGITS / "digits.onnx"), inputs=[str(DIGITS / "digits.npz")],
+        name=name, split=f"0:{rows}", subject="machine-learning",
+        purpose="reads handwritten digits",
+    )  # fmt: skip
+    return answer["job"]
+
+
+def photograph(url: str, pages: dict[str, str], folder: Path | None) -> None:
+    with chromium() as browser:
+        for size, scheme in itertools.product(SIZES, ("light", "dark")):
+            width, height = SIZES[size]
+            page = browser.new_page(
+                viewport={"width": width, "height": height}, color_scheme=scheme,
+                locale="en-GB", timezone_id="UTC",
+            )  # fmt: skip
+            for name, address in pages.items():
+                page.goto(f"{url}#{address}")
+                page.locator("h1").wait_for()
+                page.get_by_text("Loading…").or_(page.get_by_text("Checking…")).first.wait_for(
+                    state="detached", timeout=120_000
+                )
+                page.wait_for_timeout(1200)
+                if (name, size, scheme) == ("machine", "desktop", "light"):
+                    page.get_by_role("heading", name="Computing").wait_for()
+                    box = page.get_by_role("region", name="Last 24 hours").bounding_box()
+                    clip = {"x": 0, "y": 0, "width": width, "height": box["y"] + box["height"] + 14}
+                    page.screenshot(path=PICTURE, clip=clip, full_page=True)
+                if folder is not None:
+                    page.screenshot(path=folder / f"{name}-{size}-{scheme}.png", full_page=True)
+            page.close()
+            if folder is None:
+                return
+
+
+def main(folder: Path | None) -> None:
+    interruptions = Interruptions()
+    with tempfile.TemporaryDirectory() as scratch:
+        network = LocalNetwork(Path(scratch), print)
+        replay(network.folder(0), "00:00", "24:00", 600)
+        try:
+            network.up(5, 1, interruptions, while_we_live=True, slow_s=1.0)
+            publisher = network.add_publisher(interruptions)
+            submit(network, publisher, "digits-sample", 100)
+            job = submit(network, publisher, "digits", 2)
+            evening_ms = T0 + 23 * 60 * MINUTE + 20 * MINUTE
+            wait_until("evening", lambda: network.ask(0, "timeline")["now_ms"] > evening_ms, 600)
+            network.ask(0, "stop")
+            wait_until("the car has stopped", lambda: network.ask(0, "ping") is None)
+            wait_until("its timeline is saved", (network.folder(0) / "timeline.json").exists)
+            replay(network.folder(0), "23:35", "24:00", 1)
+            network.restart(0, interruptions)
+            wait_until("it computes", lambda: (network.ask(0, "status") or {}).get("works_on"), 300)
+            pages = {
+                "machine": "page=machine&node=0",
+                "jobs": "page=jobs",
+                "job": f"page=job&job={job}",
+                "network": "page=network",
+            }
+            with serving(Fleet(None, network)) as served:
+                photograph(served.url, pages, folder)
+        finally:
+            network.down(interruptions)
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]) if sys.argv[1:] else None)
