@@ -17,9 +17,9 @@ from p2pfleet.node.data_dir import DataDir, folder_option
 
 FOLDER_COMMANDS = (
     "agreement accept", "agreement withdraw", "agreement", "config check", "doctor", "energy",
-    "job cancel", "job list", "job remove", "job results", "job retry", "job show", "job watch",
-    "machines remove", "pause", "peers", "privacy", "resume", "run",
-    "status", "unit run", "work reset", "work",
+    "job cancel", "job list", "job remove", "job report", "job results", "job retry", "job show",
+    "job watch", "machines remove", "pause", "peers", "privacy", "resume", "run", "status",
+    "unit run", "work reset", "work",
 )  # fmt: skip
 """Commands that are suggested for this machine's data folder, subcommands before their group."""
 

@@ -32,6 +32,7 @@ _COMMANDS = {
     ),
     "identity": ("node.identity:identity", "Show, export or import the node's identity key."),
     "status": ("node.control:status", "Show what the running node is doing, or why it is idle."),
+    "ui": ("ui:ui", "Open a dashboard of this node in the browser."),
     "pause": ("node.control:pause", "Stop computing immediately; the node stays on the network."),
     "finish": ("node.control:finish", "Finish the running units, then stop computing."),
     "resume": ("node.control:resume", "Resume computing, subject to the energy policy."),

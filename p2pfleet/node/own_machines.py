@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -58,7 +59,7 @@ def with_machine(
     if same is not None:
         raise P2pfleetError(
             f"{same.name} ({peer_text(same.peer)}) is already one of your machines.",
-            f"Remove it first: p2pfleet machines remove {same.name}",
+            f"Remove it first: p2pfleet machines remove {shlex.quote(same.name)}",
             ExitCode.USAGE,
         )
     if len(known) >= MAX_MACHINES:

@@ -45,7 +45,7 @@ def test_the_commands_are_those_that_scripts_rely_on() -> None:
         "network members add", "network members remove", "network members list",
         "network invite", "network join", "network add-bootstrap", "run",
         "doctor", "identity show", "identity export", "identity import",
-        "status", "pause", "finish", "resume", "work allow", "work deny",
+        "status", "ui", "pause", "finish", "resume", "work allow", "work deny",
         "work share", "work strangers", "work subjects", "work reset", "agreement accept",
         "agreement withdraw", "embed", "classify", "submit", "job list", "job show", "job watch",
         "job results", "job report", "job retry", "job cancel", "job remove", "unit run", "verify",

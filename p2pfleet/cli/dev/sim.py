@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import shlex
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -341,7 +342,7 @@ def _failure(plan: Scenario, path: str, outcome: Outcome) -> list[str]:
         lines.append(
             f"  {found.checker} at {found.at_ms / 1000:.3f} s, {found.machine}{unit}: {found.text}"
         )
-    again = f"p2pfleet sim {path} --seed {outcome.seed}"
+    again = f"p2pfleet sim {shlex.quote(str(path))} --seed {outcome.seed}"
     first = next((found for found in outcome.violations if found.unit is not None), None)
     if first is None or first.unit is None or first.job is None:
         return [*lines, f"  reproduce with: {again}"]

@@ -90,7 +90,8 @@ def peers(context: CheckContext) -> Finding:
     if outside:
         return Finding(
             "peers", "problem", str(outside),
-            "Ask the network's operator for an invitation, then run: p2pfleet network join FILE",
+            "Ask the network's operator for an invitation, then run: p2pfleet network join FILE"
+            f"{folder_option(context.folder)}",
         )  # fmt: skip
     count = context.status["peers"]
     if count:

@@ -26,6 +26,11 @@ class Destination:
     form: str | None = None
     stack: bool = False
 
+    @property
+    def is_table(self) -> bool:
+        """Whether the file has a column for errors."""
+        return self.form not in (None, "npz", "safetensors")
+
 
 def checked_destination(
     to: Path, reads: Iterable[Path] = (), form: str | None = None, stack: bool = False

@@ -61,13 +61,18 @@ def list_jobs(output: Output, place: DataDir, own: bool, refresh: bool) -> None:
     rows = [
         (
             one["id"][:12], one["name"], one["subject"], one["state"], one["own"], _done_text(one),
-            one["failed"] if one.get("counted", True) else None, one["volunteers"],
-            duration(one["seconds"]),
+            one["failed"] if one.get("counted", True) else None,
+            *((None, None) if _restored(one) else (one["volunteers"], duration(one["seconds"]))),
         )
         for one in found
     ]  # fmt: skip
     headings = ("job", "name", "subject", "state", "own", "done", "failed", "volunteers", "since")
     output.result(found, table(headings, rows) if rows else ["no jobs"])
+
+
+def _restored(job: dict[str, Any]) -> bool:
+    """Return whether the job ended before the node started, which loses its live counters."""
+    return is_over(job) and not (job["seconds"] or job["volunteers"])
 
 
 def _done_text(job: dict[str, Any]) -> str:
@@ -101,6 +106,8 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     ]  # fmt: skip
     if not found.get("counted", True):
         hidden += ["open", "certified", "settled", "contested", "failed"]
+    if _restored(found):
+        hidden += ["running", "votes", "volunteers", "seconds"]
     lines = [f"{key:<14}{value}" for key, value in found.items() if key not in hidden]
     lines += [f"{'effort':<14}{effort_text(found)}"]
     lines += [f"{'custody':<14}{custody_text(found['custody'])}"] if found["custody"] else []
@@ -170,13 +177,12 @@ def results(
 ) -> int:
     """Write a job's results to a folder, or its outputs to one file.
 
-    Works at any time. Units that are not settled yet are omitted, and the exit code is then 1.
+    Works at any time. If some units are not settled yet, the exit code is 1.
 
-    A folder contains outputs, certificates and a report, which 'p2pfleet verify' checks. A file
-    contains only the outputs, in input order: one array per output, concatenated along the first
-    axis. For an output y, the array y.unit gives each row's unit number; in a table that is the
-    column unit. If the input was a table, or the job came from embed or classify, a file has the
-    input's rows and columns, and the column error says why a row has no result.
+    A folder contains outputs, certificates and a report, which 'p2pfleet verify' checks. A table
+    has the rows in input order, with the input's columns or file name and the column error. An
+    array file has one array per output y, concatenated along the first axis, and y.unit with each
+    row's unit number.
 
     If no node is running, this command acts as the publisher while it collects. A new data folder
     with only the publisher's identity.key is enough to find what volunteers store. The input names

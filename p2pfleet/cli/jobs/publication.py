@@ -139,8 +139,7 @@ def publish(
         if found is None:
             submission.detached |= embedded
             found = await (until_stored() if embedded else link.call("job", job=job))
-        # A file without a single result would only replace an earlier one.
-        if to and is_over(found) and (found["settled"] or submission.first or to.form is None):
+        if to is not None and is_over(found) and (submission.first or _has_content(found, to)):
             await save(link, to)
         return found
 
@@ -180,6 +179,11 @@ def publish(
         document = getattr(error, "document", {})
     told = {"job": {"id": submission.job}, "warnings": submission.warnings}
     raise CommandFailed(message, advice, code, {**told, "terms": submission.terms, **document})
+
+
+def _has_content(job: dict[str, Any], to: Destination) -> bool:
+    """Return whether there are results to write, or errors and a table to hold them."""
+    return bool(to.form is None or job["settled"] or (job["failed"] and to.is_table))
 
 
 def finish(output: Output, found: dict[str, Any], submission: Submission, place: DataDir) -> int:

@@ -82,7 +82,7 @@ def tell_missing(output: Output, saved: Saved) -> None:
             output.note(f"{failed:,} of {rows:,} rows have no result; the column 'error' says why.")
     elif saved.units is not None and saved.units < saved.job["units"]:
         missing = f"{saved.job['units'] - saved.units} of {saved.job['units']} units"
-        output.note(f"{missing} have no final result and are omitted.")
+        output.note(f"{missing} have no final result.")
 
 
 def saved_lines(saved: Saved, place: DataDir | None) -> list[str]:

@@ -196,7 +196,8 @@ def _check_network(place: DataDir) -> None:
     if place.network is None and not any(os.path.exists(place.folder / name) for name in signs):
         raise P2pfleetError(
             f"{place.folder} has not joined a network yet.",
-            "Add --local to run on this machine alone, or --network with your network's file.",
+            "Add --local to run on this machine alone, or --network with your network's file. "
+            "To join a network permanently, see 'p2pfleet init --help'.",
             ExitCode.USAGE,
         )
 

@@ -10,6 +10,7 @@ from p2pfleet.cli.hints import command
 from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.jobs.results.failures import failure_text
 from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over
 from p2pfleet.node.data_dir import DataDir
 
@@ -66,9 +67,8 @@ def outcome(job: Mapping[str, Any]) -> list[str]:
         lines.append(f"reason: {job['reason']}")
     if advice := (job.get("waiting") or {}).get("advice"):
         lines.append(f"to do: {advice}")
-    lines += [
-        f"unit {failure['unit']} failed: {failure['reason']}" for failure in job.get("failures", ())
-    ]
+    for failure in job.get("failures", ()):
+        lines.append(failure_text(failure["unit"], failure.get("name", ""), failure["reason"]))
     return lines
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import shlex
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -280,7 +281,7 @@ def invite(
     often = "once" if uses == 1 else f"{uses} times"
     output.note(
         f"can be used {often} within {duration(hours * 3600)}; to revoke it: p2pfleet network "
-        f"members remove {file} {peer_text(body.key)}"
+        f"members remove {shlex.quote(str(file))} {peer_text(body.key)}"
     )
     output.result(document, [text if target is None else str(target.absolute())])
 

@@ -45,10 +45,12 @@ def make_page(folder: Path, outputs: bool) -> str:
             return _written(bare, examined, evidence.carrying(archive))
     if outputs:
         return _written(folder, examined, evidence.naming(_sha256(folder / REPORT)))
+    job = examined.verification.job[:12]
     raise P2pfleetError(
         "The evidence for this job is too large for a page.",
-        "Write it to a folder ('p2pfleet job results ID --output DIR'), then make a page that "
-        "names that folder: p2pfleet job report --results DIR --html FILE",
+        f"Write it to a folder ('p2pfleet job results {job} --output results-{job}'), then make a "
+        f"page that names that folder: p2pfleet job report --results results-{job} --html "
+        f"report-{job}.html",
     )
 
 

@@ -73,7 +73,7 @@ async def run_unit(
     if not 0 <= number < manifest.units:
         raise P2pfleetError(
             f"The job has no unit {number}: they are numbered from 0 to {manifest.units - 1}.",
-            "See `p2pfleet job show`.",
+            f"See `p2pfleet job show {job.hex()[:12]}`.",
             ExitCode.USAGE,
         )
     state, certified = decided

@@ -6,6 +6,7 @@ reported together, and unknown keys are errors.
 
 from __future__ import annotations
 
+import shlex
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
@@ -158,13 +159,13 @@ def load_network_scenario(path: Path) -> NetworkScenario:
     if is_simulation(path):
         raise P2pfleetError(
             f"{path} is a scenario for the simulator: it names kinds of machines.",
-            f"Run it with: p2pfleet sim {path}",
+            f"Run it with: p2pfleet sim {shlex.quote(str(path))}",
             ExitCode.USAGE,
         )
     if is_fleet(path):
         raise P2pfleetError(
             f"{path} describes a fleet on paper, for the simulator only.",
-            f"Run it with: p2pfleet sim {path}",
+            f"Run it with: p2pfleet sim {shlex.quote(str(path))}",
             ExitCode.USAGE,
         )
     with path.open("rb") as file:

@@ -15,7 +15,7 @@ from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.data_dir import join_network
 from tests.cli.conftest import Invoke, document
-from tests.cli.fake_node import DONE, ESTIMATE, JOB, NETWORK, OTHER
+from tests.cli.fake_node import DONE, ESTIMATE, JOB, NETWORK, OTHER, job
 from tests.cli.jobs.test_submit import EmbeddedNode, FakeApp
 
 
@@ -32,6 +32,9 @@ def peers(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
     async def estimate(_: EmbeddedNode, __: object) -> dict[str, Any]:
         return ESTIMATE
 
+    async def account(_: EmbeddedNode, __: object) -> None:
+        await trio.lowlevel.checkpoint()
+
     def find_job(_: EmbeddedNode, text: str) -> bytes:
         if not any(one["id"].startswith(text) for one in known):
             raise P2pfleetError("The job is not known.", "", ExitCode.USAGE)
@@ -40,7 +43,7 @@ def peers(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
     for name, method in {
         "recall": recall, "estimate": estimate, "peers": lambda _: connected,
         "jobs": lambda _: known, "own_jobs": lambda _: (known, 0),
-        "find_job": find_job,
+        "find_job": find_job, "account": account,
     }.items():  # fmt: skip
         monkeypatch.setattr(EmbeddedNode, name, method, raising=False)
     monkeypatch.setitem(sys.modules, "p2pfleet.node.app", FakeApp())
@@ -70,6 +73,36 @@ def test_without_peers_there_are_no_results(
     peers.clear()
     monkeypatch.setattr(reattach, "FIND_S", 0.1)
     assert invoke("job", "results", JOB, "--output", "out").exit_code == ExitCode.NO_PEERS
+
+
+def test_a_stored_job_that_has_ended_needs_no_peers(
+    invoke: Invoke, peers: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def forbidden(_: EmbeddedNode) -> None:
+        raise AssertionError("the command waits for the network")
+
+    monkeypatch.setattr(EmbeddedNode, "peers", forbidden)
+    monkeypatch.setattr(EmbeddedNode, "own_jobs", lambda _: ([DONE], 0))
+    monkeypatch.setattr(EmbeddedNode, "find_job", lambda *_: bytes.fromhex(JOB))
+    monkeypatch.setattr(EmbeddedNode, "job", lambda *_: DONE)
+    for words in (("list",), ("show", JOB), ("watch", JOB), ("results", JOB, "--output", "out")):
+        result = invoke("job", *words)
+        assert result.exit_code == ExitCode.OK, result.output
+
+
+def test_an_active_job_is_shown_and_cancelled_while_the_network_is_unreachable(
+    invoke: Invoke, peers: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peers.clear()
+    monkeypatch.setattr(reattach, "CONNECT_S", 0.05)
+    monkeypatch.setattr(EmbeddedNode, "find_job", lambda *_: bytes.fromhex(JOB))
+    monkeypatch.setattr(sys.modules["p2pfleet.node.app"], "states", [job()])
+    shown = invoke("job", "show", JOB, "--json")
+    assert document(shown)["state"] == "active"
+    assert reattach.STALE in shown.stderr
+    cancelled = invoke("job", "cancel", JOB, "--json")
+    assert document(cancelled)["state"] == "cancelled"
+    assert "no other node answered" in cancelled.stderr
 
 
 def test_a_dry_run_needs_no_running_node(invoke: Invoke, peers: list[Any], tmp_path: Path) -> None:

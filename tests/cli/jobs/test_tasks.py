@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import signal
+import sys
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from p2pfleet.cli.jobs import tasks
+from p2pfleet.cli.jobs import local_network, saving, tasks
 from p2pfleet.cli.jobs.local_network import network_size
-from p2pfleet.core.errors import ExitCode
+from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.tasks import Classify, Embed, PreparedTask
+from p2pfleet.node.data_dir import DataDir, join_network
 from tests.cli.conftest import Invoke, document
-from tests.cli.fake_node import ESTIMATE, JOB, KEPT, FakeNode, job
+from tests.cli.fake_node import ESTIMATE, JOB, KEPT, NETWORK, PEER, FakeNode, job
+from tests.cli.jobs.test_submit import FakeApp, signal_once
 
 UNREADABLE = "1 of 3 rows cannot be read."
 
@@ -112,6 +117,58 @@ def test_strict_refuses_unreadable_rows_and_leaves_no_folder(
     assert UNREADABLE in result.stderr
     assert node.of("submit") == []
     assert not Path("out").exists()
+
+
+@pytest.fixture
+def local(home: Path, monkeypatch: pytest.MonkeyPatch) -> FakeApp:
+    """A fake publisher for ``--local``, whose volunteers are never started."""
+
+    def volunteers(_: object, __: object, place: DataDir, ___: object) -> nullcontext[None]:
+        join_network(place.folder, NETWORK)
+        return nullcontext()
+
+    app = FakeApp()
+    monkeypatch.setitem(sys.modules, "p2pfleet.node.app", app)
+    monkeypatch.setattr(local_network, "local_volunteers", volunteers)
+    for name in ("model.onnx", "in.npz"):
+        Path(name).write_bytes(b"x")
+    return app
+
+
+def test_local_results_have_a_default_folder_and_a_command_that_verifies_them(
+    invoke: Invoke, local: FakeApp, home: Path
+) -> None:
+    result = invoke("submit", "model.onnx", "in.npz", "--local")
+    assert result.exit_code == ExitCode.OK, result.output
+    assert Path("model-results/report.json").exists()
+    assert f"verify {Path('model-results').absolute()} --publisher {PEER}\n" in result.stderr
+    assert not local.configs[0].data_dir.exists()
+    assert not home.exists()
+
+
+def test_local_results_survive_a_file_that_cannot_be_written(
+    invoke: Invoke, local: FakeApp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object, **__: object) -> int:
+        raise P2pfleetError("the outputs do not fit.", "See 'p2pfleet job list'.")
+
+    monkeypatch.setattr(saving, "write_results_file", refuse)
+    result = invoke("submit", "model.onnx", "in.npz", "--local", "--output", "y.npz")
+    assert result.exit_code == ExitCode.FAILED
+    assert Path("y-results/report.json").exists()
+    assert "y-results" in result.stderr
+    assert "p2pfleet job" not in result.stderr
+
+
+def test_an_interrupted_local_job_saves_what_is_settled(invoke: Invoke, local: FakeApp) -> None:
+    local.states = [job(settled=4)]
+    signal_once(local, signal.SIGINT)
+    result = invoke("submit", "model.onnx", "in.npz", "--local", "--output", "out")
+    assert result.exit_code == ExitCode.INTERRUPTED
+    assert Path("out/report.json").exists()
+    assert "4 of 10 units" in result.stderr
+    assert "p2pfleet run" not in result.stderr
+    assert not local.configs[0].data_dir.exists()
 
 
 @pytest.mark.parametrize(
