@@ -31,10 +31,10 @@ class Terms(TypedDict, total=False):
             a small job, falling to 2 % of a large one). 0 turns the sample off.
         ringers: Number of units executed here in advance, as hidden tests of volunteers.
         model_class: Category of work under which volunteers' reputation is recorded.
-        memory_mb: Memory limit per unit, in MiB.
-        cpu_s: CPU time limit per unit, in seconds.
-        output_mb: Output size limit per unit, in MiB.
-        lease_s: Seconds for which a volunteer may hold a unit.
+        memory_mb: Memory limit per unit, in MiB (default: fitted from a trial run, at least 512).
+        cpu_s: CPU time limit per unit, in seconds (default: fitted, at least 60).
+        output_mb: Output size limit per unit, in MiB (default: fitted, at least 64).
+        lease_s: Seconds for which a volunteer may hold a unit (default: fitted, at least 30).
         window_s: Seconds that a volunteer waits for other commitments before revealing.
         shards: Number of shards that the units are divided into.
         expires_h: Hours after which volunteers may drop the job.
@@ -85,7 +85,8 @@ WORDS = frozenset(Terms.__annotations__)
 _OPTION = re.compile(r"--([a-z]+(?:-[a-z]+)*)")
 _ARGUMENTS = {
     "window": "window_s", "split": "split", "unit-seconds": "unit_seconds", "name": "name",
-    "data-dir": "data_dir",
+    "data-dir": "data_dir", "columns": "columns", "column": "column", "top": "top",
+    "max-tokens": "max_tokens", "pooling": "pooling", "prefix": "prefix",
 }  # fmt: skip
 
 
@@ -132,6 +133,7 @@ def request_fields(
     name: str | None,
     split: str | None = None,
     unit_seconds: float | None = None,
+    columns: Sequence[str] | str | None = None,
 ) -> dict[str, Any]:
     """The fields of a :class:`SubmitRequest`, checked as the command line does it."""
     others = {word: value for word, value in terms.items() if word != "tolerance"}
@@ -142,6 +144,7 @@ def request_fields(
     tolerances = _tolerances(terms.get("tolerance", False))
     return make_request(
         model, inputs, name=name, split=split, unit_seconds=unit_seconds, tolerances=tolerances,
+        columns=columns if columns is None or isinstance(columns, str) else ",".join(columns),
         **others,
     )  # fmt: skip
 

@@ -10,12 +10,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from p2pfleet.adapters.inputs.row_index import row_index_path
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.adapters.store.durable_file import os_errors_explained
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.core.wire.verified import VerifiedManifest
+from p2pfleet.jobs.submit.row_staging import discard_staged
 from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.signing import open_sealed
 
@@ -68,13 +70,15 @@ class FinishedJobs:
 
     def clear(self, job: JobId) -> int:
         """Delete what is left of a job that the store has as removed: how many bytes of blobs."""
-        note = self._notes / f"{job.hex()}.json"
-        with os_errors_explained(note):
-            note.unlink(missing_ok=True)
+        rows = row_index_path(self._notes.parent, job.hex())
+        for note in (self._notes / f"{job.hex()}.json", rows):
+            with os_errors_explained(note):
+                note.unlink(missing_ok=True)
         return self._packs.remove(bytes(job))
 
     def tidy(self) -> None:
         """Do what an earlier process could not finish; before the node runs."""
+        discard_staged(self._notes)
         for owner in self._packs.owners():
             if len(owner) != JOB_BYTES:  # somebody was about to publish, or tried a unit
                 self._packs.unpin(owner)

@@ -18,11 +18,11 @@ import trio
 from p2pfleet.cli.embedded import with_node
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.model.ids import Digest, JobId, NetworkId, PeerId, cid_of, sha256
-from p2pfleet.core.model.job import Exact, Limits, UnitInput, UnitTable
+from p2pfleet.core.model.job import Exact, UnitInput, UnitTable
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.submit.prepare import Draft, Pin
-from p2pfleet.jobs.submit.submission import stop_of
+from p2pfleet.jobs.submit.submission import lease_ms, limits_of, stop_of
 from p2pfleet.node.app import RunningNode, SubmitRequest
 from p2pfleet.ports.bulk import Packs
 
@@ -38,6 +38,7 @@ async def prepare_unseen(
     crowd: Callable[[], int],
     snapshot: bytes | None,
     unfinished: Mapping[str, JobId],
+    **unused: object,
 ) -> Draft:
     """The manifest and its blobs, whatever is in them; a new job each time."""
     model, *members = _read([request.model, *request.inputs])
@@ -61,15 +62,11 @@ async def prepare_unseen(
         table_bytes=len(encode(table)),
         units=len(units),
         total_bytes=offset,
-        limits=Limits(
-            memory_bytes=request.memory_mb * 2**20,
-            cpu_ms=round(request.cpu_s * 1000),
-            output_bytes=request.output_mb * 2**20,
-        ),
+        limits=limits_of(request),
         comparison=Exact(),
         stop=stop_of(request),
         shards=1,
-        lease_ms=round(request.lease_s * 1000),
+        lease_ms=lease_ms(request),
         issued_ms=wall_ms,
         expires_ms=wall_ms + 3600 * 1000,
         salt=secrets.token_bytes(16),

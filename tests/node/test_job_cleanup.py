@@ -21,6 +21,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId, cid_of
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.wire.messages import job_id
+from p2pfleet.jobs.submit.row_staging import StagedRows
 from p2pfleet.node.job_cleanup import FinishedJobs
 from tests.spec.folders import SIGNERS, Folder
 
@@ -214,3 +215,17 @@ def test_a_start_lets_go_of_what_a_killed_process_held(opened: Callable[[], Publ
 
     assert here.packs.owners() == [own]
     assert strange not in here.packs.owners()
+
+
+def test_row_indexes_go_with_their_job_and_staged_ones_at_the_next_start(
+    opened: Callable[[], Publisher],
+) -> None:
+    publisher = opened()
+    removed, kept = publisher.publish(1), publisher.publish(2)
+    for job in (removed, kept):
+        (publisher.notes / f"{job.hex()}.rows.arrow").write_text("rows")
+    StagedRows(publisher.notes).path.write_text("of a node that was killed")
+    publisher.remove(removed)
+    publisher.shelf.tidy()
+    left = sorted(path.name for path in publisher.notes.iterdir())
+    assert left == [f"{kept.hex()}.json", f"{kept.hex()}.rows.arrow"]

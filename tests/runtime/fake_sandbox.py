@@ -95,6 +95,9 @@ class FakeChild(SandboxJob):
         self._moved.set()
         self._moved = trio.Event()
 
+    def peak_memory(self) -> int | None:
+        return None
+
     def freeze(self) -> None:
         self._switch(True)
 

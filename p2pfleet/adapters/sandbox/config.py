@@ -55,8 +55,8 @@ class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     idle: bool = True
     """Whether they compute only where the machine has nothing else to do (SCHED_IDLE)."""
 
-    contrib_ops: bool = False
-    """Whether models may use operators of the domain com.microsoft."""
+    contrib_ops: bool | None = None
+    """Which com.microsoft operators models may use: the reviewed list (None), none, or all."""
 
     user_namespaces: bool = True
     """Whether to use namespaces where the machine allows it; ``False`` makes the grade B."""

@@ -12,7 +12,6 @@ import subprocess
 import sys
 import tempfile
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
@@ -22,6 +21,7 @@ from p2pfleet.adapters.sandbox.arena import memory_file
 from p2pfleet.adapters.sandbox.inside import boot
 from p2pfleet.adapters.sandbox.inside.terms import Terms
 from p2pfleet.adapters.sandbox.interpreter import ENVIRONMENT, library_folders
+from p2pfleet.adapters.sandbox.peak_memory import pid_of
 from p2pfleet.adapters.sandbox.probe import ProbeReport
 from p2pfleet.adapters.sandbox.starvation_timeout import answers, lacked_processor_s
 
@@ -130,13 +130,8 @@ class ForkServer:
     @property
     def pid(self) -> int:
         """The process that forks, for tests and diagnosis; signals go through its pidfd."""
-        if self._server_pidfd is not None:
-            with suppress(OSError):
-                for line in Path(f"/proc/self/fdinfo/{self._server_pidfd}").read_text().split("\n"):
-                    name, _, value = line.partition(":")
-                    if name == "Pid":
-                        return int(value)
-        return self._process.pid
+        inner = None if self._server_pidfd is None else pid_of(self._server_pidfd)
+        return self._process.pid if inner is None else inner
 
     @property
     def findings(self) -> ProbeReport:

@@ -23,6 +23,7 @@ from p2pfleet.adapters.sandbox.inside.terms import (
     MAX_MESSAGE_BYTES,
     Terms,
 )
+from p2pfleet.adapters.sandbox.peak_memory import PeakMemory, pid_of
 from p2pfleet.adapters.sandbox.replies import (
     BadReply,
     BatchReply,
@@ -62,6 +63,7 @@ class ChildJob:
         load_wall_ms: int,
         exit_of: ExitOf,
         forget: Callable[[ChildJob], None],
+        server_pid: Callable[[], int | None] = lambda: None,
     ) -> None:
         channel.setblocking(False)
         self._channel = channel
@@ -72,6 +74,8 @@ class ChildJob:
         self._load_wall_ms = load_wall_ms
         self._exit_of = exit_of
         self._forget = forget
+        self._server_pid = server_pid
+        self._peak = PeakMemory()
         self._signature = ModelSignature((), ())
         self._stopwatch = Stopwatch()
         self._reader = BundleReader()
@@ -136,6 +140,10 @@ class ChildJob:
             except BaseException:
                 await self._end()
                 raise
+
+    def peak_memory(self) -> int | None:
+        """The most memory that the child has used; see the port."""
+        return None if self._released else self._peak.read(pid_of(self._pidfd), self._server_pid())
 
     def freeze(self) -> None:
         """Stop the child at once; its wall limit stands still as well."""

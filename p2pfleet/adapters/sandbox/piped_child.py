@@ -40,6 +40,11 @@ class PipedChild:
             self._handle = psutil.Process(process.pid)
 
     @property
+    def pid(self) -> int | None:
+        """Its process id, until it has ended."""
+        return None if self.ended else self._process.pid
+
+    @property
     def ended(self) -> bool:
         """Whether it is known to have ended."""
         return self._process.returncode is not None

@@ -133,6 +133,15 @@ class SandboxPool:
                 self._report.reason,
             )
 
+    def sibling(self, config: SandboxConfig) -> SandboxPool:
+        """Return a pool with other settings and this one's grade; the caller closes it.
+
+        Its fork server starts with its first child.
+        """
+        pool = SandboxPool(config)
+        pool._namespaces, pool._report = self._namespaces, self.report
+        return pool
+
     async def _first_findings(self) -> ProbeReport:
         try:
             return (await self.warm()).findings
@@ -228,6 +237,7 @@ class SandboxPool:
             load_wall_ms=self._config.load_wall_ms,
             exit_of=lambda: server.exit_of(number),
             forget=self._jobs.discard,
+            server_pid=lambda: self.server_pid,
         )
         self._jobs.add(job)
         return job

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 
 import msgspec
 
@@ -23,20 +23,34 @@ class SandboxSelector(msgspec.Struct, frozen=True):
 
 
 @asynccontextmanager
-async def open_executors(config: SandboxConfig | None = None) -> AsyncIterator[SandboxSelector]:
-    """The sandbox for both, where there is one that holds.
+async def open_executors(
+    config: SandboxConfig | None = None, *, volunteer: bool = True
+) -> AsyncIterator[SandboxSelector]:
+    """Open the executors for strangers' models and for the node's own.
 
-    Where it does not hold it runs nothing, and one's own models are tried in ordinary processes;
-    systems other than Linux have only those. Raises :class:`P2pfleetError` if onnxruntime cannot
-    be started at all.
+    Own models run at normal priority, because their publisher is waiting. That takes a second fork
+    server: desktop kernels schedule by session, and a lowered priority cannot be raised again.
+    Where the sandbox does not hold, it runs nothing and own models run in ordinary processes.
+    Systems other than Linux have only those.
+
+    Args:
+        config: The limits of both, and the priority of strangers' models.
+        volunteer: Whether the server for strangers starts at once, or the one for own models. The
+            other starts when it is first needed.
+
+    Raises:
+        P2pfleetError: onnxruntime cannot be started at all.
     """
+    config = config or SandboxConfig()
+    normal = msgspec.structs.replace(config, nice=0, idle=False)
     if not sys.platform.startswith("linux"):
-        async with open_unconfined(config) as executor:
-            yield SandboxSelector(executor, executor)
+        async with open_unconfined(config) as polite, aclosing(polite.sibling(normal)) as own:
+            yield SandboxSelector(polite, own)
         return
-    async with open_sandbox(config) as sandbox:
-        if sandbox.report.capability.grade != "none":
-            yield SandboxSelector(sandbox, sandbox)
+    async with open_sandbox(config if volunteer else normal) as first:
+        if first.report.capability.grade == "none":
+            async with open_unconfined(normal) as own:
+                yield SandboxSelector(first, own)
             return
-        async with open_unconfined(config) as own:
-            yield SandboxSelector(sandbox, own)
+        async with aclosing(first.sibling(normal if volunteer else config)) as second:
+            yield SandboxSelector(first, second) if volunteer else SandboxSelector(second, first)

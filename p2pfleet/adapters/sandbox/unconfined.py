@@ -28,6 +28,7 @@ from p2pfleet.adapters.sandbox.inside.terms import (
     EXIT_MEMORY,
     Terms,
 )
+from p2pfleet.adapters.sandbox.peak_memory import PeakMemory
 from p2pfleet.adapters.sandbox.piped_child import PipedChild, start_child
 from p2pfleet.adapters.sandbox.replies import (
     BadReply,
@@ -103,6 +104,10 @@ class UnconfinedSandbox:
         """How many children are alive, as far as is known."""
         return len(self._jobs)
 
+    def sibling(self, config: SandboxConfig) -> UnconfinedSandbox:
+        """Return an executor with other settings and the same report; the caller closes it."""
+        return UnconfinedSandbox(config, self._report)
+
     async def load(self, model: bytes, limits: Limits) -> UnconfinedJob:
         """Start a child and load the model there; see the port."""
         job = await self.start(model, limits)
@@ -156,6 +161,7 @@ class UnconfinedJob:
         self._signature = ModelSignature((), ())
         self._stopwatch = Stopwatch()
         self._reader = BundleReader()
+        self._peak = PeakMemory()
         self._request = 0
         self._ran = False
         self._turn = trio.Lock()
@@ -217,6 +223,10 @@ class UnconfinedJob:
     async def execute_some(self, inputs: Sequence[bytes]) -> list[Execution]:
         """Run the first unit; see the port. Only a publisher's few audits come this way."""
         return [await self.execute(inputs[0])]
+
+    def peak_memory(self) -> int | None:
+        """The most memory that the child has used, here including the idle runtime."""
+        return self._peak.read(self._child.pid)
 
     def freeze(self) -> None:
         """Stop the child at once; its wall limit stands still as well."""

@@ -7,7 +7,7 @@ import hashlib
 import msgspec
 
 from p2pfleet.core.model.ids import Cid, JobId, sha256
-from p2pfleet.jobs.submit.submission import SubmitRequest
+from p2pfleet.jobs.submit.submission import SubmitRequest, comparable
 
 _NO_TERMS = ("model", "inputs", "resume")
 
@@ -49,7 +49,7 @@ class Fingerprint:
         return self._hashed(request, model, bool(request.tolerance))
 
     def _hashed(self, request: SubmitRequest, model: Cid, tolerance: str | bool) -> str:
-        terms = {**msgspec.to_builtins(request), "tolerance": tolerance}
+        terms = {**comparable(request), "tolerance": tolerance}
         for name in _NO_TERMS:
             del terms[name]
         told = msgspec.json.encode(terms, order="sorted")

@@ -102,7 +102,7 @@ def read_input(packs: Packs, table: UnitTable, number: int) -> bytes:
             data = b""
     if sha256(data) != unit.sha256:
         raise P2pfleetError(
-            "An input that was just packed cannot be read back.",
+            "A stored input cannot be read back.",
             "The disk may be failing or full; check it, then submit the job again.",
             ExitCode.DAMAGED,
         )

@@ -1,14 +1,15 @@
 """Turn a model and input files into a manifest whose blobs are stored durably.
 
 The model is loaded in the publisher's sandbox so that errors surface at once. Inputs are checked
-against its signature and packed as they are read. Then the first unit is measured and tested
-(``conditioning``), and the ``ringers`` are computed.
+against its signature and packed as they are read. Then the ``trial`` runs some of them, the
+``limits`` are fitted to it, and the ``ringers`` are computed.
 """
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import closing, nullcontext
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
@@ -18,6 +19,8 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.inputs import parse_split, units_from_files
+from p2pfleet.adapters.inputs.row_index import RowIndexWriter
+from p2pfleet.adapters.models import read_model
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import Cid, Digest, JobId, NetworkId, PeerId, cid_of
 from p2pfleet.core.model.job import (
@@ -32,15 +35,20 @@ from p2pfleet.core.model.labels import Labels
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest, Ringer
 from p2pfleet.core.wire.names import MAX_TABLE_BYTES
+from p2pfleet.core.wire.tables import with_needs
 from p2pfleet.jobs.submit.effort import effort_of, too_little
 from p2pfleet.jobs.submit.fingerprint import Fingerprint, SameJob
+from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, LONG_CPU_MS, FittingBench, spare_memory
 from p2pfleet.jobs.submit.input_files import input_files
-from p2pfleet.jobs.submit.packing import pack, parted
+from p2pfleet.jobs.submit.limits import MEMORY, fitted
+from p2pfleet.jobs.submit.packing import Keep, pack, parted
 from p2pfleet.jobs.submit.quantisation import quantisation_notes
 from p2pfleet.jobs.submit.request import check_seconds
-from p2pfleet.jobs.submit.ringers import Bench
+from p2pfleet.jobs.submit.retry import StoredUnits
+from p2pfleet.jobs.submit.samples import Sample, Samples
 from p2pfleet.jobs.submit.sizing import measures, sized, small_units
 from p2pfleet.jobs.submit.submission import (
+    LEAST_LIMITS,
     SubmitRequest,
     audit_ppm,
     check_bounds,
@@ -48,6 +56,7 @@ from p2pfleet.jobs.submit.submission import (
     chosen_of,
     comparison_of,
     delegate_of,
+    lease_ms,
     limits_of,
     shards_of,
     shortage,
@@ -56,21 +65,24 @@ from p2pfleet.jobs.submit.submission import (
     window_ms,
 )
 from p2pfleet.jobs.submit.trial import (
+    batch_warnings,
+    cannot_load,
     exact_floats,
     findings,
-    load_own,
     ringers_of,
     run_first,
+    run_others,
     unconfined,
 )
 from p2pfleet.ports.bulk import Packs
-from p2pfleet.ports.sandbox import Execution, ModelSignature, Sandbox, SandboxJob
+from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, Sandbox
 from p2pfleet.runtime.crypto.private_jobs import JobCipher, sealed_length
 from p2pfleet.runtime.executor.unit_keys import SecretOf
 
 __all__ = ["Draft", "Pin", "SubmitRequest", "prepare", "read_signature"]
 
-MAX_MODEL_BYTES = 2 * 2**30
+RETRY_SAMPLES = 4
+"""Units that a retry tries besides the most demanding: size may not be why they failed."""
 PRIVATE_NOTE = (
     "the job is private: only this node issues unit keys, so units wait while it is offline"
 )
@@ -86,7 +98,8 @@ class Draft(msgspec.Struct, frozen=True):
     ``warnings``: why volunteers may not agree on it; ``notes``: what was not tested, or took long.
     ``ringers`` and ``ringers_secret`` are what only the publisher knows until the job ends.
     ``fingerprint`` is equal for what was asked for equally, ``inputs`` for equal inputs. ``split``
-    is how these were cut. ``first`` is what the first unit took here.
+    is how these were cut. ``first`` is what the first unit took here. ``needs`` is what the
+    model requires of volunteers (``ModelSignature.needs``).
     """
 
     manifest: Manifest
@@ -101,6 +114,7 @@ class Draft(msgspec.Struct, frozen=True):
     inputs: str = ""
     split: str | None = None
     first: Execution | None = None
+    needs: tuple[str, ...] = ()
 
     def terms(self) -> dict[str, Any]:
         """What the job asks for, in plain words and numbers."""
@@ -123,14 +137,28 @@ async def prepare(
     crowd: Callable[[], int] = lambda: 1,
     snapshot: bytes | None = None,
     unfinished: Mapping[str, JobId] = MappingProxyType({}),
+    most: Limits = DEFAULT_NODE,
+    rows: Path | None = None,
+    stored: StoredUnits | None = None,
 ) -> Draft:
-    """Read and check everything, and keep it. ``pin`` protects blobs as they are written.
+    """Read, check and store a job's model and inputs, and fit its limits.
 
-    ``secret_of`` makes the secret of a private job, whose inputs are written down encrypted only.
-    ``crowd`` tells, when the units are known, how many volunteers there seem to be; ``snapshot`` is
-    the hash of the publisher's trust snapshot for the request's class of models. Raises
-    :class:`P2pfleetError` for whatever is wrong with the request, the model or an input, and
-    :class:`SameJob` if its fingerprint is that of an ``unfinished`` job.
+    Args:
+        pin: Protects blobs as they are written.
+        secret_of: Makes the secret of a private job, whose inputs are stored only encrypted.
+        crowd: Tells how many volunteers there seem to be, once the units are known.
+        snapshot: The hash of the publisher's trust snapshot for the request's model class.
+        unfinished: The publisher's running jobs by fingerprint.
+        most: What this node's configuration gives one unit.
+        rows: Where to write the row index of input tables, unless the request brings its own.
+        stored: For a retry, the model and inputs to use instead of the request's files.
+
+    Returns:
+        The draft, with the trial's warnings and notes.
+
+    Raises:
+        P2pfleetError: The request, the model or an input is invalid.
+        SameJob: The request has the fingerprint of an ``unfinished`` job.
     """
     limits, stop = limits_of(request), stop_of(request)
     expires_ms = wall_ms + round(request.expires_h * 3600 * 1000)
@@ -155,21 +183,35 @@ async def prepare(
             ExitCode.USAGE,
         )
     early = _early_warnings(shortage(stop) if snapshot is None else "", request.strict)
-    model, child = await _load(request.model, limits, sandbox)
+    if stored is None:
+        model, notes = await trio.to_thread.run_sync(read_model, Path(request.model))
+    else:
+        model, notes = await trio.to_thread.run_sync(packs.read, stored.retried.manifest.model), ()
+    if MEMORY.given(request):
+        _check_model_size(model, limits)
     salt, keep = secrets.token_bytes(16), partial(_keep, packs, pin=pin)
     lock = JobCipher(secret_of(salt), salt) if request.private else None
-    bench = Bench(child, partial(sandbox.load, model, limits))
-    sizes: tuple[str, ...] = ()
+    bench = FittingBench(model, request, sandbox, most)
+    if stored is not None:
+        bench.allow_time(max(LONG_CPU_MS, stored.retried.manifest.limits.cpu_ms))
+    try:
+        await bench.start()
+    except ExecutionFault as fault:
+        raise cannot_load(request.model, fault, bench) from fault
+    signature = bench.child.signature
     try:
         if measures(request):
-            found = await sized(request, bench, child.signature)
+            found = await sized(request, bench, signature)
             request = msgspec.structs.replace(request, split=found.split)
-            sizes = (found.note,)
+            notes += (found.note,)
         model_cid = await trio.to_thread.run_sync(_keep, packs, model, pin)
-        marks = Fingerprint()
-        table, names, first = await trio.to_thread.run_sync(
-            _pack_inputs, request, child.signature, packs, pin, lock, marks
+        files = _InputFiles(request, signature, rows)
+        units = files.read() if stored is None else stored.read(packs, secret_of)
+        samples = Samples(1 if stored is None else RETRY_SAMPLES)
+        table, names = await trio.to_thread.run_sync(
+            _pack_inputs, units, keep, lock, samples, bench.most_memory
         )
+        marks = files.marks
         fingerprint = marks.of(request, model_cid)
         for known in (fingerprint, marks.legacy(request, model_cid)):
             if known in unfinished:
@@ -180,26 +222,36 @@ async def prepare(
         table = await trio.to_thread.run_sync(parted, table, salt, shards, packs, keep)
         if request.private:
             table = PrivateTable(table.packs, table.units, chosen, delegate_of(request))
+        table = with_needs(table, signature.needs)
         raw_table = encode(table)
         if len(raw_table) > MAX_TABLE_BYTES:
             raise P2pfleetError(
                 f"The job has {len(table.units)} units, too many for one unit table.",
                 "Make larger units with --split AXIS:SIZE, or publish several jobs.",
             )
-        tried = await run_first(bench.child, first, names[0])
+        first, *others = samples.chosen()
+        tried = await run_first(bench, request, first)
         comparison, misplaced = await trio.to_thread.run_sync(
-            comparison_of, request, tried.conditioning.first.outputs, child.signature
+            comparison_of, request, tried.conditioning.first.outputs, signature
         )
         trial = findings(
-            tried, floats_exact=exact_floats(comparison, child.signature), strict=request.strict
+            tried, floats_exact=exact_floats(comparison, signature), strict=request.strict
         )
-        sizes += small_units(request, len(table.units), tried.conditioning.first.cpu_ms)
+        ran, late = await run_others(bench, request, others)
+        quantised = await trio.to_thread.run_sync(quantisation_notes, model)
+        # Where rounding alone changes the outputs, a difference says nothing about batches.
+        verdict = tried.conditioning.verdict
+        telling = verdict in ("steady", "untested") or (quantised and verdict == "ill-conditioned")
+        if telling and (request.split or request.rows or files.were_cut):
+            late += await batch_warnings(bench, request, [(first, tried.conditioning.first), *ran])
+        request, chosen_limits = fitted(request, bench.usage)
+        small = small_units(request, len(table.units), tried.conditioning.first.cpu_ms)
+        notes += (*files.notes, *small, *chosen_limits)
         ringers, more = await ringers_of(
             request, bench, packs, table, names, tried.conditioning, keep, lock
         )
     finally:
         bench.kill()
-    quantised = await trio.to_thread.run_sync(quantisation_notes, model)
     table_cid = await trio.to_thread.run_sync(_keep, packs, raw_table, pin)
     manifest = Manifest(
         network=network,
@@ -211,11 +263,11 @@ async def prepare(
         table_bytes=len(raw_table),
         units=len(table.units),
         total_bytes=sum(unit.length for unit in table.units),
-        limits=limits,
+        limits=limits_of(request),
         comparison=comparison,
         stop=stop,
         shards=shards,
-        lease_ms=round(request.lease_s * 1000),
+        lease_ms=lease_ms(request),
         issued_ms=wall_ms,
         expires_ms=expires_ms,
         salt=salt,
@@ -234,40 +286,48 @@ async def prepare(
         manifest,
         (model_cid, table_cid, *table.packs, *ringers.blobs),
         tuple(names),
-        (*unconfined(sandbox.report), *early, *misplaced, *trial.warnings, *more.warnings),
-        (*sizes, *_private_notes(request), *quantised, *trial.notes, *more.notes),
+        (*unconfined(sandbox.report), *early, *misplaced, *trial.warnings, *late, *more.warnings),
+        (*notes, *_private_notes(request), *quantised, *trial.notes, *more.notes),
         ringers.ringers,
         ringers.secret if ringers.ringers else b"",
         table,
         fingerprint,
-        marks.inputs,
+        marks.inputs if stored is None else stored.retried.inputs,
         request.split,
         tried.conditioning.first,
+        signature.needs,
     )
 
 
 async def read_signature(model: str, limits: Limits, sandbox: Sandbox) -> ModelSignature:
-    """What the model in the file ``model`` takes and gives, by the rules that volunteers apply.
+    """Load the model in the file ``model`` as a volunteer would, and return its signature.
 
-    Raises :class:`P2pfleetError` if they would not run it within ``limits``.
+    The lowest fitted memory limit counts as none given: the model may take what can be spared.
+
+    Raises:
+        P2pfleetError: Volunteers would refuse the model, or it does not load within ``limits``.
     """
-    _, child = await _load(model, limits, sandbox)
+    data, _ = await trio.to_thread.run_sync(read_model, Path(model))
+    if limits.memory_bytes == LEAST_LIMITS["memory_mb"] * MEMORY.scale:
+        limits = msgspec.structs.replace(limits, memory_bytes=spare_memory())
+    _check_model_size(data, limits)
     try:
-        return child.signature
-    finally:
-        child.kill()
+        child = await sandbox.load(data, limits)
+    except ExecutionFault as fault:
+        raise cannot_load(model, fault) from fault
+    child.kill()
+    return child.signature
 
 
-async def _load(path: str, limits: Limits, sandbox: Sandbox) -> tuple[bytes, SandboxJob]:
-    model = await trio.to_thread.run_sync(_read_model, Path(path))
+def _check_model_size(model: bytes, limits: Limits) -> None:
     if len(model) > limits.memory_bytes:
         raise P2pfleetError(
             f"The model is {len(model) / 2**20:.0f} MiB; the memory limit per unit is "
             f"{limits.memory_bytes // 2**20} MiB.",
-            "Raise --memory-mb; a running model needs more memory than its file size.",
+            "Raise --memory-mb, or leave it out to have it fitted; a running model needs more "
+            "memory than its file size.",
             ExitCode.USAGE,
         )
-    return model, await load_own(model, limits, sandbox, path)
 
 
 def _private_notes(request: SubmitRequest) -> tuple[str, ...]:
@@ -286,65 +346,74 @@ def _early_warnings(shortage: str, strict: bool) -> tuple[str, ...]:
     return (f"{shortage}.",) if shortage else ()
 
 
-def _read_model(path: Path) -> bytes:
-    try:
-        size = path.stat().st_size
-        if size > MAX_MODEL_BYTES:
-            raise P2pfleetError(
-                f"The model {path} is {size / 2**30:.1f} GiB; the limit for an ONNX file is 2 GiB.",
-                "Use a smaller model.",
-            )
-        return path.read_bytes()
-    except OSError as error:
-        raise P2pfleetError(
-            f"The model {path} cannot be read: {error.strerror or error}.",
-            "Check the path.",
-            ExitCode.USAGE,
-        ) from error
-
-
 def _keep(packs: Packs, data: bytes, pin: Pin) -> Cid:
     pin([cid_of(data)])
     return packs.add(data)
 
 
-def _pack_inputs(
-    request: SubmitRequest,
-    signature: ModelSignature,
-    packs: Packs,
-    pin: Pin,
-    lock: JobCipher | None,
-    marks: Fingerprint,
-) -> tuple[UnitTable, list[str], bytes]:
-    """The table, the names of the units, and the input of the first, which is readable here.
+class _InputFiles:
+    """Reads a request's files as units, and collects what else they yield.
 
-    ``lock`` encrypts the inputs on their way into packs; ``marks`` sees them as they are.
+    Attributes:
+        marks: Sees every unit of the files, also those that the request leaves out.
+        were_cut: Whether a file gave more than one unit.
     """
-    split = None if request.split is None else parse_split(request.split)
+
+    def __init__(
+        self, request: SubmitRequest, signature: ModelSignature, rows: Path | None
+    ) -> None:
+        self.marks = Fingerprint()
+        self.notes: list[str] = []
+        self.were_cut = False
+        self._request = request
+        self._signature = signature
+        self._rows = rows if request.rows is None else None
+
+    def read(self) -> Generator[tuple[str, bytes], None, None]:
+        """Yield the name and input of each unit of the job. Blocks."""
+        request = self._request
+        split = None if request.split is None else parse_split(request.split)
+        chosen = frozenset(request.units)
+        paths = input_files(map(Path, request.inputs))
+        with nullcontext() if self._rows is None else RowIndexWriter(self._rows) as rows:
+            units = units_from_files(
+                paths,
+                self._signature,
+                split,
+                columns=request.columns,
+                rows=rows,
+                note=self.notes.append,
+            )
+            for place, (name, bundle) in enumerate(units):
+                self.marks.add(name, bundle)
+                self.were_cut = place >= len(paths)
+                if not chosen or place in chosen:
+                    yield name, bundle
+
+
+def _pack_inputs(
+    units: Generator[tuple[str, bytes], None, None],
+    keep: Keep,
+    lock: JobCipher | None,
+    samples: Samples,
+    most_bytes: int,
+) -> tuple[UnitTable, list[str]]:
+    """Pack ``units``, encrypted if there is a ``lock``; return their table and their names."""
     names: list[str] = []
-    chosen = frozenset(request.units)
-    first = b""
 
     def bundles() -> Iterator[bytes]:
-        nonlocal first
-        paths = input_files(map(Path, request.inputs))
-        for place, (name, bundle) in enumerate(units_from_files(paths, signature, split)):
-            marks.add(name, bundle)
-            if chosen and place not in chosen:
-                continue
+        for number, (name, bundle) in enumerate(units):
             size = len(bundle) if lock is None else sealed_length(len(bundle))
-            if size > request.memory_mb * 2**20:
+            if size > most_bytes:
                 raise P2pfleetError(
                     f"The input {name} is {size / 2**20:.0f} MiB; the memory limit per unit is "
-                    f"{request.memory_mb} MiB.",
+                    f"{most_bytes // 2**20} MiB.",
                     "Make smaller units with --split AXIS:SIZE, or raise --memory-mb.",
                     ExitCode.USAGE,
                 )
-            if not names:
-                first = bundle
+            samples.add(Sample(number, name, bundle))
             names.append(name)
             assert len(names) <= MAX_UNITS
-            number = len(names) - 1
             yield bundle if lock is None else lock.unit(number).seal("input", bundle)
         if not names:
             raise P2pfleetError(
@@ -353,5 +422,6 @@ def _pack_inputs(
                 ExitCode.USAGE,
             )
 
-    table = pack(bundles(), partial(_keep, packs, pin=pin))
-    return table, names, first
+    # Closed at once after an error, so that a partial row index is deleted.
+    with closing(units):
+        return pack(bundles(), keep), names

@@ -30,6 +30,8 @@ INPUTS_NAMED = 10_000
 MAX_OUTPUT_CHARS = 256
 HEADROOM = 2
 """Other machines may be so many times slower than this one before a unit meets its time limit."""
+VOLUNTEER_MEMORY_MB, VOLUNTEER_CPU_S = 2048, 3600
+"""What a volunteer with the default configuration gives one unit."""
 _NUMBER = r"([0-9]{1,20}(?:\.[0-9]{0,20})?(?:[eE][+-]?[0-9]{1,3})?)"
 _TOLERANCE_TEXT = re.compile(rf"(.+)={_NUMBER},{_NUMBER}", re.ASCII)
 _PEER_TEXT = re.compile(r"12D3Koo[1-9A-HJ-NP-Za-km-z]{45}")
@@ -37,8 +39,45 @@ _SPLIT_TEXT = re.compile(r"[0-9]{1,2}(:[1-9][0-9]{0,11})?", re.ASCII)
 
 
 def make_request(
-    model: Path,
-    inputs: Sequence[Path],
+    model: Path, inputs: Sequence[Path], *, rows: Path | None = None, **terms: Any
+) -> dict[str, Any]:
+    """Check the files and options of ``submit`` as far as that needs no node.
+
+    Args:
+        model: The ONNX file.
+        inputs: Files, folders or patterns.
+        rows: A row index that the caller made for these inputs.
+        **terms: The arguments of :func:`check_terms`.
+
+    Returns:
+        The fields of a ``SubmitRequest``. Unused fields that a node of release 0.1.0 would reject
+        are left out.
+
+    Raises:
+        P2pfleetError: A file is missing, empty or too large, or the terms cannot be met.
+    """
+    check_file(model, "the model")
+    if model.stat().st_size > MAX_MODEL_BYTES:
+        raise P2pfleetError(
+            f"the model {model} is larger than 2 GiB, the limit for an ONNX file.",
+            "Publish a smaller model.",
+            ExitCode.USAGE,
+        )
+    fields = check_terms(**terms)
+    files = input_files(inputs)
+    return {
+        "model": str(model.absolute()),
+        # The names of very many would not fit through a node's control socket: it looks itself.
+        "inputs": [
+            str(one.absolute()) for one in (files if len(files) <= INPUTS_NAMED else inputs)
+        ],
+        **fields,
+        "name": fields["name"] or _name_of(model),
+        **({} if rows is None else {"rows": str(rows.absolute())}),
+    }
+
+
+def check_terms(
     *,
     name: str | None = None,
     split: str | None = None,
@@ -58,20 +97,21 @@ def make_request(
     priority: str = PRIORITIES[NORMAL],
     deadline: str | None = None,
     unit_seconds: float | None = None,
+    columns: str | None = None,
     **limits: Any,
 ) -> dict[str, Any]:
-    """The fields of a SubmitRequest, as far as they can be checked before anything is started.
+    """Check the options of ``submit`` that do not depend on the model or the inputs.
 
-    Raises :class:`P2pfleetError` for a file that is missing, empty, too large or no file, and for
-    terms that cannot be met.
+    Args:
+        **limits: Other fields of ``SubmitRequest``. ``memory_mb``, ``cpu_s``, ``output_mb`` and
+            ``lease_s`` are fitted from the trial if they are absent or ``None``.
+
+    Returns:
+        The corresponding fields of a ``SubmitRequest``; ``name`` may be ``None``.
+
+    Raises:
+        P2pfleetError: The terms are invalid or contradict each other.
     """
-    check_file(model, "the model")
-    if model.stat().st_size > MAX_MODEL_BYTES:
-        raise P2pfleetError(
-            f"the model {model} is larger than 2 GiB, the limit for an ONNX file.",
-            "Publish a smaller model.",
-            ExitCode.USAGE,
-        )
     if split is not None and not _SPLIT_TEXT.fullmatch(split):
         raise P2pfleetError(
             f"{split[:80]!r} is not a valid split.",
@@ -84,8 +124,7 @@ def make_request(
             "Omit one of them, or give --split only the axis.",
             ExitCode.USAGE,
         )
-    if "cpu_s" in limits:  # else it is checked with the default, before anything is run
-        check_seconds(unit_seconds, limits["cpu_s"])
+    check_seconds(unit_seconds, limits.get("cpu_s"))
     if deadline is not None:
         deadline_at(deadline, round(time.time() * 1000))
     _check_stop(quorum, confidence, assume_faulty, replicas_max)
@@ -115,14 +154,14 @@ def make_request(
                 "See 'p2pfleet submit --help'.",
                 ExitCode.USAGE,
             )
-    files = input_files(inputs)
+    if name is not None and (not 1 <= len(name) <= MAX_NAME_CHARS or not name.isprintable()):
+        raise P2pfleetError(
+            f"{name[:80]!r} is not a valid job name.",
+            f"Give 1 to {MAX_NAME_CHARS} printable characters.",
+            ExitCode.USAGE,
+        )
     return {
-        "model": str(model.absolute()),
-        # The names of very many would not fit through a node's control socket: it looks itself.
-        "inputs": [
-            str(one.absolute()) for one in (files if len(files) <= INPUTS_NAMED else inputs)
-        ],
-        "name": _job_name(name, model),
+        "name": name,
         "quorum": quorum,
         "confidence": confidence,
         "assume_faulty": assume_faulty,
@@ -141,14 +180,16 @@ def make_request(
         "priority": priority,
         "deadline": deadline,
         "unit_seconds": unit_seconds,
-        **limits,
+        **({} if columns is None else {"columns": columns}),
+        **{key: value for key, value in limits.items() if value is not None},
     }
 
 
-def check_seconds(unit_seconds: float | None, cpu_s: float) -> None:
+def check_seconds(unit_seconds: float | None, cpu_s: float | None) -> None:
     """Raise :class:`P2pfleetError` if units of that length would meet their time limit."""
     if unit_seconds is None:
         return
+    cpu_s = VOLUNTEER_CPU_S if cpu_s is None else cpu_s
     if not 0.01 <= unit_seconds <= cpu_s / HEADROOM:
         raise P2pfleetError(
             f"Units of {unit_seconds:g} s do not fit a CPU limit of {cpu_s:g} s: another machine "
@@ -279,14 +320,6 @@ def _check_labels(purpose: str, licence: str) -> None:
         ) from error
 
 
-def _job_name(name: str | None, model: Path) -> str:
-    if name is None:
-        kept = "".join(char if char.isprintable() else "_" for char in model.stem)
-        return kept[:MAX_NAME_CHARS] or "job"
-    if not 1 <= len(name) <= MAX_NAME_CHARS or not name.isprintable():
-        raise P2pfleetError(
-            f"{name[:80]!r} is not a valid job name.",
-            f"Give 1 to {MAX_NAME_CHARS} printable characters.",
-            ExitCode.USAGE,
-        )
-    return name
+def _name_of(model: Path) -> str:
+    kept = "".join(char if char.isprintable() else "_" for char in model.stem)
+    return kept[:MAX_NAME_CHARS] or "job"

@@ -1,21 +1,81 @@
-"""Find the units of a finished job that have no result and can be published again."""
+"""Find the units of a finished job that have no result, and read their stored inputs."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
+from dataclasses import dataclass
 from typing import Any
 
+from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.core.model.ids import Cid, JobId
+from p2pfleet.core.model.ids import JobId
+from p2pfleet.core.model.job import PrivateTable, UnitTable
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
+from p2pfleet.core.wire.tables import decode_table
+from p2pfleet.jobs.submit.packing import read_input
+from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.store import Store
+from p2pfleet.runtime.crypto.private_jobs import JobCipher
+from p2pfleet.runtime.executor.unit_keys import SecretOf
 
 
-def unanswered(store: Store, job: JobId, view: Mapping[str, Any]) -> tuple[Cid, list[int]]:
-    """The model of an own job, and its units without an answer. ``view`` is the job as people see
-    it. Blocks; call it in a thread. Raises :class:`P2pfleetError` if there is nothing to retry."""
+@dataclass(frozen=True)
+class Retried:
+    """The units of a job that are published again.
+
+    Attributes:
+        names: What each of ``units`` is called.
+        inputs: The fingerprint of the job's input files.
+    """
+
+    job: JobId
+    manifest: Manifest
+    units: tuple[int, ...]
+    names: tuple[str, ...]
+    inputs: str
+
+    def told(self) -> dict[str, Any]:
+        """Return what the job's note and the report of its results say about the retry."""
+        return {"job": self.job.hex(), "units": list(self.units)}
+
+
+@dataclass(frozen=True)
+class StoredUnits:
+    """Retried units whose model and inputs are still in the packs."""
+
+    retried: Retried
+    table: UnitTable
+
+    @classmethod
+    def pinned(cls, retried: Retried, packs: FilePacks, holder: bytes) -> StoredUnits | None:
+        """Pin what a retry needs for ``holder``; return ``None`` if a part is gone. Blocks."""
+        manifest = retried.manifest
+        if not packs.pin_present(holder, [manifest.table]):
+            return None
+        table = decode_table(packs.read(manifest.table))
+        needed = {manifest.model, *(table.packs[table.units[unit].pack] for unit in retried.units)}
+        return cls(retried, table) if packs.pin_present(holder, sorted(needed)) == needed else None
+
+    def read(self, packs: Packs, secret_of: SecretOf) -> Generator[tuple[str, bytes], None, None]:
+        """Yield each unit's name and input, decrypted if the job is private. Blocks."""
+        salt = self.retried.manifest.salt
+        lock = JobCipher(secret_of(salt), salt) if isinstance(self.table, PrivateTable) else None
+        for unit, name in zip(self.retried.units, self.retried.names, strict=True):
+            data = read_input(packs, self.table, unit)
+            yield name, data if lock is None else lock.unit(unit).open("input", data)
+
+
+def unanswered(store: Store, job: JobId, view: Mapping[str, Any]) -> tuple[Manifest, list[int]]:
+    """Return the manifest of an own job and its units without an answer. Blocks.
+
+    Args:
+        view: The job as ``job show`` has it.
+
+    Raises:
+        P2pfleetError: There is nothing to retry.
+    """
     if not view["own"] or view["state"] == "active":
         raise P2pfleetError(
             "Only a job that you published and that has ended can be retried.",
@@ -31,4 +91,4 @@ def unanswered(store: Store, job: JobId, view: Mapping[str, Any]) -> tuple[Cid, 
             "Every unit of that job has an answer.", "There is nothing to retry.", ExitCode.USAGE
         )
     manifest: Manifest = decode(stored.manifest.body, Manifest, MAX_FRAME_BYTES)
-    return manifest.model, units
+    return manifest, units

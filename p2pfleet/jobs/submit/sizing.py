@@ -79,7 +79,8 @@ async def sized(request: SubmitRequest, bench: Bench, signature: ModelSignature)
 
     def first_unit(size: int) -> tuple[bytes, int]:
         """The first unit of the largest file, and how many rows it has."""
-        _, bundle = next(iter(units_from_files([largest], signature, Split(axis, size))))
+        units = units_from_files([largest], signature, Split(axis, size), columns=request.columns)
+        _, bundle = next(iter(units))
         tensors = decode_bundle(bundle, len(bundle))
         return bundle, next(one.shape[axis] for one in tensors if one.name in names)
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from decimal import ROUND_FLOOR, Decimal
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
-from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
+from p2pfleet.core.model.comparison import MAX_OUTPUTS, OutputTolerance, Tolerance
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.model.job import (
     MAX_CHOSEN,
@@ -43,6 +43,14 @@ from p2pfleet.runtime.views import effort_view
 
 _HELP = "See p2pfleet submit --help."
 
+LEAST_LIMITS: Final[Mapping[str, float]] = {
+    "memory_mb": 512,
+    "cpu_s": terms.CPU_MS / 1000,
+    "output_mb": 64,
+    "lease_s": terms.LEASE_MS / 1000,
+}
+"""The lowest value that a fitted limit takes. Release 0.1.0 had these as fixed defaults."""
+
 
 class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What a researcher asks for. Paths are absolute; each input file is one unit unless split.
@@ -62,7 +70,9 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     while the publisher is away. ``priority``, ``deadline`` and ``budget``: see ``effort``.
     ``unit_seconds``: inputs are split so that a unit takes about that long here. ``resume``: if the
     same job is under way already, it is meant, and nothing is published. ``units``: of the units
-    that the inputs give only these, in ascending order.
+    that the inputs give only these, in ascending order. ``memory_mb``, ``cpu_s``, ``output_mb`` and
+    ``lease_s`` are fitted from the trial where they are ``None``. ``rows`` is the path of a row
+    index that the client made; the node copies it. ``columns`` chooses the columns of input tables.
     """
 
     model: str
@@ -78,10 +88,10 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ringers: int | None = None
     model_class: str = "any"
     split: str | None = None
-    memory_mb: int = 512
-    cpu_s: float = terms.CPU_MS / 1000
-    output_mb: int = 64
-    lease_s: float = terms.LEASE_MS / 1000
+    memory_mb: int | None = None
+    cpu_s: float | None = None
+    output_mb: int | None = None
+    lease_s: float | None = None
     window_s: float | None = None
     shards: int | None = None
     expires_h: float = 24.0
@@ -98,6 +108,8 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     unit_seconds: float | None = None
     resume: bool = False
     units: tuple[int, ...] = ()
+    rows: str | None = None
+    columns: str | None = None
 
     @property
     def exact(self) -> bool:
@@ -106,14 +118,36 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def limits_of(request: SubmitRequest) -> Limits:
-    """What a unit may take. Raises :class:`P2pfleetError` if it is out of bounds."""
+    """Return the limits that a request gives, and ``LEAST_LIMITS`` for the others.
+
+    Raises:
+        P2pfleetError: A limit is out of bounds.
+    """
     limits = Limits(
-        memory_bytes=request.memory_mb * 2**20,
-        cpu_ms=_rounded(request.cpu_s, 1000, "--cpu-s"),
-        output_bytes=request.output_mb * 2**20,
+        memory_bytes=_scaled(request, "memory_mb", 2**20),
+        cpu_ms=_scaled(request, "cpu_s", 1000),
+        output_bytes=_scaled(request, "output_mb", 2**20),
     )
     check_bounds(limits)
     return limits
+
+
+def lease_ms(request: SubmitRequest) -> int:
+    """Return the lease that a request gives, or the shortest fitted one, in milliseconds."""
+    return _scaled(request, "lease_s", 1000)
+
+
+def comparable(request: SubmitRequest) -> dict[str, Any]:
+    """Return a request's fields as release 0.1.0 stored them, to compare two requests.
+
+    A limit that is not given has its old default. The path of the row index is left out, and so is
+    ``columns`` unless it is used.
+    """
+    fields: dict[str, Any] = msgspec.to_builtins(request)
+    del fields["rows"]
+    if request.columns is None:
+        del fields["columns"]
+    return fields | {name: least for name, least in LEAST_LIMITS.items() if fields[name] is None}
 
 
 def stop_of(request: SubmitRequest) -> StopRule:
@@ -188,7 +222,13 @@ def comparison_of(
     named = {one.name: one for one in request.tolerances}
     if len(named) < len(request.tolerances):
         raise _wrong("--tolerance names an output twice.", "Name each output once.")
-    chosen = {one.name: one for one in suggested(outputs).outputs} | named
+    if len(named) > MAX_OUTPUTS:
+        raise _wrong(
+            f"--tolerance names {len(named)} outputs; the limit is {MAX_OUTPUTS}.",
+            "Leave the others at their default.",
+        )
+    others = [one for one in suggested(outputs).outputs if one.name not in named]
+    chosen = {one.name: one for one in others[: MAX_OUTPUTS - len(named)]} | named
     tolerance = Tolerance(tuple(chosen[name] for name in sorted(chosen)))
     dtypes = {spec.name: spec.dtype for spec in signature.outputs}
     warnings = []
@@ -366,6 +406,10 @@ def told(manifest: Manifest, ringers: int, table: UnitTable | None = None) -> di
         "crowd": trust.crowd,
         "window_s": trust.window_ms / 1000,
         "work": manifest.work,
+        "memory_mb": manifest.limits.memory_bytes // 2**20,
+        "cpu_s": manifest.limits.cpu_ms / 1000,
+        "output_mb": manifest.limits.output_bytes // 2**20,
+        "lease_s": manifest.lease_ms / 1000,
         **effort_view(manifest.effort),
         "private": private is not None,
         "volunteers": None if not chosen else [peer_text(peer) for peer in chosen],
@@ -393,9 +437,11 @@ def _parts(share: Decimal, whole: int) -> int:
     return int((share * whole).to_integral_value(ROUND_FLOOR))
 
 
-def _rounded(value: float, times: int, option: str) -> int:
+def _scaled(request: SubmitRequest, limit: str, times: int) -> int:
+    given: float | None = getattr(request, limit)
+    value = LEAST_LIMITS[limit] if given is None else given
     if not math.isfinite(value):
-        raise _wrong(f"{option} {value} is not a finite number.", _HELP)
+        raise _wrong(f"--{limit.replace('_', '-')} {value} is not a finite number.", _HELP)
     return round(value * times)
 
 

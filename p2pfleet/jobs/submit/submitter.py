@@ -3,42 +3,36 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 import trio
 
+from p2pfleet.adapters.inputs.row_index import row_index_path
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.adapters.store.durable_file import replace_file
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.core.model.ids import Cid, JobId, sha256
+from p2pfleet.core.model.ids import JobId, sha256
 from p2pfleet.core.wire.codec import encode
+from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.submit.fingerprint import SameJob
+from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.prepare import Draft, SubmitRequest
+from p2pfleet.jobs.submit.retry import Retried, StoredUnits
+from p2pfleet.jobs.submit.row_staging import StagedRows
 from p2pfleet.jobs.submit.sizing import measures
+from p2pfleet.jobs.submit.submission import LEAST_LIMITS, comparable
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.inputs import packs_known
 
 SUBMITTED = "submitted"
-
-
-class Retried(NamedTuple):
-    """Which ``units`` of ``job`` are published again, and what it was ``asked`` for: the mark of
-    its inputs, and its model."""
-
-    job: JobId
-    units: tuple[int, ...]
-    asked: tuple[str, Cid]
-
-    def told(self) -> dict[str, Any]:
-        """For the notes, and for the report of the results."""
-        return {"job": self.job.hex(), "units": list(self.units)}
 
 
 class Submitter:
@@ -57,6 +51,8 @@ class Submitter:
     ) -> None:
         self.prepare = prepare
         self._network = config.network.id
+        self._most = config.unit_limits
+        self._data_dir = config.data_dir
         self._notes = config.data_dir / SUBMITTED
         self._driver = driver
         self._packs = packs
@@ -74,25 +70,30 @@ class Submitter:
         ``request.resume`` found the same job unfinished. Raises :class:`P2pfleetError` for whatever
         is wrong with it.
         """
-        holder = secrets.token_bytes(16)
         node = self._driver.node
         own = [job.id for job in node.jobs.values() if job.own] if request.resume else []
         notes = await trio.to_thread.run_sync(lambda: {job: self._read(job) for job in own})
-        try:
-            draft = await self._draft(_sized_before(request, notes.values()), holder, notes)
-            if retried is not None and (draft.inputs, draft.manifest.model) != retried.asked:
-                raise P2pfleetError(
-                    "The model or the inputs have changed since the job was published.",
-                    "Restore them, or publish a new job with 'p2pfleet submit'.",
-                    ExitCode.USAGE,
-                )
+        async with self._staging(request) as (holder, rows):
+            try:
+                if retried is None:
+                    sized = _sized_before(request, notes.values())
+                    draft = await self._draft(sized, holder, rows, notes)
+                else:
+                    draft = await self._redraft(request, holder, rows, retried)
+            except SameJob as same:
+                # The units are the same, but the inputs' other columns may have changed.
+                await trio.to_thread.run_sync(rows.keep, self._rows_of(same.job))
+                return same.job
             if drafted is not None:
                 drafted(draft)
             sealed_id = JobId(sha256(encode(draft.manifest)))
             await trio.to_thread.run_sync(self._packs.pin, sealed_id, list(draft.blobs))
+            if retried is None:  # a retry's results are joined through the first job's index
+                await trio.to_thread.run_sync(rows.keep, self._rows_of(sealed_id))
             await trio.to_thread.run_sync(self._note, sealed_id, request, draft, retried)
             await self._driver.publish(draft.manifest)
             if not node.book.knows(sealed_id):
+                await trio.Path(self._rows_of(sealed_id)).unlink(missing_ok=True)
                 raise P2pfleetError(
                     "The job was not published: its terms are outside what the network allows.",
                     "Check --quorum, --confidence, --replicas-max and --expires-h (30 days at "
@@ -110,24 +111,55 @@ class Submitter:
                     ev.RingersKnown(sealed_id, draft.ringers_secret, draft.ringers)
                 )
             return sealed_id
-        except SameJob as same:
-            return same.job
-        finally:
-            with trio.CancelScope(shield=True):
-                await trio.to_thread.run_sync(self._packs.unpin, holder)
 
     async def draft(self, request: SubmitRequest) -> Draft:
         """Read and check a job as :meth:`submit` does, and publish nothing. What was written down
         for it may go whenever room is needed."""
-        holder = secrets.token_bytes(16)
+        async with self._staging(request) as (holder, rows):
+            return await self._draft(request, holder, rows, {})
+
+    @asynccontextmanager
+    async def _staging(self, request: SubmitRequest) -> AsyncIterator[tuple[bytes, StagedRows]]:
+        """Yield an owner for a draft's blobs and a place for its row index; release both after."""
+        holder, rows = secrets.token_bytes(16), StagedRows(self._notes)
         try:
-            return await self._draft(request, holder, {})
+            await trio.to_thread.run_sync(rows.begin, request.rows)
+            yield holder, rows
         finally:
             with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(rows.discard)
                 await trio.to_thread.run_sync(self._packs.unpin, holder)
 
+    async def _redraft(
+        self, request: SubmitRequest, holder: bytes, rows: StagedRows, retried: Retried
+    ) -> Draft:
+        """Draft a retry from the job's packs, or from its files if the packs were evicted."""
+        stored = await trio.to_thread.run_sync(StoredUnits.pinned, retried, self._packs, holder)
+        if stored is None:
+            try:
+                await trio.to_thread.run_sync(input_files, map(Path, request.inputs))
+            except P2pfleetError as error:
+                raise P2pfleetError(
+                    f"The job's stored inputs were deleted to make room, and {error.message}",
+                    "Restore the files, or publish the job again.",
+                    ExitCode.USAGE,
+                ) from error
+        draft = await self._draft(request, holder, rows, {}, stored)
+        if (draft.inputs, draft.manifest.model) != (retried.inputs, retried.manifest.model):
+            raise P2pfleetError(
+                "The model or the inputs have changed since the job was published.",
+                "Restore them, or publish a new job with 'p2pfleet submit'.",
+                ExitCode.USAGE,
+            )
+        return draft
+
     async def _draft(
-        self, request: SubmitRequest, holder: bytes, notes: Mapping[JobId, Mapping[str, Any]]
+        self,
+        request: SubmitRequest,
+        holder: bytes,
+        rows: StagedRows,
+        notes: Mapping[JobId, Mapping[str, Any]],
+        stored: StoredUnits | None = None,
     ) -> Draft:
         """``holder`` holds the blobs; ``notes`` are those of unfinished jobs, which it may be."""
         node = self._driver.node
@@ -141,29 +173,37 @@ class Submitter:
             crowd=lambda: len(node.membership.volunteers()),
             snapshot=None if snapshot is None else snapshot.hash,
             unfinished={note.get("fingerprint", ""): job for job, note in notes.items()},
+            most=self._most,
+            rows=rows.path,
+            stored=stored,
         )
         return draft
 
     async def retry(
         self,
         job: JobId,
-        model: Cid,
+        manifest: Manifest,
         units: Sequence[int],
         changes: Mapping[str, Any],
         drafted: Callable[[Draft], None],
     ) -> JobId:
         """Publish a job of these ``units`` of an own ``job`` that is over, with some terms changed.
 
-        Raises :class:`P2pfleetError` also if it was retried before, or its files have changed.
+        Limits that neither the first request nor ``changes`` give are fitted again.
+
+        Raises:
+            P2pfleetError: The job was retried before, or its stored inputs were evicted and its
+                files are gone or have changed.
         """
         note = await trio.to_thread.run_sync(self._read, job)
         try:
             # The time may be over, and the budget was for all units.
             over = {"resume": False, "shards": None, "deadline": None, "budget": None}
-            asked = {**note["request"], **over, **changes}
+            asked = {**note["request"], **dict.fromkeys(_fitted(note)), **over, **changes}
             known = asked["units"] or range(max(units) + 1)
             asked["units"] = [known[unit] for unit in units]
-            retried = Retried(job, tuple(units), (note["inputs"], model))
+            names = tuple(note["unit_names"][unit] for unit in units)
+            retried = Retried(job, manifest, tuple(units), names, note["inputs"])
         except (KeyError, IndexError, TypeError) as error:
             raise P2pfleetError(
                 "This node no longer has the job's original request.",
@@ -186,9 +226,9 @@ class Submitter:
     ) -> None:
         """What only the publisher knows of a job, durable before anybody else hears of it: where it
         came from, what its units are called, and its ringers until it opens them."""
-        self._notes.mkdir(mode=0o700, exist_ok=True)
         note = {
-            "request": {**msgspec.to_builtins(request), "split": draft.split},
+            "request": {**comparable(request), "split": draft.split},
+            "fitted": [limit for limit in LEAST_LIMITS if getattr(request, limit) is None],
             "fingerprint": draft.fingerprint,
             "inputs": draft.inputs,
             "retry_of": None if retried is None else retried.told(),
@@ -222,6 +262,15 @@ class Submitter:
     def _place(self, job: JobId) -> Path:
         return self._notes / f"{job.hex()}.json"
 
+    def _rows_of(self, job: JobId) -> Path:
+        return row_index_path(self._data_dir, job.hex())
+
+
+def _fitted(note: Mapping[str, Any]) -> list[str]:
+    """Return the limits that a job's request left open. Release 0.1.0 noted only their defaults."""
+    defaults = [name for name, least in LEAST_LIMITS.items() if note["request"].get(name) == least]
+    return list(note.get("fitted", defaults))
+
 
 def _sized_before(request: SubmitRequest, notes: Iterable[Mapping[str, Any]]) -> SubmitRequest:
     """The request with the split that was found for the same one before: a unit never takes
@@ -235,7 +284,7 @@ def _sized_before(request: SubmitRequest, notes: Iterable[Mapping[str, Any]]) ->
         again = msgspec.structs.replace(request, split=found)
         # The comparison does not affect a unit's duration, and older notes write it differently.
         stored = {**note["request"], "resume": True, "tolerance": request.tolerance}
-        if msgspec.json.decode(msgspec.json.encode(again)) == stored:
+        if msgspec.json.decode(msgspec.json.encode(comparable(again))) == stored:
             return again
     return request
 

@@ -1,30 +1,34 @@
 """Test a job in the publisher's sandbox before it is published.
 
-The trial loads the model, counts the first unit's work, tests its sensitivity to rounding, and
-computes the ringers.
+The trial loads the model, counts the first unit's work, tests its sensitivity to rounding and to
+batching, measures it and the most demanding other units, and computes the ringers.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import msgspec
 import trio
 
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.adapters.inputs import parse_split
+from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import Cid
-from p2pfleet.core.model.job import Comparison, Exact, Limits, UnitTable
+from p2pfleet.core.model.job import Comparison, Exact, UnitTable
 from p2pfleet.core.rules.comparison import FLOATS
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
+from p2pfleet.jobs.submit.batch_dependence import batch_dependence
 from p2pfleet.jobs.submit.conditioning import Conditioning, examine
+from p2pfleet.jobs.submit.fitting_bench import FittingBench
+from p2pfleet.jobs.submit.limits import BY_FAULT, Usage, shortfall
 from p2pfleet.jobs.submit.ringers import TIME_LIMIT_MS, Bench, Ringers, compute, how_many
-from p2pfleet.jobs.submit.submission import SubmitRequest
+from p2pfleet.jobs.submit.samples import Sample
+from p2pfleet.jobs.submit.submission import SubmitRequest, limits_of
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import (
+    Execution,
     ExecutionFault,
     ModelSignature,
-    Sandbox,
-    SandboxJob,
     SandboxReport,
 )
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
@@ -62,19 +66,18 @@ _LIMIT_ADVICE = {
 _UNIT_ADVICE = "Volunteers would fail in the same way: correct the model or the input."
 
 
-async def load_own(model: bytes, limits: Limits, sandbox: Sandbox, path: str) -> SandboxJob:
-    """A child that has admitted and loaded the model, by the same rules as a volunteer's."""
-    try:
-        return await sandbox.load(model, limits)
-    except ExecutionFault as fault:
-        raise P2pfleetError(
-            f"{path} cannot be used as a model: {_plain(fault.reason).rstrip('.')}.",
-            _LIMIT_ADVICE.get(
-                fault.kind,
-                "Volunteers would refuse it too. It must be an ONNX file that onnxruntime loads "
-                "within the job's limits and that follows the rules in protocol/volunteers.md.",
-            ),
-        ) from fault
+def cannot_load(
+    path: str, fault: ExecutionFault, bench: FittingBench | None = None
+) -> P2pfleetError:
+    """Return the error for a model that the sandbox refused, as a volunteer's would."""
+    problem = _plain(fault.reason).rstrip(".")
+    advice = _LIMIT_ADVICE.get(
+        fault.kind, "Volunteers would refuse it too; protocol/volunteers.md has the rules."
+    )
+    if bench is not None and fault.kind == "memory":
+        problem, _ = _explained(fault, bench)
+        advice = "Use a smaller model, or raise --memory-mb and memory_mb in this node's node.toml."
+    return P2pfleetError(f"{path} cannot be used as a model: {problem}.", advice)
 
 
 def unconfined(report: SandboxReport) -> tuple[str, ...]:
@@ -96,26 +99,105 @@ def exact_floats(comparison: Comparison, signature: ModelSignature) -> bool:
     return isinstance(comparison, Exact) and any(spec.dtype in FLOATS for spec in signature.outputs)
 
 
-async def run_first(child: SandboxJob, inputs: bytes, name: str) -> FirstUnit:
-    """Count and run the first unit in a child that has just loaded the model.
+async def run_first(bench: FittingBench, request: SubmitRequest, unit: Sample) -> FirstUnit:
+    """Count, run and measure the first unit in a child that has just loaded the model.
 
-    Raises :class:`P2pfleetError` if it cannot be run.
+    Raises:
+        P2pfleetError: It cannot be run, or not within the limits that were given.
     """
     started = trio.current_time()
     try:
-        work = await child.count(inputs)
-        found = await examine(child, inputs)
+        work = await bench.count(unit.inputs)
+        found = await bench.attempt(lambda child: examine(child, unit.inputs))
     except ExecutionFault as fault:
-        raise cannot_run(name, fault) from fault
-    return FirstUnit(name, work, found, trio.current_time() - started)
+        raise cannot_run(unit.name, fault, bench) from fault
+    bench.record(found.first)
+    if bench.exceeded:
+        problem, remedy = shortfall(bench.exceeded, limits_of(request), bench.usage)
+        raise P2pfleetError(f"The first unit ({unit.name}) cannot be run: {problem}.", remedy)
+    return FirstUnit(unit.name, work, found, trio.current_time() - started)
 
 
-def cannot_run(name: str, fault: ExecutionFault) -> P2pfleetError:
-    """What to tell whoever publishes a job whose first unit cannot be run."""
-    return P2pfleetError(
-        f"The first unit ({name}) cannot be run: {_plain(fault.reason)}",
-        _LIMIT_ADVICE.get(fault.kind, _UNIT_ADVICE),
-    )
+async def run_others(
+    bench: FittingBench, request: SubmitRequest, units: Sequence[Sample]
+) -> tuple[list[tuple[Sample, Execution]], tuple[str, ...]]:
+    """Measure further units. One that cannot be run is a warning: the others still get results.
+
+    Returns:
+        The units that ran, and the warnings.
+
+    Raises:
+        P2pfleetError: There is a warning and the request is strict, or the sandbox was stopped.
+    """
+    ran, warnings = [], []
+    for unit in units:
+        try:
+            ran.append((unit, await bench.measure(unit.inputs)))
+            if not bench.exceeded:
+                continue
+            problem, remedy = shortfall(bench.exceeded, limits_of(request), bench.usage)
+        except ExecutionFault as fault:
+            problem, remedy = _explained(fault, bench)
+            if fault.kind == "killed":
+                raise P2pfleetError(f"The trial run did not finish: {problem}.", remedy) from fault
+            if (limit := BY_FAULT.get(fault.kind)) is not None:
+                # Smaller units may need nearly as much.
+                bench.usage |= Usage(**{limit.field: limit.of(bench.limits)})
+        text = f"unit {unit.number} ({unit.name}) cannot be run: {problem}"
+        warnings.append(_warning(text, remedy, request.strict))
+        break
+    return ran, tuple(warnings)
+
+
+async def batch_warnings(
+    bench: Bench, request: SubmitRequest, ran: Sequence[tuple[Sample, Execution]]
+) -> tuple[str, ...]:
+    """Warn if a row's result depends on its unit, judged by the first of ``ran`` that can show it.
+
+    Raises:
+        P2pfleetError: It does, and the request is strict.
+    """
+    axis = 0 if request.split is None else parse_split(request.split).axis
+    signature = bench.child.signature
+    for unit, execution in ran:
+        found = await batch_dependence(bench.run, signature, axis, unit.inputs, execution.outputs)
+        if found == "":
+            break
+        if found is not None:
+            text = (
+                f"a row's result depends on the other rows of its unit: when a row of {unit.name} "
+                f"is run alone, {found}"
+            )
+            remedy = (
+                "Results will vary with the order of the inputs and the size of the units. "
+                "Dynamic quantisation and batch statistics cause this: use the float32 model, "
+                "exported in evaluation mode."
+            )
+            return (_warning(text, remedy, request.strict),)
+    return ()
+
+
+def _warning(text: str, remedy: str, strict: bool) -> str:
+    if strict:
+        raise P2pfleetError(
+            f"The job was not published: {text}.",
+            f"{remedy} Omit --strict to publish it anyway.",
+            ExitCode.USAGE,
+        )
+    return f"{text}. {remedy}"
+
+
+def cannot_run(
+    name: str, fault: ExecutionFault, bench: FittingBench | None = None
+) -> P2pfleetError:
+    """Return the error for a job whose first unit cannot be run."""
+    problem, remedy = _explained(fault, bench)
+    return P2pfleetError(f"The first unit ({name}) cannot be run: {problem}.", remedy)
+
+
+def _explained(fault: ExecutionFault, bench: FittingBench | None) -> tuple[str, str]:
+    found = None if bench is None else bench.explain(fault)
+    return found or (_plain(fault.reason).rstrip("."), _LIMIT_ADVICE.get(fault.kind, _UNIT_ADVICE))
 
 
 def findings(first: FirstUnit, *, floats_exact: bool, strict: bool) -> TrialReport:
@@ -181,7 +263,7 @@ def _instability(first: FirstUnit, floats_exact: bool, strict: bool) -> tuple[st
 
 async def ringers_of(
     request: SubmitRequest,
-    bench: Bench,
+    bench: FittingBench,
     packs: Packs,
     table: UnitTable,
     names: list[str],
@@ -189,7 +271,7 @@ async def ringers_of(
     keep: Callable[[bytes], Cid],
     lock: JobCipher | None,
 ) -> tuple[Ringers, TrialReport]:
-    """The ringers of the job, and what came of running them.
+    """Compute the job's ringers under the limits of ``request``, which are final.
 
     Raises :class:`P2pfleetError` if no child can be had, a pack cannot be read back, or for
     warnings with ``strict``.
@@ -206,6 +288,7 @@ async def ringers_of(
         return Ringers(), TrialReport(notes=(note,))
     started = trio.current_time()
     try:
+        await bench.fix(limits_of(request))
         limit_ms = TIME_LIMIT_MS if asked is None else None
         ringers = await compute(bench, packs, table, count, limit_ms, keep, lock)
     except ExecutionFault as fault:

@@ -50,12 +50,14 @@ from p2pfleet.core.model.ids import (
     cid_sha256,
 )
 from p2pfleet.core.model.job import BlobRef, PrivateTable, UnitTable
+from p2pfleet.core.model.needs import DEFAULT_ACCEPTS
 from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.commitment import SEED_BYTES
+from p2pfleet.core.rules.consent import unaccepted
 from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
-from p2pfleet.core.wire.tables import decode_table
+from p2pfleet.core.wire.tables import decode_table, needs_of
 from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
 from p2pfleet.ports.sandbox import Sandbox
 from p2pfleet.runtime.crypto.private_jobs import KeyBox
@@ -102,6 +104,7 @@ class Executor:
     is ``submit`` that waits until the core has taken the event in. ``manifest_of`` looks up a job
     that may not be open here; it may block, and is called in threads. Strangers' units take
     ``turns``. ``is_quantised`` is asked about the models of this node's own jobs only.
+    Another publisher's job is refused unless ``accepts`` has all the needs that its table declares.
     """
 
     def __init__(
@@ -125,8 +128,10 @@ class Executor:
         metering: Metering | None = None,
         turns: FairShare | None = None,
         is_quantised: Callable[[bytes], bool] | None = None,
+        accepts: tuple[str, ...] = DEFAULT_ACCEPTS,
     ) -> None:
         self._me = me
+        self._accepts = accepts
         self._packs = packs
         self._bulk = bulk
         self._submit = submit
@@ -302,8 +307,10 @@ class Executor:
             await self.fetch(effect.job, table, effect.sources)
             raw = await trio.to_thread.run_sync(self._packs.read, manifest.table)
             units = await trio.to_thread.run_sync(checked_table, raw, manifest)
-            if not own and not may_read(units, self._me):
-                await self._submit(JobUnavailable(effect.job, NOT_CHOSEN, final=True))
+            chosen = may_read(units, self._me)
+            why = unaccepted(needs_of(units), self._accepts) if chosen else NOT_CHOSEN
+            if why and not own:
+                await self._submit(JobUnavailable(effect.job, why, final=True))
                 return
             await self.fetch(effect.job, model, effect.sources)
             # A blob that was here already was not fetched by its length, which the core relies on.

@@ -18,6 +18,7 @@ from p2pfleet.core.model.job import BlobRef, PrivateTable, UnitTable
 from p2pfleet.core.rules.shards import shard_of
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
+from p2pfleet.core.wire.tables import needs_of
 from p2pfleet.ports.bulk import Bulk, Packs
 from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, fetch_into_memory, fetch_together
 
@@ -48,8 +49,8 @@ def packs_known(job: JobId, manifest: Manifest, table: UnitTable) -> InputsKnown
     }
     packs = tuple((digest, *named[digest]) for digest in sorted(named))
     if isinstance(table, PrivateTable):
-        return InputsKnown(job, packs, table.chosen, table.delegate)
-    return InputsKnown(job, packs)
+        return InputsKnown(job, packs, table.chosen, table.delegate, needs_of(table))
+    return InputsKnown(job, packs, needs=needs_of(table))
 
 
 class Inputs:

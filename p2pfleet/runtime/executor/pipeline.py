@@ -21,6 +21,7 @@ import trio
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.events import Event, UnitFaulted, UnitUnavailable
 from p2pfleet.core.model.ids import JobId, PeerId
+from p2pfleet.core.model.job import Limits
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.ports.bulk import BlobNotFound, Packs
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
@@ -29,7 +30,7 @@ from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs
 from p2pfleet.runtime.executor.output_writer import Finished, OutputWriter, Submit
 from p2pfleet.runtime.executor.unit_keys import UnitCiphers, sealed_within
-from p2pfleet.runtime.executor.worker_pool import WorkerPool
+from p2pfleet.runtime.executor.worker_pool import WarmChildFault, WorkerPool
 from p2pfleet.runtime.power.metering import Metering
 
 log = logging.getLogger(__name__)
@@ -60,6 +61,19 @@ class PipelineContext:
     metering: Metering | None
     twist: Twist | None
     slow_s: float
+
+
+def _reason(fault: ExecutionFault, limits: Limits) -> str:
+    """Say why a unit failed; for a limit, name its value and the option that raises it."""
+    exceeded = {
+        "memory": (f"{limits.memory_bytes / 2**20:,.0f} MiB of memory", "--memory-mb"),
+        "cpu": (f"{limits.cpu_ms / 1000:g} s of CPU time", "--cpu-s"),
+        "output": (f"{limits.output_bytes / 2**20:,.0f} MiB of output", "--output-mb"),
+    }
+    if fault.kind not in exceeded:
+        return fault.reason[:300]
+    limit, option = exceeded[fault.kind]
+    return f"the unit exceeds the job's limit of {limit}; retry with a higher {option}"
 
 
 class _Step:
@@ -97,6 +111,7 @@ class JobPipeline:
         self._ready: dict[int, bool] = {}
         self._steps: dict[int, _Step] = {}
         self._suspects: set[int] = set()
+        self._need_new_child: set[int] = set()
         self._calls = 0
         self._unit_ms: float | None = None
         self._done: list[Finished] = []
@@ -157,6 +172,7 @@ class JobPipeline:
         self._locked.discard(unit)
         self._ready.pop(unit, None)
         self._suspects.discard(unit)
+        self._need_new_child.discard(unit)
         if self.locks is not None:
             self.locks.drop(unit)
 
@@ -211,7 +227,7 @@ class JobPipeline:
                 with step.scope:
                     await work(step)
             except ExecutionFault as fault:
-                events = ended(UnitFaulted, fault.kind, fault.reason[:300])
+                events = ended(UnitFaulted, fault.kind, _reason(fault, self.manifest.limits))
             except (BlobNotFound, P2pfleetError, Malformed) as error:
                 events = ended(UnitUnavailable, str(error)[:300])
             except KeyError:
@@ -287,9 +303,11 @@ class JobPipeline:
         try:
             await trio.lowlevel.checkpoint_if_cancelled()
             await self._execute(step)
-        except ExecutionFault:
+        except ExecutionFault as fault:
             if len(step.units) == 1 and not step.scope.cancel_called:
-                raise
+                if not isinstance(fault, WarmChildFault):
+                    raise
+                self._need_new_child.update(step.units)
             self._suspects.update(step.units)  # whose fault it was shows when each runs alone
         finally:
             self._calls -= 1
@@ -302,8 +320,8 @@ class JobPipeline:
         if lock is not None:
             opened = [await trio.to_thread.run_sync(lock.open, "input", self._ahead[first])]
         model = partial(tools.packs.read, manifest.model)
-        whose = manifest.publisher
-        async with tools.children.child(self._job, model, manifest.limits, whose) as child:
+        whose, new = manifest.publisher, first in self._need_new_child
+        async with tools.children.child(self._job, model, manifest.limits, whose, new=new) as child:
             units, step.executing = list(step.units), True
             if not units:
                 return

@@ -11,7 +11,7 @@ from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.job import PrivateTable, UnitTable
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.core.wire.tables import PRIVATE_START, decode_table
+from p2pfleet.core.wire.tables import START_BYTES, decode_table, is_private
 from p2pfleet.ports.bulk import BlobReader, Packs
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.crypto.private_jobs import JobCipher, UnitCipher
@@ -61,7 +61,7 @@ def own_lock(packs: BlobReader, manifest: Manifest, secret_of: SecretOf) -> JobC
     path, offset, _ = located
     with path.open("rb") as file:
         file.seek(offset)
-        private = file.read(len(PRIVATE_START)) == PRIVATE_START
+        private = is_private(file.read(START_BYTES))
     return JobCipher(secret_of(manifest.salt), manifest.salt) if private else None
 
 

@@ -19,6 +19,13 @@ from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.slots import NOBODY, Slots
 
 
+class WarmChildFault(ExecutionFault):
+    """A child that had run other units ran out of memory; a new child may not.
+
+    onnxruntime keeps the blocks that it allocated for earlier shapes.
+    """
+
+
 class WorkerPool:
     """Lends children to units, publishers in ``turns``; ends those that nobody will want again."""
 
@@ -37,16 +44,25 @@ class WorkerPool:
 
     @asynccontextmanager
     async def child(
-        self, job: JobId, model: Callable[[], bytes], limits: Limits, publisher: PeerId = NOBODY
+        self,
+        job: JobId,
+        model: Callable[[], bytes],
+        limits: Limits,
+        publisher: PeerId = NOBODY,
+        *,
+        new: bool = False,
     ) -> AsyncIterator[SandboxJob]:
         """A child with the job's model loaded, for one call. Raises ExecutionFault.
 
         A child goes back to the pool only if the unit went well; every fault and every
-        cancellation ends it.
+        cancellation ends it. With ``new``, the child has run nothing before.
         """
         async with self._slots.slot(publisher, job) as slot:
             await self._unpaused()
             child = self._take(job)
+            if new and child is not None:
+                child.kill()
+                child = None
             fresh = child is None
             if child is None:
                 data = await trio.to_thread.run_sync(model)
@@ -66,6 +82,8 @@ class WorkerPool:
                 healthy = True
             except ExecutionFault as fault:
                 healthy = fault.kind in ("input", "output")
+                if fault.kind == "memory" and not fresh:
+                    raise WarmChildFault(fault.kind, fault.reason) from fault
                 raise
             finally:
                 self._governor.drop(child)

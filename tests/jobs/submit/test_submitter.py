@@ -17,6 +17,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId, cid_of, sha256
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.jobs.submit.fingerprint import SameJob
+from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE
 from p2pfleet.jobs.submit.prepare import Draft
 from p2pfleet.jobs.submit.sizing import measures
 from p2pfleet.jobs.submit.submission import SubmitRequest
@@ -31,6 +32,8 @@ class Desk:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
+        (folder / "x.npz").write_bytes(b"inputs")
+        self.asked = msgspec.structs.replace(ASKED, inputs=(str(folder / "x.npz"),))
         self.looked_at: list[SubmitRequest] = []
         self.requests: list[SubmitRequest] = []  # those that came to a job
         self.inputs = "as they were"
@@ -39,8 +42,11 @@ class Desk:
             me=bytes(32), jobs={}, snapshot_for=lambda _: None,
             book=SimpleNamespace(knows=lambda _: True),
         )  # fmt: skip
+        config = SimpleNamespace(
+            network=SimpleNamespace(id=bytes(32)), data_dir=folder, unit_limits=DEFAULT_NODE
+        )
         self.submitter = Submitter(
-            cast("Any", SimpleNamespace(network=SimpleNamespace(id=bytes(32)), data_dir=folder)),
+            cast("Any", config),
             cast("Any", SimpleNamespace(node=self.node, publish=self.publish)),
             FilePacks(folder / "packs", 2**30, 0),
             cast("Any", SimpleNamespace(wall_ms=lambda: 1)),
@@ -67,10 +73,11 @@ class Desk:
         return Draft(manifest, (), names, fingerprint=mark, inputs=self.inputs, split=split)
 
     def submit(self, **changes: Any) -> JobId:
-        return trio.run(self.submitter.submit, msgspec.structs.replace(ASKED, **changes))
+        return trio.run(self.submitter.submit, msgspec.structs.replace(self.asked, **changes))
 
     def retry(self, job: JobId, *units: int, **changes: Any) -> JobId:
-        return trio.run(self.submitter.retry, job, self.model, units, changes, lambda _: None)
+        manifest = msgspec.structs.replace(Folder().manifest, model=self.model)
+        return trio.run(self.submitter.retry, job, manifest, units, changes, lambda _: None)
 
 
 @pytest.fixture
@@ -99,7 +106,9 @@ def test_what_failed_is_asked_for_again_with_other_limits_and_nothing_else(desk:
     job = desk.submit()
     again = desk.retry(job, 2, 4, 5, memory_mb=2048)
     asked = desk.requests[-1]
-    assert asked == msgspec.structs.replace(ASKED, memory_mb=2048, units=(2, 4, 5), shards=None)
+    assert asked == msgspec.structs.replace(
+        desk.asked, memory_mb=2048, units=(2, 4, 5), shards=None
+    )
     assert desk.submitter.retries(job) == (None, again)
     assert desk.submitter.retries(again) == ({"job": job.hex(), "units": [2, 4, 5]}, None)
     # The units of a retry are counted from 0, the inputs as they always were.
@@ -129,13 +138,30 @@ def test_a_job_stored_while_exact_was_the_default_keeps_its_split_and_its_terms(
     assert desk.requests[-1].exact
 
 
-def test_a_retry_needs_the_same_model_and_inputs(desk: Desk) -> None:
+def test_a_retry_without_stored_packs_needs_the_same_model_and_inputs(desk: Desk) -> None:
     job = desk.submit()
     desk.inputs = "changed"
     assert "inputs have changed" in refused(desk.retry, job, 1)
     assert desk.submitter.retries(job) == (None, None), "nothing was published"
     desk.inputs = "as they were"
-    assert desk.retry(job, 1)
+    again = desk.retry(job, 1)
+    (desk.folder / "x.npz").unlink()
+    assert "deleted to make room" in refused(desk.retry, again, 0)
+
+
+def test_a_retry_fits_the_limits_again_that_were_not_given(desk: Desk) -> None:
+    job = desk.submit(cpu_s=60.0)
+    desk.retry(job, 1)
+    again = desk.requests[-1]
+    assert (again.memory_mb, again.cpu_s, again.output_mb, again.lease_s) == (512, 60.0, None, None)
+
+    job = desk.submit(cpu_s=90.0)
+    note = desk.folder / "submitted" / f"{job.hex()}.json"
+    stored = json.loads(note.read_text())
+    del stored["fitted"]  # release 0.1.0 wrote its defaults, whether they were given or not
+    note.write_text(json.dumps(stored))
+    desk.retry(job, 1)
+    assert (desk.requests[-1].memory_mb, desk.requests[-1].cpu_s) == (None, 90.0)
 
 
 def test_terms_that_there_are_not_and_jobs_that_nobody_noted_are_refused(desk: Desk) -> None:

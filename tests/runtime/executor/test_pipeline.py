@@ -65,8 +65,20 @@ async def test_a_fault_in_a_shared_call_is_that_of_one_unit(packs: FilePacks) ->
         there.sandbox.poison = INPUTS[5]
         order(there, 100)
         found = await answers(there, 100)
-    assert found.pop(5) == UnitFaulted(JOB, 5, "memory", "this one is too much")
+    reason = "the unit exceeds the job's limit of 64 MiB of memory; retry with a higher --memory-mb"
+    assert found.pop(5) == UnitFaulted(JOB, 5, "memory", reason)
     assert [type(event) for event in found.values()] == [UnitExecuted] * 99
+
+
+@guarded()
+async def test_a_unit_that_finds_a_used_child_full_runs_in_a_new_one(packs: FilePacks) -> None:
+    async with bench(packs) as there:
+        await warm(there)
+        there.sandbox.poison = INPUTS[0]
+        there.sandbox.on_start = lambda: setattr(there.sandbox, "poison", None)
+        order(there, 1)
+        assert isinstance((await answers(there, 1))[0], UnitExecuted)
+        assert [child.dead for child in there.sandbox.started] == [True, False]
 
 
 @guarded()

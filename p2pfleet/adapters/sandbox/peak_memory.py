@@ -1,0 +1,77 @@
+"""Measure a child's peak memory from outside, in the terms of its memory limit.
+
+The limit counts private, writable mappings (``VmData``) whether or not they are resident, and
+onnxruntime reserves more than it touches. Linux records only the peak of the whole address space
+(``VmPeak``), so the other mappings are subtracted from it.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+
+
+class _Mapped(NamedTuple):
+    peak: int
+    total: int
+    private: int
+
+
+def pid_of(pidfd: int) -> int | None:
+    """Return the process id behind a pidfd, or ``None`` if the process has ended."""
+    with suppress(OSError):
+        for line in Path(f"/proc/self/fdinfo/{pidfd}").read_text().splitlines():
+            name, _, value = line.partition(":")
+            if name == "Pid" and int(value) > 0:
+                return int(value)
+    return None
+
+
+class PeakMemory:
+    """The peak of one child. Read it after loading too: the model is unmapped before a unit."""
+
+    def __init__(self) -> None:
+        self._address_space = 0
+        self._private = 0
+
+    def read(self, pid: int | None, forked_from: int | None = None) -> int | None:
+        """Return the peak so far in bytes, or ``None`` if the system does not tell.
+
+        Args:
+            pid: The child.
+            forked_from: The fork server. What it holds does not count towards a child's limit.
+        """
+        if pid is None:
+            return None
+        now = _mapped(pid)
+        if now is None:
+            return None if psutil.LINUX else _resident(pid)
+        private = now.private
+        if now.peak > self._address_space:
+            self._address_space = now.peak
+            private += now.peak - now.total
+        self._private = max(self._private, private)
+        server = None if forked_from is None else _mapped(forked_from)
+        return max(0, self._private - (0 if server is None else server.private))
+
+
+def _mapped(pid: int) -> _Mapped | None:
+    try:
+        lines = Path(f"/proc/{pid}/status").read_bytes().splitlines()
+        fields = {name: value for name, _, value in (line.partition(b":") for line in lines)}
+        return _Mapped(
+            *(int(fields[name].split()[0]) * 1024 for name in (b"VmPeak", b"VmSize", b"VmData"))
+        )
+    except (OSError, KeyError):
+        return None
+
+
+def _resident(pid: int) -> int | None:
+    """Approximate the peak on other systems: onnxruntime keeps what it has allocated."""
+    try:
+        return int(psutil.Process(pid).memory_info().rss)
+    except psutil.Error:
+        return None

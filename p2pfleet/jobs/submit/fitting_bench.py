@@ -1,0 +1,198 @@
+"""Run trial units under limits that are raised, up to a ceiling, when a unit exceeds them.
+
+The trial starts with the limits that the request gives and the lowest fitted ones, so a small job
+needs one child and a runaway model ends early. A given limit is raised too, only to measure what
+the unit needs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+import msgspec
+import psutil
+
+from p2pfleet.core.model.job import Limits
+from p2pfleet.jobs.submit.limits import BY_FAULT, CPU, MEMORY, MIB, OUTPUT, Resource, Usage
+from p2pfleet.jobs.submit.request import VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB
+from p2pfleet.jobs.submit.ringers import Bench
+from p2pfleet.jobs.submit.submission import LEAST_LIMITS, SubmitRequest, limits_of
+from p2pfleet.ports.sandbox import Execution, ExecutionFault, Sandbox, SandboxJob
+
+T = TypeVar("T")
+
+DEFAULT_NODE: Final = Limits(
+    VOLUNTEER_MEMORY_MB * MIB, VOLUNTEER_CPU_S * 1000, VOLUNTEER_MEMORY_MB * MIB
+)
+LOAD_FACTOR: Final = 3
+"""Loading a model takes about this many times its size."""
+LONG_CPU_MS: Final = 300_000
+LONG_WORK: Final = range(10**12, 3 * 10**13)
+"""Counted operations for which a unit gets ``LONG_CPU_MS``: at 100 GFLOP/s they take 10 to 300 s.
+A loop's body counts once, so an endless loop gets no extra time."""
+CPU_OVERRUN: Final = 3
+"""A unit that exceeds a given time limit is measured for at most this many times as long."""
+
+
+def spare_memory() -> int:
+    """Return how many bytes a trial may use without making this machine swap."""
+    spare_mb: int = psutil.virtual_memory().available * 3 // 4 // MIB
+    return max(round(LEAST_LIMITS["memory_mb"]), spare_mb) * MIB
+
+
+class FittingBench(Bench):
+    """The publisher's child, with limits that grow as far as its units need.
+
+    Args:
+        request: Its limits are the ones to start with.
+        most: What this node's configuration gives one unit.
+
+    Attributes:
+        limits: Those of the next child.
+        usage: The most that was measured so far.
+        exceeded: The given limits that had to be raised, in order.
+    """
+
+    def __init__(
+        self, model: bytes, request: SubmitRequest, sandbox: Sandbox, most: Limits
+    ) -> None:
+        self._model = model
+        self._request = request
+        self._sandbox = sandbox
+        self._most = most
+        self._ceiling = min(most.memory_bytes, spare_memory())
+        self._load = self._loaded
+        self._running: Limits | None = None
+        self.limits = limits_of(request)
+        self.usage = Usage()
+        self.exceeded: list[Resource] = []
+        if not OUTPUT.given(request):
+            self._raise(OUTPUT)
+        if not CPU.given(request) and request.unit_seconds is not None:
+            self.allow_time(round(request.unit_seconds * CPU.margin * 1000))
+        # Units of a target duration should not be cut short by a limit that nobody asked for.
+        large = LOAD_FACTOR * len(model) > self.limits.memory_bytes
+        if not MEMORY.given(request) and (large or request.unit_seconds is not None):
+            self._raise(MEMORY)
+
+    @property
+    def most_memory(self) -> int:
+        """The highest memory limit that the job can get, in bytes."""
+        if MEMORY.given(self._request):
+            return limits_of(self._request).memory_bytes
+        return max(self._ceiling, self.limits.memory_bytes)
+
+    async def start(self) -> None:
+        """Load the model. Raises :class:`ExecutionFault`."""
+        self.child = await self._loaded()
+
+    def allow_time(self, cpu_ms: int) -> None:
+        """Give the following units this much CPU time, unless the request limits it."""
+        if not CPU.given(self._request) and cpu_ms > self.limits.cpu_ms:
+            self.limits = msgspec.structs.replace(self.limits, cpu_ms=cpu_ms)
+
+    async def count(self, inputs: bytes) -> int:
+        """Count the operations of a unit before any is run. Raises :class:`ExecutionFault`."""
+        work = await self.attempt(lambda child: child.count(inputs))
+        self.child.peak_memory()
+        if work in LONG_WORK:
+            self.allow_time(LONG_CPU_MS)
+        return work
+
+    async def attempt(self, task: Callable[[SandboxJob], Awaitable[T]]) -> T:
+        """Run ``task`` on the child, and again with a higher limit whenever it exceeds one.
+
+        Raises:
+            ExecutionFault: The task failed for another reason, or at the highest limit.
+        """
+        while True:
+            if self._running != self.limits:
+                await self.renew()
+            try:
+                return await task(self.child)
+            except ExecutionFault as fault:
+                self._running = None
+                if fault.kind not in BY_FAULT or not self._raise(BY_FAULT[fault.kind]):
+                    raise
+
+    async def measure(self, inputs: bytes) -> Execution:
+        """Run one more unit and record what it used. Raises :class:`ExecutionFault`."""
+        try:
+            if self._running != self.limits:
+                await self.renew()
+            execution = await self.run(inputs)
+        except ExecutionFault as fault:
+            self._running = None
+            # What earlier units left allocated may be in the way: a new child decides.
+            if fault.kind != "memory" and (
+                fault.kind not in BY_FAULT or not self._raise(BY_FAULT[fault.kind])
+            ):
+                raise
+            execution = await self.attempt(lambda child: child.execute(inputs))
+        self.record(execution)
+        return execution
+
+    def record(self, execution: Execution) -> None:
+        """Add a unit that the current child has just run to ``usage``."""
+        allowed = min(self.limits.memory_bytes, self._most.memory_bytes)
+        peak = self.child.peak_memory()
+        # Without a measurement the fitted limit becomes the one under which the unit ran.
+        memory = int(allowed / MEMORY.margin) if peak is None else min(peak, allowed)
+        self.usage |= Usage(memory, execution.cpu_ms, len(execution.outputs))
+
+    async def fix(self, limits: Limits) -> None:
+        """Run all further units under the job's final limits. Raises :class:`ExecutionFault`."""
+        self.limits = limits
+        if self._running != limits:
+            await self.renew()
+
+    def explain(self, fault: ExecutionFault) -> tuple[str, str] | None:
+        """Return the problem and the remedy if ``fault`` is that of a limit at its highest."""
+        one = BY_FAULT.get(fault.kind)
+        if one is None:
+            return None
+        reached = min(one.of(self.limits), one.of(self._most))
+        problem = f"it needs more than {one.text(reached)} of {one.noun}"
+        if one.given(self._request) and (limit := one.of(limits_of(self._request))) < reached:
+            problem += f"; the limit is {one.text(limit)}"
+        key = "unit_cpu_s" if one is CPU else "memory_mb"
+        if reached == one.of(self._most):
+            problem += ", the most that this node gives a unit"
+            remedy = f"raise {key} in its node.toml and {one.option}"
+        elif one is MEMORY and reached == self._ceiling:
+            problem += ", the most that this machine can spare now"
+            remedy = f"close other programs, or set {one.option}"
+        else:
+            remedy = f"set a higher {one.option}"
+        return problem, f"Make smaller units with --split AXIS:SIZE, or {remedy}."
+
+    async def _loaded(self) -> SandboxJob:
+        while True:
+            try:
+                child = await self._sandbox.load(self._model, self.limits)
+            except ExecutionFault as fault:
+                if fault.kind != "memory" or not self._raise(MEMORY):
+                    raise
+            else:
+                self._running = self.limits
+                child.peak_memory()
+                return child
+
+    def _raise(self, one: Resource) -> bool:
+        """Take a limit to its next step; return whether there is one."""
+        now = one.of(self.limits)
+        if one is MEMORY:
+            usual = min(VOLUNTEER_MEMORY_MB * MIB, self._ceiling)
+            higher = usual if now < usual else self._ceiling
+        elif one is OUTPUT:
+            higher = self._ceiling // 4  # the trial holds several outputs at once
+        else:
+            given = one.of(limits_of(self._request))
+            higher = min(CPU_OVERRUN * given, round(LEAST_LIMITS["cpu_s"] * 1000))
+        if higher <= now:
+            return False
+        self.limits = msgspec.structs.replace(self.limits, **{one.field: higher})
+        if one.given(self._request) and one not in self.exceeded:
+            self.exceeded.append(one)
+        return True

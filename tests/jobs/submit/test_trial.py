@@ -1,0 +1,267 @@
+"""The submit pipeline with a real sandbox: fitted limits, batch warnings, row index, retries."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import numpy as np
+import pytest
+import trio
+from onnx import TensorProto, helper
+
+from p2pfleet.adapters.inputs.row_index import read_row_index, row_index_path
+from p2pfleet.adapters.sandbox import open_executors
+from p2pfleet.adapters.store import FilePacks
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.ids import JobId, sha256
+from p2pfleet.core.model.job import Limits
+from p2pfleet.core.wire.codec import encode
+from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.jobs.submit import fitting_bench
+from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE
+from p2pfleet.jobs.submit.limits import MIB
+from p2pfleet.jobs.submit.packing import read_input
+from p2pfleet.jobs.submit.prepare import Draft, prepare
+from p2pfleet.jobs.submit.submission import SubmitRequest
+from p2pfleet.jobs.submit.submitter import Submitter
+from p2pfleet.ports.sandbox import Sandbox
+from p2pfleet.runtime.crypto.private_jobs import JobCipher
+from tests.adapters.sandbox import models
+
+FLOAT = TensorProto.FLOAT
+node = helper.make_node
+ROWS = np.random.default_rng(0).normal(size=(16, 16)).astype(np.float32)
+
+# Takes 1 MiB of memory for each element of x.
+HUNGRY = models.model(
+    [
+        node("Shape", ["x"], ["n"]),
+        node("Concat", ["n", "row"], ["shape"], axis=0),
+        node("ConstantOfShape", ["shape"], ["zeros"]),
+        node("Slice", ["zeros", "starts", "ends"], ["y"]),
+    ],
+    [("x", TensorProto.INT64, ["n"])],
+    [("y", FLOAT, [1, 1])],
+    {"row": [MIB // 4], "starts": [0, 0], "ends": [1, 1]},
+)
+
+
+class Publisher:
+    """A submitter with the real ``prepare`` and a core that takes every job."""
+
+    def __init__(self, folder: Path, sandbox: Sandbox, run: Any, most: Limits) -> None:
+        self.files = folder / "files"
+        self.files.mkdir(parents=True)
+        self.data_dir = folder / "data"
+        self.packs = FilePacks(folder / "packs", 2**30, 0)
+        self.drafts: list[Draft] = []
+        self.indexed_when_published: list[bool] = []
+        self.run = run
+        self.node = SimpleNamespace(
+            me=bytes(32), jobs={}, snapshot_for=lambda _: None,
+            book=SimpleNamespace(knows=lambda _: True), membership=SimpleNamespace(volunteers=list),
+        )  # fmt: skip
+        config = SimpleNamespace(
+            network=SimpleNamespace(id=bytes(32)), data_dir=self.data_dir, unit_limits=most
+        )
+        driver = SimpleNamespace(node=self.node, publish=self._publish, submit=self._ignore)
+        self.submitter = Submitter(
+            cast("Any", config),
+            cast("Any", driver),
+            self.packs,
+            cast("Any", SimpleNamespace(wall_ms=lambda: 1)),
+            partial(prepare, packs=self.packs, sandbox=sandbox, secret_of=sha256),
+        )
+
+    async def _publish(self, manifest: Manifest) -> None:
+        job = JobId(sha256(encode(manifest)))
+        self.node.jobs[job] = SimpleNamespace(id=job, own=True)
+        self.indexed_when_published.append(await trio.Path(self.index(job)).exists())
+
+    async def _ignore(self, event: object) -> None:
+        await trio.lowlevel.checkpoint()
+
+    def index(self, job: JobId) -> Path:
+        return row_index_path(self.data_dir, job.hex())
+
+    def request(self, model: bytes, *inputs: Any, **terms: Any) -> SubmitRequest:
+        """Write the model and each input: an array, or the text of a CSV file."""
+        (self.files / "model.onnx").write_bytes(model)
+        paths = []
+        for number, given in enumerate(inputs):
+            if isinstance(given, str):
+                paths.append(self.files / f"in{number}.csv")
+                paths[-1].write_text(given)
+            else:
+                paths.append(self.files / f"in{number}.npy")
+                np.save(paths[-1], given)
+        return SubmitRequest(str(self.files / "model.onnx"), tuple(map(str, paths)), "job", **terms)
+
+    def draft(self, model: bytes, *inputs: Any, **terms: Any) -> Draft:
+        draft: Draft = self.run(self.submitter.draft, self.request(model, *inputs, **terms))
+        return draft
+
+    def submit(self, model: bytes, *inputs: Any, **terms: Any) -> JobId:
+        request = self.request(model, *inputs, **terms)
+        job: JobId = self.run(self.submitter.submit, request, self.drafts.append)
+        return job
+
+    def refusal(self, model: bytes, *inputs: Any, **terms: Any) -> str:
+        with pytest.raises(P2pfleetError) as caught:
+            self.draft(model, *inputs, **terms)
+        return f"{caught.value.message} {caught.value.advice}"
+
+
+@pytest.fixture(scope="module")
+def running() -> Iterator[tuple[Sandbox, Any]]:
+    """One sandbox for all tests, and a function that runs a coroutine in its event loop."""
+    ready: Future[tuple[Sandbox, trio.lowlevel.TrioToken, trio.Event]] = Future()
+
+    async def serve() -> None:
+        async with open_executors(volunteer=False) as executors:
+            stop = trio.Event()
+            ready.set_result((executors.own, trio.lowlevel.current_trio_token(), stop))
+            await stop.wait()
+
+    with ThreadPoolExecutor(1) as thread:
+        served = thread.submit(trio.run, serve)
+        served.add_done_callback(lambda done: ready.done() or ready.set_exception(done.exception()))
+        sandbox, token, stop = ready.result()
+        yield sandbox, partial(trio.from_thread.run, trio_token=token)
+        token.run_sync_soon(stop.set)
+
+
+@pytest.fixture
+def publisher(tmp_path: Path, running: tuple[Sandbox, Any]) -> Iterator[Publisher]:
+    made = Publisher(tmp_path, *running, DEFAULT_NODE)
+    yield made
+    made.packs.close()
+
+
+def needing(memory_mb: int) -> Any:
+    return np.ones(memory_mb, np.int64)
+
+
+def test_memory_is_fitted_to_the_largest_unit(publisher: Publisher) -> None:
+    small = publisher.draft(HUNGRY, needing(1))
+    assert small.manifest.limits == Limits(512 * MIB, 60_000, 64 * MIB)
+    assert not any("fitted" in note for note in small.notes)
+
+    large = publisher.draft(HUNGRY, needing(1), needing(520), needing(2), ringers=1)
+    assert large.manifest.limits.memory_bytes in (768 * MIB, 1024 * MIB, 1536 * MIB)
+    assert any("limits fitted" in note for note in large.notes)
+    assert large.warnings == ()
+
+
+def test_a_given_limit_that_is_too_small_is_answered_with_the_need(publisher: Publisher) -> None:
+    said = publisher.refusal(HUNGRY, needing(60), memory_mb=32)
+    need = re.search(r"needs about ([\d.]+) MiB of memory; the limit is 32 MiB", said)
+    assert need is not None
+    assert 60 <= float(need[1]) <= 160
+    assert "--memory-mb 512" in said
+
+    later = publisher.draft(HUNGRY, needing(1), needing(60), memory_mb=32)
+    assert later.manifest.limits.memory_bytes == 32 * MIB
+    (warning,) = later.warnings
+    assert warning.startswith("unit 1 (in1) cannot be run: it needs about")
+    said = publisher.refusal(HUNGRY, needing(1), needing(60), memory_mb=32, strict=True)
+    assert "not published: unit 1 (in1)" in said
+
+    said = publisher.refusal(models.doubling(), np.ones(MIB // 2, np.float32), output_mb=1)
+    assert "about 2 MiB of output; the limit is 1 MiB. Use --output-mb 64" in said
+
+
+def test_the_trial_stops_at_what_the_node_and_the_machine_can_give(
+    publisher: Publisher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fitting_bench, "spare_memory", lambda: 2**40)
+    said = publisher.refusal(HUNGRY, needing(3_000))
+    assert "more than 2,048 MiB of memory, the most that this node gives" in said
+    monkeypatch.setattr(fitting_bench, "spare_memory", lambda: 600 * MIB)
+    said = publisher.refusal(HUNGRY, needing(700))
+    assert "more than 600 MiB of memory, the most that this machine can spare" in said
+
+    said = publisher.refusal(models.counting_loop(2**37), np.ones(1, np.float32), cpu_s=0.05)
+    assert "more than 0.15 s of CPU time; the limit is 0.05 s" in said
+
+
+def of_rows(*nodes: Any, output: tuple[int, list[Any]] = (FLOAT, ["n", 16])) -> bytes:
+    return models.model(list(nodes), [("x", FLOAT, ["n", 16])], [("y", *output)])
+
+
+CENTRED = of_rows(node("ReduceMean", ["x"], ["mean"], axes=[0]), node("Sub", ["x", "mean"], ["y"]))
+QUANTISED = of_rows(
+    node("DynamicQuantizeLinear", ["x"], ["q", "scale", "zero"]),
+    node("DequantizeLinear", ["q", "scale", "zero"], ["y"]),
+)
+GRADIENT = of_rows(
+    node("Transpose", ["x"], ["t"]), node("MatMul", ["t", "x"], ["y"]), output=(FLOAT, [16, 16])
+)
+
+
+@pytest.mark.parametrize(
+    ("model", "split", "warned"),
+    [
+        (CENTRED, "0:6", True),
+        (QUANTISED, "0:6", True),
+        (CENTRED, None, False),
+        (models.matmul(16), "0:6", False),
+        (GRADIENT, "0:16", False),
+    ],
+    ids=["batch statistics", "dynamic quantisation", "not split", "rounding only", "a gradient"],
+)
+def test_results_that_depend_on_the_batch_are_warned_of(
+    publisher: Publisher, model: bytes, split: str | None, warned: bool
+) -> None:
+    # Sixteen rows, so that the gradient's shape looks like one entry per row.
+    draft = publisher.draft(model, ROWS, split=split)
+    assert any("depends on the other rows" in text for text in draft.warnings) is warned
+
+
+def test_the_row_index_is_kept_with_a_job_and_with_nothing_else(publisher: Publisher) -> None:
+    model = models.model([node("Neg", ["x"], ["y"])], [("x", FLOAT, ["n"])], [("y", FLOAT, ["n"])])
+    publisher.draft(model, "id,x\n007,1\n008,2\n")
+    with pytest.raises(P2pfleetError):
+        publisher.submit(model, "id,x\n007,1\n", budget=1, strict=True)
+    assert list((publisher.data_dir / "submitted").iterdir()) == []
+
+    def ids(job: JobId) -> list[str]:
+        (rows,) = read_row_index(publisher.index(job))
+        return list(rows.columns["id"].to_pylist())
+
+    job = publisher.submit(model, "id,x\n007,1\n008,2\n")
+    assert (ids(job), publisher.indexed_when_published) == (["007", "008"], [True])
+    assert publisher.submit(model, "id,x\na,1\nb,2\n", resume=True) == job
+    assert ids(job) == ["a", "b"]
+
+    given = shutil.copy(publisher.index(job), publisher.files / "rows.arrow")
+    other = publisher.submit(model, np.ones(2, np.float32), rows=str(given))
+    assert ids(other) == ["a", "b"]
+    assert publisher.index(other).stat().st_mode & 0o077 == 0
+    moved = shutil.move(given, publisher.files / "moved.arrow")
+    assert publisher.submit(model, np.ones(2, np.float32), rows=str(moved), resume=True) == other
+    assert len(list((publisher.data_dir / "submitted").iterdir())) == 4
+
+
+@pytest.mark.parametrize("private", [False, True])
+def test_a_retry_needs_none_of_the_original_files(publisher: Publisher, private: bool) -> None:
+    job = publisher.submit(models.matmul(16), ROWS, split="0:4", private=private)
+    shutil.rmtree(publisher.files)
+    for units in ([1, 3], [1]):
+        manifest, note = publisher.drafts[-1].manifest, publisher.drafts.append
+        job = publisher.run(publisher.submitter.retry, job, manifest, units, {}, note)
+    first, _, last = publisher.drafts
+    assert last.table is not None
+    assert (last.names, last.manifest.model) == (("in0[12:16]",), first.manifest.model)
+    stored = read_input(publisher.packs, last.table, 0)
+    if private:
+        salt = last.manifest.salt
+        stored = JobCipher(sha256(salt), salt).unit(0).open("input", stored)
+    assert stored == models.bundle(x=ROWS[12:])
