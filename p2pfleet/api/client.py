@@ -21,7 +21,7 @@ from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, Unpack
+from typing import TYPE_CHECKING, Any, Self, Unpack
 
 import trio
 
@@ -38,6 +38,9 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.tasks import Classify, Embed
 from p2pfleet.training import ADAM, Fitted, Optimizer, Plan, Round, fit
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 AHEAD = 4_096
 
@@ -535,27 +538,49 @@ class PublishedJob:
             return self._call(waiting)
 
     def save(
-        self, to: str | os.PathLike[str], *, format: str | None = None, stack: bool = False
+        self,
+        to: str | os.PathLike[str],
+        *,
+        format: str | None = None,
+        stack: bool = False,
+        wait: bool = True,
     ) -> Path:
-        """Write the results that are final so far.
+        """Wait for the job to end, then write its results.
 
         A folder gets outputs and certificates, which ``p2pfleet verify`` checks on any machine. A
-        file gets only the outputs, in input order: one array per output ``y``, plus ``y.unit``
-        (``unit`` in Parquet) with each row's unit index. A unit without a result has no rows.
+        table gets the rows in input order, with the input's columns or file name and an ``error``
+        column. An array file gets one array per output ``y``, and ``y.unit`` with each row's unit.
 
         Args:
-            to: A new or empty folder, or a ``.npz``, ``.safetensors`` or ``.parquet`` file.
+            to: A new or empty folder, or a ``.parquet``, ``.csv``, ``.tsv``, ``.jsonl``, ``.npz``
+                or ``.safetensors`` file.
             format: File format, such as ``"npz"``, if the name does not imply one.
             stack: In a file, store one row per unit instead of concatenating along axis 0.
+            wait: With ``False``, write the results that are final so far.
 
         Returns:
             The path written.
 
         Raises:
-            P2pfleetError: The destination is unusable, or the outputs cannot be combined.
+            P2pfleetError: The destination is unusable, or no volunteer joined in time.
         """
         with _in_python():
-            return self._call(partial(self._job.save, to, format=format, stack=stack))
+            return self._call(partial(self._job.save, to, format=format, stack=stack, wait=wait))
+
+    def table(self, *, wait: bool = True) -> pa.Table:
+        """Wait for the job and return its results as an Arrow table.
+
+        Args:
+            wait: With ``False``, return at once; unfinished rows have an ``error``.
+
+        Returns:
+            The rows in input order, with the columns that :meth:`save` writes to Parquet.
+
+        Raises:
+            P2pfleetError: No volunteer joined in time, or pyarrow is not installed.
+        """
+        with _in_python():
+            return self._call(partial(self._job.table, wait=wait))
 
     def cancel(self) -> None:
         """Cancel the job. Certified results are kept."""

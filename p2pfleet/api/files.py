@@ -48,6 +48,7 @@ class Files:
     ``close`` removes it."""
 
     def __init__(self, data_dir: Path) -> None:
+        self.data_dir = data_dir
         self._in_use = ExitStack()
         self._folder = self._in_use.enter_context(scratch_folder(data_dir))
         # Bytes know their own hash once it was asked for, so a model is looked at only once.

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
@@ -62,6 +62,7 @@ class Job:
         split: Split files or arrays along an axis: ``"0:50"`` makes units of 50 rows.
         unit_seconds: Split into units of about this duration, along the axis that ``split`` names
             (default 0).
+        columns: The columns of a table that are the model's features, or ``"first:last"``.
         name: Display name of the job.
         **terms: :class:`Terms` that override the client's defaults.
 
@@ -76,6 +77,7 @@ class Job:
         *,
         split: str | None = None,
         unit_seconds: float | None = None,
+        columns: Sequence[str] | str | None = None,
         name: str | None = None,
         **terms: Unpack[Terms],
     ) -> None:
@@ -83,6 +85,7 @@ class Job:
         self.inputs = inputs
         self.split = split
         self.unit_seconds = unit_seconds
+        self.columns = columns
         self.name = name
         self.terms: Mapping[str, Any] = checked_terms(terms)
 
@@ -95,11 +98,21 @@ class KnownModel:
     signature: ModelSignature
     terms: Mapping[str, Any]
     batcher: SubmitBatcher
+    _warned: set[str] = field(default_factory=set, compare=False)
 
     def bundle(self, arrays: Arrays) -> bytes:
-        """The canonical bytes of one unit's inputs, copied. Raises :class:`P2pfleetError` that
-        names the input, what was given, and what the model wants."""
-        return bundle_from_arrays(arrays, self.signature)
+        """Copy one unit's inputs into a canonical bundle, warning once of each type conversion.
+
+        Raises:
+            P2pfleetError: An input does not fit the model.
+        """
+        notes: list[str] = []
+        bundle = bundle_from_arrays(arrays, self.signature, notes.append)
+        for text in notes:
+            if text not in self._warned:
+                self._warned.add(text)
+                warnings.warn(text, JobWarning, stacklevel=4)
+        return bundle
 
 
 class TrioClient:
@@ -345,14 +358,17 @@ class TrioClient:
         paths, units = await trio.to_thread.run_sync(_told_apart, iter(inputs))
         if paths:
             return await self._ask_files(method, path, paths, terms, name, job)
-        if job.split is not None or job.unit_seconds is not None:
+        if (job.split, job.unit_seconds, job.columns) != (None, None, None):
             raise P2pfleetError(
-                "split and unit_seconds apply to files and arrays, not to an iterable of units.",
+                "split, unit_seconds and columns do not apply to an iterable of units.",
                 "Omit them, or pass one dictionary of arrays.",
                 ExitCode.USAGE,
             )
         signature = await self._signature(path, terms)
-        return await self._ask_units(method, path, _bundles(units, signature), terms, name)
+        notes: dict[str, None] = {}
+        bundles = _bundles(units, signature, notes.setdefault)
+        answer = await self._ask_units(method, path, bundles, terms, name)
+        return {**answer, "notes": [*notes, *answer.get("notes", ())]}
 
     async def _ask_units(
         self,
@@ -387,6 +403,7 @@ class TrioClient:
                     name=name,
                     split=None if cut is None else cut.split,
                     unit_seconds=None if cut is None else cut.unit_seconds,
+                    columns=None if cut is None else cut.columns,
                 )
             )
             if rows is not None:
@@ -473,11 +490,13 @@ def _told_apart(inputs: Iterator[Any]) -> tuple[list[AnyPath], Iterator[Arrays |
     return paths, iter(())
 
 
-def _bundles(inputs: Iterable[Arrays | Array], signature: ModelSignature) -> Iterator[bytes]:
+def _bundles(
+    inputs: Iterable[Arrays | Array], signature: ModelSignature, note: Callable[[str], None]
+) -> Iterator[bytes]:
     count = 0
     for count, arrays in enumerate(inputs, 1):
         try:
-            yield bundle_from_arrays(named(arrays, signature), signature)
+            yield bundle_from_arrays(named(arrays, signature), signature, note)
         except P2pfleetError as error:
             raise P2pfleetError(
                 f"unit {count - 1}: {error.message}", error.advice, error.code

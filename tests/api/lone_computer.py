@@ -39,6 +39,7 @@ class LoneJob:
         self.draft = draft
         self.state = "active"
         self.removed = False
+        self.fetched = False
         self.states: dict[int, str] = {}
         self.digests: dict[int, bytes] = {}
         self.reasons: dict[int, str] = {}
@@ -170,6 +171,10 @@ class LoneComputer:
             path, offset, length = place
             answers.append(Answer(unit, state, "", digest.hex(), str(path), offset, length))
         return answers
+
+    async def _fetched(self, job: str) -> Any:
+        self.jobs[job].fetched = True
+        return {}
 
     async def _cancel(self, job: str) -> Any:
         if self.jobs[job].state == "active":

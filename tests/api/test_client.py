@@ -266,9 +266,8 @@ def test_a_cancelled_job_ends(client: Client, computer: LoneComputer) -> None:
 def test_arrays_that_do_not_fit_are_refused_at_once(client: Client, computer: LoneComputer) -> None:
     submit = client.submit
     wants = "the model expects float32[?]"
-    assert f"input 'x' is int64[3], {wants}: the types differ" in sentence(
-        submit, DOUBLE, x=np.arange(3)
-    )
+    too_large = np.array([1e300])
+    assert "input 'x' at [0]" in sentence(submit, DOUBLE, x=too_large)
     assert f"'x' is float32[2,2], {wants}: the number of axes differs" in sentence(
         submit, DOUBLE, x=np.ones((2, 2), F32)
     )
@@ -279,11 +278,9 @@ def test_arrays_that_do_not_fit_are_refused_at_once(client: Client, computer: Lo
     assert "float32[3], the model expects float32[4]: the fixed axes differ" in sentence(
         submit, fixed, x=np.ones(3, F32)
     )
-    assert "batch 1: input 'x' is float64" in sentence(
-        client.map, DOUBLE, [np.ones(1, F32), np.ones(1)]
-    )
-    assert "unit 1: input 'x' is float64" in sentence(
-        client.publish, Job(DOUBLE, [{"x": np.ones(1, F32)}, {"x": np.ones(1)}])
+    assert "batch 1: input 'x' at [0]" in sentence(client.map, DOUBLE, [np.ones(1, F32), too_large])
+    assert "unit 1: input 'x' at [0]" in sentence(
+        client.publish, Job(DOUBLE, [{"x": np.ones(1, F32)}, {"x": too_large}])
     )
     assert computer.new_jobs == []
 
@@ -317,7 +314,7 @@ def test_jobs_without_units_are_refused(client: Client, tmp_path: Path) -> None:
     assert "file paths with a value of type ndarray" in sentence(client.publish, Job(DOUBLE, mixed))  # type: ignore[arg-type]
     objects = {"x": np.array([None])}
     assert "'x' contains Python objects" in sentence(client.publish, Job(DOUBLE, objects))
-    told = sentence(client.publish, Job(DOUBLE, {"x": np.ones(4)}, split="0:2"))
+    told = sentence(client.publish, Job(DOUBLE, {"x": np.ones((4, 1))}, split="0:2"))
     assert told.startswith("inputs.npz: input 'x' is float64")
 
 
@@ -327,7 +324,7 @@ def test_terms_that_mean_nothing_are_refused() -> None:
     assert "confidence and quorum cannot be combined" in sentence(Client, quorum=2, confidence=0.9)
     assert "tolerance cannot be 3" in sentence(Client, tolerance=3)
     assert "unknown subject" in sentence(Client, subject="golf")
-    of_a_job = {"model", "inputs", "name", "split", "unit_seconds", "units"}
+    of_a_job = {"model", "inputs", "name", "split", "unit_seconds", "units", "rows", "columns"}
     words = set(SubmitRequest.__struct_fields__) - of_a_job
     assert set(Terms.__annotations__) == words - {"tolerances"} | {"exact"}
 

@@ -53,13 +53,9 @@ def sentences() -> list[str]:
 
 def tokenised(texts: Sequence[str]) -> dict[str, Array]:
     """Build the model's inputs for ``texts``, padded to the longest one."""
-    from embed import TOKENIZER
-    from packages import fetch
+    from embed import load_tokenizer
 
-    fetch(TOKENIZER)
-    from tokenizers import Tokenizer
-
-    tokenizer = Tokenizer.from_file(str(hub_file("tokenizer.json")))
+    tokenizer = load_tokenizer(hub_file("tokenizer.json"))
     tokenizer.enable_padding()
     found = tokenizer.encode_batch(list(texts))
     return {

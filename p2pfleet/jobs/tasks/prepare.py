@@ -52,8 +52,6 @@ def prepare(
             f"no row of the input can be used; {writer.first_fault}.",
             f"This model takes {'pictures' if encoder.pictures else 'texts'}: check the input.",
         )
-    with _writing(folder):
-        writer.put_largest_first(about)
     warnings = encoder.warnings()
     if writer.failed:
         warnings.append(

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.row_index import RowIndexWriter, read_row_index
+from p2pfleet.adapters.inputs.row_index import RowIndexWriter
 from p2pfleet.jobs.tasks.options import BadItem
 from p2pfleet.jobs.tasks.sources import Chunk
 
@@ -72,7 +72,6 @@ class UnitWriter:
         self._chunks: list[Chunk] = []
         self._rows: list[Array | BadItem] = []
         self._bytes = 0
-        self._largest = 0, 0
 
     def add(self, chunk: Chunk) -> None:
         """Encode ``chunk``, and write the window's units if it is full."""
@@ -128,31 +127,5 @@ class UnitWriter:
 
     def _write(self, rows: Sequence[Array]) -> None:
         arrays: Any = self._encoder.batch(rows)
-        np.savez(self._path(self.units), **arrays)
-        # A transformer's memory has a term linear in the length and a quadratic one.
-        count, length = next(iter(arrays.values())).shape[:2]
-        size = count * length * (length + 512)
-        if size > self._largest[0]:
-            self._largest = size, self.units
+        np.savez(self._folder / f"batch-{self.units:06d}.npz", **arrays)
         self.units += 1
-
-    def _path(self, unit: int) -> Path:
-        return self._folder / f"batch-{unit:06d}.npz"
-
-    def put_largest_first(self, task: Mapping[str, Any]) -> None:
-        """Swap the largest unit with unit 0, from whose trial the job's limits are set.
-
-        The index must be closed.
-        """
-        largest = self._largest[1]
-        if not largest:
-            return
-        spare = self._path(0).rename(self._folder / "spare")
-        self._path(largest).rename(self._path(0))
-        spare.rename(self._path(largest))
-        swapped = {0: largest, largest: 0}
-        with RowIndexWriter(self._index.path, task) as index:
-            for rows in read_row_index(self._index.path):
-                units = [swapped.get(unit, unit) for unit in rows.units.to_pylist()]
-                errors = {at: text for at, text in enumerate(rows.errors.to_pylist()) if text}
-                index.add(rows.columns, units, rows.offsets.to_pylist(), errors, source=rows.source)

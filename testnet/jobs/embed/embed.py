@@ -106,7 +106,6 @@ def embed(questions: tuple[str, ...], options: Options) -> int:
 
 def model_files() -> dict[str, Path]:
     """Fetch the weights and the vocabulary, and check their hashes."""
-    fetch(TOKENIZER)
     found = {}
     for name, sha256 in SHA256.items():
         file = fetch_from_hub(MODEL, name)
@@ -146,11 +145,17 @@ def described_functions() -> dict[str, str]:
     return found
 
 
-def tokenize(vocabulary: Path, texts: Sequence[str]) -> NDArray[np.int32]:
-    """Return int32 [texts, TOKENS], padded with empty texts to a whole number of units."""
+def load_tokenizer(vocabulary: Path) -> Any:
+    """Load a ``tokenizer.json`` with the pinned library; an installed 1.0 has another API."""
+    sys.path.insert(0, str(fetch(TOKENIZER)))
     from tokenizers import Tokenizer
 
-    tokenizer = Tokenizer.from_file(str(vocabulary))
+    return Tokenizer.from_file(str(vocabulary))
+
+
+def tokenize(vocabulary: Path, texts: Sequence[str]) -> NDArray[np.int32]:
+    """Return int32 [texts, TOKENS], padded with empty texts to a whole number of units."""
+    tokenizer = load_tokenizer(vocabulary)
     tokenizer.enable_truncation(TOKENS)
     tokenizer.enable_padding(length=TOKENS)
     tokens = np.zeros((-(-len(texts) // TEXTS) * TEXTS, TOKENS), np.int32)

@@ -143,15 +143,14 @@ def test_unusable_texts_get_an_error_and_the_rest_a_vector(model: Path) -> None:
     assert "item 1" in found.files.warnings[0]
 
 
-def test_windows_are_sorted_by_length_and_the_largest_unit_is_first(
-    model: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_windows_are_sorted_by_length(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TextEncoder, "window", 256)
     texts = ["red", "cat dog"] * 128 + [""] + ["blue", "green " * 9] * 127
     found = run(Embed(), model, texts)
     assert found.rows.pop(256) == "the text is empty"
     close(found.rows, [unit(tokens_of(text).mean(0)) for text in texts if text])
-    assert found.units[0]["input_ids"].shape == (32, 11)
+    lengths = [one["input_ids"].shape[1] for one in found.units]
+    assert lengths == [4] * 4 + [3] * 4 + [11] * 4 + [3] * 4
     assert sum((one["attention_mask"] == 0).any() for one in found.units) <= 1
 
 

@@ -1,0 +1,131 @@
+"""``embed``, ``classify`` and published models, against a publisher that computes by itself."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+import trio
+from PIL import Image
+
+from p2pfleet import Client, Job, JobWarning, P2pfleetError, open_client
+from p2pfleet.adapters.models import ModelSource
+from tests.api.lone_computer import LoneComputer, lone_link
+from tests.jobs.tasks.tiny import picture_model, text_model, tokens_of, unit
+
+TEXTS = ["red", "cat dog blue", "green cat", "dog"]
+VECTORS = np.stack([unit(tokens_of(text).mean(0)) for text in TEXTS])
+
+
+@pytest.fixture(scope="module")
+def computers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[LoneComputer]]:
+    found: list[LoneComputer] = []
+    home = tmp_path_factory.mktemp("home")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("P2PFLEET_DATA_DIR", str(home))
+        patch.setattr("p2pfleet.api.trio_client.open_link", lone_link(home, found.append))
+        yield found
+
+
+@pytest.fixture(scope="module")
+def client(computers: list[LoneComputer]) -> Iterator[Client]:
+    with Client() as opened:
+        yield opened.start()
+
+
+@pytest.fixture
+def model(tmp_path: Path) -> Path:
+    return text_model(tmp_path / "tiny")
+
+
+def test_embed_returns_vectors_in_input_order_and_warns_of_gaps(
+    client: Client, computers: list[LoneComputer], model: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.warns(JobWarning, match="item 4: the text is empty") as caught:
+        found = client.embed(model, [*TEXTS, ""], quorum=3, progress=True)
+    assert caught[0].filename == __file__
+    assert found.dtype == np.float32
+    np.testing.assert_allclose(found, [*VECTORS, [np.nan] * 4], atol=1e-5)
+    job = computers[0].new_jobs[-1]
+    assert (job.draft.manifest.name, job.draft.terms()["quorum"]) == ("embed tiny", 3)
+    assert job.fetched, "or its disk space would never be reclaimed"
+    assert "5 items read" in capsys.readouterr().err
+
+
+def test_a_failed_unit_is_reported_and_the_others_are_kept(client: Client, model: Path) -> None:
+    path = model / "tokenizer.json"
+    path.write_text(path.read_text().replace('"red": 5', '"red": 99'))
+    with pytest.warns(JobWarning, match="1 of 4 items have no result; the first is item 0"):
+        found = client.embed(model, TEXTS)
+    np.testing.assert_allclose(found, [[np.nan] * 4, *VECTORS[1:]], atol=1e-5)
+
+
+def test_classify_names_files_labels_and_errors(client: Client, tmp_path: Path) -> None:
+    folder = tmp_path / "photos"
+    folder.mkdir()
+    Image.new("RGB", (30, 20), (0, 128, 255)).save(folder / "a.png")
+    (folder / "b.png").write_text("no picture")
+    Image.new("RGB", (20, 30), (255, 60, 0)).save(folder / "c.jpg")
+    with pytest.warns(JobWarning, match=r"b\.png"):
+        sky, broken, fire = client.classify(picture_model(tmp_path / "m", batch=1), folder, top=2)
+    assert (sky.file, sky.labels, sky.error) == ("a.png", ("blue", "green"), None)
+    assert sky.score == pytest.approx(0.889, abs=1e-3)
+    assert (fire.label, broken.label, broken.scores) == ("red", None, ())
+    assert "not a picture" in str(broken.error)
+
+
+def test_the_trio_client_has_both_tasks(computers: list[LoneComputer], tmp_path: Path) -> None:
+    encoder, classifier = text_model(tmp_path / "e"), text_model(tmp_path / "c", pooled="logits")
+
+    async def main() -> tuple[Any, Any]:
+        async with open_client() as opened:
+            frame = pd.DataFrame({"text": TEXTS})
+            return await opened.embed(encoder, frame), await opened.classify(classifier, TEXTS)
+
+    vectors, classes = trio.run(main)
+    np.testing.assert_allclose(vectors, VECTORS, atol=1e-5)
+    assert [one.label for one in classes] == ["abcd"[tokens_of(t)[1].argmax()] for t in TEXTS]
+
+
+def test_mistakes_name_the_argument(client: Client, model: Path) -> None:
+    with pytest.raises(P2pfleetError, match=r"^top cannot be 0"):
+        client.classify(model, TEXTS, top=0)
+    with pytest.raises(P2pfleetError, match=r"^max_tokens is 99"):
+        client.embed(model, TEXTS, max_tokens=99)
+    with pytest.raises(P2pfleetError, match="type bytes"):
+        client.embed(b"onnx", TEXTS)  # type: ignore[arg-type]
+
+
+def test_a_job_takes_a_model_folder_and_a_data_frame(
+    client: Client, computers: list[LoneComputer], tmp_path: Path
+) -> None:
+    frame = pd.DataFrame({"name": ["a", "b"], "input_ids": [[5, 6], [7, 8]]})
+    job = client.publish(Job(text_model(tmp_path / "tiny", mask=False), frame))
+    (result,) = job.results(final=True)
+    np.testing.assert_array_equal(
+        result.outputs["last_hidden_state"][1], tokens_of("blue cat")[1:3]
+    )
+    assert computers[0].jobs[job.id].draft.manifest.name == "tiny"
+
+
+def test_submit_asks_the_hub_once_and_warns_once_of_a_conversion(
+    client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = ModelSource(text_model(tmp_path / "m", mask=False) / "model.onnx", "tiny")
+    asked: list[str] = []
+
+    def download(spec: str, *, progress: bool) -> ModelSource:
+        asked.append(spec)
+        return source
+
+    ids = np.array([[5]], np.int32)
+    monkeypatch.setattr("p2pfleet.adapters.models.hub.download", download)
+    with pytest.warns(JobWarning, match="int32") as caught:
+        futures = [client.submit("hf:org/tiny", input_ids=ids) for _ in range(3)]
+    assert (len(caught), asked) == (1, ["hf:org/tiny"])
+    for future in futures:
+        assert np.array_equal(future.result()["last_hidden_state"][0], tokens_of("red")[1:2])
