@@ -1,12 +1,12 @@
 """Encode arrays as canonical tensor bundles and check them against a model's signature.
 
-Values are never converted: float64 input for a float32 model is an error, because silent rounding
-would end up in a certified result. Only byte order, memory layout and nonzero bools are normalized.
+Numbers are converted to the model's type where they fit (``casting``). Byte order, memory layout
+and nonzero bools are normalized.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import lru_cache
 from math import prod
 from typing import Any
@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from p2pfleet.adapters.inputs.casting import cast, cast_note, ignore, misfit
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.job import MAX_BLOB_BYTES
 from p2pfleet.core.wire.tensors import (
@@ -61,11 +62,18 @@ def check_names(names: Collection[str], signature: ModelSignature) -> None:
     )
 
 
-def bundle_from_arrays(arrays: Mapping[str, Array], signature: ModelSignature) -> bytes:
-    """The canonical bundle of one unit's inputs, in the order of the model's inputs.
+def bundle_from_arrays(
+    arrays: Mapping[str, Array], signature: ModelSignature, note: Callable[[str], None] = ignore
+) -> bytes:
+    """Encode one unit's inputs as a canonical bundle, in the order of the model's inputs.
 
-    Names, dtypes, ranks and fixed axes must be what ``signature`` says. Any memory layout and byte
-    order will do. Raises :class:`P2pfleetError`, which names what the model wants and what came.
+    Args:
+        arrays: The inputs by name, in any memory layout and byte order.
+        signature: The names, ranks and fixed axes that they must have.
+        note: Called for each input that is converted to the model's type.
+
+    Raises:
+        P2pfleetError: An array does not fit the model, or a value does not fit its type.
     """
     check_names(arrays, signature)
     if len(signature.inputs) > MAX_TENSORS:
@@ -78,7 +86,9 @@ def bundle_from_arrays(arrays: Mapping[str, Array], signature: ModelSignature) -
             f"the model has an input whose name is empty or longer than {MAX_NAME_LENGTH}.",
             "Give it a shorter name when exporting the model.",
         )
-    bundle = encode_bundle(tuple(_tensor(arrays[spec.name], spec) for spec in signature.inputs))
+    bundle = encode_bundle(
+        tuple(_tensor(arrays[spec.name], spec, note) for spec in signature.inputs)
+    )
     if len(bundle) > MAX_BLOB_BYTES:
         raise P2pfleetError(
             f"one unit's inputs are {len(bundle)} bytes; at most {MAX_BLOB_BYTES} are allowed.",
@@ -95,11 +105,22 @@ def arrays_from_bundle(bundle: bytes, limit: int) -> dict[str, Array]:
     return {tensor.name: _array(tensor) for tensor in decode_bundle(bundle, limit)}
 
 
-def _tensor(given: Array, spec: TensorSpec) -> Tensor:
+def _tensor(given: Array, spec: TensorSpec, note: Callable[[str], None]) -> Tensor:
     array = _plain_array(given, spec)
     _check_fit(array.dtype, array.shape, spec)
-    if spec.dtype == "bool":
-        array = array.view(np.uint8) != 0
+    if array.dtype.name == "bool":
+        array = np.asarray(array.view(np.uint8) != 0)
+    if array.dtype.name != spec.dtype:
+        converted, unfit = cast(array, spec.dtype)
+        if unfit.any():
+            position = np.unravel_index(np.argmax(unfit), array.shape)
+            raise P2pfleetError(
+                f"input {spec.name!r} at {[int(index) for index in position]}: "
+                f"{misfit(array[position], spec.dtype)}.",
+                f"Round or scale the values, or export the model with a {array.dtype.name} input.",
+            )
+        note(cast_note(spec.name, array.dtype.name, spec.dtype))
+        array = converted
     little = array.astype(array.dtype.newbyteorder("<"), copy=False)
     return Tensor(spec.name, spec.dtype, array.shape, little.tobytes(order="C"))  # type: ignore[arg-type]
 
@@ -119,11 +140,6 @@ def _check_fit(dtype: np.dtype[Any], shape: tuple[int, ...], spec: TensorSpec) -
             f"{fault}: this is not an array of numbers.",
             f"Objects, strings, dates and records are not supported. Use {', '.join(ITEM_BYTES)}.",
         )
-    if dtype.name != spec.dtype:
-        raise P2pfleetError(
-            f"{fault}: the types differ.",
-            f"Convert it with array.astype({spec.dtype!r}) if that is precise enough.",
-        )
     if len(shape) != len(spec.shape):
         raise P2pfleetError(
             f"{fault}: the number of axes differs.",
@@ -135,7 +151,7 @@ def _check_fit(dtype: np.dtype[Any], shape: tuple[int, ...], spec: TensorSpec) -
             f"{fault}: the fixed axes differ.",
             "Reshape it, or split a file of many samples with --split AXIS:SIZE.",
         )
-    if len(shape) > MAX_RANK or prod(shape) * dtype.itemsize > MAX_TENSOR_BYTES:
+    if len(shape) > MAX_RANK or prod(shape) * ITEM_BYTES[spec.dtype] > MAX_TENSOR_BYTES:
         raise P2pfleetError(
             f"input {name!r} is {comes}: a tensor has at most {MAX_RANK} axes and "
             f"{MAX_TENSOR_BYTES} bytes.",

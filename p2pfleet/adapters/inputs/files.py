@@ -1,4 +1,4 @@
-"""Open input files: ``.npz``, ``.npy``, ``.safetensors`` and ``.parquet``.
+"""Open array files: ``.npz``, ``.npy`` and ``.safetensors``.
 
 A file may be corrupt, contain pickles or be a decompression bomb, so numpy's loader is not used.
 Each header is checked against the file size and the model's signature before memory is allocated,
@@ -18,18 +18,16 @@ from typing import IO, BinaryIO
 from numpy.lib import format as npy
 
 from p2pfleet.adapters.inputs.bundles import Array, check_names
-from p2pfleet.adapters.inputs.parquet_file import PARQUET_MAGIC
-from p2pfleet.adapters.inputs.parquet_process import open_apart
 from p2pfleet.adapters.inputs.reading import (
     Refused,
     StoredArray,
     check_shape,
     explained,
     open_regular,
-    read_rows,
     stored_array,
 )
 from p2pfleet.adapters.inputs.safetensors_file import looks_like_safetensors, open_safetensors
+from p2pfleet.adapters.inputs.tables.opening import ARROW_MAGIC, PARQUET_MAGIC, is_table
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import MAX_TENSORS
 from p2pfleet.ports.sandbox import ModelSignature
@@ -45,25 +43,22 @@ _ENCRYPTED = 0x1
 _SAVE_ADVICE = "Write inputs with np.savez('inputs.npz', name=array)."
 
 
-def read_input_file(
-    path: Path, signature: ModelSignature, max_bytes: int = MAX_INPUT_BYTES
-) -> dict[str, Array]:
-    """All arrays of a file, by input name; they may take ``max_bytes`` in memory together.
-
-    See :func:`open_input_file`.
-    """
-    with open_input_file(path, signature) as arrays:
-        return read_rows(arrays, None, max_bytes)
+def holds_table(path: Path) -> bool:
+    """Tell a table from an array file, by its first bytes and then by its suffix."""
+    with open_regular(path) as stream:
+        start = stream.read(_START_BYTES)
+    if start.startswith(_NPY_MAGIC) or looks_like_safetensors(start):
+        return False
+    return start.startswith((PARQUET_MAGIC, ARROW_MAGIC)) or is_table(path)
 
 
 @contextmanager
 def open_input_file(path: Path, signature: ModelSignature) -> Iterator[dict[str, StoredArray]]:
-    """The arrays of a file by input name, to be read while the block runs.
+    """Yield the arrays of a file by input name, to be read inside the block.
 
-    What a file is, is told by its first bytes. Its names must be the model's inputs (a ``.npy``
-    file has none, so the model must have one input; a parquet file may have more columns); dtypes
-    and shapes are checked later, by ``bundle_from_arrays``. Whatever is refused, here or within the
-    block, is raised as :class:`P2pfleetError` that names the file.
+    The first bytes decide the format. The names must be the model's inputs; a ``.npy`` file has
+    none, so the model must have one input. ``bundle_from_arrays`` checks types and shapes later.
+    Every refusal, also inside the block, is raised as a :class:`P2pfleetError` that names the file.
     """
     with open_regular(path) as stream, ExitStack() as opened:
         try:
@@ -92,8 +87,6 @@ def _open(
     if start.startswith(_ZIP_MAGICS):
         archive = opened.enter_context(zipfile.ZipFile(stream))
         return _open_members(archive, size, signature, opened)
-    if start.startswith(PARQUET_MAGIC):
-        return open_apart(stream, signature, opened)
     if looks_like_safetensors(start):
         return open_safetensors(stream, size, partial(check_names, signature=signature))
     if start.startswith(b"\x80"):
@@ -101,7 +94,10 @@ def _open(
             "holds pickled Python objects, which are never loaded: they could run any program",
             _SAVE_ADVICE,
         )
-    raise Refused("is not a .npz, .npy, .safetensors or .parquet file", _SAVE_ADVICE)
+    raise Refused(
+        "is not a .npz, .npy, .safetensors or .parquet file",
+        f"{_SAVE_ADVICE} A table in a text file needs the suffix .csv, .tsv, .jsonl or .txt.",
+    )
 
 
 def _open_members(

@@ -85,6 +85,18 @@ class StoredArray:
         return prod(held) * ITEM_BYTES[self.dtype]
 
 
+def in_memory(array: Array) -> StoredArray:
+    """Wrap an array with at least one axis, so that it is read like one in a file."""
+    done = 0
+
+    def read(count: int) -> Array:
+        nonlocal done
+        done += count
+        return array[done - count : done]
+
+    return StoredArray(array.dtype.name, array.shape, read)
+
+
 def read_rows(
     arrays: Mapping[str, StoredArray], count: int | None, max_bytes: int
 ) -> dict[str, Array]:

@@ -1,4 +1,6 @@
-"""Turn input files into work units: one unit per file, unless it is split along an axis.
+"""Turn input files into work units: one unit per array file, unless it is split along an axis.
+
+Tables are cut between rows by ``tables.grouping``.
 
 Splitting axis A into pieces of size S treats each model input as follows:
 
@@ -13,14 +15,19 @@ Any other case is an error.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 
 import msgspec
 
 from p2pfleet.adapters.inputs.bundles import Array, bundle_from_arrays
-from p2pfleet.adapters.inputs.files import MAX_INPUT_BYTES, open_input_file
-from p2pfleet.adapters.inputs.reading import StoredArray, read_rows
+from p2pfleet.adapters.inputs.casting import ignore
+from p2pfleet.adapters.inputs.files import MAX_INPUT_BYTES, holds_table, open_input_file
+from p2pfleet.adapters.inputs.reading import StoredArray, in_memory, read_rows
+from p2pfleet.adapters.inputs.row_index import RowIndexWriter
+from p2pfleet.adapters.inputs.tables.grouping import Grouping
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.job import MAX_UNITS
 from p2pfleet.core.wire.tensors import MAX_RANK
@@ -52,30 +59,119 @@ def parse_split(text: str) -> Split:
     return Split(int(match[1]), int(match[2]) if match[2] else 1)
 
 
+def read_input_file(
+    path: Path, signature: ModelSignature, max_bytes: int = MAX_INPUT_BYTES
+) -> dict[str, Array]:
+    """Read all arrays of a file by input name; together they may take ``max_bytes``.
+
+    Raises:
+        P2pfleetError: The file is refused, or is a table with a row that cannot be used.
+    """
+    if holds_table(path):
+        (group,) = Grouping(signature, 0, 0, max_bytes, None, None, ignore).groups(path, 0)
+        return group.take_arrays(signature)
+    with open_input_file(path, signature) as arrays:
+        return read_rows(arrays, None, max_bytes)
+
+
 def units_from_files(
     paths: Iterable[Path],
     signature: ModelSignature,
     split: Split | None = None,
     max_bytes: int = MAX_INPUT_BYTES,
+    *,
+    columns: str | None = None,
+    rows: RowIndexWriter | None = None,
+    note: Callable[[str], None] = ignore,
 ) -> Iterator[tuple[str, bytes]]:
-    """The (name, canonical input bundle) of each work unit, in the order of ``paths``.
+    """Cut input files into work units, holding one at a time where the format allows it.
 
-    A unit is named after its file, ``digits``, or its range in it, ``digits[0:50]``; names are for
-    people and may repeat. One unit is held at a time, or a whole file where its format or another
-    axis than the first asks for it; ``max_bytes`` of memory at most. Raises :class:`P2pfleetError`
-    while iterating, naming the file.
+    Args:
+        paths: Array files and tables, in the order of the units.
+        signature: The model's inputs and outputs.
+        split: How to cut the files. Without it an array file is one unit.
+        max_bytes: The most memory that the arrays being read may take.
+        columns: The columns of a table to use, as ``a,b,c`` or ``first:last``.
+        rows: Receives an entry for each row of a table, unless the split is along another axis.
+        note: Called once with each assumption or conversion that the user should know of.
+
+    Yields:
+        Each unit's name and canonical input bundle. The name is that of the file, ``digits``, or
+        of a range in it, ``digits[0:50]``, and may repeat.
+
+    Raises:
+        P2pfleetError: While iterating, if a file is refused. The message names the file.
     """
+    note = cache(note)
+    axis = split.axis if split else 0
+    grouping = Grouping(
+        signature, _table_rows(signature, split), axis, max_bytes, columns, rows, note
+    )
     count = 0
     for path in paths:
-        with open_input_file(path, signature) as arrays:
-            for part, pieces in _pieces(arrays, signature, split, max_bytes):
-                count += 1
-                if count > MAX_UNITS:
+        if holds_table(path):
+            units = _table_units(path, grouping, split, count)
+        else:
+            units = _array_units(path, signature, split, max_bytes, note)
+        for part, bundle in units:
+            count += 1
+            if count > MAX_UNITS:
+                raise P2pfleetError(
+                    f"{path}: the inputs give more than {MAX_UNITS} units, the limit for one job.",
+                    "Make larger pieces with --split AXIS:SIZE, or publish several jobs.",
+                )
+            yield path.stem + part, bundle
+
+
+def _array_units(
+    path: Path,
+    signature: ModelSignature,
+    split: Split | None,
+    max_bytes: int,
+    note: Callable[[str], None],
+) -> Iterator[tuple[str, bytes]]:
+    with open_input_file(path, signature) as arrays:
+        for part, pieces in _pieces(arrays, signature, split, max_bytes):
+            yield part, bundle_from_arrays(pieces, signature, note)
+
+
+def _table_rows(signature: ModelSignature, split: Split | None) -> int | None:
+    """Return ``Grouping.size``: 0 if the split cannot be made while the rows stream in."""
+    if split is None:
+        return None
+    lengths = {spec.shape[0] if spec.shape else 0 for spec in signature.inputs}
+    return split.size if split.axis == 0 and lengths <= {None, split.size} else 0
+
+
+def _table_units(
+    path: Path, grouping: Grouping, split: Split | None, unit: int
+) -> Iterator[tuple[str, bytes]]:
+    signature = grouping.signature
+    for group in grouping.groups(path, unit):
+        arrays = group.take_arrays(signature)
+        with _naming(path):
+            if grouping.size == 0:
+                stored = {name: in_memory(array) for name, array in arrays.items()}
+                for part, pieces in _pieces(stored, signature, split, grouping.max_bytes):
+                    yield part, bundle_from_arrays(pieces, signature)
+                continue
+            for spec in signature.inputs:
+                if spec.shape and spec.shape[0] not in (None, group.count):
                     raise P2pfleetError(
-                        f"the inputs give more than {MAX_UNITS} units, the limit for one job.",
-                        "Make larger pieces with --split AXIS:SIZE, or publish several jobs.",
+                        f"the model fixes axis 0 of input {spec.name!r} at {spec.shape[0]}, and "
+                        f"the rows up to {group.stop} leave a last piece of {group.count}.",
+                        "Add or remove rows, or export the model with this axis dynamic.",
                     )
-                yield path.stem + part, bundle_from_arrays(pieces, signature)
+            part = "" if group.whole and split is None else f"[{group.start}:{group.stop}]"
+            yield part, bundle_from_arrays(arrays, signature)
+
+
+@contextmanager
+def _naming(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except P2pfleetError as error:
+        raise P2pfleetError(f"{path}: {error.message}", error.advice, error.code) from error
 
 
 def _pieces(

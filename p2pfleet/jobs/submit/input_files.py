@@ -12,17 +12,21 @@ from pathlib import Path
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 
 INPUT_SUFFIXES = (".npz", ".npy", ".safetensors", ".parquet")
+TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".ndjson", ".arrow", ".feather")
+"""Taken only from a folder without ``INPUT_SUFFIXES``: beside arrays they are labels or logs."""
 
 _DIGITS = re.compile(r"([0-9]+)")
 
 
 def input_files(given: Iterable[Path]) -> list[Path]:
-    """The files, in the order of ``given``; those of a folder or a pattern in natural order, with
-    ``scan9`` before ``scan10``.
+    """List the input files in the order given.
 
-    A folder stands for the files in it that have a suffix of inputs, a pattern (``scans/*.npy``,
-    ``scans/**/*.npy``) for all files that match. Raises :class:`P2pfleetError` for what is missing,
-    empty or no file.
+    Args:
+        given: Files, folders and patterns such as ``scans/**/*.npy``. The files of a folder or a
+            pattern are sorted naturally: ``scan9`` before ``scan10``.
+
+    Raises:
+        P2pfleetError: An input is missing, empty or not a regular file.
     """
     files = [file for path in given for file in _meant(path)]
     for file in files:
@@ -51,10 +55,11 @@ def check_file(path: Path, what: str) -> None:
 def _meant(path: Path) -> list[Path]:
     if path.is_dir():
         found = [file for file in path.iterdir() if file.suffix.lower() in INPUT_SUFFIXES]
+        found = found or [file for file in path.iterdir() if _is_table(file)]
         if not found:
             raise _wrong(
                 f"the folder {path} holds no {', '.join(INPUT_SUFFIXES[:-1])} or "
-                f"{INPUT_SUFFIXES[-1]} file.",
+                f"{INPUT_SUFFIXES[-1]} file, and no .csv, .tsv or .jsonl table.",
                 "Name a folder with inputs, or the files themselves.",
             )
         return sorted(found, key=_natural)
@@ -66,6 +71,12 @@ def _meant(path: Path) -> list[Path]:
     if not found:
         raise _wrong(f"no file matches {str(path)!r}.", "Check the pattern and its folder.")
     return sorted(found, key=_natural)
+
+
+def _is_table(file: Path) -> bool:
+    # Hidden files include the "._name" companions that macOS writes on foreign file systems.
+    name = file.name.lower().removesuffix(".gz")
+    return name.endswith(TABLE_SUFFIXES) and not name.startswith(".")
 
 
 def _natural(path: Path) -> tuple[list[str | int], str]:

@@ -8,8 +8,8 @@ from types import FrameType
 
 import pytest
 
-from p2pfleet.adapters.inputs import files
-from p2pfleet.adapters.inputs.parquet_file import open_parquet
+from p2pfleet.adapters.inputs.tables import grouping
+from p2pfleet.adapters.inputs.tables.blocks import read_blocks
 
 
 @pytest.fixture(autouse=True)
@@ -33,5 +33,5 @@ def _time_limit() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _no_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Parquet files are read in this process: another one takes half a second to start."""
-    monkeypatch.setattr(files, "open_apart", lambda stream, sig, _: open_parquet(stream, sig))
+    """Read tables in this process: another one takes half a second to start."""
+    monkeypatch.setattr(grouping, "blocks_from_process", read_blocks)

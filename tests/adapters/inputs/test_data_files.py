@@ -54,8 +54,7 @@ def save_parquet(path: Path, **options: Any) -> Callable[..., Path]:
 def refusal(path: Path, signature: ModelSignature = X) -> str:
     with pytest.raises(P2pfleetError) as caught:
         read_input_file(path, signature)
-    assert str(path) in caught.value.message
-    assert caught.value.message.count(str(path)) == 1
+    assert caught.value.message.count(path.name) == 1
     return str(caught.value)
 
 
@@ -190,28 +189,29 @@ def test_a_table_of_features_is_a_matrix(tmp_path: Path) -> None:
     path = save(**columns, __index_level_0__=np.arange(20))
 
     np.testing.assert_array_equal(read_input_file(path, X)["x"], ROWS)
-    told = refusal(save(**columns, label=["a"] * 20))
-    assert "column 'label' has the type string" in told
-    assert "No column is named 'x', so all columns were used" in told
-    assert "'f.0' is float32, 'age' is int64" in refusal(save(**columns, age=np.arange(20)))
+    np.testing.assert_array_equal(read_input_file(save(**columns, kind=["a"] * 20), X)["x"], ROWS)
+    assert "--columns f.0,f.1,f.2" in refusal(save(**columns, age=np.arange(20)))
 
 
 def test_columns_that_no_model_takes_are_refused(tmp_path: Path) -> None:
     save = save_parquet(tmp_path / "x.parquet")
+    lists = pa.list_(pa.float32())
     for column, words in (
-        (pa.array([1, None], pa.float32()), "column 'x' has empty cells"),
-        (pa.array([[1, None], [1, 2]], pa.list_(pa.float32())), "column 'x' has empty cells"),
-        (pa.array([None, [1, 2]], pa.list_(pa.float32())), "column 'x' has empty cells"),
-        ([[1.0], [1.0, 2.0]], "column 'x' has lists of different lengths"),
-        (["a", "b"], "column 'x' has the type string"),
+        (pa.array([[1, 2], [1, None]], lists), "row 2, column 'x': the value is missing"),
+        (pa.array([None, [1, 2]], lists), "row 1, column 'x': the value is missing"),
+        ([[1.0], [1.0, 2.0]], "rows of different lengths after row 1"),
+        ([[[1.0], [1.0, 2.0]]], "row 1, column 'x': its lists are uneven"),
+        (["a", "b"], "column 'x': 'a' is not a number"),
         ([{"a": 1}, {"a": 2}], "column 'x' has the type struct<a: int64>"),
         (pa.array([1, 2], pa.timestamp("s")), "column 'x' has the type timestamp"),
-        (pa.array(["a", "b"]).dictionary_encode(), "column 'x' has the type dictionary"),
-        (pa.nulls(2), "column 'x' has the type null"),
+        (pa.array(["a", "b"]).dictionary_encode(), "column 'x': 'a' is not a number"),
+        (pa.nulls(2), "column 'x': the value is missing"),
     ):
-        assert words in refusal(save(x=column))
+        assert words in refusal(save(x=column), wants(x=(None, None)))
     assert "has no rows" in refusal(save(x=pa.array([], pa.float32())))
-    assert "'x' is missing" in refusal(save(y=[1.0]), wants(x=(None,)))
+    assert "no column for the model's input 'x'" in refusal(
+        save(y=[1.0]), wants(x=(None,), y=(None,))
+    )
 
 
 def test_without_pyarrow_it_is_said_how_to_get_it(

@@ -87,11 +87,46 @@ def test_a_bool_has_one_encoding_whatever_byte_it_came_from() -> None:
         arrays_from_bundle(bundle, ENOUGH)
 
 
-def test_a_wrong_type_is_named_with_what_the_model_wants_and_how_to_convert() -> None:
-    error = refusal({"x": np.zeros(3)}, X)
+@pytest.mark.parametrize(
+    ("given", "dtype", "expected"),
+    [
+        (np.array([0.5, np.inf, -3e38]), "float32", [0.5, np.inf, np.float32(-3e38)]),
+        (np.array([-(2**31), 2**31 - 1]), "int32", [-(2**31), 2**31 - 1]),
+        (np.array([3.0, -(2.0**63)]), "int64", [3, -(2**63)]),
+        (np.array([255, 0], ">u8"), "uint8", [255, 0]),
+        (np.array([1, 0]), "bool", [True, False]),
+        (np.array([True, False]), "float16", [1, 0]),
+    ],
+)
+def test_numbers_that_fit_are_converted_with_a_note(
+    given: np.ndarray, dtype: str, expected: list[float]
+) -> None:
+    notes: list[str] = []
+    signature = ModelSignature((TensorSpec("x", dtype, (None,)),), ())
 
-    assert "input 'x' is float64[3], the model expects float32[?,3]" in error.message
-    assert "astype('float32')" in error.advice
+    found = arrays_from_bundle(bundle_from_arrays({"x": given}, signature, notes.append), 999)["x"]
+
+    assert (found.dtype.name, found.tolist()) == (dtype, expected)
+    assert notes == [f"input 'x' was converted from {given.dtype.name} to the model's {dtype}"]
+
+
+@pytest.mark.parametrize(
+    ("value", "dtype"),
+    [
+        (1e39, "float32"),
+        (70_000, "float16"),
+        (2**31, "int32"),
+        (-1, "uint64"),
+        (2.0**63, "int64"),
+        (0.5, "int64"),
+        (np.nan, "int64"),
+        (2, "bool"),
+    ],
+)
+def test_a_number_that_does_not_fit_is_refused_with_its_position(value: float, dtype: str) -> None:
+    error = refusal({"x": np.array([[0, 1], [value, 0]])}, TensorSpec("x", dtype, (None, 2)))
+
+    assert f"input 'x' at [1, 0]: {value} does not fit {dtype}" in error.message
 
 
 def test_a_wrong_rank_and_a_wrong_fixed_axis_are_told_apart() -> None:
@@ -143,8 +178,8 @@ def test_a_model_that_wants_strings_or_too_much_is_refused() -> None:
         "type is not supported"
         in refusal({"s": np.array(["a"])}, TensorSpec("s", "string", (1,))).message
     )
-    many = tuple(TensorSpec(f"x{number}", "uint8", ()) for number in range(65))
-    assert "65 inputs" in refusal({s.name: np.uint8(0) for s in many}, *many).message
+    many = tuple(TensorSpec(f"x{number}", "uint8", ()) for number in range(1025))
+    assert "1025 inputs" in refusal({s.name: np.uint8(0) for s in many}, *many).message
     name = "n" * 257
     assert "longer than 256" in refusal({name: np.uint8(0)}, TensorSpec(name, "uint8", ())).message
 

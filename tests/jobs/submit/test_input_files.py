@@ -67,3 +67,12 @@ def test_very_many_files_are_left_to_the_node(scans: Path, monkeypatch: pytest.M
     ]  # fmt: skip
     monkeypatch.setattr(request, "INPUTS_NAMED", 1)
     assert make_request(model, [pattern])["inputs"] == [str(pattern)]
+
+
+def test_a_folder_gives_its_tables_only_if_it_has_no_arrays(tmp_path: Path) -> None:
+    for name in ("b10.CSV", "b9.jsonl.gz", "._b10.CSV", "README.txt"):
+        (tmp_path / name).write_text("x")
+
+    assert [file.name for file in input_files([tmp_path])] == ["b9.jsonl.gz", "b10.CSV"]
+    (tmp_path / "a.npz").write_text("x")
+    assert input_files([tmp_path]) == [tmp_path / "a.npz"]

@@ -1,0 +1,9 @@
+"""Stream tables as Arrow record batches: CSV, TSV, JSONL, text lines, Parquet, Arrow, DataFrames.
+
+Importing this package does not import pyarrow; opening a table does.
+"""
+
+from p2pfleet.adapters.inputs.tables.opening import is_table, open_table, write_table_input
+from p2pfleet.adapters.inputs.tables.table import Table, TableBatch
+
+__all__ = ["Table", "TableBatch", "is_table", "open_table", "write_table_input"]

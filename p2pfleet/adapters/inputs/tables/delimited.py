@@ -1,0 +1,199 @@
+"""Read CSV, TSV and text lines. Every cell stays the string that the file has.
+
+The parser is the standard library's. pyarrow's cannot report the line of a bad row, or continue
+after an unbalanced quote.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+import pyarrow as pa
+
+from p2pfleet.adapters.inputs.tables import text
+from p2pfleet.adapters.inputs.tables.layout import ONE_COLUMN, Layout, find_layout, is_tabular
+from p2pfleet.adapters.inputs.tables.table import (
+    BATCH_BYTES,
+    BATCH_ROWS,
+    Table,
+    TableBatch,
+    add_note,
+    unique_names,
+)
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+
+_HEAD_LINES, _HEAD_CHARS = 200, 2**20
+_TOTAL = re.compile(r"\s*((grand )?totals?|sum|summe|gesamt):?\s*", re.IGNORECASE)
+_GARBLED = "has bytes that are not UTF-8"
+
+# The first line, the number of characters, and the cells or what is wrong with them.
+_Row = tuple[int, int, list[str] | str]
+
+
+def open_delimited(path: Path) -> Table:
+    """Open a file of cells, whatever its delimiter."""
+    # The limit is global, so it is only ever raised.
+    csv.field_size_limit(max(csv.field_size_limit(), text.MAX_ROW_CHARS))
+    notes: list[str] = []
+    head = _head(path, notes)
+    text.check_width(path, max((max(map(line.count, ",;\t|")) for line in head[:1]), default=0))
+    layout = find_layout(head)
+    if layout is None:
+        raise P2pfleetError(f"{path} is empty.", "Export it again.", ExitCode.USAGE)
+    text.check_width(path, len(layout.names))
+    notes += [f"{path.name} {clause}" for clause in layout.notes]
+    header = (name.encode(errors="replace").decode() for name in layout.names)
+    schema = pa.schema((name, pa.string()) for name in unique_names(header, path.name, notes))
+
+    def rows() -> Iterator[_Row]:
+        last: _Row = (0, 0, "")
+        with text.open_text_file(path, notes) as file:
+            for last in _rows(islice(file.lines(), layout.skip, None), layout):
+                yield last
+        line, _, cells = last
+        if isinstance(cells, list) and len(cells) > 1 and any(map(_TOTAL.fullmatch, cells[:2])):
+            add_note(notes, f"line {line} of {path.name} looks like a total, but is used as a row")
+
+    return Table(
+        path.name, "csv", schema, lambda: _batches(rows(), schema), notes, layout.delimiter
+    )
+
+
+def open_text(path: Path) -> Table:
+    """Open a text file as the column "text", unless its lines are evidently cells."""
+    notes: list[str] = []
+    if is_tabular(_head(path, notes)):
+        table = open_delimited(path)
+        table.notes.append(f"{path.name} has columns, so it was read as a table and not as lines")
+        return table
+    schema = pa.schema([("text", pa.string())])
+
+    def rows() -> Iterator[_Row]:
+        with text.open_text_file(path, notes) as file:
+            for line in file.lines():
+                if line.strip():
+                    cells = _GARBLED if text.is_garbled(line) else [line.rstrip("\r\n")]
+                    yield file.line, len(line), cells
+
+    return Table(path.name, "text", schema, lambda: _batches(rows(), schema), notes)
+
+
+def _head(path: Path, notes: list[str]) -> list[str]:
+    head: list[str] = []
+    size = 0
+    with text.open_text_file(path, notes) as file:
+        for line in file.lines():
+            head.append(line)
+            size += len(line)
+            if len(head) == _HEAD_LINES or (size > _HEAD_CHARS and len(head) > 2):
+                break
+    return head
+
+
+class _Lines:
+    """Feed lines to the parser, and keep those of the current record to parse them again."""
+
+    def __init__(self, lines: Iterator[str]) -> None:
+        self.record: list[str] = []
+        self.size = 0
+        self.again: deque[str] = deque()
+        self._lines = lines
+
+    def __iter__(self) -> _Lines:
+        return self
+
+    def __next__(self) -> str:
+        if self.size > text.MAX_ROW_CHARS:
+            raise csv.Error("a quote is not closed")
+        line = self.again.popleft() if self.again else next(self._lines)
+        self.record.append(line)
+        self.size += len(line)
+        return line
+
+
+def _rows(source: Iterator[str], layout: Layout) -> Iterator[_Row]:
+    lines = _Lines(source)
+    reader = csv.reader(
+        lines, delimiter=layout.delimiter, skipinitialspace=layout.padded, strict=True
+    )
+    width = len(layout.names)
+    number = layout.skip + 1
+    while True:
+        lines.record, lines.size = [], 0
+        try:
+            cells: list[str] | None = next(reader)
+        except StopIteration:
+            return
+        except csv.Error:
+            cells = None
+        if cells is None or (len(lines.record) > 1 and not _fits(cells, width)):
+            # A stray quote must not swallow the rows that follow it.
+            lines.again.extendleft(reversed(lines.record[1:]))
+            del lines.record[1:]
+            cells = _with_stray_quote(lines.record[0], layout)
+        line, number = number, number + len(lines.record)
+        if cells is None:
+            yield line, 0, "has an unbalanced quote; write a quote inside a cell as two"
+            continue
+        content = "".join(cells)
+        if not content.strip() or text.FENCE.fullmatch(lines.record[0]):
+            continue
+        if text.is_garbled(content):
+            yield line, 0, _GARBLED
+        elif _fits(cells, width):
+            yield line, len(content) + width, cells[:width]
+        else:
+            count = f"{len(cells)} cell{'s' * (len(cells) > 1)}"
+            fix = f"quote cells that contain {layout.delimiter!r}"
+            fix = fix if len(cells) > width else "add the missing ones, even if empty"
+            yield line, width, f"has {count}, but the table has {width} columns; {fix}"
+
+
+def _fits(cells: list[str], width: int) -> bool:
+    return len(cells) == width or (len(cells) > width and not "".join(cells[width:]).strip())
+
+
+def _with_stray_quote(line: str, layout: Layout) -> list[str] | None:
+    """Parse one line that breaks the rules of quoting, if it has the right number of cells."""
+    line = line.rstrip("\r\n")
+    if layout.delimiter == ONE_COLUMN:
+        return [line]
+    between = re.escape(layout.delimiter)
+    with suppress(csv.Error):  # spaces after a closing quote
+        trimmed = re.sub(f'" +(?={between}|$)', '"', line)
+        reader = csv.reader(
+            [trimmed], delimiter=layout.delimiter, skipinitialspace=layout.padded, strict=True
+        )
+        return next(reader)
+    cells = line.split(layout.delimiter)
+    return cells if _fits(cells, len(layout.names)) else None
+
+
+def _batches(rows: Iterable[_Row], schema: pa.Schema) -> Iterator[TableBatch]:
+    nulls = [None] * len(schema)
+    held: list[list[str] | list[None]] = []
+    lines: list[int] = []
+    errors: dict[int, str] = {}
+    size = 0
+
+    def batch() -> TableBatch:
+        columns = [pa.array(column, pa.string()) for column in zip(*held, strict=True)]
+        return TableBatch(pa.RecordBatch.from_arrays(columns, schema=schema), errors, lines)
+
+    for line, characters, cells in rows:
+        if isinstance(cells, str):
+            errors[len(held)] = f"line {line} {cells}"
+        held.append(nulls if isinstance(cells, str) else cells)
+        lines.append(line)
+        size += characters
+        if len(held) == BATCH_ROWS or size > BATCH_BYTES:
+            yield batch()
+            held, lines, errors, size = [], [], {}, 0
+    if held:
+        yield batch()

@@ -1,0 +1,120 @@
+"""The interface that all table readers return."""
+
+from __future__ import annotations
+
+import unicodedata
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Literal
+
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+BATCH_ROWS = 4_096
+BATCH_BYTES = 2 * 2**20
+_NAMES_SHOWN = 12
+
+
+@dataclass(frozen=True, slots=True)
+class TableBatch:
+    """Consecutive rows of a table.
+
+    Attributes:
+        rows: The cells. A row that cannot be read is present, with nulls.
+        errors: Why a row cannot be read, by its position in ``rows``.
+        lines: For a text file, the line on which each row starts.
+    """
+
+    rows: pa.RecordBatch
+    errors: dict[int, str]
+    lines: Sequence[int] | None = None
+
+
+@dataclass(slots=True)
+class Table:
+    """An open table.
+
+    Attributes:
+        name: The file's name, or a description such as "the DataFrame".
+        format: The kind of source. Cells of "csv" and "text" are all strings.
+        schema: The columns, with unique names that are not empty.
+        batches: Streams the rows from the first. Only a one-shot Arrow stream cannot be read twice.
+        notes: What the reader assumed. Reading may add notes, so show them afterwards.
+        delimiter: The character between the cells of a CSV file.
+        index: The columns that hold a DataFrame's index.
+        stored_names: The column names in a Parquet or Arrow source, before they were cleaned.
+    """
+
+    name: str
+    format: Literal["csv", "json", "text", "parquet", "arrow"]
+    schema: pa.Schema
+    batches: Callable[[], Iterator[TableBatch]]
+    notes: list[str] = field(default_factory=list)
+    delimiter: str = ""
+    index: frozenset[str] = frozenset()
+    stored_names: Sequence[str] = ()
+
+    def find(self, asked: str) -> list[str]:
+        """Return the column named ``asked``, or else those that differ in case or outer spaces."""
+        names: list[str] = self.schema.names
+        if asked in names:
+            return [asked]
+        return [name for name in names if _folded(name) == _folded(asked)]
+
+    def column(self, asked: str) -> str:
+        """Return the table's spelling of a column name.
+
+        Args:
+            asked: The name in any letter case.
+
+        Raises:
+            P2pfleetError: No column has this name, or several have.
+        """
+        found = self.find(asked)
+        if len(found) == 1:
+            return found[0]
+        raise P2pfleetError(
+            f"{self.name} has {'several columns like' if found else 'no column'} {asked[:80]!r}.",
+            f"Choose from {listed(found or self.schema.names)}.",
+            ExitCode.USAGE,
+        )
+
+
+def listed(names: Sequence[str]) -> str:
+    """Format column names for a message, leaving out the middle of a long list."""
+    if len(names) <= _NAMES_SHOWN:
+        return ", ".join(repr(name[:60]) for name in names)
+    return f"{listed(names[: _NAMES_SHOWN - 2])}, ..., {listed(names[-1:])}"
+
+
+def add_note(notes: list[str], note: str) -> None:
+    """Append ``note`` unless an earlier pass over the file has done so."""
+    if note not in notes:
+        notes.append(note)
+
+
+def unique_names(given: Iterable[str], table: str, notes: list[str]) -> list[str]:
+    """Strip column names, name empty ones ``column_3``, and number repeated ones ``name_2``."""
+    stripped = [name.strip() for name in given]
+    reserved = set(stripped)
+    counts: dict[str, int] = {}
+    names, renamed = [], []
+    for number, name in enumerate(stripped, 1):
+        base = unique = name or f"column_{number}"
+        if base in counts or (not name and base in reserved):
+            while unique in reserved:
+                counts[base] = counts.get(base, 1) + 1
+                unique = f"{base}_{counts[base]}"
+            renamed.append(unique)
+        counts.setdefault(base, 1)
+        reserved.add(unique)
+        names.append(unique)
+    if renamed:
+        notes.append(f"{table} repeats column names; the later ones are now {listed(renamed)}")
+    return names
+
+
+def _folded(name: str) -> str:
+    return unicodedata.normalize("NFKC", name).strip().casefold()
