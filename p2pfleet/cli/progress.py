@@ -5,38 +5,18 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections import deque
 from collections.abc import Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from p2pfleet.cli.output import Output, duration
+from p2pfleet.jobs.results.throughput import Throughput
 from p2pfleet.jobs.submit.no_volunteer_timeout import done_units
 
 if TYPE_CHECKING:
     from rich.progress import Progress as Bar
 
 LINE_EVERY_S = 5.0
-RATE_OVER_S = 60.0
-RATE_FROM_S = 3.0
-
-
-class Throughput:
-    """Estimates the time left from the units done in the last minute."""
-
-    def __init__(self) -> None:
-        self._seen: deque[tuple[float, int]] = deque()
-
-    def update(self, done: int, units: int, now_s: float) -> float | None:
-        """Seconds left, or ``None`` as long as nothing can be said."""
-        self._seen.append((now_s, done))
-        while len(self._seen) > 2 and self._seen[1][0] < now_s - RATE_OVER_S:
-            self._seen.popleft()
-        first_s, first = self._seen[0]
-        span_s = now_s - first_s
-        if span_s < RATE_FROM_S or done <= first:
-            return None
-        return (units - done) * span_s / (done - first)
 
 
 class JobProgress:

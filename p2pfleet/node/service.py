@@ -129,7 +129,9 @@ class RunningNode:
         self._executor = executor
         self._submitter = Submitter(config, driver, packs, clock, prepare_job)
         self.signature = read_signature
-        self.outcomes = Outcomes(driver, store, packs, self.job, self._manifest, secret_of)
+        self.outcomes = Outcomes(
+            driver, store, packs, self.job, self._manifest, secret_of, self._submitter.unit_names
+        )
         self._run_unit = run_unit
         self._secret_of = secret_of
         self._unit_runs = trio.Lock()
@@ -211,11 +213,12 @@ class RunningNode:
         node = self._driver.node
         if job in node.jobs:
             view = job_view(node, node.jobs[job], self._now(), self._custody(job))
-            return {**view, "reason": self._executor.refused.get(job) or view["reason"]}
-        ended = node.ended.get(job) or self._ended_long_ago(job)
-        view = ended_view(ended)
-        view["energy"] = spent_view(*self._store.spent(job)) if ended.own else None
-        return view
+            view["reason"] = self._executor.refused.get(job) or view["reason"]
+        else:
+            ended = node.ended.get(job) or self._ended_long_ago(job)
+            view = ended_view(ended)
+            view["energy"] = spent_view(*self._store.spent(job)) if ended.own else None
+        return self.outcomes.name_failures(job, view)
 
     def _custody(self, job: JobId) -> dict[str, Any]:
         """Who keeps what. It takes a look at every output, while programs ask for the job's state

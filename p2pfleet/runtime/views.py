@@ -295,6 +295,7 @@ def energy_view(controller: PowerController) -> dict[str, Any]:
         "takes_units": decision.takes_units,
         "resume_ms": decision.resume_ms,
         "sure": decision.sure,
+        "order": msgspec.to_builtins(controller.order),
         "sources": [msgspec.to_builtins(source) for source in controller.sources],
         "recent": [msgspec.to_builtins(turn) for turn in controller.recent],
     }

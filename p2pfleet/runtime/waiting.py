@@ -89,21 +89,22 @@ _WORDS: dict[Cause, tuple[str, str, str, str]] = {
         "are",
         "not available",
         "A volunteer is not available while it is paused, which is usual in the first minute after "
-        "its start, or if it does not work for this publisher; 'p2pfleet status' there says why.",
+        "its start, or if it does not work for this publisher; 'p2pfleet status' on its machine "
+        "says why.",
     ),
     "willing": (
         "has",
         "have",
         "not joined yet",
         "A volunteer that has not joined may still be downloading the model, lack disk space or "
-        "skip the job's subject; 'p2pfleet work' there says why.",
+        "skip the job's subject; 'p2pfleet work' on its machine says why.",
     ),
     "unknown": (
         "reports",
         "report",
         "no limits",
-        "Release 0.1.0 reports neither its limits nor a pause; 'p2pfleet status' there says why "
-        "it is idle.",
+        "Release 0.1.0 reports neither its limits nor a pause; 'p2pfleet status' on its machine "
+        "says why it is idle.",
     ),
 }
 

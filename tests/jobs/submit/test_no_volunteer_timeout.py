@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from p2pfleet.cli.hints import with_place
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout
+from p2pfleet.node.data_dir import DataDir
 from tests.core.samples import ALICE, BOB
 from tests.core.state.node.test_offers import offer, publisher, view
 
@@ -28,6 +31,15 @@ def test_the_firewall_is_suspected_only_if_no_volunteer_is_connected() -> None:
     assert "2 connected: 2 are not available" in paused
     assert "first minute" in paused
     assert "firewall" not in paused
+
+
+@pytest.mark.parametrize("made", [offer(), offer(False), None])
+def test_commands_for_a_volunteer_do_not_get_the_publishers_folder(
+    made: Any, tmp_path: Path
+) -> None:
+    error = error_of(view(*publisher({BOB: made})))
+    assert "'p2pfleet " in error
+    assert with_place(error, DataDir(tmp_path, None)) == error
 
 
 def test_the_view_of_an_older_node_still_times_out() -> None:
