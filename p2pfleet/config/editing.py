@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 import stat
 from collections.abc import Callable, Mapping
@@ -30,6 +31,7 @@ SECTIONS: Final = {
     "subjects": "work",
 }
 """The keys that can be changed while the node runs, each with its section."""
+_DOTTED = re.compile(r"^\s*energy\s*\.", re.MULTILINE)
 
 
 def editable_values(energy: Preferences, work: Choice) -> dict[str, Any]:
@@ -60,6 +62,10 @@ def edited(text: str, changes: Mapping[str, Any], energy: Preferences) -> str:
             table: Any = document.setdefault(section, {}) if section else document
             if key == "windows" and not value:
                 table.pop(key, None)
+            elif key == "windows" and _DOTTED.search(text):
+                # Below a dotted key, a [[table]] would capture the top-level keys that follow it.
+                table[key] = rows = tomlkit.array()
+                rows.extend(value)
             else:
                 table[key] = value
             _follow(table, key, value, energy)

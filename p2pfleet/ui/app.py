@@ -87,6 +87,8 @@ class Dashboard:
     def _act(self, name: str, action: _Action) -> Any:
         reader, params = self._fleet.member(action.node).reader, action.params
         try:
+            if name in ("configure", "doctor"):
+                reader.forget("doctor")
             if name in NODE_METHODS:
                 return reader.call(name, **params)
             if name == "download":
@@ -96,9 +98,7 @@ class Dashboard:
                 return {"url": f"/download/{key}"}
             if name in ("kill", "freeze", "thaw", "restart"):
                 self._fleet.control(action.node, name)
-            elif name == "doctor":
-                reader.forget("doctor")
-            else:
+            elif name != "doctor":
                 raise HTTPException(404)
             return {}
         finally:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.cli.output import duration
 from p2pfleet.core.rules.energy.missing_sensors import lacking
@@ -40,7 +42,7 @@ def _silent(context: CheckContext) -> list[Finding]:
     if status.get("uptime_s", JUST_S) < JUST_S:
         return [Finding("sensors", "unknown", "the node has just started")]
     found = []
-    heard: dict[str, float] = status.get("heard_s", {})
+    heard = _heard(status)
     for preference, names in lacking(config.energy):
         ages = [heard[name] for name in names if name in heard]
         if ages and min(ages) <= config.energy.stale_after_s:
@@ -59,6 +61,12 @@ def _silent(context: CheckContext) -> list[Finding]:
     ]
 
 
+def _heard(status: dict[str, Any]) -> dict[str, float]:
+    """Return the age of each value. One from the tariff is always current."""
+    tariff = {name: 0.0 for name, one in status.get("readings", {}).items() if one["age_s"] is None}
+    return {**status.get("heard_s", {}), **tariff}
+
+
 def _ages(context: CheckContext) -> str:
     """How old what the policy needs is."""
     assert context.config is not None
@@ -67,5 +75,5 @@ def _ages(context: CheckContext) -> str:
         return "the policy needs no sensors"
     if context.status is None:
         return f"the policy needs {', '.join(needed)}; start the node to check their age"
-    heard: dict[str, float] = context.status.get("heard_s", {})
+    heard = _heard(context.status)
     return ", ".join(f"{name} {duration(heard[name])} ago" for name in needed if name in heard)

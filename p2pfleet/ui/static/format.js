@@ -11,7 +11,7 @@ export function sentence(text) {
 }
 
 export function duration(seconds) {
-  const whole = Math.max(0, Math.round(seconds));
+  const whole = seconds < 300 ? Math.max(0, Math.round(seconds)) : 60 * Math.round(seconds / 60);
   const parts = (size, name, smaller, other) => {
     const rest = Math.floor((whole % size) / smaller);
     return `${Math.floor(whole / size)} ${name}${rest ? ` ${rest} ${other}` : ""}`;
@@ -35,5 +35,10 @@ export function rate(perSecond) {
 }
 
 export function energy(kwh) {
-  return kwh >= 1 ? `${rounded(kwh)} kWh` : kwh >= 1e-5 || !kwh ? `${rounded(kwh * 1000)} Wh` : "< 0.01 Wh";
+  return kwh >= 1 ? amount(kwh, "kWh") : amount(kwh * 1000, "Wh");
+}
+
+/** A quantity with three digits, at most two of them decimals, that stays on one line. */
+export function amount(value, unit) {
+  return `${rounded(value < 1 ? +value.toFixed(2) : value)}\u00A0${unit}`;
 }

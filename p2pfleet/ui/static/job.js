@@ -82,7 +82,7 @@ function trustCard(job) {
   const bound =
     share == null
       ? ["Error bound", h("span.unknown", job.state === "active" ? "Not yet" : "None"), "too few audits"]
-      : ["Error bound", share ? `< ${rounded(share * 100)} %` : "0 %", share ? `wrong, with ${confidence * 100} % confidence` : "every unit was checked"];
+      : ["Error bound", share ? `< ${rounded(share * 100)} %` : "0 %", `of ${count(job.basis.settled, "final result")}${share ? `, with ${confidence * 100} % confidence` : ", all checked"}`];
   return card(
     "Can I trust it?",
     tiles([

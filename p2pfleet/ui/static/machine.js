@@ -33,10 +33,10 @@ export function machinePage(data) {
 function stateCard({ status, settings, timeline }) {
   const { works_on: [job, ...others], energy: decision } = status;
   let [tone, headline] = ["idle", sentence(`ready: ${status.reason || "waiting for the next unit"}`)];
-  if (status.paused) [tone, headline] = ["paused", sentence(status.reason || "paused")];
+  if (status.paused) [tone, headline] = ["paused", sentence(status.reason.replace("run 'p2pfleet resume'", "press Resume") || "paused")];
   else if (job) {
     const more = others.length ? `, and ${others.length} more` : "";
-    [tone, headline] = ["busy", ["Computing “", foreign(job.name), "” for ", peerName(job.publisher), `${more}.`]];
+    [tone, headline] = ["busy", ["Computing “", foreign(job.name), "” for publisher ", peerName(job.publisher), `${more}.`]];
   }
   const order = decision.order;
   const held = order && order.kind !== "auto" && (order.until_ms ?? Infinity) > (timeline?.now_ms ?? Date.now());
@@ -83,7 +83,7 @@ function sensorsCard({ status, settings }) {
   const unknown = (label) => [label, h("span.unknown", "Unknown"), "no source reports it"];
   const temperatures = [
     tile("Cabin", "cabin_celsius", celsius),
-    tile("Battery temperature", "battery_celsius", celsius),
+    tile("Battery pack", "battery_celsius", celsius),
     tile("Processor", "cpu_celsius", celsius),
   ].filter(Boolean);
   const cable = (plugged) => (!plugged ? "Unplugged" : readings.is_charging?.value ? "Charging" : "Plugged in");
@@ -113,21 +113,22 @@ function timelineCard({ now_ms: now, spans: all }) {
       { title: `${times(span)} ${name(span)}`, style: { left: percent(span.start_ms - begin), width: percent(length(span)) } },
       span.reason && h("span", span.reason),
     );
-  const totals = new Map();
-  for (const span of spans) totals.set(name(span), [span.state, (totals.get(name(span))?.[1] ?? 0) + length(span)]);
-  const recorded = [...totals.values()].reduce((total, [, ms]) => total + ms, 0);
+  const total = (key, value) => spans.reduce((ms, span) => ms + (span[key] === value ? length(span) : 0), 0);
+  const recorded = spans.reduce((ms, span) => ms + length(span), 0);
+  const reasons = [...new Set(spans.map((span) => span.reason).filter(Boolean))]
+    .map((reason) => [reason, total("reason", reason)])
+    .sort((a, b) => b[1] - a[1])
+    .map(([reason, ms]) => `${reason} (${duration(ms / 1000)})`);
   const ticks = [0, 1, 2, 3].map((quarter) => clock(begin + (quarter * DAY_MS) / 4));
   return wideCard(
     "Last 24 hours",
     h("div.timeline", { "aria-hidden": "true" }, spans.map(segment)),
     h("div.x-axis", [...ticks, "now"].map((text) => h("span", text))),
     legend([
-      ...[...totals]
-        .filter(([, [, ms]]) => ms >= 1000)
-        .sort(([, a], [, b]) => b[1] - a[1])
-        .map(([text, [state, ms]]) => [state, [text, h("span.note", duration(ms / 1000))]]),
+      ...Object.entries(STATES).map(([state, text]) => [state, [text, h("span.note", duration(total("state", state) / 1000))]]),
       DAY_MS - recorded > 60_000 && ["off", "Not running"],
     ]),
+    reasons.length > 0 && note(`Paused for: ${reasons.slice(0, 5).join(", ")}${reasons.length > 5 ? `, and ${reasons.length - 5} more` : ""}.`),
     h(
       "details",
       h("summary", "Show as a list"),
@@ -138,7 +139,7 @@ function timelineCard({ now_ms: now, spans: all }) {
 
 function doctorCard({ doctor, doctor_error: error }) {
   const finding = (one) =>
-    h("li", badge(LEVELS[one.level], one.check), " ", h("span", one.seen), one.advice && note(one.advice));
+    h("li", badge(LEVELS[one.level], `${one.check}:`), " ", h("span", one.seen), one.advice && note(one.advice));
   const open = doctor?.filter((one) => one.level === "problem" || one.level === "warning");
   const rest = doctor?.filter((one) => !open.includes(one));
   return card(

@@ -10,7 +10,7 @@ export const badge = (tone, text) => h(`span.badge.${tone}`, glyph(tone), text);
 export const note = (...content) => h("p.note", content);
 export const command = (text) => h("pre", h("code", text));
 export const notice = (text) => h("p.notice", glyph("warning"), h("span", text));
-export const peerName = (peer) => h("span.mono", { title: peer }, shortPeer(peer));
+export const peerName = (peer) => h("span.mono.peer", { title: peer }, shortPeer(peer));
 
 /** Text that somebody else wrote, isolated so that it cannot reorder its surroundings. */
 export const foreign = (text) => h("bdi", text);

@@ -92,7 +92,7 @@ function publishers({ values, subjects }, work) {
   const known = new Set([...values.allow, ...values.deny, ...(work?.publishers.map((one) => one.peer) ?? [])]);
   const select = (peer, label) => {
     const chosen = ["allow", "deny"].find((list) => values[list].includes(peer)) ?? "";
-    const options = [["", "Like any other"], ["allow", "Always"], ["deny", "Never"]];
+    const options = [["", "Like any other"], ["allow", "Always"], ["deny", "Never"]].slice(peer ? 0 : 1);
     return h("select", { "aria-label": label }, options.map(([value, text]) => h("option", { value, selected: value === chosen }, text)));
   };
   return h(

@@ -1,7 +1,7 @@
 // Energy and work by period, from the node's energy ledger and its receipts.
 
 import { h } from "./dom.js";
-import { count, duration, energy, number, rounded, sum } from "./format.js";
+import { amount, count, duration, energy, number, sum } from "./format.js";
 import { card, foreign, note, peerName, table, tiles } from "./parts.js";
 
 const DAY_MS = 86_400_000;
@@ -23,7 +23,7 @@ function periods({ days, until }) {
 function figure(rows, key, show, knownKey) {
   const parts = [true, false].flatMap((measured) => {
     const some = rows.filter((row) => row.measured === measured && row[key] != null);
-    return some.length ? [(measured ? "" : "≈ ") + show(sum(some, key))] : [];
+    return some.length ? [(measured ? "" : "≈\u00A0") + show(sum(some, key))] : [];
   });
   if (!parts.length) return h("span.note", rows.length ? "unknown" : "–");
   const known = knownKey ? rows.reduce((total, row) => total + row.kwh * row[knownKey], 0) / sum(rows, "kwh") : 1;
@@ -32,8 +32,8 @@ function figure(rows, key, show, knownKey) {
 
 export function energyCard(ledger) {
   if (!ledger) return card("Energy", note("Loading…"));
-  const money = (value) => `${Math.abs(value) < 0.005 && value ? "< 0.01" : value.toFixed(2)} ${ledger.currency}`;
-  const grams = (value) => (value >= 1000 ? `${rounded(value / 1000)} kg` : `${rounded(value)} g`);
+  const money = (value) => `${value.toFixed(2)} ${ledger.currency}`;
+  const grams = (value) => (value >= 1000 ? amount(value / 1000, "kg") : amount(value, "g"));
   const row = ([name, rows]) => [
     name,
     figure(rows, "kwh", energy),
@@ -52,7 +52,7 @@ export function workCard(ledger, credit) {
   if (!ledger) return card("Work done", note("Loading…"));
   const tile = ([name, rows]) => {
     const units = rows.filter((row) => row.for === "units");
-    return [name, duration(sum(units, "cpu_s")), `of processor time, ${count(sum(units, "units"), "work unit")}`];
+    return [`Processor time ${name.toLowerCase()}`, duration(sum(units, "cpu_s")), count(sum(units, "units"), "work unit")];
   };
   const jobs = (credit?.publishers ?? [])
     .filter((one) => !one.own)

@@ -1,0 +1,326 @@
+"""The dashboard in headless Chromium, against a testnet of real nodes."""
+
+from __future__ import annotations
+
+import csv
+import json
+import signal
+import subprocess
+import tomllib
+import zipfile
+from contextlib import contextmanager
+from types import SimpleNamespace
+
+import httpx
+import pytest
+from playwright.sync_api import expect
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.e2e import local
+from tests.e2e.local import COMMAND, PATIENCE_S, wait_until
+from tests.ui.browser import MISSING, chromium, find_chromium
+
+pytestmark = [pytest.mark.e2e, pytest.mark.skipif(find_chromium() is None, reason=MISSING)]
+
+MARKUP = "<img src=x onerror=alert(1)>"
+CONFIGURATION = """\
+# My laptop.
+cpu_percent = 100  # all of it
+
+[energy]
+# No limits so far.
+based_on = "none"
+"""
+LIAR, UNITS = 2, 12
+expect.set_options(timeout=PATIENCE_S * 1000)
+
+
+@contextmanager
+def started(*arguments):
+    """A command that serves until Ctrl-C, and then ends with exit code 0."""
+    command = [*COMMAND, *map(str, arguments)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+            process.send_signal(signal.SIGINT)
+            assert process.wait(PATIENCE_S) == 0
+        finally:
+            process.kill()
+
+
+@pytest.fixture(scope="module")
+def browser():
+    with chromium() as found:
+        yield found
+
+
+@pytest.fixture(scope="module")
+def fleet(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("dashboard")
+    (folder / "net" / "node-1").mkdir(mode=0o700, parents=True)
+    (folder / "net" / "node-1" / "node.toml").write_text(CONFIGURATION)
+    with (
+        local.running_testnet(folder / "net", 3, liars=1) as testnet,
+        local.publisher(folder / "publisher", testnet.network) as publisher,
+        started(
+            "ui", "--testnet", testnet.directory, "--data-dir", publisher.data_dir, "--no-open",
+            "--json",
+        ) as server,
+    ):  # fmt: skip
+        url = json.loads(server.stdout.readline())["url"]
+        wait_until("three volunteers", lambda: publisher.client.call("status")["peers"] == 3)
+        base, _, token = url.partition("/?token=")
+        yield SimpleNamespace(
+            folder=folder, testnet=testnet, publisher=publisher, url=url, base=base, token=token
+        )
+
+
+@pytest.fixture
+def page(browser):
+    """A page that must end without an error, an alert, or a request to another host."""
+    opened = browser.new_page(locale="en-GB")
+    opened.set_default_timeout(PATIENCE_S * 1000)
+    opened.errors, hosts = [], set()
+    opened.on("console", lambda said: said.type == "error" and opened.errors.append(said.text))
+    opened.on("pageerror", lambda error: opened.errors.append(str(error)))
+    opened.on("request", lambda request: hosts.add(httpx.URL(request.url).netloc))
+    opened.on(
+        "dialog",
+        lambda dialog: (dialog.type == "confirm" or opened.errors.append("alert"), dialog.accept()),
+    )
+    yield opened
+    errors = list(opened.errors)
+    opened.close()
+    assert errors == []
+    assert len(hosts) == 1
+
+
+def headline(page):
+    return page.get_by_role("heading", level=1)
+
+
+def press(page, name):
+    page.get_by_role("button", name=name, exact=True).click()
+
+
+def order(client):
+    return client.call("status")["energy"]["order"]
+
+
+def submit(fleet, name, units):
+    folder = fleet.folder / f"job-{units}"
+    folder.mkdir()
+    answer = fleet.publisher.client.call(
+        "submit", model=str(local.affine_model(folder / "model.onnx")), name=name, purpose=MARKUP,
+        inputs=[str(path) for path in local.inputs(folder, units)],
+    )  # fmt: skip
+    return answer["job"]
+
+
+@contextmanager
+def paused(fleet, *numbers):
+    for number in numbers:
+        fleet.testnet.client(number).call("pause")
+    try:
+        yield
+    finally:
+        for number in numbers:
+            fleet.testnet.client(number).call("resume")
+
+
+def downloaded(page, button, folder):
+    with page.expect_download() as download:
+        press(page, button)
+    download.value.save_as(folder / download.value.suggested_filename)
+    return folder / download.value.suggested_filename
+
+
+def test_pause_finish_and_resume_reach_the_node(fleet, page):
+    node = fleet.testnet.client(1)
+    page.goto(f"{fleet.url}#page=machine&node=1")
+
+    page.get_by_role("button", name="Pause", exact=True).press("Enter")
+    expect(headline(page)).to_contain_text("Paused")
+    assert node.call("status")["paused"]
+    assert fleet.token not in page.url
+    expect(page.get_by_role("region", name="Last 24 hours")).to_contain_text("manual")
+    page.keyboard.press("Enter")  # the button kept the focus, and is Resume now
+    expect(headline(page)).to_contain_text("Ready")
+    assert not node.call("status")["paused"]
+
+    page.get_by_label("Length of the pause").select_option(label="4 hours")
+    press(page, "Pause for")
+    expect(headline(page)).to_contain_text("Paused")
+    assert 3.5 < node.call("status")["resumes_ms"] / 3_600_000 <= 4
+    press(page, "Resume")
+    press(page, "Finish running units, then stop")
+    expect(headline(page)).to_contain_text("Paused")
+    assert order(node)["kind"] == "finish"
+    press(page, "Resume")
+    expect(headline(page)).to_contain_text("Ready")
+    expect(page.get_by_role("region", name="Health checks")).to_contain_text("other checks")
+
+
+def test_a_changed_preference_is_in_the_file_and_in_force(fleet, page):
+    node, file = fleet.testnet.client(1), fleet.testnet.directory / "node-1" / "node.toml"
+    stranger = fleet.testnet.client(0).call("ping")["peer"]
+    pid = node.call("ping")["pid"]
+    page.goto(f"{fleet.url}#page=machine&node=1")
+    try:
+        page.get_by_label("Another publisher").fill("not a peer id")
+        page.get_by_label("Processor share").fill("40")
+        press(page, "Save")
+        expect(page.get_by_role("alert")).to_contain_text("work.allow")
+        assert file.read_text() == CONFIGURATION
+        wait_until("the browser logs the refusal", lambda: page.title() and page.errors)
+        assert "status of 400" in page.errors.pop()
+
+        page.get_by_label("Another publisher").fill(stranger)
+        page.get_by_label("Work for that publisher").select_option(label="Never")
+        press(page, "Save")
+        expect(page.get_by_role("status")).to_contain_text("Saved")
+        saved = tomllib.loads(file.read_text())
+        assert (saved["cpu_percent"], saved["work"]) == (40, {"deny": [stranger]})
+        assert all(text in file.read_text() for text in ("# My laptop.", "# all of it", "# No lim"))
+        assert node.call("status")["limits"]["cpu_percent"] == 40
+        allowed = {one["peer"]: one["allowed"] for one in node.call("work")["publishers"]}
+        assert allowed[stranger] is False
+
+        expect(page.get_by_label(f"Work for {stranger}")).to_have_value("deny")
+        page.get_by_label("Price limit").fill("0.25")
+        press(page, "Add hours")
+        press(page, "Save")
+        expect(page.get_by_text("energy.max_price_per_kwh needs")).to_be_visible()
+        assert node.call("status")["paused"]
+        window = tomllib.loads(file.read_text())["energy"]["windows"][0]
+        assert (window["start"], window["end"], len(window["days"])) == ("22:00", "06:00", 7)
+        assert node.call("ping")["pid"] == pid
+    finally:
+        node.call("configure", cpu_percent=100, deny=[], windows=[], max_price_per_kwh=False)
+    assert node.call("status")["limits"]["cpu_percent"] == 100
+    assert not node.call("status")["paused"]
+
+
+def test_a_job_goes_from_zero_to_done_and_its_liar_is_marked(fleet, page, tmp_path):
+    liar = fleet.testnet.client(LIAR)
+    page.goto(f"{fleet.url}#page=jobs")
+    with paused(fleet, 1):
+        with paused(fleet, 0, LIAR):
+            job = submit(fleet, MARKUP, UNITS)
+            page.get_by_role("link", name=MARKUP).click()
+            expect(headline(page)).to_have_text(f"{MARKUP}: waiting.")
+            expect(page.get_by_role("progressbar")).to_have_attribute("aria-valuenow", "0")
+            expect(page.get_by_role("button", name="Unit 0: open")).to_be_visible()
+        # With only two volunteers, the liar is sure to get a unit.
+        volunteers = page.get_by_role("region", name="Volunteers")
+        caught = volunteers.get_by_role("row").filter(has_text="Caught lying")
+        expect(caught).to_contain_text(liar.call("ping")["peer"][-6:])
+
+    expect(headline(page)).to_have_text(f"{MARKUP}: done.")
+    expect(page.get_by_role("progressbar")).to_have_attribute("aria-valuenow", str(UNITS))
+    expect(page.get_by_role("button", name=f"Unit {UNITS - 1}: final")).to_be_visible()
+    expect(caught).to_have_count(1)
+    assert page.locator("main img").count() == 0
+
+    with downloaded(page, "Download results", tmp_path).open(encoding="utf-8-sig") as table:
+        assert {row["unit"] for row in csv.DictReader(table)} == set(map(str, range(UNITS)))
+    page.get_by_label("Format of the results").select_option("zip")
+    zipfile.ZipFile(downloaded(page, "Download results", tmp_path)).extractall(tmp_path)
+    publisher = ("--publisher", fleet.publisher.client.call("ping")["peer"])
+    for proof in (tmp_path / f"job-{job[:12]}", downloaded(page, "Download report", tmp_path)):
+        checked = local.p2pfleet("verify", proof, *publisher)
+        assert checked.returncode == 0, checked.stdout + checked.stderr
+
+    page.get_by_role("link", name="Network").click()
+    expect(headline(page)).to_contain_text("1 was caught lying")
+    expect(page.locator(".vertex.caught")).to_contain_text(f"node {LIAR}: caught")
+    expect(page.locator(".line.caught")).to_have_count(1)
+    page.get_by_label("Node", exact=True).select_option("0")
+    page.get_by_role("link", name="Jobs").click()
+    expect(page.get_by_role("region", name="Other publishers' jobs")).to_contain_text(MARKUP)
+    assert page.locator("main img").count() == 0
+
+
+def test_a_job_is_cancelled_and_retried_from_the_page(fleet, page):
+    with paused(fleet, 0, 1, LIAR):
+        job = submit(fleet, "small", 2)
+        page.goto(f"{fleet.url}#page=job&job={job}")
+        press(page, "Cancel job")
+        expect(headline(page)).to_have_text("small: cancelled.")
+        assert fleet.publisher.client.call("job", job=job)["state"] == "cancelled"
+
+    press(page, "Retry missing units")
+    expect(headline(page)).to_contain_text(": done.")
+    assert job not in page.url
+
+
+def test_requests_without_the_token_or_from_elsewhere_are_refused(fleet):
+    bearer = {"Authorization": f"Bearer {fleet.token}"}
+    with httpx.Client(base_url=fleet.base, trust_env=False, timeout=PATIENCE_S) as client:
+
+        def pause(**headers):
+            return client.post(
+                "/api/actions/pause", json={"node": "1"}, headers=headers
+            ).status_code
+
+        assert pause() == 401
+        assert pause(**bearer, Host="attacker.example") == 403
+        assert pause(**bearer, Origin="http://attacker.example") == 403
+        assert order(fleet.testnet.client(1))["kind"] == "auto"
+        assert client.get("/metrics").status_code == 401
+        text = client.get("/metrics", headers=bearer).text
+
+    families = {family.name: family for family in text_string_to_metric_families(text)}
+    assert all(name.startswith("p2pfleet_") for name in families)
+    up = {sample.labels["node"]: sample.value for sample in families["p2pfleet_up"].samples}
+    assert up == {"own": 1, "0": 1, "1": 1, "2": 1}
+
+
+def test_a_testnet_node_is_frozen_killed_and_restarted(fleet, page):
+    node = fleet.testnet.client(LIAR)
+    before = node.call("ping")
+    page.goto(fleet.url)
+    row = page.get_by_role("row").filter(has_text=f"node {LIAR}")
+    expect(headline(page)).to_contain_text("4 of 4 nodes are up")
+
+    press(page, f"Freeze node {LIAR}")
+    expect(row).to_contain_text("Frozen")
+    press(page, f"Thaw node {LIAR}")
+    assert node.call("ping") == before
+    press(page, f"Kill node {LIAR}")
+    expect(row).to_contain_text("Stopped")
+    assert not node.alive()
+    press(page, f"Restart node {LIAR}")
+    expect(headline(page)).to_contain_text("4 of 4 nodes are up")
+
+    after = node.call("ping")
+    assert after["peer"] == before["peer"]
+    assert after["pid"] != before["pid"]
+
+
+def test_the_page_outlives_the_node_and_fits_a_phone(fleet, page):
+    page.set_viewport_size({"width": 360, "height": 740})
+    for address in ("page=machine&node=1", "page=network", "page=jobs"):
+        page.goto("about:blank")
+        page.goto(f"{fleet.url}#{address}")
+        expect(headline(page)).to_be_visible()
+        assert page.evaluate("document.documentElement.scrollWidth") == 360, address
+
+    fleet.publisher.stop()
+    expect(headline(page)).to_have_text("No node is running.")
+    expect(page.locator("code")).to_contain_text(f"p2pfleet run --data-dir {fleet.folder}")
+    fleet.publisher.start()
+    expect(headline(page)).to_contain_text("job")
+
+
+@pytest.mark.long
+def test_the_demo_is_shown_live_until_ctrl_c(page):
+    with started("demo", "--ui", "--no-open", "--nodes", "3", "--json") as demo:
+        lines = []
+        while lines[-1:] not in (["}\n"], [""]):
+            lines.append(demo.stdout.readline())
+        found = json.loads("".join(lines))
+        assert found["ok"]
+        page.goto(found["url"])
+        expect(page.get_by_role("progressbar")).to_have_attribute("aria-valuenow", "36")
+        page.goto("about:blank")

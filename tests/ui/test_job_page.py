@@ -1,0 +1,45 @@
+"""The map of a job's units, and how often the node is asked for it."""
+
+import pytest
+
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.jobs.results.outcomes import LETTERS
+from p2pfleet.ui import reader
+from p2pfleet.ui.job_page import CELLS_MAX, STATE_LETTERS, unit_map
+from p2pfleet.ui.reader import NodeReader
+
+
+def test_one_failed_unit_of_100_000_can_be_found_by_zooming():
+    letters = "s" * 77_777 + "f" + "o" * 22_222
+
+    whole = unit_map(letters, 0, None)
+    (cell,) = [index for index, counts in enumerate(whole["cells"]) if counts[4]]
+    zoomed = unit_map(letters, cell * whole["step"], (cell + 1) * whole["step"])
+
+    assert len(whole["cells"]) == CELLS_MAX
+    assert [sum(column) for column in zip(*whole["cells"], strict=True)] == [
+        22_222,
+        0,
+        77_777,
+        0,
+        1,
+    ]
+    assert zoomed["step"] == 1
+    assert zoomed["start"] + zoomed["cells"].index([0, 0, 0, 0, 1]) == 77_777
+    assert list(STATE_LETTERS) == list(LETTERS.values())
+
+
+@pytest.mark.parametrize(("start", "end"), [(-1, 2), (3, None), (2, 2)])
+def test_a_range_outside_the_job_is_refused(start, end):
+    with pytest.raises(P2pfleetError, match="0 to 2"):
+        unit_map("ooo", start, end)
+
+
+def test_a_slow_view_is_fetched_again_only_when_it_is_due_and_has_changed(tmp_path, monkeypatch):
+    monkeypatch.setattr(reader, "BACKGROUND_WAIT_S", 60)
+    node, fetch = NodeReader(tmp_path), iter(range(9)).__next__
+
+    assert node.in_background("map", fetch, 3600, version=1).value == 0
+    assert node.in_background("map", fetch, 3600, version=2).value == 0
+    assert node.in_background("map", fetch, 0, version=1).value == 0
+    assert node.in_background("map", fetch, 0, version=2).value == 1

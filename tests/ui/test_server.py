@@ -1,0 +1,142 @@
+"""The dashboard's server without a node: access control, bad requests and start-up errors."""
+
+import re
+import socket
+from pathlib import Path
+
+import httpx
+import pytest
+
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.ui.access import Access
+from p2pfleet.ui.app import STATIC
+from p2pfleet.ui.fleet import Fleet
+from p2pfleet.ui.metrics import METRICS
+from p2pfleet.ui.server import TOKEN_VARIABLE, serving
+
+ROUTES = ("/", "/app.js", "/icon.svg", "/api/view", "/metrics", "/download/x", "/missing")
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory):
+    with serving(Fleet(tmp_path_factory.mktemp("data"))) as found:
+        yield found
+
+
+@pytest.fixture
+def client(served):
+    with httpx.Client(base_url=served.url.partition("/?")[0], trust_env=False, timeout=60) as made:
+        yield made
+
+
+@pytest.fixture
+def owner(served, client):
+    client.get(served.url)
+    return client
+
+
+@pytest.mark.parametrize("route", ROUTES)
+def test_every_route_needs_the_token(client, served, route):
+    cookie = f"p2pfleet-{client.base_url.port}"
+    for wrong in ({}, {"Authorization": "Bearer x"}, {"Cookie": f"{cookie}=x"}):
+        assert client.get(route, params={"token": "é"}, headers=wrong).status_code == 401
+    bearer = {"Authorization": f"Bearer {served.url.partition('token=')[2]}"}
+    assert client.get(route, headers=bearer).status_code in (200, 404)
+
+
+def test_the_token_becomes_a_same_site_cookie(served, client):
+    response = client.get(served.url)
+
+    assert served.url.startswith("http://127.0.0.1:")
+    assert not served.exposed
+    assert {"HttpOnly", "SameSite=Strict"} <= set(response.headers["set-cookie"].split("; "))
+    assert "default-src 'none'" in response.headers["content-security-policy"]
+    assert client.get("/api/view").json()["absent"]["message"] == "No node is running."
+
+
+def test_the_browsers_token_works_once(served, client):
+    assert client.get(served.launch_url).status_code == 200
+    assert client.get("/").status_code == 200
+    client.cookies.clear()
+    assert client.get(served.launch_url).status_code == 401
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"Host": "attacker.example"},
+        {"Host": "127.0.0.1.attacker.example:80"},
+        {"Host": "192.0.2.1"},
+        {"Origin": "http://attacker.example"},
+        {"Origin": "http://127.0.0.1:1"},
+        {"Origin": "null"},
+    ],
+)
+def test_a_foreign_host_or_origin_is_refused_even_with_the_token(served, client, headers):
+    response = client.get(served.url, headers=headers)
+
+    assert response.status_code == 403
+    assert "set-cookie" not in response.headers
+
+
+def test_an_exposed_server_answers_to_addresses_and_its_own_names_only():
+    access = Access("token", 80, ["Garage", "garage.local"], any_address=True)
+
+    assert all(map(access.knows_host, ["192.0.2.1:80", "[::1]", "[2001:db8::1]:80", "garage:80"]))
+    assert not any(map(access.knows_host, ["attacker.example", "garage.attacker.example", ""]))
+
+
+def test_only_a_json_post_changes_anything(owner):
+    assert owner.get("/api/actions/pause").status_code in (404, 405)
+    assert owner.post("/api/actions/pause", data={"node": "own"}).status_code == 403
+    assert owner.post("/api/actions/pause", json={}).status_code == 503  # no node is running
+
+
+@pytest.mark.parametrize(
+    ("name", "body", "status"),
+    [
+        ("stop", {}, 404),
+        ("submit", {}, 404),
+        ("kill", {}, 400),
+        ("pause", [], 400),
+        ("pause", {"node": "9"}, 400),
+        ("pause", {"params": {"method": "stop", "self": 1}}, 503),
+        ("download", {"params": {"kind": "../x"}}, 400),
+        ("pause", {"node": "x" * 2**18}, 413),
+    ],
+)
+def test_a_bad_action_is_refused(owner, name, body, status):
+    assert owner.post(f"/api/actions/{name}", json=body).status_code == status
+
+
+def test_no_file_outside_the_static_folder_is_served(owner):
+    assert owner.get("/%2e%2e/app.py").status_code == 404
+
+
+def test_the_page_names_no_other_host():
+    texts = [path.read_text() for path in STATIC.iterdir()]
+
+    assert len(texts) > 5
+    assert all("http" not in text.replace("http://www.w3.org/2000/svg", "") for text in texts)
+
+
+def test_a_port_in_use_and_a_weak_token_are_explained(tmp_path, monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        with (
+            pytest.raises(P2pfleetError, match=f"port {port}"),
+            serving(Fleet(tmp_path), port=port),
+        ):
+            pass
+    monkeypatch.setenv(TOKEN_VARIABLE, "short")
+    with pytest.raises(P2pfleetError, match="16 to 256"), serving(Fleet(tmp_path)):
+        pass
+    monkeypatch.setenv(TOKEN_VARIABLE, "0123456789abcdef")
+    with serving(Fleet(tmp_path)) as found:
+        assert found.url.endswith("?token=0123456789abcdef")
+
+
+def test_the_manual_lists_every_metric():
+    manual = (Path(__file__).parents[2] / "docs" / "dashboard.md").read_text()
+
+    assert set(re.findall(r"`p2pfleet_(\w+)`", manual)) == METRICS.keys()
