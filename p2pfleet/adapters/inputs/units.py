@@ -26,7 +26,7 @@ from p2pfleet.adapters.inputs.bundles import Array, bundle_from_arrays
 from p2pfleet.adapters.inputs.casting import ignore
 from p2pfleet.adapters.inputs.files import MAX_INPUT_BYTES, holds_table, open_input_file
 from p2pfleet.adapters.inputs.reading import StoredArray, in_memory, read_rows
-from p2pfleet.adapters.inputs.row_index import RowIndexWriter
+from p2pfleet.adapters.inputs.row_index import RowIndexWriter, printable
 from p2pfleet.adapters.inputs.tables.grouping import Grouping
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.job import MAX_UNITS
@@ -120,7 +120,7 @@ def units_from_files(
                     f"{path}: the inputs give more than {MAX_UNITS} units, the limit for one job.",
                     "Make larger pieces with --split AXIS:SIZE, or publish several jobs.",
                 )
-            yield path.stem + part, bundle
+            yield printable(path.stem) + part, bundle
 
 
 def _array_units(

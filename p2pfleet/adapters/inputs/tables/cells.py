@@ -127,6 +127,7 @@ def parse_list(cell: str) -> tuple[tuple[int, ...], list[str]] | None:
 def read_cells(column: pa.Array, name: str, dtype: str, marks: DecimalMarks) -> Cells:
     """Convert a column of numbers, texts or lists of either. Raises :class:`AmbiguousNumber`."""
     errors: dict[int, str] = {}
+    column = getattr(column, "storage", column)
     listed = is_text(column.type) and pc.any(pc.match_substring_regex(column, _LIST_TEXT)).as_py()
     flat, bounds, shapes, kinds = (_parse_lists if listed else _flatten)(column, errors)
     faults: dict[int, str] = {}
@@ -158,7 +159,6 @@ _Flat = tuple[pa.Array, Indices, list[tuple[int, ...]], Indices]
 def _flatten(column: pa.Array, errors: dict[int, str]) -> _Flat:
     """Remove the levels of lists one by one, recording each row's length at each."""
     rows = len(column)
-    column = getattr(column, "storage", column)
     bounds = np.arange(rows + 1, dtype=np.int64)
     axes = []
     while hasattr(column, "value_lengths"):

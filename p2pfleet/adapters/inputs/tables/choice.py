@@ -157,7 +157,7 @@ def _candidate(table: Table, name: str, column: pa.Array) -> _Candidate | None:
         return None
     flat = getattr(column, "storage", column).drop_null()[:_SAMPLE_CELLS]
     lengths: list[int] = []
-    if column.type != element:
+    if flat.type != element:
         for row in range(len(flat)):
             cell = flat[row : row + 1]
             while hasattr(cell, "value_lengths"):

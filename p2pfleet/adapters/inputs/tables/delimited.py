@@ -30,9 +30,10 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 
 _HEAD_LINES, _HEAD_CHARS = 200, 2**20
 _TOTAL = re.compile(r"\s*((grand )?totals?|sum|summe|gesamt):?\s*", re.IGNORECASE)
+_SHORT = "has rows with too few cells, whose last columns were left empty"
 _GARBLED = "has bytes that are not UTF-8"
 
-# The first line, the number of characters, and the cells or what is wrong with them.
+# The first line, the number of characters, and the cells (maybe too few) or their fault.
 _Row = tuple[int, int, list[str] | str]
 
 
@@ -53,8 +54,12 @@ def open_delimited(path: Path) -> Table:
 
     def rows() -> Iterator[_Row]:
         last: _Row = (0, 0, "")
+        short = 0
         with text.open_text_file(path, notes) as file:
             for last in _rows(islice(file.lines(), layout.skip, None), layout):
+                if not short and isinstance(last[2], list) and len(last[2]) < len(schema):
+                    short = last[0]
+                    add_note(notes, f"{path.name} {_SHORT} (first: line {short})")
                 yield last
         line, _, cells = last
         if isinstance(cells, list) and len(cells) > 1 and any(map(_TOTAL.fullmatch, cells[:2])):
@@ -148,6 +153,8 @@ def _rows(source: Iterator[str], layout: Layout) -> Iterator[_Row]:
             yield line, 0, _GARBLED
         elif _fits(cells, width):
             yield line, len(content) + width, cells[:width]
+        elif width / 2 < len(cells) < width:  # some programs omit empty cells at the end
+            yield line, len(content) + width, cells
         else:
             count = f"{len(cells)} cell{'s' * (len(cells) > 1)}"
             fix = f"quote cells that contain {layout.delimiter!r}"
@@ -176,8 +183,8 @@ def _with_stray_quote(line: str, layout: Layout) -> list[str] | None:
 
 
 def _batches(rows: Iterable[_Row], schema: pa.Schema) -> Iterator[TableBatch]:
-    nulls = [None] * len(schema)
-    held: list[list[str] | list[None]] = []
+    nulls: list[str | None] = [None] * len(schema)
+    held: list[list[str | None]] = []
     lines: list[int] = []
     errors: dict[int, str] = {}
     size = 0
@@ -189,7 +196,7 @@ def _batches(rows: Iterable[_Row], schema: pa.Schema) -> Iterator[TableBatch]:
     for line, characters, cells in rows:
         if isinstance(cells, str):
             errors[len(held)] = f"line {line} {cells}"
-        held.append(nulls if isinstance(cells, str) else cells)
+        held.append(nulls if isinstance(cells, str) else [*cells, *nulls[len(cells) :]])
         lines.append(line)
         size += characters
         if len(held) == BATCH_ROWS or size > BATCH_BYTES:

@@ -1,7 +1,8 @@
 """Read JSON Lines, or one JSON array of rows.
 
 A first pass finds every key and its type, because both may change at any line; pyarrow's reader
-stops there. A column of mixed types or of objects holds JSON text.
+stops there. A column of objects or mixed types holds JSON text, and has Arrow's JSON type unless
+some of its values are strings.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ def open_json(path: Path, *, whole: bool) -> Table:
     """Open a file of JSON rows. With ``whole``, a leading ``[`` always opens the list of rows."""
     notes: list[str] = []
     kinds: dict[str, _Kind] = {}
+    with_strings: set[str] = set()
     first: _Row | None = None
     count = 0
     for count, row in enumerate(_rows(path, whole, notes), 1):  # noqa: B007
@@ -57,10 +59,16 @@ def open_json(path: Path, *, whole: bool) -> Table:
                 kind, known = _kind(value), kinds.get(key)
                 if kind != known:
                     kinds[key] = kind if known is None else _merged(known, kind)
+                    if isinstance(value, str):
+                        with_strings.add(key)
             text.check_width(path, len(kinds))
     _check_is_table(path, kinds, first, single=whole and count == 1)
     names = unique_names(kinds, path.name, notes)
-    schema = pa.schema(zip(names, map(_arrow_type, kinds.values()), strict=True))
+    types = [
+        pa.json_() if kind == _MIXED and key not in with_strings else _arrow_type(kind)
+        for key, kind in kinds.items()
+    ]
+    schema = pa.schema(zip(names, types, strict=True))
 
     def batch(rows: list[_Row]) -> TableBatch:
         records = [{} if isinstance(record, str) else record for _, _, record in rows]

@@ -128,7 +128,12 @@ def _delimiter(lines: Sequence[str]) -> str:
         share = max(widths.values()) / len(records)
         if share > most and not _is_one_column(lines, records, delimiter):
             best, most = delimiter, share
-    return " " if best == ONE_COLUMN and _is_matrix(lines, " +") else best
+    # Spaces separate cells only among numbers, and not where they group thousands.
+    rows = [line for line in lines if line.strip()]
+    spaced = _is_matrix(rows[1:] or rows, " +") and not all(map(is_number, rows[1:] or rows))
+    if best == ONE_COLUMN and spaced and len(rows[0].split()) == len(rows[-1].split()):
+        return " "
+    return best
 
 
 def _is_one_column(lines: Sequence[str], records: Sequence[_Record], delimiter: str) -> bool:

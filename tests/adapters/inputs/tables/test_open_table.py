@@ -153,6 +153,8 @@ def test_a_single_column_keeps_its_commas(tmp_path: Path, cells: list[str]) -> N
         ("country,2020,2021\nPeru,1.5,2\n", ["country", "2020", "2021"], 1),
         (",0,1\n0,1.5,2\n", ["column_1", "0", "1"], 1),
         ("a,b\n\nx,n/a\ny,2\nz,3\n", ["a", "b"], 3),
+        ("Weight Waist\n191 36\n189 37\n", ["Weight", "Waist"], 2),
+        ("unit price\n1 234\n5 678\n", ["unit price"], 2),
         ("# a,b\n1,2\n", ["a", "b"], 1),
         ("a,,a,a_2\n1,2,3,4\n", ["a", "column_2", "a_3", "a_2"], 1),
         ("id,text,x,y,z\n1,one,,,\n2,two,,,\n", ["id", "text", "x", "y", "z"], 2),
@@ -176,6 +178,17 @@ def test_a_bad_row_is_reported_and_the_following_ones_are_read(tmp_path: Path) -
         "line 5 has an unba",
         "line 8 has bytes t",
     ]
+
+
+def test_omitted_cells_at_the_end_of_a_row_are_empty(tmp_path: Path) -> None:
+    found, errors, notes = read(save(tmp_path, "id,name,end\n1,Buzz\n2,Rex,1998\n3,Bo\n"))
+
+    assert (found["name"], found["end"], errors) == (
+        ["Buzz", "Rex", "Bo"],
+        [None, "1998", None],
+        {},
+    )
+    assert notes.endswith("(first: line 2)")
 
 
 def test_a_column_is_found_in_any_letter_case(tmp_path: Path) -> None:
@@ -219,6 +232,9 @@ def test_json_keys_and_types_may_vary_between_lines(tmp_path: Path) -> None:
         3: "line 4",
         4: "line 5",
     }
+    with open_table(tmp_path / "t.jsonl") as table:
+        assert table.schema.field("meta").type == pa.json_()
+        assert table.schema.field("id").type == pa.string()
 
 
 @pytest.mark.parametrize("indent", [None, 2])
