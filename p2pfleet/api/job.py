@@ -281,7 +281,7 @@ class TrioJob:
         notes: list[str] = []
         with self._files.folder() as folder:
             await self._link.call("results", job=self.id, output=str(folder))
-            call = partial(join, folder, data_dir=folder.parents[2], note=notes.append)
+            call = partial(join, folder, data_dir=self._files.data_dir, note=notes.append)
             joined = await trio.to_thread.run_sync(call)
         for text in notes:
             warnings.warn(text, JobWarning, stacklevel=3)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import csv
 import re
 import signal
 import subprocess
@@ -91,6 +92,24 @@ def test_a_job_streams_and_proves_itself(
         assert archive["y"].tolist() == joined.tolist()
 
 
+def test_saved_results_are_joined_to_their_table(client: Client, tmp_path: Path) -> None:
+    (tmp_path / "picks.csv").write_text("id,x\n007,3\n=A1,99\nc,five\nd,7\n")
+    job = client.publish(Job(PICK, tmp_path / "picks.csv", split="0:1"))
+
+    with job.save(tmp_path / "out.csv").open(newline="") as file:
+        rows = list(csv.DictReader(file))
+
+    assert [row["id"] for row in rows] == ["007", "'=A1", "c", "d"]
+    assert [row["y"] for row in rows] == ["3.0", "", "", "7.0"]
+    (failed,) = (result for result in job.results() if result.state == "failed")
+    assert "picks" in failed.name
+    with pytest.raises(UnitFailed, match=r"picks.*unit 1 failed"):
+        failed.answer()
+    assert rows[1]["error"].startswith(f"{failed.name}: unit 1 failed")
+    assert "five" in rows[2]["error"]
+    assert job.table()["y"].to_pylist() == [3, None, None, 7]
+
+
 def test_a_private_unit_comes_back_readable(client: Client) -> None:
     secret = client.with_terms(private=True)
     assert secret.submit(DOUBLE, x=np.ones(1, F32)).result(60)["y"].tolist() == [2]
@@ -98,11 +117,12 @@ def test_a_private_unit_comes_back_readable(client: Client) -> None:
     assert [result.outputs["y"].tolist() for result in job.results()] == [[2]]
 
 
-def test_a_job_is_cancelled(client: Client) -> None:
+def test_a_job_is_cancelled(client: Client, tmp_path: Path) -> None:
     job = client.with_terms(quorum=9).publish(Job(DOUBLE, [{"x": np.ones(1, F32)}]))
     assert "a unit needs 9" in wait_until("a reason", lambda: job.progress().reason)
     with pytest.raises(P2pfleetError, match=f"p2pfleet job cancel {job.id[:12]}"):
         job.remove()
+    assert "is not finished" in job.save(tmp_path / "so_far.csv", wait=False).read_text()
     job.cancel()
     assert job.wait().state == "cancelled"
     job.remove()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from base64 import b64encode
 
 import msgspec
@@ -12,6 +13,7 @@ _FORMULA = r"^(?:[\t\r]|\s*[=+\-@])"
 # Also with a decimal comma, and the single dash that stands for a missing number.
 _NUMBER = r"^ *(?:-|[+-](?:\d[\d.,]*|[.,]\d+)(?:[eE][+-]?\d+)?%?) *$"
 _NOT_FINITE = {"nan": '"NaN"', "inf": '"Infinity"', "-inf": '"-Infinity"'}
+_STRING_OR_NOT_FINITE = re.compile(r'"(?:[^"\\]|\\.)*+"|(NaN|-?Infinity)')
 _ENCODER = msgspec.json.Encoder(enc_hook=str)
 
 
@@ -47,7 +49,7 @@ def json_text(array: pa.Array) -> pa.Array:
     array = _decoded(array)
     kind = array.type
     if isinstance(kind, pa.JsonType):
-        text = pc.replace_substring_regex(array.storage.cast(pa.string()), r"[\r\n]", " ")
+        text = pa.array(map(_strict, array.storage.to_pylist()), pa.string())
     elif pa.types.is_floating(kind):
         text = _float_text(array)
         if not pc.all(pc.is_finite(array.cast(pa.float64())), min_count=0).as_py():
@@ -110,6 +112,15 @@ def _float_text(array: pa.Array) -> pa.Array:
     if not pc.any(integral).as_py():
         return text
     return pc.if_else(integral, pc.binary_join_element_wise(text, ".0", ""), text)
+
+
+def _strict(text: str | None) -> str | None:
+    """Put JSON text on one line, and quote the bare NaN and Infinity that Python writes."""
+    if text is None:
+        return None
+    if "NaN" in text or "Infinity" in text:
+        text = _STRING_OR_NOT_FINITE.sub(lambda hit: f'"{hit[1]}"' if hit[1] else hit[0], text)
+    return text.replace("\r", " ").replace("\n", " ")
 
 
 def _unquoted(text: str | None) -> str | None:

@@ -6,6 +6,7 @@ Memory holds each unit's shape, and the rows that were asked for.
 
 from __future__ import annotations
 
+import os
 import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -85,6 +86,7 @@ class SpooledOutput(Spool):
 
     def finish(self) -> None:
         """Index what was added."""
+        self.file.flush()
         added, self._added = self._added, {}
         # A model that squeezes its output drops the batch axis in a unit of one row.
         rank = max(map(len, added.values()))
@@ -114,13 +116,13 @@ class SpooledOutput(Spool):
         at = np.searchsorted(self.units, units[present])
         shapes = self.row_shapes(whole)[at]
         sizes = shapes.prod(axis=1)
-        starts = self._starts[at] + offsets[present] * sizes
-        ends = starts + sizes
+        starts = (self._starts[at] + offsets[present] * sizes) * self.dtype.itemsize
+        ends = starts + sizes * self.dtype.itemsize
         data = bytearray()
         if len(at):
             breaks = np.flatnonzero(starts[1:] != ends[:-1])
-            runs = zip(starts[np.r_[0, breaks + 1]], ends[np.r_[breaks, -1]], strict=True)
-            for start, end in runs:
-                self.file.seek(int(start) * self.dtype.itemsize)
-                data += self.file.read(int(end - start) * self.dtype.itemsize)
+            starts, ends = starts[np.r_[0, breaks + 1]], ends[np.r_[breaks, -1]]
+            descriptor = self.file.fileno()
+            for start, end in zip(starts.tolist(), ends.tolist(), strict=True):
+                data += os.pread(descriptor, end - start, start)
         return Cells(present, shapes, np.frombuffer(data, self.dtype))

@@ -9,7 +9,7 @@ columns. So do the units of array files. A unit without a result still has a row
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -28,6 +28,7 @@ NONE = -1
 
 _BATCH_ROWS = 16_384
 _BATCH_BYTES = 4 * 2**20
+_FLOAT = np.dtype("<f4")
 _TASK_OUTPUTS = {"embed": "embedding", "classify": "scores"}
 
 Texts = list[str | None]
@@ -270,14 +271,14 @@ class Join:
             or ("labels" in task and output.row_shape(False) != (len(task["labels"]),))
         ):
             raise self._misfit(f"the job has no output {name!r} of the expected shape")
-        dtype = np.dtype("<f4") if output is None else output.dtype
         if task["kind"] == "embed":
-            return {name: ResultColumn(dtype, 1, (0,)) if output is None else _column(output)}
+            shape = (0,) if output is None else output.row_shape(False)
+            return {name: ResultColumn(_FLOAT, 1, shape)}
         columns = {}
         for place in range(1, task.get("top", 1) + 1):
             suffix = f"_{place}" if place > 1 else ""
             columns[f"label{suffix}"] = ResultColumn(None)
-            columns[f"score{suffix}"] = ResultColumn(dtype)
+            columns[f"score{suffix}"] = ResultColumn(_FLOAT)
         return columns
 
     def _misfit(self, clause: str) -> Refused:
@@ -364,8 +365,9 @@ class Join:
         name = _TASK_OUTPUTS[self.task["kind"]]
         if self.outputs:
             cells = self.outputs[name].read(units, offsets, present, False)
+            cells = replace(cells, elements=cells.elements.astype(_FLOAT, copy=False))
         else:
-            cells = Cells(present, np.zeros((0, 1), np.int64), np.zeros(0, "<f4"))
+            cells = Cells(present, np.zeros((0, 1), np.int64), np.zeros(0, _FLOAT))
         if self.task["kind"] == "embed":
             return {name: cells}
         best = _best(cells, self.task["labels"], len(self.results) // 2)

@@ -111,7 +111,7 @@ def test_what_is_written_can_be_the_input_of_the_next_job(
     tmp_path_factory: pytest.TempPathFactory, array: np.ndarray, form: str
 ) -> None:
     path = tmp_path_factory.mktemp("joined") / f"out.{form}"
-    write(path, {3: {"y": array}})
+    write(path, {0: {"y": array}})
     specs = [TensorSpec("y", array.dtype.name, (None,) * array.ndim)]
     if form != "parquet":
         specs.append(TensorSpec("y.unit", "int64", (None,)))

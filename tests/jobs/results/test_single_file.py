@@ -161,6 +161,13 @@ def test_embeddings_in_arrays_have_nan_for_failed_rows(embedded: Job) -> None:
     assert found["error"] == [error or "" for error in ERRORS]
 
 
+def test_half_precision_embeddings_become_float32(job: Job) -> None:
+    job.units({"embedding": np.array([[0.5, 2]], np.float16)})
+    job.rows(("a.csv", {"id": ["a"]}, [(0, 0)]), task={"kind": "embed"})
+    column = results_table(job.folder, job.root)["embedding"]
+    assert (column.type, column.to_pylist()) == (pa.list_(pa.float32(), 2), [[0.5, 2]])
+
+
 def test_a_retry_fills_in_its_rows(embedded: Job) -> None:
     embedded.units({"embedding": F32([[4, 4.5]])}, "too slow", retry_of=[1, 3])
     found = embedded.read("parquet")
@@ -258,7 +265,7 @@ def test_the_columns_of_the_input_keep_their_types(job: Job) -> None:
         "more": [{"a": [1.5], "b": "é"}, None],
         "pairs": pa.array([[("k", 1)], None], pa.map_(pa.string(), pa.int8())),
         "raw": [b"\xff", None],
-        "any": pa.array(['{"k":\n[1]}', '"=1"'], pa.json_()),
+        "any": pa.array(['{"NaN":\n[1, NaN]}', '"=1"'], pa.json_()),
         "yes": [True, None],
     })  # fmt: skip
     job.units({"y": [1, 2]})
@@ -268,7 +275,7 @@ def test_the_columns_of_the_input_keep_their_types(job: Job) -> None:
     found = job.read("jsonl")
     assert [found[name][0] for name in table.schema.names] == [
         "2024-02-29", "1970-01-01 00:00:00.000000001", -1.1, "a", ["x", None],
-        {"a": [1.5], "b": "é"}, [["k", 1]], "/w==", {"k": [1]}, True,
+        {"a": [1.5], "b": "é"}, [["k", 1]], "/w==", {"NaN": [1, "NaN"]}, True,
     ]  # fmt: skip
     assert {found[name][1] for name in table.schema.names} == {None, "=1"}
     cells = job.read("csv", "more")
