@@ -186,7 +186,8 @@ def test_a_car_without_telemetry_and_a_source_that_fell_silent(invoke: Invoke, h
         assert "energy.max_cpu_celsius = false" in old.advice
 
 
-def test_a_price_from_the_tariff_is_not_missing(home: Path) -> None:
+def test_a_price_from_the_tariff_is_not_missing(invoke: Invoke, home: Path) -> None:
+    invoke("init")
     text = f'{NO_LIMITS}power_source = "cheap"\nmax_price_per_kwh = 0.3'
     readings = {"price_per_kwh": {"value": 0.2, "age_s": None, "stale": False}}
 
