@@ -67,7 +67,6 @@ from p2pfleet.jobs.submit.submission import (
 from p2pfleet.jobs.submit.trial import (
     batch_warnings,
     cannot_load,
-    exact_floats,
     findings,
     ringers_of,
     run_first,
@@ -234,9 +233,7 @@ async def prepare(
         comparison, misplaced = await trio.to_thread.run_sync(
             comparison_of, request, tried.conditioning.first.outputs, signature
         )
-        trial = findings(
-            tried, floats_exact=exact_floats(comparison, signature), strict=request.strict
-        )
+        trial = findings(tried, comparison, signature, strict=request.strict)
         ran, late = await run_others(bench, request, others)
         quantised = await trio.to_thread.run_sync(quantisation_notes, model)
         # Where rounding alone changes the outputs, a difference says nothing about batches.

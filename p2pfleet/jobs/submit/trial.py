@@ -94,11 +94,6 @@ def _plain(reason: str) -> str:
     return reason.removeprefix('the child says: "').removesuffix('"')
 
 
-def exact_floats(comparison: Comparison, signature: ModelSignature) -> bool:
-    """Whether floating outputs are compared byte for byte."""
-    return isinstance(comparison, Exact) and any(spec.dtype in FLOATS for spec in signature.outputs)
-
-
 async def run_first(bench: FittingBench, request: SubmitRequest, unit: Sample) -> FirstUnit:
     """Count, run and measure the first unit in a child that has just loaded the model.
 
@@ -200,12 +195,16 @@ def _explained(fault: ExecutionFault, bench: FittingBench | None) -> tuple[str, 
     return found or (_plain(fault.reason).rstrip("."), _LIMIT_ADVICE.get(fault.kind, _UNIT_ADVICE))
 
 
-def findings(first: FirstUnit, *, floats_exact: bool, strict: bool) -> TrialReport:
-    """What comes of running the first unit again.
+def findings(
+    first: FirstUnit, comparison: Comparison, signature: ModelSignature, *, strict: bool
+) -> TrialReport:
+    """Return the warnings and notes from running the first unit again.
 
-    ``floats_exact``: floating outputs are compared byte for byte. Raises :class:`P2pfleetError` for
-    warnings with ``strict``.
+    Raises:
+        P2pfleetError: There is a warning and ``strict`` is set.
     """
+    floats = any(spec.dtype in FLOATS for spec in signature.outputs)
+    floats_exact = floats and isinstance(comparison, Exact)
     found, where = first.conditioning, f"first unit ({first.name}): "
     notes = []
     if found.verdict == "too long" and strict:
@@ -214,7 +213,15 @@ def findings(first: FirstUnit, *, floats_exact: bool, strict: bool) -> TrialRepo
             "Make smaller units with --split AXIS:SIZE, or omit --strict.",
         )
     if found.verdict in ("too long", "untested"):
-        notes.append(where + found.sentence)
+        compared = ""
+        if floats_exact:
+            compared = (
+                "; its floating-point outputs are compared byte for byte, so volunteers with "
+                "different processors may disagree; use --tolerance in place of --exact"
+            )
+        elif floats:
+            compared = "; its floating-point outputs are compared within a tolerance"
+        notes.append(where + found.sentence + compared)
     if found.verdict == "steady" and floats_exact and found.shifted:
         outputs = ", ".join(repr(output) for output in found.shifted[:3])
         notes.append(

@@ -192,6 +192,13 @@ def test_the_trial_stops_at_what_the_node_and_the_machine_can_give(
     assert "more than 0.15 s of CPU time; the limit is 0.05 s" in said
 
 
+def test_integer_inputs_get_a_note_on_how_floats_are_compared(publisher: Publisher) -> None:
+    (note,) = publisher.draft(HUNGRY, needing(1)).notes
+    assert "compared within a tolerance" in note
+    (note,) = publisher.draft(HUNGRY, needing(1), tolerance=False).notes
+    assert "use --tolerance in place of --exact" in note
+
+
 def of_rows(*nodes: Any, output: tuple[int, list[Any]] = (FLOAT, ["n", 16])) -> bytes:
     return models.model(list(nodes), [("x", FLOAT, ["n", 16])], [("y", *output)])
 
