@@ -146,7 +146,7 @@ def test_a_claim_of_size_makes_nobody_take_memory(tmp_path: Path) -> None:
 
 
 def test_a_file_over_the_limit_is_not_read(tmp_path: Path) -> None:
-    bundle = encode_bundle((Tensor("x", "uint8", (2**23,), bytes(2**23)),))
+    bundle = encode_bundle((Tensor("x", "uint8", (17 * 2**20,), bytes(17 * 2**20)),))
     path = write_outputs(tmp_path, 0, bundle)
 
     assert "more than the 1000 allowed" in refusal(path, limit=1000).message

@@ -159,25 +159,19 @@ def _four_bit(source: Path, target: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("operator", ["SkipLayerNormalization", "MatMulNBits"])
+@pytest.mark.parametrize("operator", ["BiasGelu", "MatMulNBits"])
 def test_an_optimised_and_a_four_bit_minilm_complete_on_default_volunteers(
     tmp_path: Path, operator: str
 ) -> None:
     import onnxruntime as ort
-    from tokenizers import Tokenizer
 
     source, path = resolve_model("hf:Xenova/all-MiniLM-L6-v2"), tmp_path / "model.onnx"
     (_four_bit if operator == "MatMulNBits" else _optimised)(source.onnx, path)
     nodes = onnx.load(path, load_external_data=False).graph.node
     used = Counter(one.op_type for one in nodes if one.domain == "com.microsoft")
-    tokenizer = Tokenizer.from_file(str(source.file("tokenizer.json")))
-    tokenizer.enable_padding()
-    texts = tokenizer.encode_batch(["Parked cars compute.", "A second, longer sentence follows."])
-    feeds = {
-        "input_ids": np.array([text.ids for text in texts]),
-        "attention_mask": np.array([text.attention_mask for text in texts]),
-        "token_type_ids": np.array([text.type_ids for text in texts]),
-    }
+    ids = np.random.default_rng(0).integers(1000, 30_000, (4, 24))
+    mask = (np.arange(24) < np.array([[24], [17], [9], [3]])).astype(np.int64)
+    feeds = {"input_ids": ids * mask, "attention_mask": mask, "token_type_ids": 0 * mask}
     (expected,) = ort.InferenceSession(str(path)).run(None, feeds)
 
     with Client.local(nodes=2) as client:
@@ -185,5 +179,5 @@ def test_an_optimised_and_a_four_bit_minilm_complete_on_default_volunteers(
 
     (found,) = result.outputs.values()
     print(dict(used), "largest difference:", np.abs(found - expected).max())
-    assert used[operator] >= 12
+    assert used[operator] >= 6
     assert np.allclose(found, expected, atol=1e-4)
