@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
+import shutil
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pfleet.cli.dev.local_publication import temporary_folder
 from p2pfleet.cli.hints import without_folder_commands
 from p2pfleet.cli.jobs.destination import Destination, unused_path
 from p2pfleet.cli.jobs.saving import Saved, save_results, saved_lines
@@ -45,14 +45,17 @@ def network_size(terms: Mapping[str, Any], cores: int, memory_mb: int) -> tuple[
 
 
 @contextmanager
-def temporary_place(output: Output, interruptions: Interruptions) -> Iterator[DataDir]:
+def temporary_place(interruptions: Interruptions) -> Iterator[DataDir]:
     """Yield a temporary data folder. Errors suggest no command that needs it afterwards."""
-    with temporary_folder(output, interruptions, "local", keep=False) as folder:
-        try:
-            yield DataDir(folder / "publisher", None)
-        except P2pfleetError as error:
-            error.advice = without_folder_commands(error.advice)
-            raise
+    folder = Path(tempfile.mkdtemp(prefix="p2pfleet-local-"))
+    try:
+        yield DataDir(folder / "publisher", None)
+    except P2pfleetError as error:
+        error.advice = without_folder_commands(error.advice)
+        raise
+    finally:
+        with interruptions.held():
+            shutil.rmtree(folder, ignore_errors=True)
 
 
 @contextmanager

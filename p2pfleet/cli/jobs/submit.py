@@ -153,7 +153,7 @@ def launch(
         if local:
             from p2pfleet.cli.jobs import local_network
 
-            place = held.enter_context(local_network.temporary_place(output, interruptions))
+            place = held.enter_context(local_network.temporary_place(interruptions))
         request = {**source.prepare(held, place.folder, terms, submission), "resume": not anew}
         if local:
             held.enter_context(local_network.local_volunteers(output, interruptions, place, terms))
