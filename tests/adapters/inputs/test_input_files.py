@@ -257,9 +257,9 @@ def test_archives_that_numpy_does_not_write_are_refused(tmp_path: Path) -> None:
         archive.writestr("readme.txt", "hello")
     assert "not an array" in refusal(path).message
     with zipfile.ZipFile(path, "w") as archive:
-        for number in range(65):
+        for number in range(1025):
             archive.writestr(f"x{number}.npy", data)
-    assert "65 arrays" in refusal(path).message
+    assert "1025 arrays" in refusal(path).message
     with zipfile.ZipFile(path, "w") as archive:
         archive.writestr("x.npy", data)
         with pytest.warns(UserWarning, match="Duplicate name"):
