@@ -35,7 +35,7 @@ async def local_client(nodes: int, liars: int) -> AsyncIterator[TrioClient]:
     interruptions = Interruptions()
     folder = Path(tempfile.mkdtemp(prefix="p2pfleet-local-"))
     network = LocalNetwork(folder / "network", log.info)
-    up = partial(network.up, nodes, liars, interruptions, while_we_live=True)
+    up = partial(network.up, nodes, liars, interruptions, while_we_live=True, foreground=True)
     try:
         await trio.to_thread.run_sync(up)
         async with open_client(network.network_file, folder / "publisher") as client:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -66,6 +67,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         departures: The car's scheduled departures, from ``[[energy.departures]]``.
         sources: Telemetry sources, if parsed (see ``p2pfleet.node.telemetry_setup``).
         slow_s: Extra seconds for which a testnet node holds each unit; not settable in a file.
+        foreground: A testnet node runs units at normal priority; not settable in a file.
         file: The configuration file that was read, if any.
     """
 
@@ -98,6 +100,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     agreed: bool = False
     sources: tuple[Any, ...] = ()
     slow_s: float = 0.0
+    foreground: bool = False
     file: Path | None = None
 
     @property
@@ -313,7 +316,8 @@ def _find_network(
             return None
         raise P2pfleetError(
             f"{folder} has not joined a network yet.",
-            f"Run: p2pfleet init --network FILE --data-dir {folder}   or pass --network.",
+            f"Run: p2pfleet init --network FILE --data-dir {shlex.quote(str(folder))}"
+            "   or pass --network.",
             ExitCode.USAGE,
         )
     return load_network(path)

@@ -215,6 +215,8 @@ async def _running(
     sandbox_config = SandboxConfig(
         memory_bytes=most.memory_bytes, cpu_ms=most.cpu_ms, contrib_ops=config.contrib_ops
     )
+    if config.foreground:
+        sandbox_config = msgspec.structs.replace(sandbox_config, nice=0, idle=False)
     network_config = NetworkConfig(
         listen=config.listen,
         announce=config.announce,

@@ -10,6 +10,7 @@ from __future__ import annotations
 import fcntl
 import os
 import secrets
+import shlex
 import signal
 import socket
 import subprocess
@@ -121,6 +122,7 @@ class LocalNetwork:
         seats: Sequence[Seat] = (),
         peers: int = PEERS_WANTED,
         slow_s: float = 0.0,
+        foreground: bool = False,
     ) -> None:
         """Start ``nodes`` volunteers, the last ``liars`` of them lying; return when all are up and
         each sees ``peers`` others.
@@ -128,8 +130,8 @@ class LocalNetwork:
         Node 0 is also the bootstrap node. An earlier network in the folder is continued: same
         name, same identities. ``while_we_live`` ends the nodes with this process, however it
         ends. ``seats`` says where they run, if not on the loopback device. Each unit takes
-        ``slow_s`` longer than it has to. Whatever goes wrong, everything that was started is
-        stopped again.
+        ``slow_s`` longer than it has to. ``foreground`` runs units at normal priority, for a user
+        who waits for them. Whatever goes wrong, everything that was started is stopped again.
         """
         seats = seats or (HERE,) * nodes
         with self._locked():
@@ -137,7 +139,8 @@ class LocalNetwork:
             if any(node.process is not None and is_alive(node.process) for node in self.nodes):
                 raise P2pfleetError(
                     f"a testnet is already running in {self.directory}.",
-                    f"Stop it first: p2pfleet testnet down --dir {self.directory}",
+                    f"Stop it first: p2pfleet testnet down --dir "
+                    f"{shlex.quote(str(self.directory))}",
                 )
             parameters, port = self._earlier()
             network = NetworkFile(parameters)
@@ -147,6 +150,7 @@ class LocalNetwork:
                 first = seats[0] if seats[0].port else replace(seats[0], port=port)
                 options = ["--slots", str(slots), *(["--while-stdin"] if while_we_live else [])]
                 options += ["--slow", str(slow_s)] if slow_s else []
+                options += ["--foreground"] if foreground else []
                 self._start(0, liars >= nodes, interruptions, options, first)
                 self._wait_until_up(1, 0, time.monotonic() + 120)
                 bootstrap = NetworkFile(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -76,7 +76,7 @@ def _samples(member: Member) -> Iterator[tuple[Any, ...]]:
         if job["own"] and job["state"] == "active":
             yield from (("job_units", job[state], job["id"][:12], state) for state in UNIT_STATES)
     yield "units_executed_total", status["executed"]
-    joules: dict[str, float] = Counter()
+    joules: dict[str, float] = defaultdict(float)
     for row in (reader.read("energy", 10, days=DAYS_MAX) or {}).get("totals", ()):
         joules[row["method"]] += row["joules"]
     yield from (("energy_joules_total", value, method) for method, value in joules.items())

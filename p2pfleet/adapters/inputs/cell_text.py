@@ -29,8 +29,8 @@ def plain_text(array: pa.Array) -> pa.Array:
     if pa.types.is_nested(kind):
         return pc.if_else(array.is_valid(), json_text(array), None)
     if _is_bytes(kind):
-        values = (None if one is None else b64encode(one).decode() for one in array.to_pylist())
-        return pa.array(values, pa.string())
+        encoded = (None if one is None else b64encode(one).decode() for one in array.to_pylist())
+        return pa.array(encoded, pa.string())
     if pa.types.is_duration(kind):
         return pc.binary_join_element_wise(array.cast(pa.string()), kind.unit, " ")
     if pa.types.is_interval(kind) or isinstance(kind, pa.UuidType):

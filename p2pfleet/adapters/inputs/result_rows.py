@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -148,7 +148,7 @@ class Join:
         note: Callable[[str], None],
     ) -> None:
         self.outputs, self.job, self.stack, self.note = outputs, job, stack, note
-        self.task: Mapping[str, Any] | None = None
+        self.task = cast("Mapping[str, Any] | None", None)  # set by _survey
         self.inputs: dict[str, InputColumn] = {}
         self._finished = next(iter(outputs.values())).units if outputs else np.zeros(0, np.int64)
         self.units = max(job.units, int(self._finished.max(initial=NONE)) + 1)
@@ -381,7 +381,7 @@ def expand(repeats: Integers, limit: int) -> Iterator[tuple[Integers, Integers]]
     for start in range(0, total, limit):
         rows = np.arange(start, min(start + limit, total))
         at = np.searchsorted(ends, rows, side="right")
-        yield at, rows - (ends[at] - repeats[at])
+        yield at, np.asarray(rows - (ends[at] - repeats[at]), np.int64)
 
 
 def _best(cells: Cells, labels: Sequence[str], top: int) -> Iterator[Cells | Texts]:

@@ -45,7 +45,7 @@ class _Reference(NamedTuple):
         return ModelSource(snapshot / file, self.repository.partition("/")[2], snapshot)
 
 
-class _NoProgress(tqdm):
+class _NoProgress(tqdm):  # type: ignore[misc]
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options | {"disable": True})
 

@@ -80,7 +80,7 @@ def demo(
         running.callback(network.down, interruptions)
         output.note(f"starting {nodes} volunteers, {liars} of them lying")
         slow_s = WATCHED_UNIT_S if ui else 0.0
-        network.up(nodes, liars, interruptions, while_we_live=True, slow_s=slow_s)
+        network.up(nodes, liars, interruptions, while_we_live=True, slow_s=slow_s, foreground=True)
         if ui:
             data_dir = network.folder(network.add_publisher(interruptions))
             url = running.enter_context(_dashboard(output, network, no_open))

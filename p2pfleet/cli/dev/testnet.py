@@ -135,6 +135,7 @@ def down(output: Output, directory: Path | None) -> None:
 @click.option("--role", "roles", multiple=True)
 @click.option("--liar", is_flag=True)
 @click.option("--slow", "slow_s", type=float, default=0.0)
+@click.option("--foreground", is_flag=True)
 @click.option("--while-stdin", is_flag=True)
 @common
 @click.pass_obj
@@ -147,6 +148,7 @@ def node(
     roles: tuple[str, ...],
     liar: bool,
     slow_s: float,
+    foreground: bool,
     while_stdin: bool,
 ) -> None:
     """Run one testnet node. Only this command can start a lying node."""
@@ -169,7 +171,7 @@ def node(
             f"{network} is not a testnet.", "Run a node with: p2pfleet run", ExitCode.USAGE
         )
     join_network(config.data_dir, config.network)
-    config = msgspec.structs.replace(config, slow_s=slow_s)
+    config = msgspec.structs.replace(config, slow_s=slow_s, foreground=foreground)
     run_node(output, config, liar=liar, while_stdin=while_stdin)
 
 

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from p2pfleet.cli.output import CommandFailed, Output, duration
-from p2pfleet.cli.progress import Throughput
 from p2pfleet.core.errors import ExitCode
+from p2pfleet.jobs.results.throughput import Throughput
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 
 CUSTODY_TIMEOUT_S = 60.0

@@ -77,7 +77,7 @@ def local_volunteers(
         write_file(folder / NODE_FILE, limits)
     output.note(f"starting a temporary network of {volunteers} volunteers on this machine")
     try:
-        network.up(volunteers, 0, interruptions, slots=slots, while_we_live=True)
+        network.up(volunteers, 0, interruptions, slots=slots, while_we_live=True, foreground=True)
         join_network(place.folder, load_network(network.network_file))
         yield
     finally:

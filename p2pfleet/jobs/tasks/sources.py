@@ -162,7 +162,9 @@ def _folder(folder: Path, suffixes: tuple[str, ...], notes: list[str]) -> list[s
             "Check its permissions, or move it away.",
         )
 
-    found, others, seen = [], [], set()
+    found: list[str] = []
+    others: list[str] = []
+    seen = set()
     for parent, folders, files in os.walk(folder, onerror=unreadable, followlinks=True):
         real = os.path.realpath(parent)
         if real in seen:  # a link that leads in a circle

@@ -242,7 +242,7 @@ def _parse(
     wrong |= {place: misfit(numbers[place], dtype) for place in np.flatnonzero(unfit).tolist()}
     for position in np.flatnonzero(np.isin(which, list(wrong))).tolist():
         faults[position] = wrong[int(which[position])]
-    return values[which]
+    return np.asarray(values[which])
 
 
 def _contains(texts: pa.Array, part: str) -> bool:

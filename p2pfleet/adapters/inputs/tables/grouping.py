@@ -117,7 +117,7 @@ class Grouping:
 
     def _limit(self, path: Path, run: list[Array], exact: bool) -> int:
         """Return how many rows like those of ``run`` a group may have."""
-        row_bytes = sum(array[0].nbytes for array in run)
+        row_bytes: int = sum(array[0].nbytes for array in run)
         most = self.max_bytes // row_bytes
         if not most:
             raise self._too_large(path)
@@ -147,7 +147,8 @@ class Grouping:
             )
 
     def _is_full(self, group: Group) -> bool:
-        return (group.count + 1) * sum(one[0].nbytes for one in group.parts[0]) > self.max_bytes
+        row_bytes: int = sum(one[0].nbytes for one in group.parts[0])
+        return (group.count + 1) * row_bytes > self.max_bytes
 
     def _too_large(self, path: Path) -> P2pfleetError:
         return P2pfleetError(
