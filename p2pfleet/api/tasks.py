@@ -19,6 +19,7 @@ from p2pfleet.adapters.inputs.row_index import read_row_index
 from p2pfleet.api.job import TrioJob, UnitResult
 from p2pfleet.api.terms import UnitFailed
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.node.data_dir import folder_option
 
 log = logging.getLogger(__name__)
 
@@ -117,8 +118,8 @@ class TaskRows:
                     offsets.append(offset)
                 self._count += 1
 
-    async def collect(self, job: TrioJob, status: Status) -> list[str]:
-        """Wait for ``job`` and take in its results.
+    async def collect(self, job: TrioJob, status: Status, data_dir: Path) -> list[str]:
+        """Wait for ``job``, which the node in ``data_dir`` published, and take in its results.
 
         Returns:
             A warning if some units have no result.
@@ -149,7 +150,8 @@ class TaskRows:
         if not lost:
             return []
         reason = self.errors[lost[0]].rstrip(".")
-        advice = f"See: p2pfleet job show {job.id[:12]}"
+        advice = f"While its data folder exists, see: p2pfleet job show {job.id[:12]}"
+        advice += folder_option(data_dir)
         if self._values is None:
             raise UnitFailed(f"no item has a result: {reason}.", advice)
         return [

@@ -317,7 +317,7 @@ class TrioClient:
     async def _finish_task(self, job: TrioJob, rows: TaskRows, status: Status) -> list[str]:
         """Wait for a task's job, fill ``rows`` and return warnings. Used by ``Client``."""
         try:
-            concerns = await rows.collect(job, status)
+            concerns = await rows.collect(job, status, self._files.data_dir)
         finally:
             status.clear()
         await self._link.call("fetched", job=job.id)

@@ -52,6 +52,7 @@ def test_embed_returns_vectors_in_input_order_and_warns_of_gaps(
     np.testing.assert_allclose(found, [*VECTORS, [np.nan] * 4], atol=1e-5)
     job = computers[0].new_jobs[-1]
     assert (job.draft.manifest.name, job.draft.terms()["quorum"]) == ("embed tiny", 3)
+    assert job.draft.names[0] == "batch 000000, row 2"
     assert job.fetched, "or its disk space would never be reclaimed"
     assert "5 items read" in capsys.readouterr().err
 
@@ -59,7 +60,7 @@ def test_embed_returns_vectors_in_input_order_and_warns_of_gaps(
 def test_a_failed_unit_is_reported_and_the_others_are_kept(client: Client, model: Path) -> None:
     path = model / "tokenizer.json"
     path.write_text(path.read_text().replace('"red": 5', '"red": 99'))
-    with pytest.warns(JobWarning, match="1 of 4 items have no result; the first is item 0"):
+    with pytest.warns(JobWarning, match="1 of 4 items have no result; .* item 0.* job show"):
         found = client.embed(model, TEXTS)
     np.testing.assert_allclose(found, [[np.nan] * 4, *VECTORS[1:]], atol=1e-5)
 

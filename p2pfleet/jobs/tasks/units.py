@@ -98,7 +98,9 @@ class UnitWriter:
             for offset, at in enumerate(group):
                 units[at], offsets[at] = self.units, offset
             filler = group[-1:] * (-len(group) % self._step)
-            self._write([rows[at] for at in group + filler])
+            first = self.count - len(self._rows) + min(group) + 1
+            name = f"row {first}" + (f" and {len(group) - 1} more" if len(group) > 1 else "")
+            self._write([rows[at] for at in group + filler], name)
         start = 0
         for chunk in self._chunks:
             part = slice(start, start + chunk.columns.num_rows)
@@ -125,7 +127,8 @@ class UnitWriter:
         if group:
             yield group
 
-    def _write(self, rows: Sequence[Array]) -> None:
+    def _write(self, rows: Sequence[Array], name: str) -> None:
         arrays: Any = self._encoder.batch(rows)
-        np.savez(self._folder / f"batch-{self.units:06d}.npz", **arrays)
+        # The number keeps the units in order; messages show the file's name.
+        np.savez(self._folder / f"batch {self.units:06d}, {name}.npz", **arrays)
         self.units += 1
