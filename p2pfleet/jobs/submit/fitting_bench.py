@@ -2,7 +2,8 @@
 
 The trial starts with the limits that the request gives and the lowest fitted ones, so a small job
 needs one child and a runaway model ends early. A given limit is raised too, only to measure what
-the unit needs.
+the unit needs. A time limit that was not given is never raised: a long unit cannot be told from
+one that does not end.
 """
 
 from __future__ import annotations
@@ -27,10 +28,6 @@ DEFAULT_NODE: Final = Limits(
 )
 LOAD_FACTOR: Final = 3
 """Loading a model takes about this many times its size."""
-LONG_CPU_MS: Final = 300_000
-LONG_WORK: Final = range(10**12, 3 * 10**13)
-"""Counted operations for which a unit gets ``LONG_CPU_MS``: at 100 GFLOP/s they take 10 to 300 s.
-A loop's body counts once, so an endless loop gets no extra time."""
 CPU_OVERRUN: Final = 3
 """A unit that exceeds a given time limit is measured for at most this many times as long."""
 
@@ -96,8 +93,6 @@ class FittingBench(Bench):
         """Count the operations of a unit before any is run. Raises :class:`ExecutionFault`."""
         work = await self.attempt(lambda child: child.count(inputs))
         self.child.peak_memory()
-        if work in LONG_WORK:
-            self.allow_time(LONG_CPU_MS)
         return work
 
     async def attempt(self, task: Callable[[SandboxJob], Awaitable[T]]) -> T:

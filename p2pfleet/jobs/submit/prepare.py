@@ -38,7 +38,7 @@ from p2pfleet.core.wire.names import MAX_TABLE_BYTES
 from p2pfleet.core.wire.tables import with_needs
 from p2pfleet.jobs.submit.effort import effort_of, too_little
 from p2pfleet.jobs.submit.fingerprint import Fingerprint, SameJob
-from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, LONG_CPU_MS, FittingBench, spare_memory
+from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, FittingBench, spare_memory
 from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.limits import MEMORY, fitted
 from p2pfleet.jobs.submit.packing import Keep, pack, parted
@@ -80,6 +80,8 @@ from p2pfleet.runtime.executor.unit_keys import SecretOf
 
 __all__ = ["Draft", "Pin", "SubmitRequest", "prepare", "read_signature"]
 
+RETRY_CPU_MS = 300_000
+"""How long a unit may run in the trial of a retry: it may have failed for lack of time."""
 RETRY_SAMPLES = 4
 """Units that a retry tries besides the most demanding: size may not be why they failed."""
 PRIVATE_NOTE = (
@@ -192,7 +194,7 @@ async def prepare(
     lock = JobCipher(secret_of(salt), salt) if request.private else None
     bench = FittingBench(model, request, sandbox, most)
     if stored is not None:
-        bench.allow_time(max(LONG_CPU_MS, stored.retried.manifest.limits.cpu_ms))
+        bench.allow_time(max(RETRY_CPU_MS, stored.retried.manifest.limits.cpu_ms))
     try:
         await bench.start()
     except ExecutionFault as fault:

@@ -138,7 +138,7 @@ async def run_others(
             if (limit := BY_FAULT.get(fault.kind)) is not None:
                 # Smaller units may need nearly as much.
                 bench.usage |= Usage(**{limit.field: limit.of(bench.limits)})
-        text = f"unit {unit.number} ({unit.name}) cannot be run: {problem}"
+        text = f"unit {unit.number} ({unit.name}) fails in the trial run: {problem}"
         warnings.append(_warning(text, remedy, request.strict))
         break
     return ran, tuple(warnings)

@@ -170,7 +170,7 @@ def test_a_given_limit_that_is_too_small_is_answered_with_the_need(publisher: Pu
     later = publisher.draft(HUNGRY, needing(1), needing(60), memory_mb=32)
     assert later.manifest.limits.memory_bytes == 32 * MIB
     (warning,) = later.warnings
-    assert warning.startswith("unit 1 (in1) cannot be run: it needs about")
+    assert warning.startswith("unit 1 (in1) fails in the trial run: it needs about")
     said = publisher.refusal(HUNGRY, needing(1), needing(60), memory_mb=32, strict=True)
     assert "not published: unit 1 (in1)" in said
 
