@@ -95,11 +95,12 @@ uninstall:
 demo: $(VENV)/.stamp
 	$(BIN)/p2pfleet demo $(ARGS)
 
+RUFF := $(BIN)/ruff check && $(BIN)/ruff format --check
+ANALYSE := $(BIN)/mypy && $(BIN)/lint-imports
+
 lint: $(VENV)/.stamp
-	$(BIN)/ruff check
-	$(BIN)/ruff format --check
-	$(BIN)/mypy
-	$(BIN)/lint-imports
+	$(RUFF)
+	$(ANALYSE)
 
 format: $(VENV)/.stamp
 	$(BIN)/ruff check --fix
@@ -113,18 +114,26 @@ QUICK := $(addprefix tests/,e2e/test_main_job.py api cli config docs jobs node r
 SIMULATED := $(addprefix tests/,sim conformance)
 WAITING := $(addprefix tests/,e2e adapters/network interop)
 PYTEST = $(BIN)/python -m pytest -m 'not long and not soak'
+# In the order of tests/conftest.py, which puts the longest files first.
+BY_FILE := -n 2 --dist loadfile --no-loadscope-reorder
 ignoring = $(addprefix --ignore=,$(1))
 
-test: lint
-	$(PYTEST) -n auto --dist worksteal $(PURE) $(ARGS) || [ $$? -eq 5 ]
-	$(PYTEST) -n 2 --dist loadfile $(QUICK) $(ARGS) || [ $$? -eq 5 ]
+# mypy uses one core, so it runs beside the first group and reports after it.
+test: $(VENV)/.stamp
+	$(RUFF)
+	@mkdir -p build
+	{ $(ANALYSE); } >build/lint.log 2>&1 & lint=$$!; \
+	$(PYTEST) -n auto --dist worksteal $(PURE) $(ARGS); tests=$$?; \
+	wait $$lint; lint=$$?; cat build/lint.log; \
+	[ $$lint -eq 0 ] && { [ $$tests -eq 0 ] || [ $$tests -eq 5 ]; }
+	$(PYTEST) $(BY_FILE) $(QUICK) $(ARGS) || [ $$? -eq 5 ]
 
 # Sandboxes run at idle priority, so the tests with real nodes must not run beside CPU-bound ones.
 test-rest: $(VENV)/.stamp
 	$(PYTEST) -n auto --dist worksteal $(SIMULATED) $(ARGS) || [ $$? -eq 5 ]
-	$(PYTEST) -n 2 --dist loadfile $(call ignoring,$(PURE) $(QUICK) $(SIMULATED) $(WAITING)) \
+	$(PYTEST) $(BY_FILE) $(call ignoring,$(PURE) $(QUICK) $(SIMULATED) $(WAITING)) \
 	    $(ARGS) || [ $$? -eq 5 ]
-	$(PYTEST) -n 2 --dist loadfile $(WAITING) $(call ignoring,$(QUICK)) $(ARGS) || [ $$? -eq 5 ]
+	$(PYTEST) $(BY_FILE) $(WAITING) $(call ignoring,$(QUICK)) $(ARGS) || [ $$? -eq 5 ]
 
 test-all: test test-rest
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,9 @@ assert p2pfleet.__version__
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# Simulations and Hypothesis allocate many objects that reference counting frees.
+gc.set_threshold(50_000, 10, 10)
+
 # No test may fail because the machine is busy.
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("untimed")
@@ -28,6 +32,13 @@ TESTS = Path(__file__).parent
 # What takes longest comes last; folders that neither line names run in between.
 QUICK = ("core", "properties", "spec", "adapters")
 SLOW = ("packaging", "e2e")
+# Parallel workers take the opposite order and begin with these files, so that they end together.
+LONGEST = (
+    "e2e/test_main_job.py",
+    "packaging/test_release.py",
+    "e2e/jobs/test_hostile_models.py",
+    "e2e/test_api.py",
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -38,17 +49,31 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    items.sort(key=_rank)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if hasattr(config, "workerinput"):
+        first = {TESTS / name: place for place, name in enumerate(LONGEST)}
+        items.sort(key=lambda item: (first.get(item.path, len(first)), -_rank(item)))
+    else:
+        items.sort(key=_rank)
 
 
-@pytest.fixture(autouse=True, scope="module")
-def no_starter_outlives_its_file() -> Iterator[None]:
-    """The process from which the nodes of a file's tests were forked ends with them."""
-    yield
-    local = sys.modules.get("tests.e2e.local")
-    if local is not None:
-        local.STARTER.close()
+def pytest_collection_finish() -> None:
+    """Keep the collector off the imported modules and the collected tests."""
+    gc.freeze()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None]:
+    """End the fork server of ``tests/e2e`` before other tests, which count child processes."""
+    try:
+        return (yield)
+    finally:
+        local = sys.modules.get("tests.e2e.local")
+        needed = nextitem is not None and (
+            nextitem.path == item.path or nextitem.path.is_relative_to(TESTS / "e2e")
+        )
+        if local is not None and not needed:
+            local.STARTER.end()
 
 
 def _rank(item: pytest.Item) -> int:

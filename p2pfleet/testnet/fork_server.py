@@ -3,8 +3,8 @@
 The imports cost one to two seconds of CPU and 60 MB per node; a fork takes milliseconds and shares
 that memory. Each node gets its own session, log and command line.
 
-The server is ``python -m p2pfleet.testnet.fork_server DESCRIPTOR``. It exits with its parent; the
-nodes keep running.
+The server is ``python -m p2pfleet.testnet.fork_server DESCRIPTOR [MODULE...]``. It exits with its
+parent; the nodes keep running.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Mapping, Sequence
@@ -43,7 +44,7 @@ MODULES: Final = (
     "libp2p.pubsub.pubsub",
 )
 MAX_REQUEST_BYTES: Final = 2**20
-_LOOK_EVERY_S = 0.05
+_LOOK_EVERY_S = 0.01
 
 
 class _Order(msgspec.Struct, frozen=True):
@@ -99,9 +100,13 @@ class ForkedProcess:
 
 
 class ForkServer:
-    """The process that others are forked from; started with the first of them."""
+    """The process that others are forked from; started with the first of them.
 
-    def __init__(self) -> None:
+    It imports what a node needs, and ``modules``.
+    """
+
+    def __init__(self, modules: Sequence[str] = ()) -> None:
+        self._modules = modules
         self._channel: socket.socket | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._codes: dict[int, int] = {}
@@ -109,22 +114,37 @@ class ForkServer:
         self._lock = threading.Lock()
 
     def start(
-        self, command: Sequence[str], output: int, *, bound: bool = False
+        self,
+        command: Sequence[str],
+        output: int,
+        *,
+        errors: int | None = None,
+        folder: str = ".",
+        bound: bool = False,
     ) -> ForkedProcess | subprocess.Popen[bytes]:
         """Run ``command`` in a session of its own: on Linux by a fork, if it is the program's.
 
-        ``output`` is the descriptor for what it says. Its standard input is empty, or if ``bound``
-        open for as long as this process holds it. Raises :class:`P2pfleetError`.
+        Args:
+            command: The command line.
+            output: The descriptor for its standard output.
+            errors: The descriptor for its standard error; by default ``output``.
+            folder: Its working directory.
+            bound: Keep its standard input open while this process lives, instead of empty.
+
+        Raises:
+            P2pfleetError: The process cannot be started.
         """
+        errors = output if errors is None else errors
         if tuple(command[: len(PROGRAM)]) != PROGRAM or sys.platform != "linux":
             return subprocess.Popen(
                 command,
                 stdin=subprocess.PIPE if bound else subprocess.DEVNULL,
                 stdout=output,
-                stderr=output,
+                stderr=errors,
+                cwd=folder,
                 start_new_session=True,
             )
-        order = _Order(tuple(command), os.getcwd(), dict(os.environ))
+        order = _Order(tuple(command), os.path.abspath(folder), dict(os.environ))
         stdin: IO[bytes] | None = None
         if bound:
             reads, writes = os.pipe()
@@ -134,7 +154,7 @@ class ForkServer:
         try:
             with self._lock:
                 channel = self._connected()
-                socket.send_fds(channel, [msgspec.json.encode(order)], [reads, output])
+                socket.send_fds(channel, [msgspec.json.encode(order)], [reads, output, errors])
                 while not self._begun:
                     self._hear(channel)
                 return ForkedProcess(self, self._begun.pop(), stdin)
@@ -174,7 +194,7 @@ class ForkServer:
             with theirs:
                 number = theirs.fileno()
                 self._process = subprocess.Popen(
-                    [sys.executable, "-P", "-m", __name__, str(number)],
+                    [sys.executable, "-P", "-m", __name__, str(number), *self._modules],
                     stdin=subprocess.DEVNULL,
                     pass_fds=[number],
                     env={**os.environ, "OPENBLAS_NUM_THREADS": "1"},  # a fork takes no threads
@@ -189,6 +209,7 @@ class ForkServer:
             raise OSError("the fork server has ended")
         news = msgspec.json.decode(data, type=_News)
         if news.code is None:
+            self._codes.pop(news.pid, None)  # process ids are reused
             self._begun.append(news.pid)
         else:
             self._codes[news.pid] = news.code
@@ -210,7 +231,7 @@ def _serve(channel: socket.socket) -> _Order | None:
             _reap(channel)
         if channel.fileno() not in ready:
             continue
-        data, descriptors, _, _ = socket.recv_fds(channel, MAX_REQUEST_BYTES, 2)
+        data, descriptors, _, _ = socket.recv_fds(channel, MAX_REQUEST_BYTES, 3)
         if not data:
             return None
         pid = os.fork()
@@ -219,10 +240,8 @@ def _serve(channel: socket.socket) -> _Order | None:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             for number in (woken, wakes, channel.detach()):
                 os.close(number)
-            stdin, output = descriptors
-            for number, place in ((stdin, 0), (output, 1), (output, 2)):
+            for place, number in enumerate(descriptors):
                 os.dup2(number, place)
-            for number in descriptors:
                 os.close(number)
             return msgspec.json.decode(data, type=_Order)
         for number in descriptors:
@@ -244,6 +263,7 @@ def _become(order: _Order) -> None:
     os.setsid()
     os.chdir(order.folder)
     _put(order.environment)
+    tempfile.tempdir = None  # cached from the server's TMPDIR
     sys.argv = ["p2pfleet", *order.command[len(PROGRAM) :]]
 
 
@@ -257,10 +277,12 @@ def main() -> None:
     """Load everything, then fork."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     getproctitle()  # finds the place for titles while nothing has moved the environment
-    for name in MODULES:
+    gc.disable()
+    for name in (*MODULES, *sys.argv[2:]):
         importlib.import_module(name)
     gc.collect()
     gc.freeze()  # the collector would write into every page that is shared
+    gc.enable()
     order = _serve(socket.socket(fileno=int(sys.argv[1])))
     if order is None:
         return

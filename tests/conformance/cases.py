@@ -6,8 +6,12 @@ They come with the onnx package, which builds them in memory from fixed seeds; n
 from __future__ import annotations
 
 import functools
+import hashlib
+import os
+import pickle
 import random
 import warnings
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,6 +19,8 @@ import onnx
 from onnx import helper, numpy_helper
 
 from p2pfleet.core.wire.tensors import ITEM_BYTES, Tensor, encode_bundle
+
+CACHE = Path(__file__).parents[2] / ".cache"
 
 
 class Case(NamedTuple):
@@ -37,7 +43,19 @@ class Case(NamedTuple):
 
 @functools.cache
 def all_cases() -> tuple[Case, ...]:
-    """Every node test, sorted by name; takes some seconds the first time."""
+    """Every node test, sorted by name. Building them takes ten seconds, so they are kept."""
+    recipe = (onnx.__version__, np.__version__, sorted(ITEM_BYTES), Path(__file__).read_text())
+    file = CACHE / f"onnx-cases-{hashlib.sha256(repr(recipe).encode()).hexdigest()[:16]}.pickle"
+    if not file.exists():
+        CACHE.mkdir(exist_ok=True)
+        partial = file.with_suffix(f".{os.getpid()}")
+        partial.write_bytes(pickle.dumps(_built()))
+        partial.replace(file)
+    cases: tuple[Case, ...] = pickle.loads(file.read_bytes())
+    return cases
+
+
+def _built() -> tuple[Case, ...]:
     from onnx.backend.test.loader import load_model_tests
 
     with warnings.catch_warnings():

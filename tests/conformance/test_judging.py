@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 from onnx import TensorProto, helper
 
-from tests.conformance.cases import Case, all_cases, bundle_of
+from tests.adapters.sandbox import models
+from tests.conformance.cases import Case, bundle_of
 from tests.conformance.comparison import MISTAKES, Sandboxed, judge
 from tests.conformance.expected import rule_of, surprises
 from tests.conformance.plain import Plain, run_all
@@ -70,7 +71,7 @@ def test_a_model_that_brings_plain_onnxruntime_down_does_not_stop_the_others() -
     )
     model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8)
     crashing = CASE._replace(model=model.SerializeToString())
-    sane = next(case for case in all_cases() if case.name == "test_abs")
+    sane = CASE._replace(model=models.doubling(), feeds={"x": np.ones(2, np.float32)})
 
     results = run_all([crashing, sane, crashing, sane], workers=1)
 

@@ -80,22 +80,26 @@ def test_a_second_job_costs_less_than_the_first_for_its_volunteers_are_known() -
     assert runs[1] < 0.8 * runs[0]
 
 
-def test_two_answers_told_to_two_peers_are_a_proof_in_everybodys_hands_and_outlast_restarts() -> (
-    None
-):
-    cluster = fleet(seed=6, liars=0, loss=0.2, work_ms=3_000)
+@pytest.mark.parametrize("seed", range(4))
+def test_two_answers_told_to_two_peers_are_a_proof_in_everybodys_hands_and_outlast_restarts(
+    seed: int,
+) -> None:
+    cluster = fleet(seed, liars=0, loss=0.2, work_ms=3_000)
     cluster.add("mallory", slots=0)
     job = publish(cluster, units=60)
-    cluster.wait(2_000)
+    nodes = [cluster[name].node for name in ("alice", "bob", "dave")]
+    # A node ignores the frames of a job that it has not joined.
+    cluster.run(lambda: all(one and job in one.jobs and one.jobs[job].joined for one in nodes))
     mallory = Voter(peer("mallory"), job)
-    for unit in range(8):  # each time somebody sees both by chance
-        made = mallory.commits({unit: GOOD})
-        one = mallory.reveals(made)
-        mallory.sequence -= 1
-        two = mallory.reveals(made, digest=BAD)
-        for name, reveal in (("alice", one), ("bob", two)):
+    made = mallory.commits({0: GOOD})
+    one = mallory.reveals(made)
+    mallory.sequence -= 1
+    two = mallory.reveals(made, digest=BAD)
+    for name, reveal in (("alice", one), ("bob", two)):
+        # Each passes on what it was told, as gossip does, so dave sees both.
+        for source, target in (("mallory", name), (name, "dave")):
             for frame in (made, reveal):
-                cluster.happen(cluster[name], ev.FrameReceived(peer("mallory"), sign(frame.frame)))
+                cluster.happen(cluster[target], ev.FrameReceived(peer(source), sign(frame.frame)))
     cluster.kill("erin")
     cluster.wait(5_000)
     cluster.start("erin")

@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import subprocess
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -18,30 +19,58 @@ import psutil
 from onnx import TensorProto, helper, numpy_helper
 
 from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.node.signals import Interruptions
+from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.fork_server import PROGRAM, ForkedProcess, ForkServer
 
 COMMAND = list(PROGRAM)
-STARTER = ForkServer()
 PATIENCE_S = 90.0
 
 
+class SharedForkServer(ForkServer):
+    """Outlives the networks that use it; ``tests/conftest.py`` ends it."""
+
+    def close(self) -> None:
+        pass
+
+    def end(self) -> None:
+        super().close()
+
+
+STARTER = SharedForkServer(
+    [f"p2pfleet.cli.jobs.{name}" for name in ("submit", "job", "unit", "verify", "credit")]
+)
+
+
 def p2pfleet(
-    *arguments: str | Path, cwd: Path | None = None, timeout_s: float = 180
+    *arguments: str | Path, cwd: Path | None = None, timeout_s: float = 180, fresh: bool = False
 ) -> subprocess.CompletedProcess[str]:
-    """Run one command to its end."""
-    return subprocess.run(
-        [*COMMAND, *map(str, arguments)],
-        cwd=cwd,
-        capture_output=True,
-        text=True,
-        timeout=timeout_s,
-        check=False,
-    )
+    """Run one command to its end, in a fork that has the program imported already.
+
+    ``fresh`` starts a new interpreter instead, which takes up to three seconds longer. Use it where
+    imports, ``PYTHON*`` variables or ``/proc/PID/environ`` matter.
+    """
+    command = [*COMMAND, *map(str, arguments)]
+    if fresh:
+        return subprocess.run(
+            command, cwd=cwd, capture_output=True, text=True, timeout=timeout_s, check=False
+        )
+    with tempfile.TemporaryFile("w+") as output, tempfile.TemporaryFile("w+") as errors:
+        process = STARTER.start(
+            command, output.fileno(), errors=errors.fileno(), folder=str(cwd or ".")
+        )
+        try:
+            code = process.wait(timeout_s)
+        finally:
+            process.kill()
+        output.seek(0)
+        errors.seek(0)
+        return subprocess.CompletedProcess(command, code, output.read(), errors.read())
 
 
-def document(*arguments: str | Path, cwd: Path | None = None) -> Any:
+def document(*arguments: str | Path, cwd: Path | None = None, fresh: bool = False) -> Any:
     """The JSON document of a command that has to succeed."""
-    done = p2pfleet(*arguments, "--json", cwd=cwd)
+    done = p2pfleet(*arguments, "--json", cwd=cwd, fresh=fresh)
     assert done.returncode == 0, f"{arguments}: {done.returncode}\n{done.stdout}\n{done.stderr}"
     return json.loads(done.stdout)
 
@@ -98,7 +127,7 @@ class NodeProcess:
 
 
 class Testnet:
-    """A network that ``testnet up`` started."""
+    """A running testnet."""
 
     __test__ = False
 
@@ -126,14 +155,25 @@ def _runs(process: psutil.Process) -> bool:
 
 
 @contextlib.contextmanager
-def running_testnet(directory: Path, nodes: int, liars: int = 0) -> Iterator[Testnet]:
-    """``nodes`` volunteers while the block runs; afterwards none of their processes is left."""
-    up = p2pfleet("testnet", "up", "--nodes", str(nodes), "--liars", str(liars), "--dir", directory)
-    assert up.returncode == 0, up.stderr
+def running_testnet(
+    directory: Path, nodes: int, liars: int = 0, fresh: bool = False
+) -> Iterator[Testnet]:
+    """``nodes`` volunteers while the block runs; afterwards none of their processes is left.
+
+    ``fresh`` starts them with the command ``testnet up``, which has a fork server of its own.
+    """
+    if fresh:
+        counts = ("--nodes", str(nodes), "--liars", str(liars))
+        up = p2pfleet("testnet", "up", *counts, "--dir", directory, fresh=True)
+        assert up.returncode == 0, up.stderr
+    else:
+        network = LocalNetwork(directory, note=lambda _: None)
+        network._starter = STARTER
+        network.up(nodes, liars, Interruptions())
     try:
         yield Testnet(directory)
     finally:
-        down = p2pfleet("testnet", "down", "--dir", directory)
+        down = p2pfleet("testnet", "down", "--dir", directory, fresh=fresh)
         assert down.returncode == 0, down.stderr
 
 

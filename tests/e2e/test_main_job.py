@@ -29,7 +29,8 @@ pytestmark = pytest.mark.e2e
 
 @pytest.fixture(scope="module")
 def net(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testnet]:
-    with running_testnet(tmp_path_factory.mktemp("net") / "NET", nodes=8, liars=1) as running:
+    folder = tmp_path_factory.mktemp("net") / "NET"
+    with running_testnet(folder, nodes=8, liars=1, fresh=True) as running:
         yield running
 
 
@@ -42,7 +43,7 @@ def results(net: Testnet, tmp_path_factory: pytest.TempPathFactory) -> Path:
     submitted = document(
         "submit", model.name, *(file.relative_to(elsewhere) for file in files),
         "--network", net.network, "--data-dir", elsewhere / "data", "--wait", "--output", "OUT",
-        cwd=elsewhere,
+        cwd=elsewhere, fresh=True,
     )  # fmt: skip
     assert submitted["job"]["settled"] == submitted["job"]["basis"]["settled"] == 6
     return elsewhere / "OUT"
@@ -57,7 +58,7 @@ def test_every_output_equals_plain_onnxruntime(results: Path) -> None:
 
 
 def test_the_results_folder_verifies_offline_for_who_knows_the_publisher(results: Path) -> None:
-    own = p2pfleet("verify", results, "--data-dir", results.parent / "data", "--json")
+    own = p2pfleet("verify", results, "--data-dir", results.parent / "data", "--json", fresh=True)
     assert own.returncode == 0, own.stdout
     document_ = json.loads(own.stdout)
     assert document_["signed"]
@@ -203,7 +204,7 @@ def test_the_liar_loses_its_vote_and_the_others_do_not(net: Testnet, tmp_path: P
 def test_a_model_that_fails_is_reported_with_its_reason(net: Testnet, tmp_path: Path) -> None:
     """More output than the manifest allows: every volunteer says so, and the unit has failed.
 
-    The first unit is a small one: that one the publisher tries by itself.
+    The first unit is a small one: only that one could be refused at submit.
     """
     model = affine_model(tmp_path / "model.onnx", width=512)
     files = [
@@ -224,10 +225,14 @@ def test_a_model_that_fails_is_reported_with_its_reason(net: Testnet, tmp_path: 
 def test_a_cancelled_job_ends_everywhere(net: Testnet, tmp_path: Path) -> None:
     with publisher(tmp_path / "publisher", net.network) as node_:
         model = affine_model(tmp_path / "model.onnx", layers=400, width=512)
-        files = [str(path) for path in inputs(tmp_path / "in", 40, rows=64, width=512)]
-        job = node_.client.call("submit", model=str(model), inputs=files, name="long", quorum=2)[
-            "job"
+        # The publisher runs the first unit itself, so that one is small.
+        files = [
+            *inputs(tmp_path / "first", 1, rows=1, width=512),
+            *inputs(tmp_path / "in", 40, rows=64, width=512),
         ]
+        terms = {"name": "long", "quorum": 2, "ringers": 0}
+        paths = list(map(str, files))
+        job = node_.client.call("submit", model=str(model), inputs=paths, **terms)["job"]
         wait_until("somebody works on it", lambda: node_.client.call("job", job=job)["running"] > 0)
         done = p2pfleet("job", "cancel", job[:12], "--data-dir", node_.data_dir)
         assert done.returncode == 0, done.stderr

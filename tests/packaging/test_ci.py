@@ -51,6 +51,14 @@ def test_quick_folders_run_first_and_no_folder_is_left_out(suite: Path) -> None:
     assert order == ["core", "core", "adapters", "bench", "packaging", "e2e"]
 
 
+def test_workers_begin_with_the_slow_folders(suite: Path) -> None:
+    workers = ("-n", "1", "--dist", "loadfile", "--no-loadscope-reorder")
+    done = _run(suite, sys.executable, "-m", "pytest", *workers, "-v", "-p", "no:cacheprovider")
+
+    order = [line.split("/")[1] for line in done.stdout.splitlines() if line.startswith("[gw0]")]
+    assert order == ["e2e", "packaging", "bench", "adapters", "core", "core"]
+
+
 def test_a_skip_passes_at_a_desk_and_fails_in_ci(suite: Path) -> None:
     desk = _run(suite, sys.executable, "-m", "pytest", "-p", "no:cacheprovider")
     ci = _run(suite, sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "--forbid-skips")
@@ -69,6 +77,7 @@ def test_ci_runs_make_test_and_forbids_skips(tmp_path: Path) -> None:
     make.parent.mkdir()
     make.write_text('#!/bin/sh\necho "make in $PWD: $*"\nexit 7\n')
     make.chmod(0o755)
+    make.with_name("apt-get").symlink_to(shutil.which("true") or "")
     path = f"{make.parent}:{os.environ['PATH']}"
 
     ci = _run(tmp_path / "bin", "bash", script, CI="true", PATH=path)

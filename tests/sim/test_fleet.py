@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -391,8 +392,16 @@ def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, 
     return int(end.value.code or 0), said.out, said.err
 
 
+@pytest.fixture
+def few_draws(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the uncertainty analysis, which takes most of a report's time."""
+    monkeypatch.setattr(
+        "p2pfleet.sim.fleet.report.uncertainty", partial(uncertainty, draws=8, cars=8)
+    )
+
+
 def test_the_command_tells_a_fleet_to_people_and_to_programs(
-    capsys: pytest.CaptureFixture[str],
+    capsys: pytest.CaptureFixture[str], request: pytest.FixtureRequest
 ) -> None:
     code, out, _ = run(capsys, "sim", "fleet", "--vehicles", "2000", "--seed", "3", "--json")
     assert code == 0
@@ -403,6 +412,7 @@ def test_the_command_tells_a_fleet_to_people_and_to_programs(
     assert set(told["headlines"]) == set(HEADLINES)
     assert told["assumptions"]["fleet.joins_share"]["source"]
     assert told["claim"]["whole_fleet"]["kilowatts"] == pytest.approx(50_000)
+    request.getfixturevalue("few_draws")
     code, out, _ = run(capsys, "sim", str(PATH), "--vehicles", "2000", "--seed", "3")
     assert code == 0
     for part in ("AN ESTIMATE", "100 GW", "accelerator stays idle", "no carmaker", "hour  Mon"):
@@ -429,6 +439,7 @@ def test_the_hottest_and_the_coldest_that_may_be_assumed_fit_a_byte() -> None:
         assert min(extreme) >= 0, "no cabin is colder than what is outside"
 
 
+@pytest.mark.usefixtures("few_draws")
 def test_nobody_who_joins_is_told_too(capsys: pytest.CaptureFixture[str]) -> None:
     found = report(assumed(fleet__joins_share=0.0), 50, 0)
     assert "Nobody joined." in lines(found, lambda _, rows: [str(row) for row in rows])

@@ -94,8 +94,8 @@ def test_the_order_of_pythons_sets_changes_no_bit_of_a_trace(tmp_path: Path) -> 
 
 def test_another_seed_gives_another_trace() -> None:
     scenario = load_scenario(resource_path("testnet", "scenarios", "honest.toml"))
-    assert simulate(scenario, 0).trace == simulate(scenario, 0).trace
-    assert simulate(scenario, 0).trace != simulate(scenario, 1).trace
+    first, again, other = (simulate(scenario, seed).trace for seed in (0, 0, 1))
+    assert first == again != other
 
 
 def test_units_of_volunteers_that_vanish_wait_for_no_lease() -> None:

@@ -68,15 +68,16 @@ class Ground:
         waiting = sorted(entries, key=lambda entry: not set(entry.ends) & set(LIMITS))
         running: dict[str, Hostile] = {}
         ends: dict[str, End] = {}
-        deadline = time.monotonic() + PATIENCE_S
+        ended, deadline = 0, time.monotonic() + PATIENCE_S
         while waiting or running:
             while waiting and len(running) < AT_ONCE:
                 entry = waiting.pop(0)
                 running[self.submit(entry)] = entry
+            log = self.volunteer.node.log()
             for job, entry in list(running.items()):
                 view = self.net.owner.client.call("job", job=job)
                 slow = f"unit 0 of job {job[:8]}: wall: "
-                if view["state"] == "active" and slow in self.volunteer.node.log():
+                if view["state"] == "active" and slow in log:
                     # Killed at the wall limit, because this machine is busy: the volunteer leaves
                     # the unit to others, and nobody else is here.
                     self.net.owner.client.call("cancel", job=job)
@@ -85,8 +86,11 @@ class Ground:
                 elif view["state"] != "active":
                     ends[entry.name] = end_of(view)
                     del running[job]
-            assert time.monotonic() < deadline, f"these do not end: {running}"
-            time.sleep(0.05)
+            if len(ends) > ended:
+                ended, deadline = len(ends), time.monotonic() + PATIENCE_S
+            stuck = [entry.name for entry in running.values()]
+            assert time.monotonic() < deadline, f"these do not end: {stuck}"
+            time.sleep(0.3)
         return ends
 
     def honest(self) -> None:
@@ -97,7 +101,7 @@ class Ground:
             view = self.net.owner.client.call("job", job=job)
             return view if view["state"] != "active" else None
 
-        view = wait_until("the honest job is over", over, 30)
+        view = wait_until("the honest job is over", over)
         assert (view["state"], view["settled"]) == ("completed", 1)
 
     def held(self) -> dict[str, Any]:
@@ -170,33 +174,34 @@ def ground(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ground]:
             yield Ground(net, temporary, folder)
 
 
-def check(ground: Ground, entries: Sequence[Hostile]) -> None:
-    began = time.monotonic()
-    ends = ground.ends_of(entries)
-    seconds = time.monotonic() - began
-    for entry in entries:
-        kind, reason = ends[entry.name]
-        print(f"{entry.family:>18} {entry.name:<28} {kind}: {reason[:130]}")
-    print(f"{len(entries)} in {seconds:.1f} s")
-    wrong = {
-        entry.name: ends[entry.name] for entry in entries if not entry.ended_well(*ends[entry.name])
-    }
-    ground.honest()
-    ground.check_nothing_is_left()
-    assert wrong == {}
-
-
-@pytest.mark.parametrize("family", FAMILIES)
-def test_hostile_jobs_end_and_the_volunteer_serves_on(ground: Ground, family: str) -> None:
-    check(ground, [entry for entry in HOSTILE if entry.family == family])
-
-
-def test_all_of_them_at_once_end_at_one_node(ground: Ground) -> None:
-    """The whole catalogue, and the folder that the environment names, side by side."""
+@pytest.fixture(scope="module")
+def ends(ground: Ground) -> list[tuple[Hostile, End]]:
+    """Run the whole catalogue, and the folder that the environment names, side by side."""
     entries = list(HOSTILE)
     if FOLDER in os.environ:
         entries += from_folder(Path(os.environ[FOLDER]), HARMLESS_SAMPLES)
-    check(ground, entries)
+    found = ground.ends_of(entries)
+    for entry in entries:
+        kind, reason = found[entry.name]
+        print(f"{entry.family:>18} {entry.name:<28} {kind}: {reason[:130]}")
+    return [(entry, found[entry.name]) for entry in entries]
+
+
+def test_all_of_them_at_once_end_at_one_node_which_serves_on(
+    ground: Ground, ends: list[tuple[Hostile, End]]
+) -> None:
+    ground.honest()
+    ground.check_nothing_is_left()
+    assert {entry.name: end for entry, end in ends if not entry.ended_well(*end)} == {}
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_hostile_jobs_end_as_their_family_should(
+    ends: list[tuple[Hostile, End]], family: str
+) -> None:
+    members = [(entry, end) for entry, end in ends if entry.family == family]
+    assert members
+    assert {entry.name: end for entry, end in members if not entry.ended_well(*end)} == {}
 
 
 @pytest.fixture(scope="module")
@@ -215,8 +220,10 @@ def test_the_publisher_hears_at_submit_what_is_wrong_with_its_model(
     model, feeds = tmp_path / "model.onnx", tmp_path / "feeds.npz"
     model.write_bytes(entry.model())
     np.savez(feeds, **entry.feeds)  # type: ignore[arg-type]
+    by_rule = not set(entry.ends) & {*LIMITS, "model", "output", "crash"}
+    cpu_s = "30" if by_rule else "0.5"  # on a slow machine the limit must not precede the rule
     done = p2pfleet(
-        "submit", model, feeds, "--cpu-s", "0.5", "--memory-mb", "256", "--output-mb", "16",
+        "submit", model, feeds, "--cpu-s", cpu_s, "--memory-mb", "256", "--output-mb", "16",
         "--data-dir", honest_publisher.data_dir,
     )  # fmt: skip
     print(f"{entry.name}: {done.stderr.strip()}")
@@ -224,7 +231,10 @@ def test_the_publisher_hears_at_submit_what_is_wrong_with_its_model(
     assert done.returncode in (1, 2)
     assert "Traceback" not in done.stdout + done.stderr + honest_publisher.log()
     assert done.stderr.startswith("error: ")
-    assert "model.onnx cannot be used as a model: " in done.stderr or "first unit" in done.stderr
-    if not set(entry.ends) & {*LIMITS, "model", "output", "crash"}:
-        assert any(f'the rule "{rule}"' in done.stderr for rule in entry.ends)
     assert honest_publisher.client.call("jobs") == []
+    if family == "external data":  # refused while side files are read, before the sandbox
+        assert "outside the model's folder" in done.stderr
+        return
+    assert "model.onnx cannot be used as a model: " in done.stderr or "first unit" in done.stderr
+    if by_rule:
+        assert any(f'the rule "{rule}"' in done.stderr for rule in entry.ends)

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -20,6 +21,7 @@ from p2pfleet.adapters.sandbox.inside.probe_values import floats
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.jobs.results.verify import verify_results
+from p2pfleet.testnet.fork_server import ForkServer
 from tests.e2e.local import NodeProcess, finished, wait_until
 from tests.masked_cpus.package import build
 
@@ -49,16 +51,10 @@ class MaskedNode(NodeProcess):
         )  # fmt: skip
         self._paths = os.pathsep.join(map(str, (package, CHECKOUT)))
 
-    def begin(self) -> None:
-        """Start, and do not wait."""
-        with self._log.open("ab") as log:
-            self.process = subprocess.Popen(
-                self._arguments,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=os.environ | {"PYTHONPATH": self._paths},
-            )
+    def begin(self, starter: ForkServer) -> None:
+        """Start without waiting. ``starter`` keeps the PYTHONPATH of its first node."""
+        with self._log.open("ab") as log, patch.dict(os.environ, PYTHONPATH=self._paths):
+            self.process = starter.start(self._arguments, log.fileno())
 
 
 @pytest.fixture(scope="module")
@@ -166,6 +162,7 @@ def masked_network(folder: Path, packages: dict[str, Path], each: int = EACH) ->
         "--data-dir", folder / "owner", "--listen", LOOPBACK,
     )  # fmt: skip
     volunteers: list[MaskedNode] = []
+    starters = {level: ForkServer() for level in packages}
     try:
         owner.start()
         addresses = tuple(owner.client.call("status")["addresses"])
@@ -173,7 +170,7 @@ def masked_network(folder: Path, packages: dict[str, Path], each: int = EACH) ->
         for level, package in packages.items():
             for number in range(each):
                 volunteer = MaskedNode(folder / f"{level}-{number}", file, package)
-                volunteer.begin()
+                volunteer.begin(starters[level])
                 volunteers.append(volunteer)
         found = Network(owner, volunteers)
 
@@ -191,6 +188,8 @@ def masked_network(folder: Path, packages: dict[str, Path], each: int = EACH) ->
                 process.process.terminate()
         for process in (*volunteers, owner):
             process.stop()
+        for starter in starters.values():
+            starter.close()
 
 
 def test_honest_nodes_of_four_numeric_classes_agree_and_lose_no_reputation(

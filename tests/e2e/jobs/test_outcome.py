@@ -204,14 +204,15 @@ def test_units_that_failed_are_retried_with_other_limits(honest: Path, tmp_path:
     assert "000001.npz" in problem
 
 
-def test_a_retry_is_of_the_same_inputs(honest: Path, tmp_path: Path) -> None:
+def test_a_retry_needs_none_of_the_original_files(honest: Path, tmp_path: Path) -> None:
     model = affine_model(tmp_path / "model.onnx")
     files = inputs(tmp_path / "in", 2)
     where = ("--data-dir", honest)
     job = document("submit", model, *files, "--quorum", "9", *where)["job"]["id"]
     assert "that has ended can be retried" in p2pfleet("job", "retry", job, *where).stderr
     document("job", "cancel", job, *where)
-    np.savez(files[1], x=np.zeros((2, 16), np.float32))
-    refused = p2pfleet("job", "retry", job, *where)
-    assert refused.returncode == 2
-    assert "inputs have changed" in refused.stderr
+    for file in (model, *files):
+        file.unlink()
+    again = document("job", "retry", job, *where)["job"]
+    assert again["units"] == 2
+    document("job", "cancel", again["id"], *where)

@@ -44,13 +44,14 @@ from p2pfleet.jobs.submit.prepare import Draft, SubmitRequest, prepare
 from p2pfleet.jobs.submit.ringers import Bench, Ringers, compute, how_many
 from p2pfleet.jobs.submit.submission import (
     audit_ppm,
+    comparable,
     comparison_of,
     limits_of,
     shortage,
     stop_of,
     window_ms,
 )
-from p2pfleet.node.service import RunningNode
+from p2pfleet.jobs.submit.submitter import Submitter
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, SandboxJob, TensorSpec
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.inputs import packs_known
@@ -470,6 +471,7 @@ async def test_a_confident_job_says_all_that_it_asks_for(tmp_path: Path) -> None
         "model_class": "faces", "snapshot": bytes(range(32)).hex(), "crowd": 9, "work": 528,
         "window_s": 1.25, "private": False, "volunteers": None, "key_delegate": None,
         "priority": "normal", "deadline_ms": None, "budget": None,
+        "memory_mb": 512, "cpu_s": 60, "output_mb": 64, "lease_s": 30,
     }  # fmt: skip
     json.dumps(draft.terms())
 
@@ -649,29 +651,16 @@ async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_cor
         return draft
 
     driver = FakeDriver(tmp_path / "submitted")
-    node = RunningNode(
-        config=cast("Any", SimpleNamespace(
-            network=SimpleNamespace(id=NetworkId(bytes(32))), data_dir=tmp_path,
-        )),
-        driver=cast("Any", driver),
-        store=cast("Any", None),
-        packs=FilePacks(tmp_path / "packs", 2**30, 0),
-        network=cast("Any", SimpleNamespace(addresses=())),
-        sandbox=cast("Any", None),
-        executor=cast("Any", None),
-        prepare_job=prepare_job,
-        run_unit=cast("Any", None),
-        secret_of=cast("Any", None),
-        clock=cast("Any", SimpleNamespace(wall_ms=lambda: 1)),
-        disk=cast("Any", None),
-        controller=cast("Any", None),
-        metering=cast("Any", None),
-        own_machines=cast("Any", None),
-        read_signature=cast("Any", None),
-        work_filter=cast("Any", None),
-        finished_jobs=cast("Any", None),
-        stop=lambda: None,
-    )  # fmt: skip
+    config = SimpleNamespace(
+        network=SimpleNamespace(id=NetworkId(bytes(32))), data_dir=tmp_path, unit_limits=None
+    )
+    node = Submitter(
+        cast("Any", config),
+        cast("Any", driver),
+        FilePacks(tmp_path / "packs", 2**30, 0),
+        cast("Any", SimpleNamespace(wall_ms=lambda: 1)),
+        prepare_job,
+    )
     job = await node.submit(request(model_class="faces"))
 
     assert asked[0]["crowd"]() == 3
@@ -687,7 +676,7 @@ async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_cor
     assert note["ringers"] == [[one.unit, one.digest.hex()] for one in draft.ringers]
     assert bytes.fromhex(note["ringers_secret"]) == draft.ringers_secret
     asked_again = request(model_class="faces", split="0")  # as the draft was cut
-    assert msgspec.convert(note["request"], SubmitRequest) == asked_again
+    assert comparable(msgspec.convert(note["request"], SubmitRequest)) == comparable(asked_again)
     assert len(note["unit_names"]) == 4
 
     asked.clear()

@@ -71,8 +71,9 @@ def scenario(tmp_path: Path) -> Path:
 
 def test_a_job_is_done_by_the_far_and_the_hidden_across_a_cut(scenario: Path, tag: Tag) -> None:
     done = p2pfleet(
-        "testnet", "run", scenario, "--dir", scenario.parent / "net", "--json", timeout_s=400
-    )
+        "testnet", "run", scenario, "--dir", scenario.parent / "net", "--json", timeout_s=400,
+        fresh=True,
+    )  # fmt: skip
     assert not tag.processes(), "the command waits until the last one is gone"
     assert done.returncode == 0, done.stdout + done.stderr
     assert "cut home | far+publisher" in done.stderr
@@ -97,7 +98,7 @@ def test_a_killed_run_leaves_no_process_and_no_host(scenario: Path, tag: Tag) ->
         finally:
             process.kill()
     wait_until("everybody is gone, the guard last", lambda: not tag.processes(), 15)
-    down = p2pfleet("testnet", "down", "--dir", net / "network")
+    down = p2pfleet("testnet", "down", "--dir", net / "network", fresh=True)
     assert down.returncode == 0, down.stderr
     assert "no node was running" in down.stdout
 

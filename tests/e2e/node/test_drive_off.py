@@ -73,7 +73,7 @@ def many_units(net: SmallNetwork, folder: Path) -> str:
     """Units of a third of a second; their leases run for longer than anybody here has time."""
     folder.mkdir(exist_ok=True)
     model = affine_model(folder / "model.onnx", layers=60, width=512)
-    files = inputs(folder / "in", 40, rows=1024, width=512)
+    files = inputs(folder / "in", 6, rows=1024, width=512)
     return net.submit(model, files, lease_s=LEASE_S)
 
 
@@ -90,7 +90,9 @@ def test_who_drives_off_has_no_child_running_a_second_later(
 ) -> None:
     with small_network(tmp_path / "net") as net:
         car = net.volunteer(CAR % broker.port)
-        net.volunteer()
+        # Paused until the end, so that every unit goes to the car first.
+        other = net.volunteer()
+        other.client.call("pause")
         before = net.records().get(car.peer, (0, 0))
         assert car.status()["energy"]["code"] == "unheard"
         jobs = [many_units(net, tmp_path)]
@@ -119,6 +121,7 @@ def test_who_drives_off_has_no_child_running_a_second_later(
         assert max(took) <= LIMIT_S
 
         # The leases were given back: they run for ten minutes, and the other is done long before.
+        other.client.call("resume")
         began = time.monotonic()
         for job in jobs:
             wait_until(

@@ -11,10 +11,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import numpy as np
 import psutil
 import pytest
 
-from tests.e2e.local import COMMAND, affine_model, document, finished, inputs, p2pfleet, wait_until
+from tests.e2e.jobs.test_hostile_models import bundle_of
+from tests.e2e.local import COMMAND, affine_model, document, finished, p2pfleet, wait_until
 from tests.e2e.small_network import SmallNetwork, Volunteer, cpu_s, small_network
 
 pytestmark = pytest.mark.e2e
@@ -24,7 +26,8 @@ PATIENCE_S = 60
 
 @pytest.fixture(scope="module")
 def net(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SmallNetwork]:
-    with small_network(tmp_path_factory.mktemp("limits") / "net") as network:
+    """Its publisher is a careless one, which does not run the long units itself."""
+    with small_network(tmp_path_factory.mktemp("limits") / "net", checked=False) as network:
         network.volunteer()
         network.volunteer()
         yield network
@@ -33,7 +36,10 @@ def net(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SmallNetwork]:
 def long_unit(folder: Path, layers: int = 300) -> tuple[Path, list[Path]]:
     """A job of one unit that computes for some seconds, some milliseconds a layer."""
     model = affine_model(folder / "model.onnx", layers=layers, width=512)
-    return model, inputs(folder / "in", 1, rows=1024, width=512)
+    bundle = folder / "unit.bundle"
+    rows = np.random.default_rng(11).standard_normal((1024, 512), np.float32)
+    bundle.write_bytes(bundle_of({"x": rows}))
+    return model, [bundle]
 
 
 def who_computes(net: SmallNetwork) -> tuple[Volunteer, psutil.Process]:
@@ -183,8 +189,7 @@ def test_a_wall_limit_on_a_busy_machine_leaves_the_unit_to_others_and_is_no_faul
     net: SmallNetwork, tmp_path: Path
 ) -> None:
     busy, idle = net.volunteers
-    model = affine_model(tmp_path / "model.onnx", layers=60, width=512)
-    files = inputs(tmp_path / "in", 1, rows=1024, width=512)  # a third of a second
+    model, files = long_unit(tmp_path, layers=60)  # a third of a second
     before = net.records()
     executed = idle.status()["executed"]
     document("pause", "--data-dir", idle.node.data_dir)
@@ -205,7 +210,7 @@ def test_a_wall_limit_on_a_busy_machine_leaves_the_unit_to_others_and_is_no_faul
 
 def test_a_small_share_of_the_processor_is_kept(net: SmallNetwork, tmp_path: Path) -> None:
     """A node of its own network, because it is slow on purpose."""
-    with small_network(tmp_path / "net") as slow_net:
+    with small_network(tmp_path / "net", checked=False) as slow_net:
         slow = slow_net.volunteer(cpu_percent=20)
         assert slow.status()["limits"]["cpu_percent"] == 20
         job = slow_net.submit(*long_unit(tmp_path, layers=400))

@@ -19,6 +19,7 @@ WINDOW_S = 60.0
 def test_a_job_completes_on_others_when_a_volunteer_denies_its_publisher(tmp_path: Path) -> None:
     model = affine_model(tmp_path / "model.onnx", layers=40, width=256)
     (data,) = inputs(tmp_path / "in", 1, rows=256 * 120, width=256)
+    (few,) = inputs(tmp_path / "few", 1, rows=12, width=256)
     with small_network(tmp_path / "net") as net:
         stays, leaves = net.volunteer(), net.volunteer()
         owner = net.owner.client.call("status")["peer"]
@@ -47,7 +48,16 @@ def test_a_job_completes_on_others_when_a_volunteer_denies_its_publisher(tmp_pat
         leaves.node.kill()
         leaves.node.start()
         wait_until("it is back", lambda: leaves.status()["peers"] >= 2)
-        second = net.submit(model, [data], split="0:2560", quorum=1, name="second")
+        stays.client.call("pause")
+        second = net.submit(model, [few], split="0:1", quorum=1, name="second")
+        wait_until(
+            "it declines the job",
+            lambda: any(
+                (one["id"], one["reason"]) == (second, "its publisher is denied here")
+                for one in leaves.client.call("jobs")
+            ),
+        )
+        stays.client.call("resume")
         finished(net.owner.client, second)
         assert leaves.status()["executed"] == 0
         found = document("work", "--data-dir", folder)
@@ -57,7 +67,7 @@ def test_a_job_completes_on_others_when_a_volunteer_denies_its_publisher(tmp_pat
         document("work", "reset", owner, "--data-dir", folder)
         stays.client.call("choose", strangers=False)
         before = stays.status()["executed"]
-        third = net.submit(model, [data], split="0:2560", quorum=1, name="third")
+        third = net.submit(model, [few], split="0:1", quorum=1, name="third")
         finished(net.owner.client, third)
         assert leaves.status()["executed"] == 12
         assert stays.status()["executed"] == before

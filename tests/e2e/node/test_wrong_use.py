@@ -74,7 +74,7 @@ def test_a_model_that_is_not_onnx(net: Testnet, tmp_path: Path) -> None:
     [
         ({"wrong": np.zeros((2, 16), np.float32)}, "wrong"),
         ({"x": np.zeros((2, 15), np.float32)}, "15"),
-        ({"x": np.zeros((2, 16), np.float64)}, "float64"),
+        ({"x": np.full((2, 16), 1e300)}, "does not fit float32"),
         ({"x": np.zeros((2, 16), np.float32), "more": np.zeros(1)}, "more"),
     ],
 )

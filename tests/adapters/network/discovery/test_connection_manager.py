@@ -233,8 +233,9 @@ def test_of_many_who_provide_a_key_few_search_through_the_network() -> None:
             return {}
 
     async def main(here: tuple[PeerId, ...]) -> None:
+        config = msgspec.structs.replace(QUICK, provide_pause_s=10.0)  # fewer idle wake-ups
         attending = ConnectionManager(
-            QUICK, Noted(), lambda p: False, lambda p: False, lambda found: None
+            config, Noted(), lambda p: False, lambda p: False, lambda found: None
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(attending.run)
