@@ -78,7 +78,11 @@ def test_a_job_is_done_by_the_far_and_the_hidden_across_a_cut(scenario: Path, ta
     assert done.returncode == 0, done.stdout + done.stderr
     assert "cut home | far+publisher" in done.stderr
     found = json.loads(done.stdout)
-    assert (found["held"], found["settled"], found["votes"]) == (True, 9, 27)
+    assert (found["held"], found["settled"]) == (True, 9)
+    # Volunteers vote again when the third one is late, so count the votes in the certificates.
+    certificates = (scenario.parent / "net" / "results-0" / "certificates.jsonl").read_text()
+    assert [len(json.loads(line)["votes"]) for line in certificates.splitlines()] == [3] * 9
+    assert found["votes"] >= 27
     assert [node["agreed"] for node in found["nodes"]] == [9, 9, 9]
     *nodes, publisher = found["sent_bytes"]
     # The publisher has sent the model and all inputs to three, they sent votes and answers.
