@@ -12,11 +12,11 @@ from typing import Any, Final
 
 from p2pfleet.adapters.inputs.row_index import row_index_path
 from p2pfleet.adapters.store import FilePacks
-from p2pfleet.adapters.store.durable_file import os_errors_explained
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.core.wire.verified import VerifiedManifest
+from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.submit.row_staging import discard_staged
 from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.signing import open_sealed

@@ -14,7 +14,6 @@ from typing import Any
 
 import msgspec
 
-from p2pfleet.adapters.store.durable_file import replace_file
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.ids import JobId, NetworkId, PeerId, peer_text
 from p2pfleet.core.rules.credit import BONUS_MAX_MILLI, MILLI
@@ -22,6 +21,7 @@ from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Manifest, Receipt, Sealed
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedReceipt
+from p2pfleet.durable_file import replace_file
 from p2pfleet.jobs.results.writer import SealedText
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.signing import open_sealed

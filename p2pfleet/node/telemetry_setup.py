@@ -12,7 +12,6 @@ import trio
 
 from p2pfleet import __version__
 from p2pfleet.adapters.meter.cpu_time import own_cpu_s
-from p2pfleet.adapters.store.durable_file import os_errors_explained, replace_file
 from p2pfleet.adapters.telemetry.home_assistant import (
     HomeAssistantSource,
     HomeAssistantTelemetry,
@@ -40,6 +39,7 @@ from p2pfleet.config.toml_file import Mistakes
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.energy import KINDS, Preferences
 from p2pfleet.core.rules.energy.missing_sensors import lacking
+from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.telemetry import Listener, SourceState, Telemetry
 from p2pfleet.runtime.power.controller import PowerController

@@ -11,7 +11,6 @@ import pytest
 import trio
 
 from p2pfleet.adapters.store import FilePacks, SqliteStore
-from p2pfleet.adapters.store.durable_file import explain_os_error
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Execute, PeerTarget, SetPaused, Write
 from p2pfleet.core.errors import DiskTrouble
@@ -19,6 +18,7 @@ from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
+from p2pfleet.durable_file import explain_os_error
 from p2pfleet.runtime.crypto.signing import open_sealed
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver

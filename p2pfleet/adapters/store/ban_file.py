@@ -7,9 +7,9 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfleet.adapters.store.durable_file import replace_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import parse_peer, peer_text
+from p2pfleet.durable_file import replace_file
 from p2pfleet.ports.network import Ban
 
 BAN_FILE = "bans.json"

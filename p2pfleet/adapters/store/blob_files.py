@@ -16,9 +16,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO
 
-from p2pfleet.adapters.store.durable_file import make_folder, sync_folder, write_all
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import Cid, cid_from_sha256, cid_sha256, cid_text, parse_cid
+from p2pfleet.durable_file import make_folder, sync_folder, write_all
 
 _log = logging.getLogger(__name__)
 

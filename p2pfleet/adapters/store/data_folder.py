@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from p2pfleet.adapters.store.durable_file import make_folder, os_errors_explained, replace_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
 
 _log = logging.getLogger(__name__)
 

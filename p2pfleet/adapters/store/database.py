@@ -17,7 +17,8 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from p2pfleet.adapters.store.durable_file import (
+from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError
+from p2pfleet.durable_file import (
     CHECK_DISK,
     FREE_SPACE,
     MOUNT_AGAIN,
@@ -25,7 +26,6 @@ from p2pfleet.adapters.store.durable_file import (
     os_errors_explained,
     sync_folder,
 )
-from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError
 
 _log = logging.getLogger(__name__)
 

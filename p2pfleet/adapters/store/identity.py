@@ -18,17 +18,17 @@ from pathlib import Path
 from nacl.bindings import crypto_sign_seed_keypair
 from nacl.signing import SigningKey
 
-from p2pfleet.adapters.store.durable_file import (
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.core.model.network import NetworkTerms
+from p2pfleet.core.model.puzzle import fits
+from p2pfleet.durable_file import (
     make_folder,
     os_errors_explained,
     replace_file,
     sync_folder,
     write_new_file,
 )
-from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.core.model.ids import PeerId, peer_text
-from p2pfleet.core.model.network import NetworkTerms
-from p2pfleet.core.model.puzzle import fits
 
 _log = logging.getLogger(__name__)
 

@@ -19,8 +19,8 @@ from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
 from nacl.utils import random
 
-from p2pfleet.adapters.store.durable_file import os_errors_explained, replace_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.durable_file import os_errors_explained, replace_file
 
 MAX_EXPORT_BYTES = 4 * 2**20
 _LABEL = "# p2pfleet identity export 1: opens with its passphrase; keep both apart"

@@ -7,8 +7,8 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from p2pfleet.adapters.store.durable_file import os_errors_explained, replace_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.durable_file import os_errors_explained, replace_file
 
 Value = TypeVar("Value")
 

@@ -9,10 +9,10 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from p2pfleet.adapters.store.durable_file import os_errors_explained, replace_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.wire.own_machines import MachineReport
+from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.ports.network import OwnMachine
 
 MACHINE_FILE = "machines.json"

@@ -19,7 +19,6 @@ from functools import partial
 from pathlib import Path
 
 from p2pfleet.adapters.store.blob_files import BlobFiles
-from p2pfleet.adapters.store.durable_file import FREE_SPACE, make_folder, os_errors_explained
 from p2pfleet.adapters.store.pack_index import BlobLocation, Member, PackIndex
 from p2pfleet.adapters.store.partial import FilePartial
 from p2pfleet.adapters.store.piece_file import size_in_pieces
@@ -32,6 +31,7 @@ from p2pfleet.core.model.ids import (
     parse_cid,
 )
 from p2pfleet.core.model.job import MAX_EXPIRY_MS, BlobRef
+from p2pfleet.durable_file import FREE_SPACE, make_folder, os_errors_explained
 
 _log = logging.getLogger(__name__)
 

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from p2pfleet.adapters.store.blob_files import hash_file
-from p2pfleet.adapters.store.durable_file import os_errors_explained, write_all
 from p2pfleet.adapters.store.piece_file import FilePieces, size_in_pieces
 from p2pfleet.core.model.ids import Cid, cid_from_sha256, cid_text
 from p2pfleet.core.model.job import BlobRef
+from p2pfleet.durable_file import os_errors_explained, write_all
 
 Resize = Callable[[Path, int], None]
 """Account for the new size in bytes of an arriving file. Raises P2pfleetError: no room."""

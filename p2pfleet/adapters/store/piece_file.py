@@ -14,9 +14,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from p2pfleet.adapters.store.durable_file import os_errors_explained, write_all
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.names import PIECE_BYTES
+from p2pfleet.durable_file import os_errors_explained, write_all
 
 _HASHED_AT_ONCE = 3
 

@@ -357,8 +357,8 @@ def _text_of(invitation: str) -> str:
 
 def _keep_admission(folder: Path, sealed: Any) -> None:
     """What the node shows wherever it comes to, until it is a member. Holds no secret."""
-    from p2pfleet.adapters.store.durable_file import replace_file
     from p2pfleet.core.wire.codec import encode
+    from p2pfleet.durable_file import replace_file
     from p2pfleet.runtime.crypto.membership import ADMISSION_FILE
 
     replace_file(folder / ADMISSION_FILE, encode(sealed))

@@ -250,7 +250,7 @@ def _make_way(folder: Path, peer: str, replace: bool) -> Path | None:
 
 
 def _put(file: Path, content: bytes) -> None:
-    from p2pfleet.adapters.store.durable_file import replace_file
+    from p2pfleet.durable_file import replace_file
 
     if content:
         replace_file(file, content)

@@ -21,7 +21,6 @@ from typing import Any, NamedTuple
 import msgspec
 
 from p2pfleet.adapters.inputs import write_outputs
-from p2pfleet.adapters.store.durable_file import replace_file
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.ids import (
     Digest,
@@ -48,6 +47,7 @@ from p2pfleet.core.wire.messages import (
     frame_hash,
 )
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
+from p2pfleet.durable_file import replace_file
 from p2pfleet.jobs.results.basis import tally_of
 from p2pfleet.jobs.results.summary import course_at, opened
 from p2pfleet.ports.bulk import Packs

@@ -8,7 +8,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from p2pfleet.adapters.store.durable_file import make_folder, os_errors_explained, sync_folder
+from p2pfleet.durable_file import make_folder, os_errors_explained, sync_folder
 from p2pfleet.jobs.submit.input_files import check_file
 
 _STAGED: Final = ".rows.staged"

@@ -14,13 +14,13 @@ import trio
 
 from p2pfleet.adapters.inputs.row_index import row_index_path
 from p2pfleet.adapters.store import FilePacks
-from p2pfleet.adapters.store.durable_file import replace_file
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId, sha256
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.durable_file import replace_file
 from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.prepare import Draft, SubmitRequest

@@ -13,7 +13,6 @@ import pytest
 
 from p2pfleet.adapters.store import SqliteStore, schema, sqlite_store
 from p2pfleet.adapters.store.database import Database, DatabaseKind
-from p2pfleet.adapters.store.durable_file import os_errors_explained
 from p2pfleet.core.effects import (
     CloseJob,
     Move,
@@ -25,6 +24,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.wire.codec import encode
+from p2pfleet.durable_file import os_errors_explained
 from tests.adapters.store.stored_values import (
     BOB,
     CAROL,
