@@ -65,8 +65,12 @@ def replace_file(path: Path, data: bytes) -> None:
     """Give ``path`` the content ``data``, durably: a reader sees the old or the new, never half."""
     fresh = path.with_name(f"{path.name}.{os.getpid()}.new")
     fresh.unlink(missing_ok=True)
-    write_new_file(fresh, data)
-    fresh.rename(path)
+    try:
+        write_new_file(fresh, data)
+        fresh.rename(path)
+    except BaseException:
+        fresh.unlink(missing_ok=True)
+        raise
     sync_folder(path.parent)
 
 

@@ -7,7 +7,6 @@ import difflib
 import json
 import os
 import re
-import secrets
 import stat
 import tomllib
 import typing
@@ -19,6 +18,7 @@ import msgspec
 
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.ids import PeerId, parse_peer
+from p2pfleet.durable_file import replace_file
 
 MAX_FILE_BYTES = 2**20
 
@@ -208,23 +208,8 @@ def checked_peers(texts: Sequence[str], key: str, mistakes: Mistakes) -> tuple[P
 
 def write_file(path: Path, text: str) -> None:
     """Write a small text file (0600), whole and durable, or not at all."""
-    fresh = path.with_name(f".{path.name}.{secrets.token_hex(8)}.new")
     try:
-        descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        try:
-            with os.fdopen(descriptor, "w", encoding="utf-8") as stream:
-                stream.write(text)
-                stream.flush()
-                os.fsync(stream.fileno())
-            fresh.replace(path)
-        except BaseException:
-            fresh.unlink(missing_ok=True)
-            raise
-        folder = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        replace_file(path, text.encode())
     except OSError as error:
         raise P2pfleetError(
             f"{path} cannot be written: {error.strerror or error}.",

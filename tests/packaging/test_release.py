@@ -11,6 +11,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+import httpx
 import pytest
 
 import p2pfleet
@@ -195,6 +196,16 @@ def test_make_install_runs_the_demo_without_the_checkout_and_uninstalls(
     assert liar["credit"] == 0
     assert all(node["contradicted"] == 0 for node in document["nodes"] if node is not liar)
     assert not list(tmp_path.glob("p2pfleet-demo-*"))
+
+    command = [prefix / "bin" / "p2pfleet", "ui", "--no-open", "--data-dir", tmp_path / "data"]
+    with subprocess.Popen(command, env=environment, cwd=tmp_path, stdout=subprocess.PIPE) as ui:
+        try:
+            with httpx.Client(trust_env=False, timeout=60) as browser:
+                page = browser.get(ui.stdout.readline().decode().strip())
+                for file in (CHECKOUT / "p2pfleet" / "ui" / "static").iterdir():
+                    assert browser.get(page.url.join(file.name)).content == file.read_bytes()
+        finally:
+            ui.terminate()
 
     _run([*make, "uninstall"], environment, CHECKOUT, 60)
     assert sorted(path.name for path in prefix.rglob("*")) == ["bin", "lib"]

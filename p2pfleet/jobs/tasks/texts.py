@@ -194,7 +194,7 @@ def _tokenizer(source: ModelSource, spec: dict[str, Any], truncation: Any) -> An
 
     try:
         found = Tokenizer.from_str(json.dumps({**spec, "padding": None, "truncation": truncation}))
-        # Since tokenizers 1.0, only a compiled tokenizer encodes.
+        # Since tokenizers 1.0, only a compiled tokenizer encodes. Users may have it installed.
         return found.compile() if hasattr(found, "compile") else found
     except Exception as error:  # the library raises plain Exception
         raise refusal(

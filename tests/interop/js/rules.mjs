@@ -333,6 +333,11 @@ const MESSAGE = either({
     need(peers.every((peer, at) => at === 0 || Buffer.compare(peers[at - 1], peer) < 0), 'order')
     return found
   },
+  ask: fields(tag('ask')),
+  offer: fields(
+    tag('offer'), fields(integer(2 ** 20, 2 ** 40), integer(1, DAY_MS), integer(1, 2 ** 32)),
+    listOf(text(1, 32), 0, 16), boolean
+  ),
   spent: fields(tag('spent'), hash, integer(0, 95), boolean),
   proof: fields(tag('proof'), SEALED, SEALED),
   roster: fields(tag('roster'), listOf(counter, 16, 16), listOf(hash, 16, 16)),
