@@ -123,5 +123,5 @@ def test_terms_and_plans_that_mean_nothing_are_refused(client: Client) -> None:
         client.fit(LEAST_SQUARES, zeros(), line(), rounds=1, **{"quorun": 2})  # type: ignore[arg-type]
     with pytest.raises(P2pfleetError, match="rounds cannot be 0"):
         client.fit(LEAST_SQUARES, zeros(), line(), rounds=0)
-    with pytest.raises(P2pfleetError, match=r"the model none.onnx cannot be read"):
+    with pytest.raises(P2pfleetError, match=r"model none.onnx cannot be read"):
         client.fit("none.onnx", zeros(), line(), rounds=1)

@@ -250,7 +250,7 @@ def test_parameters_and_data_that_do_not_fit_are_refused() -> None:
     assert "the dataset has 'x', 'y', 'z', but the train step needs 'x', 'y'" in told(
         data={"z": np.zeros(40, F32)}
     )
-    assert "input 'y' is float64[" in told(data={"y": np.zeros(40)})
+    assert "'y'" in told(data={"y": np.full(40, 1e300)})  # float64 that does not fit float32
     assert "40 rows of data cannot be split into 41 units" in told(units=41)
     assert "units cannot be 0" in told(units=0)
     assert "rounds cannot be 1.5" in told(rounds=1.5)

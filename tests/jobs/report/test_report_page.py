@@ -267,7 +267,7 @@ def test_a_page_that_cannot_carry_its_evidence_names_the_folder(
     monkeypatch.setattr(build.evidence, "packed", lambda _: None)
     with pytest.raises(P2pfleetError, match="too large") as caught:
         make_page(folder, outputs=False)
-    assert "--results DIR" in caught.value.advice
+    assert "job report --results results-" in caught.value.advice
     file = tmp_path / "page.html"
     file.write_text(make_page(folder, outputs=True))
     assert check_page(file, folder).text is True
