@@ -13,8 +13,7 @@ from starlette.background import BackgroundTask
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import FileResponse, Response
-from starlette.routing import Mount, Route
-from starlette.staticfiles import StaticFiles
+from starlette.routing import Route
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.ui import pages
@@ -24,6 +23,9 @@ from p2pfleet.ui.job_page import JobPages
 from p2pfleet.ui.metrics import exposition
 
 STATIC: Final = Path(__file__).with_name("static")
+MEDIA_TYPES: Final = {
+    ".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml",
+}  # fmt: skip
 BODY_MAX_BYTES: Final = 256 * 1024
 NODE_METHODS: Final = ("pause", "finish", "resume", "configure", "cancel", "retry")
 Parsed = TypeVar("Parsed")
@@ -49,21 +51,32 @@ class Dashboard:
         self.downloads = Downloads()
         self._fleet = fleet
         self._jobs = JobPages()
+        self._files = {
+            path.name: (path.read_bytes(), MEDIA_TYPES[path.suffix])
+            for path in STATIC.iterdir()
+            if path.suffix in MEDIA_TYPES
+        }
         self.app = Starlette(
             routes=[
                 Route("/api/view", self._view),
                 Route("/api/actions/{name}", self._action, methods=["POST"]),
                 Route("/download/{key}", self._download),
                 Route("/metrics", self._metrics),
-                Mount("/", StaticFiles(directory=STATIC, html=True)),
+                Route("/{name:path}", self._static),
             ],
             exception_handlers={P2pfleetError: _refusal},
         )
 
+    async def _static(self, request: Request) -> Response:
+        found = self._files.get(request.path_params["name"] or "index.html")
+        if found is None:
+            raise HTTPException(404)
+        return Response(found[0], media_type=found[1])
+
     def _view(self, request: Request) -> Response:
         query = _parsed(dict(request.query_params), _Query)
         member = self._fleet.member(query.node)
-        found = pages.frame(self._fleet, member)
+        found = pages.frame(self._fleet, member, query.page)
         running = found["status"] is not None
         if query.page == "network":
             found |= pages.network_page(self._fleet, member, running)

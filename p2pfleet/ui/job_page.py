@@ -21,7 +21,9 @@ from p2pfleet.ui.reader import NodeReader
 CELLS_MAX: Final = 500
 STATE_LETTERS: Final = "ocsxf"
 """Open, certified, settled, contested and failed, as the node's method ``follow`` writes them."""
-MAP_UNITS_PER_S: Final = 10_000
+LARGE_UNITS: Final = 10_000
+LARGE_LIVE_S: Final = 2.5
+MAP_UNITS_PER_S: Final = 7_000
 ACCOUNT_UNITS_PER_S: Final = 30
 SAMPLES_MAX: Final = 2_000
 
@@ -39,12 +41,17 @@ class JobPages:
 
     def __init__(self) -> None:
         self._watches: dict[NodeReader, dict[str, _Watch]] = {}
+        self._with_large_job: set[NodeReader] = set()
         self._lock = threading.Lock()
 
     def jobs(self, reader: NodeReader) -> list[dict[str, Any]]:
         """Return the node's jobs, newest first, each with its ``rate`` and ``left_s``."""
-        jobs: list[dict[str, Any]] = reader.read("jobs", LIVE_S) or []
+        every_s = LARGE_LIVE_S if reader in self._with_large_job else LIVE_S
+        jobs: list[dict[str, Any]] = reader.read("jobs", every_s) or []
         with self._lock:
+            self._with_large_job.discard(reader)
+            if any(job["state"] == "active" and job["units"] >= LARGE_UNITS for job in jobs):
+                self._with_large_job.add(reader)
             before = self._watches.get(reader, {})
             watches = self._watches[reader] = {
                 job["id"]: before.get(job["id"]) or _Watch()
@@ -64,15 +71,18 @@ class JobPages:
         active = job["state"] == "active"
         version = tuple(job[key] for key in ("state", "votes", "certified", "settled", "failed"))
 
-        def slowly(method: str, every_s: float, **params: Any) -> Any:
+        def slowly(method: str, every_s: float, at_most_s: float, **params: Any) -> Any:
             fetch = partial(reader.call, method, job=job["id"], **params)
             key = (method, job["id"])
-            return reader.in_background(key, fetch, every_s if active else 0, version)
+            return reader.in_background(key, fetch, every_s if active else 0, version, at_most_s)
 
-        account = slowly("account", max(2, job["done"] / ACCOUNT_UNITS_PER_S))
-        followed = None
+        followed = reputation = None
         if job["own"]:
-            followed = slowly("follow", max(LIVE_S, job["units"] / MAP_UNITS_PER_S), wait_s=0).value
+            every_s = max(LIVE_S, job["units"] / MAP_UNITS_PER_S)
+            followed = slowly("follow", every_s, 2, wait_s=0).value
+            reputation = reader.read("reputation", 5)
+        # Last, because it keeps the node busy.
+        account = slowly("account", max(2, job["done"] / ACCOUNT_UNITS_PER_S), 0.05)
         with self._lock:
             watch = self._watches[reader].get(job["id"])
             samples = [] if watch is None else list(watch.samples)
@@ -82,7 +92,7 @@ class JobPages:
             "account": account.value,
             "account_age_s": time.monotonic() - account.at_s if account.value and active else 0,
             "samples": samples[:: len(samples) // 200 + 1] + samples[-1:],
-            "reputation": reader.read("reputation", 3) if job["own"] else None,
+            "reputation": reputation,
         }
 
 

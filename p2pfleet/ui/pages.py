@@ -23,12 +23,14 @@ DOCTOR_EVERY_S: Final = 3600.0
 DOCTOR_TIMEOUT_S: Final = 120.0
 
 
-def status_of(member: Member) -> tuple[dict[str, Any] | None, dict[str, str] | None]:
+def status_of(
+    member: Member, every_s: float = LIVE_S
+) -> tuple[dict[str, Any] | None, dict[str, str] | None]:
     """Return the node's status, or why there is none and the command that starts it."""
     state = member.process_state()
     if state in ("frozen", "stopped"):
         return None, {"message": f"This node is {state}.", "advice": "", "command": ""}
-    entry = member.reader.entry("status", LIVE_S)
+    entry = member.reader.entry("status", every_s)
     error = entry.error
     if error is None:
         return entry.value, None
@@ -44,9 +46,9 @@ def status_of(member: Member) -> tuple[dict[str, Any] | None, dict[str, str] | N
     }
 
 
-def frame(fleet: Fleet, member: Member) -> dict[str, Any]:
+def frame(fleet: Fleet, member: Member, page: str) -> dict[str, Any]:
     """Return what every page needs: the nodes, the chosen one, and its status."""
-    status, absent = status_of(member)
+    status, absent = status_of(member, 4 if page == "job" else LIVE_S)
     return {
         "nodes": [{"key": one.key, "name": one.name} for one in fleet.members()],
         "node": member.key,

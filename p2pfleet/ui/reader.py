@@ -16,7 +16,6 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import P2pfleetError
 
 READ_TIMEOUT_S: Final = 15.0
-BACKGROUND_WAIT_S: Final = 0.15
 RETRY_S: Final = 0.8
 ENTRIES_MAX: Final = 64
 
@@ -66,9 +65,14 @@ class NodeReader:
         return self.entry(method, every_s, **params).value
 
     def in_background(
-        self, key: Hashable, fetch: Callable[[], Any], every_s: float, version: Hashable = None
+        self,
+        key: Hashable,
+        fetch: Callable[[], Any],
+        every_s: float,
+        version: Hashable = None,
+        wait_s: float = 0.05,
     ) -> Entry:
-        """Return the last result of the slow ``fetch``, without waiting long for a new one.
+        """Return the last result of the slow ``fetch``, waiting at most ``wait_s`` for a new one.
 
         It is fetched again after ``every_s`` seconds. With a ``version``, only if that has changed.
         """
@@ -84,7 +88,7 @@ class NodeReader:
 
             thread = threading.Thread(target=load, daemon=True)
             thread.start()
-            thread.join(BACKGROUND_WAIT_S)
+            thread.join(wait_s)
         return entry
 
     def call(self, method: str, /, **params: Any) -> Any:

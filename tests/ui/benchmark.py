@@ -30,6 +30,7 @@ from tests.ui.browser import chromium
 
 LOAD_TARGET_S, COST_TARGET = 1.0, 0.02
 ROUNDS = 2
+DRAWN_MS = "() => document.querySelector('.cell') && performance.now()"
 
 
 def core_share(process: psutil.Process, seconds: float) -> float:
@@ -43,11 +44,13 @@ def measure(url: str, node: psutil.Process, seconds: float, picture: Path | None
     with chromium() as browser:
         for _ in range(ROUNDS):
             closed.append(core_share(node, seconds))
-            page = browser.new_page()
-            begin, before = time.monotonic(), cpu_s(node)
+            page = browser.new_page(bypass_csp=True)  # for wait_for_function
+            page.set_content("<p>The browser has started, with an empty cache.</p>")
+            page.wait_for_timeout(2000)
+            before = cpu_s(node)
             page.goto(url)
-            page.locator(".cell").first.wait_for()
-            loads.append(time.monotonic() - begin)
+            drawn = page.wait_for_function(DRAWN_MS)
+            loads.append(drawn.json_value() / 1000)
             page.get_by_text("Loading…").first.wait_for(state="detached", timeout=600_000)
             first.append(cpu_s(node) - before)
             opened.append(core_share(node, seconds))
@@ -55,7 +58,7 @@ def measure(url: str, node: psutil.Process, seconds: float, picture: Path | None
                 page.screenshot(path=picture, full_page=True)
             page.close()
     return {
-        "load_s": max(loads),
+        "load_s": loads,
         "node_cpu_s_for_opening": max(first),
         "core_share_closed": closed,
         "core_share_open": opened,
@@ -95,7 +98,7 @@ def main() -> int:
         finally:
             network.down(interruptions)
     print(json.dumps(found, indent=1))
-    return int(found["load_s"] > LOAD_TARGET_S or found["core_share_of_page"] > COST_TARGET)
+    return int(max(found["load_s"]) > LOAD_TARGET_S or found["core_share_of_page"] > COST_TARGET)
 
 
 if __name__ == "__main__":

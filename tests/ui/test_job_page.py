@@ -4,7 +4,6 @@ import pytest
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.outcomes import LETTERS
-from p2pfleet.ui import reader
 from p2pfleet.ui.job_page import CELLS_MAX, STATE_LETTERS, unit_map
 from p2pfleet.ui.reader import NodeReader
 
@@ -35,11 +34,10 @@ def test_a_range_outside_the_job_is_refused(start, end):
         unit_map("ooo", start, end)
 
 
-def test_a_slow_view_is_fetched_again_only_when_it_is_due_and_has_changed(tmp_path, monkeypatch):
-    monkeypatch.setattr(reader, "BACKGROUND_WAIT_S", 60)
+def test_a_slow_view_is_fetched_again_only_when_it_is_due_and_has_changed(tmp_path):
     node, fetch = NodeReader(tmp_path), iter(range(9)).__next__
 
-    assert node.in_background("map", fetch, 3600, version=1).value == 0
-    assert node.in_background("map", fetch, 3600, version=2).value == 0
-    assert node.in_background("map", fetch, 0, version=1).value == 0
-    assert node.in_background("map", fetch, 0, version=2).value == 1
+    assert node.in_background("map", fetch, 3600, version=1, wait_s=60).value == 0
+    assert node.in_background("map", fetch, 3600, version=2, wait_s=60).value == 0
+    assert node.in_background("map", fetch, 0, version=1, wait_s=60).value == 0
+    assert node.in_background("map", fetch, 0, version=2, wait_s=60).value == 1

@@ -1,7 +1,10 @@
 // Numbers, times and names for people.
 
-export const number = (value) => value.toLocaleString();
-export const rounded = (value) => value.toLocaleString(undefined, { maximumSignificantDigits: 3 });
+const PLAIN = new Intl.NumberFormat();
+const THREE_DIGITS = new Intl.NumberFormat(undefined, { maximumSignificantDigits: 3 });
+
+export const number = (value) => PLAIN.format(value);
+export const rounded = (value) => THREE_DIGITS.format(value);
 export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
 export const shortPeer = (peer) => `…${peer.slice(-6)}`;
 export const sum = (rows, key) => rows.reduce((total, row) => total + (row[key] ?? 0), 0);

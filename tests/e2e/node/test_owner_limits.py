@@ -189,12 +189,12 @@ def test_a_wall_limit_on_a_busy_machine_leaves_the_unit_to_others_and_is_no_faul
     net: SmallNetwork, tmp_path: Path
 ) -> None:
     busy, idle = net.volunteers
-    model, files = long_unit(tmp_path, layers=60)  # a third of a second
+    model, files = long_unit(tmp_path, layers=60)  # 0.3 to 0.8 s, far below the limit
     before = net.records()
     executed = idle.status()["executed"]
     document("pause", "--data-dir", idle.node.data_dir)
     with starving(busy) as starved:
-        job = net.submit(model, files, cpu_s=0.75, lease_s=10)
+        job = net.submit(model, files, cpu_s=3, lease_s=10)
         wait_until("the wall limit", lambda: "wall: it took" in busy.node.log(), PATIENCE_S)
         assert starved
         view = net.owner.client.call("job", job=job)

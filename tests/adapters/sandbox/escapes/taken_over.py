@@ -34,6 +34,7 @@ def taken_over(fault: type[Exception]) -> type:
     class TakenOver:
         inputs: tuple[Any, ...] = ()
         outputs: tuple[Any, ...] = ()
+        needs = ()
 
         def __init__(self, read: Callable[[], bytes], **_: Any) -> None:
             namespace: dict[str, Any] = dict(_means)
