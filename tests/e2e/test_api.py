@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import csv
+import os
 import re
 import signal
 import subprocess
 import sys
 import textwrap
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -53,6 +55,17 @@ def test_hundreds_of_units_come_back_right_though_one_volunteer_lies(client: Cli
     for future in as_completed(futures, 120):
         assert future.result()["y"].tolist() == [2 * futures[future]] * 2
     assert sum(client.status()["jobs"].values()) <= 5
+
+
+def test_local_volunteers_compute_at_normal_priority(client: Client) -> None:
+    assert client.submit(DOUBLE, x=np.ones(2, F32)).result(120)["y"].tolist() == [2, 2]
+    policies = []
+    for child in psutil.Process().children(recursive=True):
+        with suppress(OSError, psutil.Error):
+            if any("--foreground" in parent.cmdline() for parent in child.parents()):
+                policies.append(os.sched_getscheduler(child.pid))
+
+    assert set(policies) == {os.SCHED_OTHER}
 
 
 def test_map_and_asyncio(client: Client) -> None:
