@@ -84,7 +84,9 @@ def test_a_third_that_lies_and_agrees_settles_nothing_wrong_and_ends_below_every
         if node["liar"]:
             assert (node["contradicted"] > 0, node["checks"]) == (True, 0), node
         else:
-            assert (node["contradicted"], node["checks"] > 20) == (0, True), node
+            assert (node["contradicted"], node["checks"] >= 20) == (0, True), node
+    # Which honest nodes get the checked units depends on the scheduler.
+    assert sum(node["checks"] for node in nodes) > 8 * 20
     assert not _processes(nothing_left)
     kept = {path.name for path in (nothing_left / "net").iterdir()}
     assert kept == {"network", "publisher", "results-0"}
