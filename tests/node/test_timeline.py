@@ -1,10 +1,14 @@
 """The spans of a volunteer's last 24 hours."""
 
 import typing
+from types import SimpleNamespace
+
+import pytest
+import trio
 
 from p2pfleet.core.model.energy import Code
 from p2pfleet.energy.preview.chart import WORDS
-from p2pfleet.node.timeline import DAY_MS, SPANS_MAX, Span, Spans
+from p2pfleet.node.timeline import DAY_MS, SPANS_MAX, TIMELINE_FILE, Span, Spans, Timeline
 
 
 def test_samples_become_spans_and_a_restart_leaves_a_gap():
@@ -53,3 +57,27 @@ def test_a_flapping_sensor_cannot_grow_the_timeline():
 
 def test_every_reason_for_a_pause_has_words():
     assert set(typing.get_args(Code)) - {"free"} <= WORDS.keys()
+
+
+@pytest.mark.parametrize(("heard_days", "kept"), [(7, [Span(1, 2, "idle", "")]), (0, [])])
+def test_the_timeline_survives_a_restart_unless_no_readings_are_kept(tmp_path, heard_days, kept):
+    async def run(now_ms, days):
+        timeline = Timeline(
+            SimpleNamespace(data_dir=tmp_path, heard_days=days),
+            SimpleNamespace(slots=1, executed=0, under_way=0),
+            SimpleNamespace(decision=SimpleNamespace(action="run"), decided=Stop()),
+            SimpleNamespace(wall_ms=iter([now_ms, *[now_ms + 1] * 9]).__next__),
+            SimpleNamespace(reason=""),
+        )
+        with pytest.raises(InterruptedError):
+            await timeline.run()
+        return [Span(**span) for span in timeline.view()["spans"]]
+
+    class Stop:
+        async def wait(self):
+            raise InterruptedError
+
+    trio.run(run, 1, 7)
+
+    assert trio.run(run, 10, heard_days) == [*kept, Span(10, 11, "idle", "")]
+    assert (tmp_path / TIMELINE_FILE).exists() == bool(kept)
