@@ -146,7 +146,9 @@ def versions(case: dict[str, Any]) -> Iterator[Any]:
 
 def offers(case: dict[str, Any]) -> Iterator[Any]:
     operators = {False: [], None: ["contrib_ops"], True: ["all_contrib_ops", "contrib_ops"]}
-    accepts = [*operators[case["contrib_ops"]], "many_tensors"]
+    accepts = sorted(
+        [*operators[case["contrib_ops"]], "batches", "full_optimization", "many_tensors"]
+    )
     yield accepts, case["accepts"]
     yield any(need not in accepts for need in case["needs"]), case["skips"]
 

@@ -305,6 +305,11 @@ NEEDS_TABLE = tagged(
     ("needs", "NeedsTable", record(**INPUTS, needs=NEEDS)),
     ("private needs", "PrivateNeedsTable", record(**PRIVATE, needs=NEEDS)),
 )
+OPTIONS = record(batch=whole(0, 65_536), items=whole(0, 1_000_000), full_optimization=boolean)
+OPTIONS_TABLE = tagged(
+    ("options", "OptionsTable", record(**INPUTS, needs=NEEDS, options=OPTIONS)),
+    ("private options", "PrivateOptionsTable", record(**PRIVATE, needs=NEEDS, options=OPTIONS)),
+)
 CERTIFICATE = record(
     job=HASH, unit=UNIT, digest=HASH, snapshot=nullable(HASH), votes=many(VOTE, 0, 64),
     against=many(VOTE, 0, 64), audit=nullable(VOTE),
@@ -336,6 +341,7 @@ KINDS: dict[str, tuple[Reader, int]] = {
     "bulk message": (BULK_MESSAGE, 2304), "machine report": (MACHINE_REPORT, 1024),
     "network": (network, 1024), "table": (TABLE, 64 * 2**20), "bundle": (bundle, 16 * 2**30),
     "private table": (PRIVATE_TABLE, 64 * 2**20), "needs table": (NEEDS_TABLE, 64 * 2**20),
+    "options table": (OPTIONS_TABLE, 64 * 2**20),
     "certificate": (CERTIFICATE, 32 * 1024), "sealed": (SEALED, 68 * 1024),
 }  # fmt: skip
 

@@ -8,7 +8,7 @@ from typing import Protocol
 import msgspec
 
 from p2pfleet.core.model.capability import Capability
-from p2pfleet.core.model.job import Limits
+from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 
 
 class TensorSpec(msgspec.Struct, frozen=True):
@@ -116,7 +116,8 @@ class SandboxJob(Protocol):
         """Run the first of these units, and as many after it as fit into one short call.
 
         Each has its own limits of processor time and output; the wall limit of one holds for all
-        together. Raises as :meth:`execute`, without saying which of them it was.
+        together. Raises as :meth:`execute`. A fault of kind ``model``, ``input`` or ``output`` is
+        the first unit's; any other may be any unit's.
         """
         ...
 
@@ -149,13 +150,13 @@ class Sandbox(Protocol):
         """What it showed of itself when it was opened."""
         ...
 
-    async def start(self, model: bytes, limits: Limits) -> SandboxJob:
+    async def start(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> SandboxJob:
         """A child that was given the model: from now on it can be frozen and killed.
 
         Its ``load`` has to be called before anything else. Raises :class:`ExecutionFault`.
         """
         ...
 
-    async def load(self, model: bytes, limits: Limits) -> SandboxJob:
+    async def load(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> SandboxJob:
         """Start a child and load the model there. Raises :class:`ExecutionFault`."""
         ...

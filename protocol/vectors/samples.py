@@ -18,8 +18,11 @@ from p2pfleet.core.model.job import (
     FixedQuorum,
     Limits,
     NeedsTable,
+    OptionsTable,
     PrivateNeedsTable,
+    PrivateOptionsTable,
     PrivateTable,
+    RunOptions,
     Trust,
     UnitInput,
     UnitTable,
@@ -428,4 +431,8 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
     ("needs table", "a table with needs", NeedsTable(TABLE.packs, TABLE.units, ("contrib_ops",))),
     ("needs table", "a private table with needs", PrivateNeedsTable(
         TABLE.packs, TABLE.units, (ALICE.peer,), None, ("a later need", "many_tensors"))),
+    ("options table", "a table of batches", OptionsTable(
+        TABLE.packs, TABLE.units, ("batches",), RunOptions(100, 100 * len(TABLE.units) - 1))),
+    ("options table", "a private table at the full optimisation level", PrivateOptionsTable(
+        TABLE.packs, TABLE.units, (), None, ("full_optimization",), RunOptions(0, 0, True))),
 )  # fmt: skip

@@ -9,7 +9,7 @@ from typing import Any
 import trio
 
 from p2pfleet.core.model.capability import Capability
-from p2pfleet.core.model.job import Limits
+from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.ports.sandbox import (
     Execution,
     ExecutionFault,
@@ -129,14 +129,15 @@ class FakeSandbox:
     def report(self) -> SandboxReport:
         return REPORT
 
-    async def start(self, model: bytes, limits: Limits) -> FakeChild:
+    async def start(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> FakeChild:
         await trio.lowlevel.checkpoint()
         child = FakeChild(self, model)
+        child.options = options
         self.started.append(child)
         self.on_start()
         return child
 
-    async def load(self, model: bytes, limits: Limits) -> FakeChild:
-        child = await self.start(model, limits)
+    async def load(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> FakeChild:
+        child = await self.start(model, limits, options)
         await child.load()
         return child

@@ -46,7 +46,9 @@ from p2pfleet.core.model.job import (
     Confidence,
     FixedQuorum,
     NeedsTable,
+    OptionsTable,
     PrivateNeedsTable,
+    PrivateOptionsTable,
     PrivateTable,
     StopRule,
     UnitTable,
@@ -124,6 +126,7 @@ KINDS: dict[str, tuple[Any, int]] = {
     "network": (NetworkParameters, 1024),
     "table": (UnitTable, MAX_TABLE_BYTES),
     "private table": (PrivateTable, MAX_TABLE_BYTES),
+    "options table": (OptionsTable | PrivateOptionsTable, MAX_TABLE_BYTES),
     "needs table": (NeedsTable | PrivateNeedsTable, MAX_TABLE_BYTES),
     "certificate": (Certificate, MAX_FRAME_BYTES),
 }

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pfleet.adapters.sandbox.inside.terms import Terms
-from p2pfleet.core.model.job import Limits
+from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.ports.sandbox import ExecutionFault
 
 Milliseconds = Annotated[int, Meta(ge=1, le=7 * 24 * 3600 * 1000)]
@@ -61,7 +61,7 @@ class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     user_namespaces: bool = True
     """Whether to use namespaces where the machine allows it; ``False`` makes the grade B."""
 
-    def terms(self, limits: Limits, model_bytes: int) -> Terms:
+    def terms(self, limits: Limits, model_bytes: int, options: RunOptions = PLAIN) -> Terms:
         """The limits of a child for a job with ``limits`` and a model of so many bytes.
 
         Raises :class:`ExecutionFault` if there is no room for such a model.
@@ -85,6 +85,7 @@ class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             nice=self.nice,
             idle=self.idle,
             contrib_ops=self.contrib_ops,
+            full_optimization=options.full_optimization,
         )
 
     def wall_ms(self, cpu_ms: int) -> int:

@@ -27,7 +27,7 @@ from p2pfleet.adapters.sandbox.inside.terms import Terms
 from p2pfleet.adapters.sandbox.job import ChildJob
 from p2pfleet.adapters.sandbox.probe import ProbeReport
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.core.model.job import Limits
+from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.ports.sandbox import ExecutionFault, SandboxReport
 
 logger = logging.getLogger(__name__)
@@ -94,17 +94,17 @@ class SandboxPool:
         """How many children are alive, as far as is known."""
         return len(self._jobs)
 
-    async def load(self, model: bytes, limits: Limits) -> ChildJob:
+    async def load(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> ChildJob:
         """Start a child and load the model there; see the port."""
-        job = await self.start(model, limits)
+        job = await self.start(model, limits, options)
         await job.load()
         return job
 
-    async def start(self, model: bytes, limits: Limits) -> ChildJob:
+    async def start(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> ChildJob:
         """A child that holds the model, unread; see the port."""
         if self.report.capability.grade == "none":
             raise ExecutionFault("crash", f"this machine cannot run models: {self.report.reason}")
-        terms = self._config.terms(limits, len(model))
+        terms = self._config.terms(limits, len(model), options)
         try:
             model_fd = await sealed_model(model)
         except OSError as error:

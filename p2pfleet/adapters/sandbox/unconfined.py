@@ -44,7 +44,7 @@ from p2pfleet.adapters.sandbox.replies import (
 from p2pfleet.adapters.sandbox.stopwatch import Stopwatch
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.capability import Capability, Grade, RuntimeVersion
-from p2pfleet.core.model.job import Limits
+from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.ports.sandbox import (
     Execution,
     ExecutionFault,
@@ -108,15 +108,19 @@ class UnconfinedSandbox:
         """Return an executor with other settings and the same report; the caller closes it."""
         return UnconfinedSandbox(config, self._report)
 
-    async def load(self, model: bytes, limits: Limits) -> UnconfinedJob:
+    async def load(
+        self, model: bytes, limits: Limits, options: RunOptions = PLAIN
+    ) -> UnconfinedJob:
         """Start a child and load the model there; see the port."""
-        job = await self.start(model, limits)
+        job = await self.start(model, limits, options)
         await job.load()
         return job
 
-    async def start(self, model: bytes, limits: Limits) -> UnconfinedJob:
+    async def start(
+        self, model: bytes, limits: Limits, options: RunOptions = PLAIN
+    ) -> UnconfinedJob:
         """A child that will be given the model; see the port."""
-        terms = self._config.terms(limits, len(model))
+        terms = self._config.terms(limits, len(model), options)
         if self._closing.is_set():
             raise ExecutionFault("killed", "the executor is closed")
         try:

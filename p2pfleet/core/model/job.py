@@ -10,9 +10,10 @@ from msgspec import Meta
 
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Cid, CidField, DigestField, PeerIdField
-from p2pfleet.core.model.needs import NEEDS_MAX, Need
+from p2pfleet.core.model.needs import BATCHES, FULL_OPTIMIZATION, NEEDS_MAX, Need
 
 MAX_UNITS = 1_000_000
+MAX_BATCH = 65_536
 MAX_SHARDS = 4_096
 MAX_PACKS = 1_024
 MAX_CHOSEN = 4_096
@@ -157,6 +158,59 @@ class PrivateNeedsTable(
     """A :class:`PrivateTable` with the ``needs`` of a :class:`NeedsTable`."""
 
     needs: Needs = ()
+
+
+class RunOptions(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """How a job's units are executed, beyond one call of the model each (``protocol/batches.md``).
+
+    Attributes:
+        batch: The items in each unit but the last; 0 if units are not batches.
+        items: The items of the whole job; 0 if units are not batches.
+        full_optimization: Use onnxruntime's highest optimisation level instead of *extended*.
+    """
+
+    batch: Annotated[int, Meta(ge=0, le=MAX_BATCH)] = 0
+    items: Annotated[int, Meta(ge=0, le=MAX_UNITS)] = 0
+    full_optimization: bool = False
+
+    @property
+    def needs(self) -> tuple[str, ...]:
+        """What a volunteer must accept to run such a job."""
+        used = {BATCHES: self.batch, FULL_OPTIMIZATION: self.full_optimization}
+        return tuple(need for need, value in used.items() if value)
+
+    def items_of(self, unit: int) -> range:
+        """Return the numbers of a unit's items. A plain unit is one item with its own number."""
+        if not self.batch:
+            return range(unit, unit + 1)
+        return range(unit * self.batch, min((unit + 1) * self.batch, self.items))
+
+    def unit_of(self, item: int) -> int:
+        """Return the unit that holds an item."""
+        return item // (self.batch or 1)
+
+
+PLAIN = RunOptions()
+
+
+class OptionsTable(
+    NeedsTable, frozen=True, array_like=True, forbid_unknown_fields=True, tag="options"
+):
+    """A :class:`NeedsTable` with ``options``. Nodes before protocol 1.3 skip such a job."""
+
+    options: RunOptions
+
+
+class PrivateOptionsTable(
+    PrivateNeedsTable,
+    frozen=True,
+    array_like=True,
+    forbid_unknown_fields=True,
+    tag="private options",
+):
+    """A :class:`PrivateNeedsTable` with the ``options`` of an :class:`OptionsTable`."""
+
+    options: RunOptions = PLAIN
 
 
 class BlobRef(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -1,4 +1,4 @@
-"""Needs: what a model uses that not every volunteer accepts (``protocol/offers.md``)."""
+"""Needs: what a job uses that not every volunteer accepts (``protocol/offers.md``)."""
 
 from __future__ import annotations
 
@@ -12,9 +12,14 @@ ALL_CONTRIB_OPS = "all_contrib_ops"
 """Some of these are not on the reviewed list."""
 MANY_TENSORS = "many_tensors"
 """The model has more than 64 inputs or outputs."""
+BATCHES = "batches"
+"""Each unit is a batch of items."""
+FULL_OPTIMIZATION = "full_optimization"
+"""The model runs at onnxruntime's highest optimisation level."""
 
 NEEDS_MAX = 16
-DEFAULT_ACCEPTS = (CONTRIB_OPS, MANY_TENSORS)
+_ALWAYS = (BATCHES, FULL_OPTIMIZATION, MANY_TENSORS)
+DEFAULT_ACCEPTS = tuple(sorted((CONTRIB_OPS, *_ALWAYS)))
 
 Need = Annotated[str, Meta(min_length=1, max_length=32)]
 
@@ -28,4 +33,4 @@ def accepted_needs(contrib_ops: bool | None) -> tuple[str, ...]:
     """
     if contrib_ops is None:
         return DEFAULT_ACCEPTS
-    return (ALL_CONTRIB_OPS, *DEFAULT_ACCEPTS) if contrib_ops else (MANY_TENSORS,)
+    return (ALL_CONTRIB_OPS, *DEFAULT_ACCEPTS) if contrib_ops else _ALWAYS

@@ -38,6 +38,7 @@ from p2pfleet.core.wire.messages import (
     Snapshot,
 )
 from p2pfleet.core.wire.names import MAX_TABLE_BYTES
+from p2pfleet.core.wire.tables import needs_of, options_of
 
 RECORD_LIFE_MS = 24 * 3600 * 1000
 
@@ -212,6 +213,11 @@ def table_fault(table: UnitTable, manifest: Manifest) -> str | None:
         return "its units do not add up to the promised bytes"
     if isinstance(table, PrivateTable) and manifest.shards > 1:
         return "the job is private, and its publisher cannot be connected with several shards"
+    options = options_of(table)
+    if not set(options.needs) <= set(needs_of(table)):
+        return "it does not declare the needs of its options"
+    if (-(-options.items // options.batch) != manifest.units) if options.batch else options.items:
+        return f"{options.items} items in batches of {options.batch} are not {manifest.units} units"
     for number, unit in enumerate(table.units):
         if unit.pack >= len(table.packs):
             return f"unit {number} lies in a pack that it does not list"

@@ -82,7 +82,7 @@ def unaccepted(needs: Collection[str], accepts: Collection[str]) -> str:
     """Return why a node that ``accepts`` these needs skips a job; empty if it does not."""
     missing = set(needs).difference(accepts)
     if missing - {CONTRIB_OPS, ALL_CONTRIB_OPS}:
-        return "its model needs a newer version of p2pfleet"
+        return "it needs a newer version of p2pfleet"
     if CONTRIB_OPS in missing:
         return "its model uses com.microsoft operators, and this node has contrib_ops = false"
     if missing:

@@ -1,10 +1,19 @@
-"""Unit tables of ordinary and private jobs, with and without needs."""
+"""Unit tables of ordinary and private jobs, with and without needs and options."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from p2pfleet.core.model.job import NeedsTable, PrivateNeedsTable, PrivateTable, UnitTable
+from p2pfleet.core.model.job import (
+    PLAIN,
+    NeedsTable,
+    OptionsTable,
+    PrivateNeedsTable,
+    PrivateOptionsTable,
+    PrivateTable,
+    RunOptions,
+    UnitTable,
+)
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.names import MAX_TABLE_BYTES
 
@@ -12,6 +21,8 @@ _TAGGED: dict[bytes, type[UnitTable]] = {
     b"\x95\xa7private": PrivateTable,
     b"\x94\xa5needs": NeedsTable,
     b"\x96\xadprivate needs": PrivateNeedsTable,
+    b"\x95\xa7options": OptionsTable,
+    b"\x97\xafprivate options": PrivateOptionsTable,
 }
 """The tagged kinds by their first bytes: the array header and the tag."""
 
@@ -28,6 +39,11 @@ def is_private(start: bytes) -> bool:
     return issubclass(_kind(start), PrivateTable)
 
 
+def has_options(start: bytes) -> bool:
+    """Return whether a table has options, from its first ``START_BYTES`` bytes."""
+    return issubclass(_kind(start), OptionsTable | PrivateOptionsTable)
+
+
 def decode_table(data: bytes) -> UnitTable:
     """Decode a unit table of any kind. Raises :class:`Malformed`."""
     table: UnitTable = decode(data, _kind(data), MAX_TABLE_BYTES)
@@ -42,6 +58,23 @@ def with_needs(table: UnitTable, needs: Iterable[str]) -> UnitTable:
     if isinstance(table, PrivateTable):
         return PrivateNeedsTable(table.packs, table.units, table.chosen, table.delegate, declared)
     return NeedsTable(table.packs, table.units, declared)
+
+
+def with_options(table: UnitTable, options: RunOptions) -> UnitTable:
+    """Return ``table`` with ``options`` and the needs that they imply. Apply it last."""
+    if options == PLAIN:
+        return table
+    needs = tuple(sorted({*needs_of(table), *options.needs}))
+    if isinstance(table, PrivateTable):
+        return PrivateOptionsTable(
+            table.packs, table.units, table.chosen, table.delegate, needs, options
+        )
+    return OptionsTable(table.packs, table.units, needs, options)
+
+
+def options_of(table: UnitTable) -> RunOptions:
+    """Return how the units of a table are executed."""
+    return table.options if isinstance(table, OptionsTable | PrivateOptionsTable) else PLAIN
 
 
 def needs_of(table: UnitTable) -> tuple[str, ...]:

@@ -70,7 +70,7 @@ from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs, unchecked
 from p2pfleet.runtime.executor.pipeline import GONE, JobPipeline, PipelineContext, Twist
 from p2pfleet.runtime.executor.storage_challenges import UNASKED, StorageChallenges
 from p2pfleet.runtime.executor.unit_keys import SecretOf, UnitCiphers, may_read, own_lock
-from p2pfleet.runtime.executor.worker_pool import WorkerPool
+from p2pfleet.runtime.executor.worker_pool import KEEP_WARM_S, WorkerPool
 from p2pfleet.runtime.power.metering import Metering
 
 log = logging.getLogger(__name__)
@@ -481,13 +481,20 @@ class Executor:
             self._pipelines.pop(job).shut()
         self.refused.pop(job, None)
         for children in (self._children, self._own_children):
-            children.end(job)
+            if children.end(job, keep_warm=True):
+                assert self._nursery is not None
+                self._nursery.start_soon(self._cool, children, job)
         if not keep:
             self._writer.leave(job)
         if not keep and scopes:
             self._leaving.add(job)  # a thread may be pinning something for it right now
         elif not keep:
             self._unpin(job)
+
+    async def _cool(self, children: WorkerPool, job: JobId) -> None:
+        await trio.sleep(KEEP_WARM_S)
+        if job not in self._pipelines:
+            children.end(job)
 
     def _unpin(self, job: JobId) -> None:
         assert self._nursery is not None

@@ -18,7 +18,7 @@ from p2pfleet.core.model.job import BlobRef, PrivateTable, UnitTable
 from p2pfleet.core.rules.shards import shard_of
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
-from p2pfleet.core.wire.tables import needs_of
+from p2pfleet.core.wire.tables import needs_of, options_of
 from p2pfleet.ports.bulk import Bulk, Packs
 from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, fetch_into_memory, fetch_together
 
@@ -61,6 +61,7 @@ class Inputs:
         self, job: JobId, table: UnitTable, packs: Packs, fetch: Fetch, bulk: Bulk | None = None
     ) -> None:
         self._job = job
+        self.options = options_of(table)
         self._table = table
         self._packs = packs
         self._fetch = fetch

@@ -10,7 +10,8 @@ each reported batch in one frame.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -21,11 +22,12 @@ import trio
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.events import Event, UnitFaulted, UnitUnavailable
 from p2pfleet.core.model.ids import JobId, PeerId
-from p2pfleet.core.model.job import Limits
+from p2pfleet.core.wire.batches import decode_batch, encode_batch
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.ports.bulk import BlobNotFound, Packs
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.runtime.executor.batcher import Start
+from p2pfleet.runtime.executor.batches import fault_reason, run_batch
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs
 from p2pfleet.runtime.executor.output_writer import Finished, OutputWriter, Submit
@@ -63,19 +65,6 @@ class PipelineContext:
     slow_s: float
 
 
-def _reason(fault: ExecutionFault, limits: Limits) -> str:
-    """Say why a unit failed; for a limit, name its value and the option that raises it."""
-    exceeded = {
-        "memory": (f"{limits.memory_bytes / 2**20:,.0f} MiB of memory", "--memory-mb"),
-        "cpu": (f"{limits.cpu_ms / 1000:g} s of CPU time", "--cpu-s"),
-        "output": (f"{limits.output_bytes / 2**20:,.0f} MiB of output", "--output-mb"),
-    }
-    if fault.kind not in exceeded:
-        return fault.reason[:300]
-    limit, option = exceeded[fault.kind]
-    return f"the unit exceeds the job's limit of {limit}; retry with a higher {option}"
-
-
 class _Step:
     """Units that one task takes a step further; ``executing`` once a child has them.
 
@@ -100,6 +89,7 @@ class JobPipeline:
         tools: PipelineContext,
     ) -> None:
         self.manifest = manifest
+        self.options = inputs.options
         self.locks = locks
         self._job = job
         self._inputs = inputs
@@ -227,7 +217,7 @@ class JobPipeline:
                 with step.scope:
                     await work(step)
             except ExecutionFault as fault:
-                events = ended(UnitFaulted, fault.kind, _reason(fault, self.manifest.limits))
+                events = ended(UnitFaulted, fault.kind, fault_reason(fault, self.manifest.limits))
             except (BlobNotFound, P2pfleetError, Malformed) as error:
                 events = ended(UnitUnavailable, str(error)[:300])
             except KeyError:
@@ -291,7 +281,8 @@ class JobPipeline:
 
     def _call_next(self) -> None:
         most = 1
-        if self._unit_ms is not None and not self._suspects and self.locks is None:
+        alone = self._suspects or self.locks is not None or self.options.batch
+        if self._unit_ms is not None and not alone:
             most = max(1, min(CALL_UNITS, int(CALL_MS / self._unit_ms)))
         units = list(islice(self._ready, most))
         for unit in units:
@@ -319,20 +310,23 @@ class JobPipeline:
         opened = []
         if lock is not None:
             opened = [await trio.to_thread.run_sync(lock.open, "input", self._ahead[first])]
-        model = partial(tools.packs.read, manifest.model)
-        whose, new = manifest.publisher, first in self._need_new_child
-        async with tools.children.child(self._job, model, manifest.limits, whose, new=new) as child:
-            units, step.executing = list(step.units), True
-            if not units:
-                return
-            done = await self._metered(child, units, opened or [self._ahead[u] for u in units])
-            if tools.slow_s:
-                await trio.sleep(tools.slow_s * len(done))
-        slow_ms, percent = round(1000 * tools.slow_s), tools.governor.percent
+        if self.options.batch:
+            units = [first]
+            done = [await self._run_batch(step, first, opened[0] if opened else self._ahead[first])]
+        else:
+            async with self.child(first in self._need_new_child) as child:
+                units, step.executing = list(step.units), True
+                if not units:
+                    return
+                done = await self._metered(child, units, opened or [self._ahead[u] for u in units])
+                if tools.slow_s:
+                    await trio.sleep(tools.slow_s * len(done))
+        slow_ms = round(1000 * tools.slow_s * len(self.options.items_of(first)))
+        percent = tools.governor.percent
         took_ms = done[0].wall_ms if len(done) == 1 else sum(e.cpu_us for e in done) / 1000
         self._unit_ms = max(took_ms / len(done) + slow_ms, CALL_MS / CALL_UNITS)
         for unit, execution in zip(units, done, strict=False):
-            output = execution.outputs if tools.twist is None else tools.twist(execution.outputs)
+            output = self._twisted(execution.outputs)
             if lock is not None:
                 output = await trio.to_thread.run_sync(sealed_within, lock, output, manifest)
             if unit in step.units:
@@ -342,6 +336,53 @@ class JobPipeline:
                 wall_ms = execution.wall_ms * 100 // percent + slow_ms
                 self._done.append(Finished(unit, output, wall_ms))
                 self._done_bytes += len(output)
+
+    def child(self, new: bool = False) -> AbstractAsyncContextManager[SandboxJob]:
+        """Lend a child with the job's model; see :meth:`WorkerPool.child`."""
+        manifest = self.manifest
+        return self._tools.children.child(
+            self._job,
+            partial(self._tools.packs.read, manifest.model),
+            manifest.limits,
+            manifest.publisher,
+            new=new,
+            options=self.options,
+            # A private job's inputs must not stay in memory after it has ended.
+            shared=manifest.model if self.locks is None else None,
+        )
+
+    async def _run_batch(self, step: _Step, unit: int, batch: bytes) -> Execution:
+        metering, count = self._tools.metering, len(self.options.items_of(unit))
+        run: int | None = None
+
+        @asynccontextmanager
+        async def lend(new: bool) -> AsyncIterator[SandboxJob]:
+            nonlocal run
+            async with self.child(new) as child:
+                step.executing = True
+                if metering is not None and run is None:
+                    run = metering.began(self._job, self.options.items_of(unit).start)
+                yield child
+                if self._tools.slow_s:
+                    await trio.sleep(self._tools.slow_s * count)
+
+        done = None
+        try:
+            done = await run_batch(batch, count, lend, self.manifest.limits)
+            return done
+        finally:
+            if metering is not None and run is not None:
+                metering.ended(run, None if done is None else done.cpu_us)
+
+    def _twisted(self, output: bytes) -> bytes:
+        twist = self._tools.twist
+        if twist is None:
+            return output
+        if not self.options.batch:
+            return twist(output)
+        return encode_batch(
+            item if isinstance(item, str) else twist(item) for item in decode_batch(output)
+        )
 
     async def _metered(
         self, child: SandboxJob, units: Sequence[int], bundles: Sequence[bytes]

@@ -1,22 +1,42 @@
 """The pool of sandbox children: at most one per slot, kept warm between units.
 
 The governor controls a child from before it loads its model until its unit ends. Idle children are
-frozen, so that a compromised one cannot compute between units.
+frozen, so that a compromised one cannot compute between units. An idle child outlives its job for a
+while, and serves the same publisher's next job with the same model.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from typing import Final, NamedTuple
 
+import msgspec
 import trio
 
-from p2pfleet.core.model.ids import JobId, PeerId
-from p2pfleet.core.model.job import Limits
+from p2pfleet.core.model.ids import Cid, JobId, PeerId
+from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox, SandboxJob
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.slots import NOBODY, Slots
+
+KEEP_WARM_S: Final = 60.0
+
+
+class Loaded(NamedTuple):
+    """What a child was started with. Jobs that agree in all of it can share the child."""
+
+    publisher: PeerId
+    model: Cid
+    limits: Limits
+    options: RunOptions
+
+
+class _Idle(NamedTuple):
+    job: JobId
+    child: SandboxJob
+    loaded: Loaded | None
 
 
 class WarmChildFault(ExecutionFault):
@@ -36,7 +56,7 @@ class WorkerPool:
         self._governor = governor
         self._slots = Slots(max(1, slots), turns or FairShare(), self._warm)
         self.slots = max(1, slots)
-        self._idle: list[tuple[JobId, SandboxJob]] = []
+        self._idle: list[_Idle] = []
         self._busy: dict[int, tuple[JobId, SandboxJob]] = {}
         self._go = trio.Event()
         self._go.set()
@@ -51,15 +71,20 @@ class WorkerPool:
         publisher: PeerId = NOBODY,
         *,
         new: bool = False,
+        options: RunOptions = PLAIN,
+        shared: Cid | None = None,
     ) -> AsyncIterator[SandboxJob]:
         """A child with the job's model loaded, for one call. Raises ExecutionFault.
 
         A child goes back to the pool only if the unit went well; every fault and every
-        cancellation ends it. With ``new``, the child has run nothing before.
+        cancellation ends it. With ``new``, the child has run nothing before. With ``shared``,
+        the model's name, it may come from, and go on to, another job of the publisher.
         """
+        same = msgspec.structs.replace(options, batch=0, items=0)
+        loaded = None if shared is None else Loaded(publisher, shared, limits, same)
         async with self._slots.slot(publisher, job) as slot:
             await self._unpaused()
-            child = self._take(job)
+            child = self._take(job, loaded)
             if new and child is not None:
                 child.kill()
                 child = None
@@ -67,7 +92,7 @@ class WorkerPool:
             if child is None:
                 data = await trio.to_thread.run_sync(model)
                 await self._unpaused()
-                child = await self._sandbox.start(data, limits)
+                child = await self._sandbox.start(data, limits, options)
                 del data
             key = self._next
             self._next += 1
@@ -90,24 +115,23 @@ class WorkerPool:
                 known = self._busy.pop(key, None)
                 if healthy and known is not None:
                     child.freeze()
-                    self._idle.append((job, child))
+                    self._idle.append(_Idle(job, child, loaded))
                     while len(self._idle) > self.slots:
-                        self._idle.pop(0)[1].kill()
+                        self._idle.pop(0).child.kill()
                 else:
                     child.kill()
 
     def _warm(self) -> list[JobId]:
-        return [owner for owner, _ in self._idle]
+        return [idle.job for idle in self._idle]
 
     async def _unpaused(self) -> None:
         while not self._go.is_set():
             await self._go.wait()
 
-    def _take(self, job: JobId) -> SandboxJob | None:
-        for place, (owner, child) in enumerate(self._idle):
-            if owner == job:
-                del self._idle[place]
-                return child
+    def _take(self, job: JobId, loaded: Loaded | None) -> SandboxJob | None:
+        for place, idle in enumerate(self._idle):
+            if idle.job == job or (loaded is not None and idle.loaded == loaded):
+                return self._idle.pop(place).child
         return None
 
     def set_paused(self, paused: bool) -> None:
@@ -124,18 +148,23 @@ class WorkerPool:
         else:
             self._go.set()
 
-    def end(self, job: JobId) -> None:
-        """Kill the job's children, also those in the middle of a unit."""
+    def end(self, job: JobId, *, keep_warm: bool = False) -> bool:
+        """Kill the job's children, also those in the middle of a unit.
+
+        With ``keep_warm``, idle children that can be shared stay until the next call for this job.
+        Returns whether any did.
+        """
         for key in [key for key, (owner, _) in self._busy.items() if owner == job]:
             self._busy.pop(key)[1].kill()
-        for owner, child in self._idle:
-            if owner == job:
-                child.kill()
-        self._idle = [item for item in self._idle if item[0] != job]
+        for idle in [idle for idle in self._idle if idle.job == job]:
+            if idle.loaded is None or not keep_warm:
+                self._idle.remove(idle)
+                idle.child.kill()
+        return job in self._warm()
 
     def close(self) -> None:
         """Kill everything."""
-        for _, child in [*self._busy.values(), *self._idle]:
+        for _, child, *_ in [*self._busy.values(), *self._idle]:
             child.kill()
         self._busy.clear()
         self._idle.clear()

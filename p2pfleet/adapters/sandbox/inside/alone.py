@@ -158,7 +158,11 @@ def _work(channel: _Channel, raw_terms: list[Any], model_bytes: bytearray) -> No
     limits.grant(2 * len(model_bytes))
     limits.start_cpu(terms.load_cpu_ms)
     try:
-        model = Model(lambda: bytes(model_bytes), contrib_ops=terms.contrib_ops)
+        model = Model(
+            lambda: bytes(model_bytes),
+            contrib_ops=terms.contrib_ops,
+            full_optimization=terms.full_optimization,
+        )
         limits.stop_cpu()
         channel.send(["ready", 0, model.inputs, model.outputs, model.needs])
     except ModelError as fault:

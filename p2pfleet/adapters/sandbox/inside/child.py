@@ -57,7 +57,11 @@ def live(terms: Terms, origin: Origin, fds: tuple[int, int, int, int]) -> None:
     budget = CpuBudget()
     budget.start(terms.load_cpu_ms)
     try:
-        model = Model(lambda: bytes(model_bytes.view), contrib_ops=terms.contrib_ops)
+        model = Model(
+            lambda: bytes(model_bytes.view),
+            contrib_ops=terms.contrib_ops,
+            full_optimization=terms.full_optimization,
+        )
         budget.stop()
         _send(["ready", 0, model.inputs, model.outputs, model.needs])
     except ModelError as fault:
@@ -92,7 +96,10 @@ def live(terms: Terms, origin: Origin, fds: tuple[int, int, int, int]) -> None:
 def _run(
     model: Model, bundles: Iterable[memoryview], arena: memoryview, terms: Terms, budget: CpuBudget
 ) -> list[tuple[bytes | int, int]]:
-    """The answer and the microseconds of each unit, until the reply is full or overdue."""
+    """The answer and the microseconds of each unit, until the reply is full or overdue.
+
+    A unit that fails after others is left for the next call, so that a fault is the first unit's.
+    """
     done: list[tuple[bytes | int, int]] = []
     size = used_us = 0
     try:
@@ -105,6 +112,9 @@ def _run(
             used_us += done[-1][1]
             if size > INLINE_BYTES or used_us > CALL_US:
                 break
+    except ModelError:
+        if not done:
+            raise
     finally:
         budget.stop()
     return done

@@ -75,10 +75,13 @@ class Spec(NamedTuple):
     shape: tuple[int | None, ...]
 
 
-def session_options() -> ort.SessionOptions:
+def session_options(full_optimization: bool = False) -> ort.SessionOptions:
     """The options that every volunteer uses: results depend on them."""
     options = ort.SessionOptions()
-    options.graph_optimization_level = ort.GraphOptimizationLevel.ORT_ENABLE_EXTENDED
+    level = ort.GraphOptimizationLevel
+    options.graph_optimization_level = (
+        level.ORT_ENABLE_ALL if full_optimization else level.ORT_ENABLE_EXTENDED
+    )
     options.execution_mode = ort.ExecutionMode.ORT_SEQUENTIAL
     options.intra_op_num_threads = 1
     options.inter_op_num_threads = 1
@@ -88,10 +91,13 @@ def session_options() -> ort.SessionOptions:
     return options
 
 
-def open_session(model: bytes) -> ort.InferenceSession:
+def open_session(model: bytes, full_optimization: bool = False) -> ort.InferenceSession:
     """A session on the CPU; whatever onnxruntime raises comes through."""
     session = ort.InferenceSession(
-        model, session_options(), providers=["CPUExecutionProvider"], enable_fallback=0
+        model,
+        session_options(full_optimization),
+        providers=["CPUExecutionProvider"],
+        enable_fallback=0,
     )
     # The wrapper keeps the bytes in order to rebuild a session; the child's memory is counted.
     session._model_bytes = None
@@ -104,10 +110,16 @@ class Model:
     ``contrib_ops`` is as in :func:`admit`, ``needs`` as in ``ModelSignature``.
     """
 
-    def __init__(self, read: Callable[[], bytes], *, contrib_ops: bool | None = None) -> None:
+    def __init__(
+        self,
+        read: Callable[[], bytes],
+        *,
+        contrib_ops: bool | None = None,
+        full_optimization: bool = False,
+    ) -> None:
         self._reader = BundleReader()
         try:
-            admitted, self._session = _admitted_session(read(), contrib_ops)
+            admitted, self._session = _admitted_session(read(), contrib_ops, full_optimization)
             self.inputs = _specs("input", self._session.get_inputs())
             self.outputs = _specs("output", self._session.get_outputs())
         except ModelError:
@@ -137,7 +149,7 @@ class Model:
 
 
 def _admitted_session(
-    model: bytes, contrib_ops: bool | None
+    model: bytes, contrib_ops: bool | None, full_optimization: bool
 ) -> tuple[Admitted, ort.InferenceSession]:
     """Admit the model, and only then show it to onnxruntime."""
     try:
@@ -146,7 +158,7 @@ def _admitted_session(
         reason = f"{refusal}. {refusal.remedy}" if refusal.remedy else str(refusal)
         raise ModelError("model", reason) from None
     try:
-        return admitted, open_session(model)
+        return admitted, open_session(model, full_optimization)
     except Exception as error:
         explained = _explain(str(error))
         if explained:

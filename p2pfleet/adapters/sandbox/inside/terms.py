@@ -58,3 +58,6 @@ class Terms(NamedTuple):
 
     contrib_ops: bool | None = None
     """Which com.microsoft operators the model may use: the reviewed list (None), none, or all."""
+
+    full_optimization: bool = False
+    """Whether to use onnxruntime's highest optimisation level, whose layouts depend on the CPU."""

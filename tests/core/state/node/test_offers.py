@@ -80,7 +80,11 @@ def causes(bench: Bench, job: JobId) -> dict[str, int]:
 
 def test_a_volunteer_offers_its_limits_and_what_it_accepts() -> None:
     assert answer(volunteer()) == offer()
-    assert answer(volunteer(accepts=accepted_needs(False))).accepts == ("many_tensors",)
+    assert answer(volunteer(accepts=accepted_needs(False))).accepts == (
+        "batches",
+        "full_optimization",
+        "many_tensors",
+    )
 
 
 @pytest.mark.parametrize(

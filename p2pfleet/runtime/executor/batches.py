@@ -1,0 +1,140 @@
+"""Run the items of a batch in sandbox children, each with its own result or failure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Final
+
+from p2pfleet.core.errors import Malformed
+from p2pfleet.core.model.job import Limits
+from p2pfleet.core.wire.batches import (
+    HEAD_BYTES,
+    MAX_RECORD_BYTES,
+    Item,
+    decode_inputs,
+    encode_batch,
+    failure,
+)
+from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
+
+Lend = Callable[[bool], AbstractAsyncContextManager[SandboxJob]]
+"""Lends a child with the model loaded; with ``True``, one that has run nothing yet.
+
+After a fault other than ``input`` and ``output`` has left the context, that child is dead."""
+
+CALL_ITEMS: Final = 256
+OVERFLOW: Final = failure("output", "its batch exceeds the output limit; retry it")
+
+_OF_THE_MACHINE: Final = ("killed", "wall")
+_OF_THE_FIRST: Final = ("model", "input", "output")
+_MAYBE_OF_EARLIER_ITEMS: Final = ("memory", "crash")
+
+
+def fault_reason(fault: ExecutionFault, limits: Limits) -> str:
+    """Say why a unit failed; for a limit, name its value and the option that raises it."""
+    exceeded = {
+        "memory": (f"{limits.memory_bytes / 2**20:,.0f} MiB of memory", "--memory-mb"),
+        "cpu": (f"{limits.cpu_ms / 1000:g} s of CPU time", "--cpu-s"),
+        "output": (f"{limits.output_bytes / 2**20:,.0f} MiB of output", "--output-mb"),
+    }
+    if fault.kind not in exceeded:
+        return fault.reason[:300]
+    limit, option = exceeded[fault.kind]
+    return f"the unit exceeds the job's limit of {limit}; retry with a higher {option}"
+
+
+async def run_batch(batch: bytes, count: int, lend: Lend, limits: Limits) -> Execution:
+    """Run an input batch of ``count`` items, and return its output batch and what it cost.
+
+    Raises:
+        ExecutionFault: The batch is malformed, or as :func:`run_items`.
+    """
+    try:
+        bundles = decode_inputs(batch, count)
+    except Malformed as error:
+        raise ExecutionFault("input", str(error)) from None
+    run = _Run(bundles, limits, limits.output_bytes)
+    await run.finish(lend)
+    output = encode_batch(run.items)
+    if len(output) > limits.output_bytes:
+        raise ExecutionFault("output", "not even the failures of its items fit")
+    return Execution(output, run.cpu_us, run.wall_ms)
+
+
+async def run_items(bundles: Sequence[bytes], lend: Lend, limits: Limits) -> list[Item]:
+    """Return the output bundle or the failure of each item.
+
+    Raises:
+        ExecutionFault: The model does not load, or this machine stopped the child or was too slow.
+    """
+    run = _Run(bundles, limits, None)
+    await run.finish(lend)
+    return run.items
+
+
+class _Run:
+    """Works through ``bundles``. With ``room``, items fail once the batch would exceed it."""
+
+    def __init__(self, bundles: Sequence[bytes], limits: Limits, room: int | None) -> None:
+        self.items: list[Item] = []
+        self.cpu_us = 0
+        self.wall_ms = 0
+        self._bundles = bundles
+        self._limits = limits
+        self._room = room
+        self._alone_until = 0
+        self._asked = 0  # the items of the call in progress
+
+    async def finish(self, lend: Lend) -> None:
+        new = False
+        while len(self.items) < len(self._bundles):
+            start, self._asked = len(self.items), 0
+            try:
+                async with lend(new) as child:
+                    await self._turn(child)
+            except ExecutionFault as fault:
+                if not self._asked or fault.kind in _OF_THE_MACHINE:
+                    raise
+                new = self._blame(fault, unused=new and len(self.items) == start)
+            else:
+                new = False
+
+    async def _turn(self, child: SandboxJob) -> None:
+        """Hold the child, and so a slot, for about as long as one item may take."""
+        until_us = self.cpu_us + 1000 * self._limits.cpu_ms
+        while (start := len(self.items)) < len(self._bundles) and self.cpu_us < until_us:
+            asked = self._bundles[start : start + (1 if start < self._alone_until else CALL_ITEMS)]
+            self._asked = len(asked)
+            done = await child.execute_some(asked)
+            cpu_us = sum(execution.cpu_us for execution in done)
+            self.cpu_us += cpu_us
+            # The wall time of each of several items is rounded up to a millisecond.
+            self.wall_ms += done[0].wall_ms if len(done) == 1 else -(-cpu_us // 1000)
+            self._add([execution.outputs for execution in done])
+        self._asked = 0
+
+    def _blame(self, fault: ExecutionFault, unused: bool) -> bool:
+        """Fail the next item if ``fault`` is its own; return whether to go on in a new child."""
+        if self._asked > 1 and fault.kind not in _OF_THE_FIRST:
+            self._alone_until = len(self.items) + self._asked
+            return True
+        if fault.kind in _MAYBE_OF_EARLIER_ITEMS and not unused:
+            return True
+        self._add([failure(fault.kind, fault_reason(fault, self._limits))])
+        return False
+
+    def _add(self, items: Sequence[Item]) -> None:
+        if self._room is None:
+            self.items += items
+            return
+        for item in items:
+            self._room -= HEAD_BYTES + len(item)
+            left = len(self._bundles) - len(self.items)
+            if self._room < (left - 1) * _OVERFLOW_BYTES or len(item) > MAX_RECORD_BYTES:
+                self.items += [OVERFLOW] * left
+                return
+            self.items.append(item)
+
+
+_OVERFLOW_BYTES: Final = HEAD_BYTES + len(OVERFLOW)
