@@ -21,17 +21,18 @@ log = logging.getLogger(__name__)
 
 _HOUR_MS = 3_600_000
 _LOOK_AHEAD_HOURS = 9 * 24
-LOOK_EVERY_S: Final = 20.0
+LOOK_EVERY_S: Final = 5.0
 SET_BY_MS: Final = 1_000
 
 
 class SystemClock:
     """Monotonic time goes on while the machine sleeps: leases end when others see them end."""
 
-    _clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-
     def monotonic_ms(self) -> int:
-        return time.clock_gettime_ns(self._clock) // 1_000_000
+        if not hasattr(time, "clock_gettime_ns"):  # Windows
+            return time.monotonic_ns() // 1_000_000
+        clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+        return time.clock_gettime_ns(clock) // 1_000_000
 
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000

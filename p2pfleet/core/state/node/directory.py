@@ -23,7 +23,7 @@ from p2pfleet.core.effects import (
 from p2pfleet.core.errors import Accept, Ignore
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.model.job import MAX_EXPIRY_MS
-from p2pfleet.core.model.network import NetworkTerms
+from p2pfleet.core.model.network import CLOCK_SKEW_MS, NetworkTerms
 from p2pfleet.core.rules.jobs_record import judge_jobs_record, newest
 from p2pfleet.core.wire.messages import JOBS_RECORD_MAX, Deliver, JobsRecord, Manifest, OwnJob
 from p2pfleet.core.wire.verified import VerifiedJobsRecord
@@ -74,7 +74,9 @@ class Directory(msgspec.Struct):
         longest = sorted(jobs.items(), key=lambda row: (-row[1], row[0]))[:JOBS_RECORD_MAX]
         rows = tuple(OwnJob(*row) for row in sorted(longest))
         before = self.records.get(self.me)
-        if rows == (() if before is None else before.record.jobs):
+        # Peers ignore a record that was signed while the clock was ahead.
+        early = before is not None and before.record.issued_ms > wall_ms + CLOCK_SKEW_MS
+        if rows == (() if before is None else before.record.jobs) and not early:
             return []
         lasts = [until for _, until in longest]
         sequence = wall_ms

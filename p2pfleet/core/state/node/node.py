@@ -125,6 +125,7 @@ class Node(NodeState):
         self.coin = event.coin
         self.turn = int.from_bytes(event.coin[:4], "big")
         self.wall_offset = event.wall_ms - now
+        self.skew.set_at = now
         self.software = event.software
         self.addresses = event.addresses
         return []
@@ -137,8 +138,11 @@ class Node(NodeState):
     def _clock_set(self, event: ev.ClockSet, now: Millis) -> list[Effect]:
         by_ms = event.offset_ms - self.wall_offset
         self.wall_offset += by_ms
-        self.skew.moved(by_ms)
-        return [self.sign_record(now)] if self.restored else []
+        self.skew.moved(by_ms, now)
+        if not self.restored:
+            return []
+        self.directory.changed(now)
+        return [self.sign_record(now)]
 
     def _permitted(self, event: ev.PermissionChanged, now: Millis) -> list[Effect]:
         before, self.permission = self.still, event.permission
@@ -219,7 +223,7 @@ class Node(NodeState):
             effects.append(self.sign_record(now))
         if self.jobs_summary_at is not None and self.jobs_summary_at <= now:
             self.tell_jobs_later(now)
-            self.book.sweep(self.wall_ms(now) - CLOCK_SKEW_MS)
+            self.book.sweep(self.agreed_ms(now) - CLOCK_SKEW_MS)
             self.openings.sweep(self.jobs)
             if self.rationed:
                 effects.extend(frames.make_room(self, now))
@@ -243,7 +247,7 @@ class Node(NodeState):
         if announce:
             self.announce_at = None
         for job in list(self.jobs.values()):
-            if self.wall_ms(now) > job.manifest.expires_ms:
+            if self._expires_at(job) <= now:
                 effects.extend(jobs.end(self, job, "expired", None, now))
                 continue
             if job.publisher is not None and announce:
@@ -332,7 +336,7 @@ class Node(NodeState):
             times.extend(job.deadlines(paused))
             if job.volunteer is not None and job.volunteer.held:
                 times.append(self._deadline_at(job))
-            times.append(Millis(job.sealed.manifest.expires_ms - self.wall_offset + 1))
+            times.append(self._expires_at(job))
         return min([at for at in times if at is not None], default=None)
 
 

@@ -121,6 +121,24 @@ class NodeState(msgspec.Struct):
         """The wall clock at ``now``."""
         return now + self.wall_offset
 
+    def agreed_ms(self, now: Millis) -> int:
+        """The wall clock at ``now``, or the peers' if this one is far ahead: for what is forgotten
+        when its time has passed."""
+        return self.wall_ms(now) - self.skew.excess_ms
+
+    @property
+    def clock_fault(self) -> str:
+        """The warning about the clock, if that is why no peer is present; else empty."""
+        return "" if self.membership.present() else self.skew.warning
+
+    @property
+    def outside(self) -> str:
+        """Why nobody of a closed network talks to this node; empty for a member."""
+        reason = self.roster.outside(self.me)
+        if reason and self.clock_fault and self.me not in self.roster.entries:
+            return "its admission cannot be completed until the clocks agree"
+        return reason
+
     def sign_record(self, now: Millis) -> Sign:
         """Say anew what this node is."""
         # Milliseconds would tell one machine's clock from another's, and help nobody.
@@ -199,7 +217,7 @@ class NodeState(msgspec.Struct):
             self.membership.volunteers(),
             lambda length: self._has_room(job.manifest.publisher, length),
             lambda now: self.portions.of(
-                job.id, self.jobs, self.consent.weights, now, self.wall_ms(now)
+                job.id, self.jobs, self.consent.weights, now, self.agreed_ms(now)
             ),
             self._deadline_at(job),
         )
@@ -207,7 +225,15 @@ class NodeState(msgspec.Struct):
     def _deadline_at(self, job: Job) -> Millis | None:
         """From when on nobody wants answers to a job any more, by the monotonic clock."""
         deadline_ms = job.manifest.effort.deadline_ms
-        return None if deadline_ms is None else Millis(deadline_ms - self.wall_offset)
+        return None if deadline_ms is None else self._reached_at(job, deadline_ms)
+
+    def _expires_at(self, job: Job) -> Millis:
+        """The first moment at which a job is expired, by the monotonic clock."""
+        return self._reached_at(job, job.manifest.expires_ms + 1)
+
+    def _reached_at(self, job: Job, wall_ms: int) -> Millis:
+        at = Millis(wall_ms - self.wall_offset)
+        return self.skew.confirmed(at, wall_ms - job.manifest.issued_ms)
 
     def _has_room(self, publisher: PeerId, length: int) -> bool:
         """Return whether ``length`` more bytes may be kept for a publisher.

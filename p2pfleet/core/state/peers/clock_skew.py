@@ -11,7 +11,7 @@ import statistics
 
 import msgspec
 
-from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.network import CLOCK_SKEW_MS
 
 FRESH_MS = 60_000
@@ -20,41 +20,90 @@ PEERS_MAX = 64
 
 
 class ClockSkew(msgspec.Struct):
-    """By peer, how many milliseconds its clock was ahead of this one when it was last heard."""
+    """What peers' records say about this machine's wall clock.
+
+    Attributes:
+        heard: By peer, how many milliseconds its clock was ahead of this one when last heard.
+        set_at: When the node started or its wall clock was last set, by the monotonic clock.
+        lead_ms: How far this clock is ahead of the median of ``heard``; ``None`` if that is empty.
+    """
 
     heard: dict[PeerId, int] = {}
+    set_at: Millis = Millis(0)
+    lead_ms: int | None = None
 
     def take(self, peer: PeerId, issued_ms: int, wall_ms: int) -> None:
-        """A record that ``peer`` has just sent, and this node's own wall clock."""
+        """Note the issue time of a record that ``peer`` has just sent."""
         self.heard.pop(peer, None)
         if len(self.heard) >= PEERS_MAX:
             del self.heard[next(iter(self.heard))]
         self.heard[peer] = issued_ms + FRESH_MS // 2 - wall_ms
+        self._estimate()
 
-    def moved(self, by_ms: int) -> None:
-        """This node's own clock was set forward by so much."""
+    def left(self, peer: PeerId) -> None:
+        """Forget a disconnected peer whose clock differs, unless enough others share the blame."""
+        if len(self.heard) < PEERS_MIN and abs(self.heard.get(peer, 0)) > CLOCK_SKEW_MS:
+            del self.heard[peer]
+            self._estimate()
+
+    def moved(self, by_ms: int, now: Millis) -> None:
+        """Note that this machine's clock was set forward by ``by_ms`` (back, if negative)."""
         self.heard = {peer: ahead - by_ms for peer, ahead in self.heard.items()}
+        self.set_at = now
+        self._estimate()
+
+    def _estimate(self) -> None:
+        self.lead_ms = -int(statistics.median(self.heard.values())) if self.heard else None
+
+    @property
+    def excess_ms(self) -> int:
+        """How far this clock is ahead of its peers'; 0 if it is not, or within the tolerance."""
+        return self.lead_ms if self.lead_ms is not None and self.lead_ms > CLOCK_SKEW_MS else 0
+
+    def confirmed(self, at: Millis, span_ms: int) -> Millis:
+        """Return when a job's expiry or deadline takes effect, by the monotonic clock.
+
+        A moment that the node skipped, because it started later or its clock was set past it, may
+        be the artefact of a wrong clock. It takes effect when the peers' clocks have reached it
+        too, and at the latest after the node has run for the whole ``span_ms`` again.
+
+        Args:
+            at: When this machine's wall clock shows that moment.
+            span_ms: The time from the job's publication to that moment.
+        """
+        if at > self.set_at:
+            return at
+        latest = self.set_at + span_ms
+        return Millis(latest if self.lead_ms is None else min(latest, at + self.excess_ms))
 
     @property
     def ahead_ms(self) -> int | None:
         """How far this clock is ahead of its peers' (behind: negative); ``None``: too few."""
-        if len(self.heard) < PEERS_MIN:
-            return None
-        return -int(statistics.median(self.heard.values()))
+        return self.lead_ms if len(self.heard) >= PEERS_MIN else None
 
     @property
     def warning(self) -> str:
         """What the owner should do about it; empty if the clocks agree."""
-        ahead = self.ahead_ms
+        ahead = self.lead_ms
         if ahead is None or abs(ahead) <= CLOCK_SKEW_MS:
             return ""
-        seconds = abs(ahead) // 1000
-        far = f"{seconds // 60} min" if seconds < 2 * 3600 else f"{seconds // 3600} h"
+        few = len(self.heard) < PEERS_MIN
+        if few and any(abs(one) <= CLOCK_SKEW_MS for one in self.heard.values()):
+            return ""
         side = "ahead of" if ahead > 0 else "behind"
+        # With one or two peers, theirs may be the wrong one.
+        remedy = "check both, and set the wrong one" if few else "set it"
         effect = ""
         if abs(ahead) > CLOCK_SKEW_MS + FRESH_MS // 2:
             effect = "; until then this node and its peers reject each other's messages"
         return (
-            f"this machine's clock is {far} {side} its peers': set it"
+            f"this machine's clock is {_span(abs(ahead))} {side} its peers': {remedy}"
             f" (timedatectl set-ntp true){effect}"
         )
+
+
+def _span(ms: int) -> str:
+    minutes = round(ms / 60_000)
+    if minutes < 120:
+        return f"{minutes} min"
+    return f"{round(minutes / 60)} h" if minutes < 48 * 60 else f"{round(minutes / 1440)} days"

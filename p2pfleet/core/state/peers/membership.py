@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable
 import msgspec
 
 from p2pfleet.core.effects import Send
+from p2pfleet.core.events import HelloReceived
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.network import NetworkTerms
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
@@ -28,6 +29,7 @@ class Membership(msgspec.Struct):
     connected from, if the network wants to know. ``foreign`` are peers without a version of the
     protocol in common, with the oldest that they speak. ``offers`` are the last offers of connected
     peers, with their times of arrival; ``older`` are the connected peers that make none.
+    ``untimely`` are the last hellos of connected peers that this machine's clock made it ignore.
     """
 
     terms: NetworkTerms
@@ -38,6 +40,7 @@ class Membership(msgspec.Struct):
     subnets: dict[PeerId, str] = {}
     offers: dict[PeerId, tuple[Millis, Offer]] = {}
     older: dict[PeerId, bool] = {}
+    untimely: dict[PeerId, HelloReceived] = {}
     listed: tuple[PeerId, ...] | None = None
     listed_after: dict[PeerId, tuple[PeerId, ...]] = {}
     listed_volunteers: tuple[PeerId, ...] | None = None
@@ -74,6 +77,7 @@ class Membership(msgspec.Struct):
     def disconnect(self, peer: PeerId) -> None:
         self.connected.pop(peer, None)
         self.offers.pop(peer, None)
+        self.untimely.pop(peer, None)
         self.older.pop(peer, None)
         self._changed()
 
@@ -97,7 +101,8 @@ class Membership(msgspec.Struct):
             self.older[peer] = True
         self._changed()
         known = self.records.get(peer)
-        if known is None or known.sequence < record.sequence:
+        # A peer that ran with its clock ahead restarts with a lower sequence, but a later time.
+        if known is None or known.sequence < record.sequence or known.issued_ms < record.issued_ms:
             if len(self.records) >= RECORDS_MAX and peer not in self.records:
                 self.records.pop(self._oldest(self.records))
             self.records[peer] = record

@@ -304,3 +304,16 @@ def test_an_acceptance_that_was_overtaken_is_dropped_from_the_disk() -> None:
     effects = node.handle(ev.AcceptanceReceived(ALICE, acceptance(ALICE, CAROL, 4)), NOW)
     assert ef.DropAcceptance(KEY, BOB) in effects
     assert (node.roster.member(BOB), node.roster.member(CAROL)) == (False, True)
+
+
+def test_a_member_whose_clock_is_behind_its_own_admission_is_still_a_member() -> None:
+    node = Node.create(DAVE, NETWORK, 0, ("publisher",), CONSENT, TERMS)
+    node.handle(ev.Started(1, WALL_MS - 72 * HOUR_MS, "", ()), NOW)
+    node.handle(ev.RestoreFinished(), NOW)
+    assert "ask the network's owner" in node.outside
+    meets(node, OWNER)
+    assert "until the clocks agree" in node.outside
+    node.handle(ev.AcceptanceReceived(OWNER, acceptance(OWNER, DAVE, 5)), NOW)
+    assert not node.roster.member(DAVE)  # from a peer, it lies in the future
+    node.handle(ev.AcceptanceReceived(DAVE, acceptance(OWNER, DAVE, 5)), NOW)  # from the store
+    assert node.outside == ""

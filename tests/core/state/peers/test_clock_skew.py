@@ -8,14 +8,16 @@ import pytest
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.model.job import Effort
 from p2pfleet.core.model.network import CLOCK_SKEW_MS
 from p2pfleet.core.state.peers.clock_skew import FRESH_MS, PEERS_MAX, ClockSkew
-from p2pfleet.core.wire.messages import Hello, PeerRecord
-from tests.core.bench import Bench, only
+from p2pfleet.core.wire.messages import Closure, Hello, JobsSummary, PeerRecord, job_id
+from tests.core.bench import Bench, only, restarted
 from tests.core.samples import (
     ALICE,
     BOB,
     CAROL,
+    DAY_MS,
     MALLORY,
     PAULA,
     WALL_MS,
@@ -58,8 +60,8 @@ def test_manifests_and_records_of_a_clock_two_minutes_off_are_taken(ahead_ms: in
 
 def test_a_clock_that_is_off_by_minutes_is_told_once_three_peers_agree() -> None:
     bench = bench_at_start()
-    for number, other in enumerate((BOB, CAROL, PAULA)):
-        assert bench.node.skew.warning == "", number
+    for other in (BOB, CAROL, PAULA):
+        assert "set it" not in bench.node.skew.warning
         hello(bench, other, -5 * MINUTE_MS)
     warning = bench.node.skew.warning
     assert warning.startswith("this machine's clock is 5 min ahead of its peers': set it")
@@ -120,3 +122,121 @@ def test_who_meets_a_node_hears_a_record_that_is_fresh() -> None:
     assert bench.node.wall_ms(bench.now) - said.issued_ms <= FRESH_MS
     again = bench.tell(ev.PeerConnected(peer("dave")))
     assert only(ef.Sign, again) == []  # it is fresh for the next as well
+
+
+def set_clock(bench: Bench, ahead_ms: int) -> list:
+    """Set the node's wall clock so far ahead of the true time."""
+    return bench.tell(ev.ClockSet(WALL_MS - 5_000 + ahead_ms))
+
+
+def sent(effects: list, kind: type) -> list[PeerId]:
+    return [p for s in only(ef.Send, effects) if isinstance(s.message, kind) for p in s.peers]
+
+
+def started_later(bench: Bench, by_ms: int) -> Bench:
+    """The same node, started again with a wall clock that shows so much more."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("tests.core.bench.WALL_MS", WALL_MS + by_ms)
+        return restarted(bench)
+
+
+@pytest.mark.parametrize(
+    ("ahead_ms", "words"), [(-3 * DAY_MS, "3 days behind"), (30 * DAY_MS, "30 days ahead of")]
+)
+def test_a_single_peer_names_the_clock_and_is_present_as_soon_as_it_is_corrected(ahead_ms, words):
+    bench = bench_at_start()
+    set_clock(bench, ahead_ms)
+    hello(bench, BOB, 0)
+    assert bench.node.membership.present() == ()
+    assert f"{words} its peers': check both" in bench.node.clock_fault
+    told = set_clock(bench, 0)
+    assert bench.node.membership.present() == (BOB,)
+    assert bench.node.skew.warning == ""
+    messages = [type(send.message) for send in only(ef.Send, told)]
+    assert messages.index(Hello) < messages.index(JobsSummary)  # else the peer ignores it
+
+
+def test_a_peer_whose_clock_was_corrected_is_sent_the_hello_that_it_ignored():
+    bench = bench_at_start()
+    hello(bench, BOB, -3 * DAY_MS)
+    assert sent(bench.tell(ev.HelloReceived(BOB, record(BOB))), Hello) == [BOB]
+    assert sent(bench.tell(ev.HelloReceived(BOB, record(BOB))), Hello) == []
+
+
+def test_the_warning_ends_when_the_only_peer_with_another_clock_leaves():
+    bench = bench_at_start()
+    hello(bench, BOB, -3 * DAY_MS)
+    bench.tell(ev.PeerDisconnected(BOB))
+    assert bench.node.skew.warning == ""
+
+
+def test_a_repeated_hello_does_not_pass_for_a_slow_clock():
+    bench = bench_at_start()
+    bench.meet(BOB)
+    bench.wait(20 * MINUTE_MS)
+    bench.tell(ev.HelloReceived(BOB, record(BOB)))
+    assert bench.node.skew.warning == ""
+
+
+def test_a_peer_that_restarts_after_its_clock_was_ahead_replaces_its_record():
+    bench = bench_at_start()
+    old = msgspec.structs.replace(record(BOB).record, sequence=WALL_MS + 30 * DAY_MS)
+    new = msgspec.structs.replace(old, sequence=WALL_MS, issued_ms=old.issued_ms + 1000, slots=7)
+    bench.tell(ev.PeerConnected(BOB))
+    for said in (old, new):
+        bench.tell(ev.HelloReceived(BOB, unseal(seal(said))))
+    assert bench.node.membership.records[BOB] == new
+
+
+@pytest.mark.parametrize("peers", [(), (BOB,), (BOB, CAROL, PAULA)])
+@pytest.mark.parametrize("at_start", [False, True])
+def test_a_clock_30_days_ahead_ends_no_job_and_fails_no_unit(peers, at_start):
+    bench = bench_at_start()
+    job = bench.publish(effort=Effort(deadline_ms=WALL_MS + DAY_MS // 2))
+    if at_start:
+        bench = started_later(bench, 30 * DAY_MS)
+    else:
+        set_clock(bench, 30 * DAY_MS)
+    for other in peers:
+        hello(bench, other, 0)
+    bench.wait(10 * MINUTE_MS)
+    set_clock(bench, 0)
+    bench.wait(MINUTE_MS)
+    assert job in bench.node.jobs
+    assert {bench.state(unit) for unit in range(10)} == {"open"}
+
+
+def test_a_job_that_expired_during_a_stop_ends_when_a_peer_confirms_the_clock():
+    bench = bench_at_start()
+    job = bench.publish()
+    bench = started_later(bench, 2 * DAY_MS)
+    bench.wait(MINUTE_MS)
+    assert job in bench.node.jobs
+    hello(bench, BOB, 2 * DAY_MS + MINUTE_MS)
+    bench.wait(1)
+    assert bench.node.ended[job].state == "expired"
+
+
+@pytest.mark.parametrize("peers", [(), (MALLORY,)])
+def test_neither_solitude_nor_a_liar_keeps_a_job_for_more_than_its_lifetime(peers):
+    bench = bench_at_start()
+    job = bench.publish(lasts_ms=10 * MINUTE_MS)
+    set_clock(bench, DAY_MS)
+    for other in peers:
+        hello(bench, other, -30 * DAY_MS)
+    bench.wait(10 * MINUTE_MS + 1)
+    assert bench.node.ended[job].state == "expired"
+
+
+def test_a_jump_forward_and_back_does_not_let_an_ended_job_start_again():
+    bench = bench_at_start()
+    bench.meet(PAULA)
+    sealed = seal(manifest())
+    bench.tell(received(PAULA, sealed))
+    closure = Closure(bench.node.network, job_id(sealed), PAULA, True, WALL_MS)
+    bench.tell(received(PAULA, seal(closure)))
+    set_clock(bench, 30 * DAY_MS)
+    bench.wait(MINUTE_MS)
+    set_clock(bench, 0)
+    bench.tell(received(PAULA, sealed))
+    assert bench.node.jobs == {}

@@ -47,7 +47,10 @@ def _acceptance(node: NodeState, event: ev.AcceptanceReceived, now: Millis) -> l
     """A member's word on somebody invited, or this node's own."""
     heard = event.acceptance
     before = dict(node.roster.acceptances)
-    verdict = node.roster.take_acceptance(heard, node.wall_ms(now))
+    wall_ms = node.wall_ms(now)
+    if event.source == node.me:  # from the store: it holds even if the clock is behind now
+        wall_ms = max(wall_ms, heard.acceptance.accepted_ms)
+    verdict = node.roster.take_acceptance(heard, wall_ms)
     if not isinstance(verdict, Accept):
         # Who came with it was let in before it was judged in full.
         own = event.source in (node.me, heard.peer)

@@ -55,7 +55,8 @@ def due(node: NodeState, now: Millis) -> list[Effect]:
     effects = node.directory.sign(terms, own, node.book.tombstones, now, wall_ms)
     keeps_for = partial(_keeps_for, node)
     open_of = {job.manifest.publisher for job in node.jobs.values()}.__contains__
-    return effects + node.directory.due(node.membership.here, keeps_for, open_of, now, wall_ms)
+    agreed_ms = node.agreed_ms(now)
+    return effects + node.directory.due(node.membership.here, keeps_for, open_of, now, agreed_ms)
 
 
 HANDLERS: Table = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Leave, Report, Send
-from p2pfleet.core.errors import Accept
+from p2pfleet.core.errors import Accept, Ignore
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules.admission import judge_record
 from p2pfleet.core.state.node.handlers import Table
@@ -35,6 +35,7 @@ def _disconnected(node: NodeState, event: ev.PeerDisconnected, now: Millis) -> l
 def gone(node: NodeState, peer: PeerId, now: Millis) -> None:
     """A peer is not here any more; what it holds is waited for a while."""
     node.membership.disconnect(peer)
+    node.skew.left(peer)
     node.repair.forget(peer)
     node.roster.forget(peer)
     for known in node.jobs.values():
@@ -43,12 +44,25 @@ def gone(node: NodeState, peer: PeerId, now: Millis) -> None:
 
 
 def _hello(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect]:
-    record = event.record.record
-    if record.network == node.network and event.peer in node.membership.connected:
-        node.skew.take(event.peer, record.issued_ms, node.wall_ms(now))
-    verdict = judge_record(record, node.membership.terms, node.wall_ms(now))
+    peer, record, peers = event.peer, event.record.record, node.membership
+    ignored = peers.untimely.pop(peer, None)
+    last = peers.records.get(peer) if ignored is None else ignored.record.record
+    # A repeated record has aged since it was signed, so it no longer shows its signer's clock.
+    fresh = record != last or peer not in node.skew.heard
+    if fresh and record.network == node.network and peer in peers.connected:
+        node.skew.take(peer, record.issued_ms, node.wall_ms(now))
+    verdict = judge_record(record, peers.terms, node.wall_ms(now))
     if not isinstance(verdict, Accept):
-        return [Report(event.peer, verdict)]
+        if isinstance(verdict, Ignore) and peer in peers.connected:
+            peers.untimely[peer] = event
+        return [Report(peer, verdict)]
+    # If the peer's clock was corrected, it has ignored this node's hello as well.
+    again = peers.hello(peer) if ignored is not None else []
+    return [*again, *_greet(node, event, now)]
+
+
+def _greet(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect]:
+    """Take in a hello whose record was accepted; the first one makes the peer present."""
     for job in node.jobs.values():
         job.hear_of(event.record, event.peer, now, node.wall_ms(now))
     if not node.membership.greet(event.peer, event.record.record, event.offers):
@@ -90,8 +104,15 @@ def _record(node: NodeState, event: ev.RecordReceived, now: Millis) -> list[Effe
 
 
 def _record_signed(node: NodeState, event: ev.RecordSigned, now: Millis) -> list[Effect]:
-    node.membership.own = event.record
-    return [send for peer in node.membership.connected for send in node.membership.hello(peer)]
+    peers = node.membership
+    peers.own = event.record
+    effects: list[Effect] = [send for peer in peers.connected for send in peers.hello(peer)]
+    # The clock may have been corrected. Peers that accept the new record repeat no hello.
+    for hello in list(peers.untimely.values()):
+        if isinstance(judge_record(hello.record.record, peers.terms, node.wall_ms(now)), Accept):
+            del peers.untimely[hello.peer]
+            effects.extend(_greet(node, hello, now))
+    return effects
 
 
 def _versions_differ(node: NodeState, event: ev.VersionsDiffer, now: Millis) -> list[Effect]:
