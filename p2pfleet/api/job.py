@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import warnings
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -14,19 +14,20 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 import trio
 
-from p2pfleet.adapters.inputs import Array, arrays_from_bundle
+from p2pfleet.adapters.inputs import Array
 from p2pfleet.api.files import Files
 from p2pfleet.api.link import Link
 from p2pfleet.api.terms import UnitFailed
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.extras import require
+from p2pfleet.jobs.results.answers import AnswerStream, portions
+from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.failures import failure_text
 from p2pfleet.jobs.results.folder import check_results_folder
-from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, LETTERS, Answer
+from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, NAMES_MAX, Answer, Changes
 from p2pfleet.jobs.results.single_file import destination, results_table, write_results_file
 from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over
 from p2pfleet.node.own_publishers import remember_publisher
-from p2pfleet.runtime.crypto.private_jobs import UnitCipher
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -34,10 +35,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LOOK_S, SOON_S = 2.0, 0.2
-READ_BYTES = 16 * 2**20
 MISSING_MAX = 100
-_DECIDED = "csf"
-_FINAL = "sf"
 
 
 class JobWarning(UserWarning):
@@ -160,36 +158,54 @@ class TrioJob:
         Raises:
             P2pfleetError: No volunteer joined in time, or outputs are missing.
         """
-        seen, told, missing, tries = "", dict[int, str](), set[int](), 0
-        while True:
-            wait_s = SOON_S if missing else LOOK_S
-            found = await self._link.call("follow", job=self.id, seen=seen, wait_s=wait_s)
-            view, letters = found["job"], found["letters"]
-            over = is_over(view)
-            wanted = _DECIDED if over or not final else _FINAL
-            look_at = {unit for unit in missing if letters[unit] in wanted}
-            look_at |= {unit for unit in _changed(seen, letters) if letters[unit] in wanted}
-            if over:
-                look_at |= {unit for unit in _all(letters, wanted) if unit not in told}
-            missing = set()
-            async for answer, result in self._read(sorted(look_at), told):
-                if result is None or LETTERS[result.state] not in wanted:
-                    missing.add(answer.unit)
-                else:
-                    told[answer.unit] = answer.digest
+        async with aclosing(self.result_groups(final=final)) as groups:
+            async for group in groups:
+                for result in group:
                     yield result
-            if over and not missing:
-                return
-            tries = tries + 1 if over else 0
-            if tries > MISSING_MAX:
-                raise P2pfleetError(
-                    f"the outputs of {len(missing)} units are missing on this node.",
-                    f"Fetch them later: p2pfleet job results {self.id[:12]} --output DIR",
-                    ExitCode.DAMAGED,
-                )
+
+    async def result_groups(self, *, final: bool = False) -> AsyncGenerator[list[UnitResult]]:
+        """Iterate over the same results as :meth:`results`, in lists of those that arrive together.
+
+        Args:
+            final: Wait until each result is final.
+
+        Yields:
+            A list of one or more :class:`UnitResult`.
+
+        Raises:
+            P2pfleetError: No volunteer joined in time, or outputs are missing.
+        """
+        stream, cursor, tries = AnswerStream(final), None, 0
+        while True:
+            again = stream.again()
+            wait_s = SOON_S if again else LOOK_S
+            found = msgspec.convert(
+                await self._link.call(
+                    "changes", job=self.id, cursor=cursor, wait_s=wait_s, again=again
+                ),
+                Changes,
+            )
+            cursor, over = found.cursor, is_over(found.job) and not found.more
+            before = stream.delivered
+            for some in portions(stream.due(found.answers, over), found.batching):
+                names = await self._names(some, found.batching)
+                if group := await trio.to_thread.run_sync(_read, stream, some, found, names):
+                    yield group
             if not over:
-                self._check_volunteers(view)
-            seen = letters
+                if not is_over(found.job):
+                    self._check_volunteers(found.job)
+            elif not stream.owed:
+                return
+            elif stream.delivered == before:
+                tries += 1
+                if tries > MISSING_MAX:
+                    count = sum(len(found.batching.span(unit)) for unit in stream.owed)
+                    raise P2pfleetError(
+                        f"the outputs of {count} units are missing on this node.",
+                        f"Fetch them later: p2pfleet job results {self.id[:12]} --output DIR",
+                        ExitCode.DAMAGED,
+                    )
+                await trio.sleep(SOON_S if again else 0)
 
     async def wait(self) -> Progress:
         """Wait until the job ends and return its final :class:`Progress`.
@@ -197,19 +213,25 @@ class TrioJob:
         Raises:
             P2pfleetError: No volunteer joined in time.
         """
-        async for _ in self.results(final=True):
-            pass
+        await self._ended()
         return await self.progress()
 
     async def certificates(self) -> dict[int, dict[str, Any]]:
-        """Return the output digest and vote references of each certified unit, by unit index."""
+        """Return the output digest and vote references of each certified unit, by unit index.
+
+        Units that were certified in one batch share them, and have its number as ``batch``.
+        """
         found = await self._link.call("follow", job=self.id, seen="", wait_s=0)
-        units = _all(found["letters"], "cs")
+        units = [unit for unit, letter in enumerate(found["letters"]) if letter in "cs"]
         proofs: dict[int, dict[str, Any]] = {}
         for start in range(0, len(units), ANSWERS_MAX):
-            for answer in await self._answers(units[start : start + ANSWERS_MAX]):
+            some = units[start : start + ANSWERS_MAX]
+            answers = await self._link.call("answers", job=self.id, units=some, outputs=False)
+            for answer in msgspec.convert(answers, list[Answer]):
                 if answer.certificate is not None:
-                    proofs[answer.unit] = msgspec.to_builtins(answer.certificate)
+                    batch = {} if answer.batch is None else {"batch": answer.batch}
+                    proof = msgspec.to_builtins(answer.certificate)
+                    proofs[answer.unit] = {**proof, "unit": answer.unit, **batch}
         return proofs
 
     async def save(
@@ -261,13 +283,8 @@ class TrioJob:
 
     async def _ended(self) -> None:
         """Wait until the job ends, without reading its outputs."""
-        seen = ""
-        while True:
-            found = await self._link.call("follow", job=self.id, seen=seen, wait_s=LOOK_S)
-            if is_over(found["job"]):
-                return
-            self._check_volunteers(found["job"])
-            seen = found["letters"]
+        while not is_over(view := await self._link.call("ended", job=self.id, wait_s=LOOK_S)):
+            self._check_volunteers(view)
 
     def _check_volunteers(self, view: Mapping[str, Any]) -> None:
         self._timeout.check(
@@ -280,71 +297,39 @@ class TrioJob:
         """Call ``join`` on a temporary results folder, and turn its notes into warnings."""
         notes: list[str] = []
         with self._files.folder() as folder:
-            await self._link.call("results", job=self.id, output=str(folder))
+            await self._link.call("results", job=self.id, output=str(folder), packed=True)
             call = partial(join, folder, data_dir=self._files.data_dir, note=notes.append)
             joined = await trio.to_thread.run_sync(call)
         for text in notes:
             warnings.warn(text, JobWarning, stacklevel=3)
         return joined
 
-    async def _answers(self, units: Sequence[int]) -> list[Answer]:
-        found = await self._link.call("answers", job=self.id, units=list(units))
-        return msgspec.convert(found, list[Answer])
-
-    async def _read(
-        self, units: Sequence[int], told: Mapping[int, str]
-    ) -> AsyncIterator[tuple[Answer, UnitResult | None]]:
-        """The results of these units but for answers that were ``told``; ``None`` where the outputs
-        are not here yet."""
-        for start in range(0, len(units), ANSWERS_MAX):
-            answers = await self._answers(units[start : start + ANSWERS_MAX])
-            new = [answer for answer in answers if told.get(answer.unit) != answer.digest]
-            for some in _portions(new):
-                for pair in await trio.to_thread.run_sync(_read_all, some):
-                    yield pair
-
-
-def _changed(seen: str, letters: str) -> list[int]:
-    before = seen or LETTERS["open"] * len(letters)
-    pairs = zip(before, letters, strict=True)
-    return [unit for unit, (old, new) in enumerate(pairs) if old != new]
+    async def _names(self, answers: Sequence[Answer], batching: Batching) -> dict[int, str]:
+        """Return the names of the items in these units."""
+        if not batching.size:
+            return {answer.unit: answer.name for answer in answers}
+        ranges: list[list[int]] = []
+        for span in (batching.span(answer.unit) for answer in answers):
+            if ranges and ranges[-1][1] == span.start:
+                ranges[-1][1] = span.stop
+            else:
+                ranges.append([span.start, span.stop])
+        names: dict[int, str] = {}
+        for first, end in ranges:
+            for start in range(first, end, NAMES_MAX):
+                stop = min(end, start + NAMES_MAX)
+                found = await self._link.call("names", job=self.id, start=start, stop=stop)
+                names.update(enumerate(found, start))
+        return names
 
 
-def _all(letters: str, wanted: str) -> list[int]:
-    return [unit for unit, letter in enumerate(letters) if letter in wanted]
-
-
-def _portions(answers: Sequence[Answer]) -> Iterator[list[Answer]]:
-    """In order, so many at a time as may lie in memory together."""
-    some: list[Answer] = []
-    for answer in answers:
-        if some and sum(one.length for one in some) + answer.length > READ_BYTES:
-            yield some
-            some = []
-        some.append(answer)
-    if some:
-        yield some
-
-
-def _read_all(answers: Sequence[Answer]) -> list[tuple[Answer, UnitResult | None]]:
-    return [(answer, _read(answer)) for answer in answers]
-
-
-def _read(answer: Answer) -> UnitResult | None:
-    if answer.state == "failed":
-        return UnitResult(answer.unit, "failed", reason=answer.reason, name=answer.name)
-    if not answer.path:
-        return None
-    try:
-        with Path(answer.path).open("rb") as file:
-            file.seek(answer.offset)
-            bundle = file.read(answer.length)
-    except OSError:
-        return None  # moved since it was located
-    if hashlib.sha256(bundle).hexdigest() != answer.digest:
-        return None
-    if answer.key:
-        lock = UnitCipher(bytes.fromhex(answer.key), bytes.fromhex(answer.salt), answer.unit)
-        bundle = lock.open("output", bundle)
-    outputs = arrays_from_bundle(bundle, len(bundle))
-    return UnitResult(answer.unit, answer.state, outputs, name=answer.name)
+def _read(
+    stream: AnswerStream, answers: Sequence[Answer], found: Changes, names: Mapping[int, str]
+) -> list[UnitResult]:
+    return [
+        UnitResult(index, "failed", {}, value, names.get(index, ""))
+        if isinstance(value, str)
+        else UnitResult(index, answer.state, value, "", names.get(index, ""))
+        for answer in answers
+        for index, value in stream.read(answer, found.batching)
+    ]

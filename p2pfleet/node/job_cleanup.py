@@ -17,6 +17,7 @@ from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.core.wire.verified import VerifiedManifest
 from p2pfleet.durable_file import os_errors_explained
+from p2pfleet.jobs.results.items import failures_path
 from p2pfleet.jobs.submit.row_staging import discard_staged
 from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.signing import open_sealed
@@ -71,7 +72,7 @@ class FinishedJobs:
     def clear(self, job: JobId) -> int:
         """Delete what is left of a job that the store has as removed: how many bytes of blobs."""
         rows = row_index_path(self._notes.parent, job.hex())
-        for note in (self._notes / f"{job.hex()}.json", rows):
+        for note in (self._notes / f"{job.hex()}.json", rows, failures_path(self._notes, job)):
             with os_errors_explained(note):
                 note.unlink(missing_ok=True)
         return self._packs.remove(bytes(job))

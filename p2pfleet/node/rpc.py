@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 
@@ -13,13 +13,29 @@ from p2pfleet.adapters.control.server import Method
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.energy.usage import DAYS_MAX
-from p2pfleet.jobs.results.outcomes import ANSWERS_MAX
+from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, NAMES_MAX, Cursor
 from p2pfleet.jobs.results.writer import RETRY
 from p2pfleet.jobs.submit.prepare import Draft
 from p2pfleet.jobs.submit.submission import limits_of
 from p2pfleet.jobs.submit.submitter import answer, request_of
 from p2pfleet.node.service import RunningNode, peer_named
 from p2pfleet.node.work_filter import parse_change
+
+T = TypeVar("T")
+_Index = Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
+
+
+class _Waiting(msgspec.Struct, frozen=True):
+    job: str
+    wait_s: float = 0
+    cursor: Cursor | None = None
+    again: Annotated[list[_Index], msgspec.Meta(max_length=ANSWERS_MAX)] = []
+
+
+class _Range(msgspec.Struct, frozen=True):
+    job: str
+    start: _Index
+    stop: _Index
 
 
 def methods_of(node: RunningNode) -> dict[str, Method]:
@@ -52,12 +68,15 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
         return {}
 
     async def jobs(_: Mapping[str, Any]) -> Any:
+        await node.refresh_jobs()
         views = node.jobs()
         await node.durable()
         return views
 
     async def job(params: Mapping[str, Any]) -> Any:
-        view = node.job(node.find_job(_text(params, "job")))
+        found = node.find_job(_text(params, "job"))
+        await node.outcomes.refresh(found)
+        view = node.job(found)
         await node.durable()
         return view
 
@@ -85,7 +104,8 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
     async def results(params: Mapping[str, Any]) -> Any:
         found = node.find_job(_text(params, "job"))
         folder, outputs = Path(_text(params, "output")), params.get("outputs") is not False
-        return _outcomes(await node.results(found, folder, outputs=outputs))
+        packed = params.get("packed") is True
+        return _outcomes(await node.results(found, folder, outputs=outputs, packed=packed))
 
     async def account(params: Mapping[str, Any]) -> Any:
         return await node.account(node.find_job(_text(params, "job")))
@@ -128,8 +148,24 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
                 "Split the request.",
                 ExitCode.USAGE,
             )
-        found = await node.outcomes.answers(node.find_job(_text(params, "job")), units)
-        return msgspec.to_builtins(found)
+        found, outputs = node.find_job(_text(params, "job")), params.get("outputs") is not False
+        return msgspec.to_builtins(await node.outcomes.answers(found, units, outputs))
+
+    async def changes(params: Mapping[str, Any]) -> Any:
+        asked = _parsed(params, _Waiting)
+        found = node.find_job(asked.job)
+        return msgspec.to_builtins(
+            await node.outcomes.changes(found, asked.cursor, asked.wait_s, asked.again)
+        )
+
+    async def ended(params: Mapping[str, Any]) -> Any:
+        asked = _parsed(params, _Waiting)
+        return await node.outcomes.ended(node.find_job(asked.job), asked.wait_s)
+
+    async def names(params: Mapping[str, Any]) -> Any:
+        asked = _parsed(params, _Range)
+        stop = min(asked.stop, asked.start + NAMES_MAX)
+        return await node.outcomes.names(node.find_job(asked.job), asked.start, stop)
 
     async def unit_run(params: Mapping[str, Any]) -> Any:
         number = params.get("unit")
@@ -217,7 +253,7 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
             submit, retry, estimate, signature, follow, answers, unit_run, reputation, credit,
             energy, pause, finish, resume, stop, members, reload_network, bans, unban, machines,
             machine_add, machine_remove, work, choose, reputation_history, timeline, settings,
-            configure,
+            configure, changes, ended, names,
         )
     }  # fmt: skip
 
@@ -227,6 +263,17 @@ def _outcomes(report: Mapping[str, Any]) -> dict[str, Any]:
     longer than an answer: it has a name for each unit."""
     told = {"job": report["job"]}
     return {**told, RETRY: _outcomes(report[RETRY])} if RETRY in report else told
+
+
+def _parsed(params: Mapping[str, Any], kind: type[T]) -> T:
+    try:
+        return msgspec.convert(params, kind)
+    except msgspec.ValidationError as error:
+        raise P2pfleetError(
+            f"The request is invalid: {error}.",
+            "Client and node may be of different versions: restart the node.",
+            ExitCode.USAGE,
+        ) from error
 
 
 def _text(params: Mapping[str, Any], key: str) -> str:

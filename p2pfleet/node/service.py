@@ -22,23 +22,22 @@ from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
-from p2pfleet.core.model.ids import JobId, Millis, PeerId, cid_sha256, parse_peer, peer_text
+from p2pfleet.core.model.ids import Digest, JobId, Millis, PeerId, cid_sha256, parse_peer, peer_text
 from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable
 from p2pfleet.core.rules.jobs_record import jobs_key
 from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
 from p2pfleet.core.state.node.survey import Terms
-from p2pfleet.core.state.voting.units import Unit
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedManifest
 from p2pfleet.energy.usage import ledger_view
+from p2pfleet.jobs.results.items import JobItems
 from p2pfleet.jobs.results.outcomes import Outcomes
 from p2pfleet.jobs.results.reader import signed_retry
 from p2pfleet.jobs.results.summary import account_at
 from p2pfleet.jobs.results.writer import RETRY, Progress, write_results
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, shortfall
 from p2pfleet.jobs.submit.prepare import Draft, SubmitRequest
-from p2pfleet.jobs.submit.retry import unanswered
-from p2pfleet.jobs.submit.submitter import Submitter, told_of
+from p2pfleet.jobs.submit.submitter import SUBMITTED, Submitter, told_of
 from p2pfleet.node.job_cleanup import FinishedJobs, removal
 from p2pfleet.node.own_machines import OwnMachines
 from p2pfleet.node.receipts import credit_view, export_receipts
@@ -129,9 +128,11 @@ class RunningNode:
         self._executor = executor
         self._submitter = Submitter(config, driver, packs, clock, prepare_job)
         self.signature = read_signature
+        items = JobItems(store, packs, secret_of, config.data_dir / SUBMITTED)
         self.outcomes = Outcomes(
-            driver, store, packs, self.job, self._manifest, secret_of, self._submitter.unit_names
-        )
+            driver, store, packs, items, self._core_view, self._manifest, secret_of,
+            self._submitter.unit_names,
+        )  # fmt: skip
         self._run_unit = run_unit
         self._secret_of = secret_of
         self._unit_runs = trio.Lock()
@@ -209,7 +210,15 @@ class RunningNode:
         return [job for job, known in ended.items() if known.state != REMOVED]
 
     def job(self, job: JobId) -> dict[str, Any]:
-        """One job; its units by state, and why the first failed ones did."""
+        """One job; its items by state, and why the first failed ones did."""
+        return self.outcomes.view(job)
+
+    async def refresh_jobs(self) -> None:
+        """Do the disk work of :meth:`jobs` in a thread."""
+        for job in [*self._remembered(), *self._driver.node.jobs]:
+            await self.outcomes.refresh(job)
+
+    def _core_view(self, job: JobId) -> dict[str, Any]:
         node = self._driver.node
         if job in node.jobs:
             view = job_view(node, node.jobs[job], self._now(), self._custody(job))
@@ -218,7 +227,7 @@ class RunningNode:
             ended = node.ended.get(job) or self._ended_long_ago(job)
             view = ended_view(ended)
             view["energy"] = spent_view(*self._store.spent(job)) if ended.own else None
-        return self.outcomes.name_failures(job, view)
+        return view
 
     def _custody(self, job: JobId) -> dict[str, Any]:
         """Who keeps what. It takes a look at every output, while programs ask for the job's state
@@ -314,6 +323,7 @@ class RunningNode:
         freed = 0
         for job in jobs:
             await self._driver.carry_out(ev.RemovalRequested(job))
+            self.outcomes.forget(job)
             freed += await trio.to_thread.run_sync(self._finished_jobs.clear, job)
         return removal(jobs, (), freed)
 
@@ -321,7 +331,9 @@ class RunningNode:
         """Whoever asked for the results of an own job has them where they are to stay: once it is
         over, it makes room when the disk quota is used up."""
         await self._driver.durable()
-        await trio.to_thread.run_sync(self._finished_jobs.fetched, job)
+        ledger = await self.outcomes.refresh(job)
+        if ledger is None or ledger.saved:  # or else only the outputs say which items failed
+            await trio.to_thread.run_sync(self._finished_jobs.fetched, job)
 
     async def results(
         self,
@@ -329,11 +341,13 @@ class RunningNode:
         output: Path,
         progress: Progress | None = None,
         outputs: bool = True,
+        packed: bool = False,
     ) -> dict[str, Any]:
         """Write and sign what is decided so far into ``output``; returns the report. Not
         ``outputs``: only what proves them. Those of a retry are written to ``output/retry``, and
-        its report is ``retry`` in this one."""
+        its report is ``retry`` in this one. For ``packed`` see :func:`write_results`."""
         await self._told_spent(job)
+        await self.outcomes.refresh(job)
         view = self.job(job)
         if not view["own"]:
             raise P2pfleetError(
@@ -348,6 +362,9 @@ class RunningNode:
         opened = open_sealed(stored.manifest)
         assert isinstance(opened, VerifiedManifest)
         lock = await self._lock(job, opened.manifest)
+        ledger = await self.outcomes.refresh(job)
+        if view["batch"] is None:  # the table may have arrived only now
+            view = self.job(job)
         delegate = None
         if lock is not None:
             delegate = await trio.to_thread.run_sync(delegate_of, self._packs, opened.manifest)
@@ -355,7 +372,7 @@ class RunningNode:
         # The retry comes first, because this job's signature covers its report.
         retried = {}
         if again is not None and outputs:
-            retried[RETRY] = await self.results(again, output / RETRY)
+            retried[RETRY] = await self.results(again, output / RETRY, packed=packed)
         write = partial(
             write_results,
             output,
@@ -369,6 +386,9 @@ class RunningNode:
             delegate=delegate,
             progress=progress,
             outputs=outputs,
+            batching=self.outcomes.batching(job),
+            failures_of=None if ledger is None else ledger.current_failures,
+            packed=packed,
             retry_of=retry_of,
             signer=self._signer,
             retry_report=await trio.to_thread.run_sync(signed_retry, output, self.peer, job),
@@ -402,15 +422,15 @@ class RunningNode:
     ) -> JobId:
         """Publish the units of an own job that is over without an answer again, as a job of their
         own with some terms changed (fields of :class:`SubmitRequest`)."""
-        await self._driver.durable()
-        found = await trio.to_thread.run_sync(unanswered, self._store, job, self.job(job))
-        return await self._submitter.retry(job, *found, changes, drafted)
+        units = await self.outcomes.unanswered(job)
+        return await self._submitter.retry(job, self._manifest(job), units, changes, drafted)
 
     async def account(self, job: JobId) -> dict[str, Any] | None:
         """Who computed a job, where answers differed, and how it went on, as far as this node saw
         it: see :func:`p2pfleet.jobs.results.summary.account_at`."""
+        batching = self.outcomes.batching(job)
         await self._driver.durable()
-        return await trio.to_thread.run_sync(account_at, self._store, job)
+        return await trio.to_thread.run_sync(account_at, self._store, job, batching)
 
     async def unit_run(self, job: JobId, number: int) -> dict[str, Any]:
         """Run one unit in the local sandbox and show it; nobody else hears of it.
@@ -430,13 +450,11 @@ class RunningNode:
         async def fetch(ref: BlobRef) -> None:
             await self._executor.fetch(UNIT_RUN, ref, sources)
 
+        async def decided(unit: int) -> tuple[str, Digest | None]:
+            await self._driver.durable()
+            return await trio.to_thread.run_sync(decided_unit, self._store, job, unit)
+
         async with self._unit_runs:
-            if open_job is None:
-                decided = await trio.to_thread.run_sync(decided_unit, self._store, job, number)
-            else:
-                unit = open_job.settlement.units.get(number, Unit())
-                certificate = unit.certificate
-                decided = (unit.state, None if certificate is None else certificate.digest)
             try:
                 found: dict[str, Any] = await self._run_unit(
                     job,
@@ -567,10 +585,18 @@ class RunningNode:
         """The record of one peer with its story, or of all that ever moved, the best first."""
         standing = self._driver.node.standing
         if peer is not None:
-            events = story_view(self._store.story(peer))
+            story = self._store.story(peer)
+            sizes = {job: self._batch_size(job) for job in {move[0] for move in story}}
+            events = story_view([(job, n * sizes[job], kind, at) for job, n, kind, at in story])
             return [{**record_view(standing, peer), "events": events}]
         views = [record_view(standing, known) for known in standing.peers()]
         return sorted(views, key=lambda view: (-view["score"], view["peer"]))
+
+    def _batch_size(self, job: JobId) -> int:
+        try:
+            return self.outcomes.batching(job).size or 1
+        except P2pfleetError:  # the job is gone
+            return 1
 
     async def reputation_history(self) -> list[dict[str, Any]]:
         """Return each peer's record with its score over time; see ``history_view``."""

@@ -98,6 +98,10 @@ class Store(AddressBook, Protocol):
         """The ledger of a job: (unit, state, canonical certificate or b"" or UTF-8 reason)."""
         ...
 
+    def units_among(self, job: JobId, units: Sequence[int]) -> list[tuple[int, str, bytes]]:
+        """Return the rows of :meth:`units` for these units only."""
+        ...
+
     def unit_times(self, job: JobId) -> list[tuple[int | None, int | None]]:
         """When each unit in the ledger was first certified here, and when it was settled or failed
         (wall clock, UTC milliseconds; ``None``: not yet, or not noted), by unit."""

@@ -129,7 +129,8 @@ def _news_of(event: Event) -> JobId | None:
 
 class Driver:
     """One node's loop. ``submit`` hands it events, ``publish`` jobs. Without ``spent`` publishers
-    are told nothing of the energy that their jobs took."""
+    are told nothing of the energy that their jobs took. ``on_units`` is called with the ledger
+    rows that the core emits, before they are durable."""
 
     def __init__(
         self,
@@ -154,6 +155,7 @@ class Driver:
         self._recorder = recorder
         self._disk = disk or DiskWatch()
         self.traffic = Traffic()
+        self.on_units: Callable[[SaveUnits], None] = lambda saved: None
         self._send_events, self._events = trio.open_memory_channel[tuple[Event, trio.Event | None]](
             EVENTS_MAX
         )
@@ -294,6 +296,8 @@ class Driver:
                 done.extend(self._step(self._sign(effect.body)))
             else:
                 done.append(effect)
+                if type(effect) is SaveUnits:
+                    self.on_units(effect)
         return done
 
     def _sign(self, body: SignedBody) -> Event:

@@ -24,6 +24,8 @@ STATE_LETTERS: Final = "ocsxf"
 LARGE_UNITS: Final = 10_000
 LARGE_LIVE_S: Final = 2.5
 MAP_UNITS_PER_S: Final = 7_000
+MAP_BATCH_GAIN: Final = 50
+"""The most that batches make the map cheaper: it still has a letter for each item."""
 ACCOUNT_UNITS_PER_S: Final = 30
 SAMPLES_MAX: Final = 2_000
 
@@ -77,12 +79,13 @@ class JobPages:
             return reader.in_background(key, fetch, every_s if active else 0, version, at_most_s)
 
         followed = reputation = None
+        batch = job.get("batch") or 1
         if job["own"]:
-            every_s = max(LIVE_S, job["units"] / MAP_UNITS_PER_S)
+            every_s = max(LIVE_S, job["units"] / min(batch, MAP_BATCH_GAIN) / MAP_UNITS_PER_S)
             followed = slowly("follow", every_s, 2, wait_s=0).value
             reputation = reader.read("reputation", 5)
         # Last, because it keeps the node busy.
-        account = slowly("account", max(2, job["done"] / ACCOUNT_UNITS_PER_S), 0.05)
+        account = slowly("account", max(2, job["done"] / batch / ACCOUNT_UNITS_PER_S), 0.05)
         with self._lock:
             watch = self._watches[reader].get(job["id"])
             samples = [] if watch is None else list(watch.samples)

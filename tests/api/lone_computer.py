@@ -20,7 +20,9 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import NetworkId, PeerId, cid_from_sha256, cid_of, cid_sha256, sha256
 from p2pfleet.core.wire.codec import encode
-from p2pfleet.jobs.results.outcomes import LETTERS, Answer
+from p2pfleet.core.wire.tables import options_of
+from p2pfleet.jobs.results.batches import Batching, failures_among, items_in
+from p2pfleet.jobs.results.outcomes import LETTERS, Answer, Changes
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate
 from p2pfleet.jobs.submit.packing import read_input
 from p2pfleet.jobs.submit.prepare import Draft, prepare, read_signature
@@ -28,12 +30,13 @@ from p2pfleet.jobs.submit.submission import limits_of
 from p2pfleet.jobs.submit.submitter import answer, request_of, told_of
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
+from p2pfleet.runtime.executor.batches import run_batch
 
 CONFIG = SandboxConfig(idle=False, nice=0)
 
 
 class LoneJob:
-    """``states`` and ``digests`` by unit; what is not in there is open."""
+    """``states`` and ``digests`` by protocol unit; what is not in there is open."""
 
     def __init__(self, draft: Draft) -> None:
         self.draft = draft
@@ -43,11 +46,16 @@ class LoneJob:
         self.states: dict[int, str] = {}
         self.digests: dict[int, bytes] = {}
         self.reasons: dict[int, str] = {}
+        self.failed_items: set[int] = set()
+        self.batching = Batching.of(options_of(draft.table), draft.manifest)
 
     @property
     def letters(self) -> str:
-        units = range(self.draft.manifest.units)
-        return "".join(LETTERS[self.states.get(unit, "open")] for unit in units)
+        return "".join(
+            "f" if item in self.failed_items else LETTERS[self.states.get(unit, "open")]
+            for unit in range(self.draft.manifest.units)
+            for item in self.batching.span(unit)
+        )
 
 
 class LoneComputer:
@@ -116,24 +124,43 @@ class LoneComputer:
     async def _compute(self, job: LoneJob) -> None:
         manifest, table = job.draft.manifest, job.draft.table
         assert table is not None
-        child = await self._sandbox.load(self._packs.read(manifest.model), manifest.limits)
+        model, children = self._packs.read(manifest.model), []
+
+        @asynccontextmanager
+        async def lend(new: bool = False) -> AsyncIterator[Any]:
+            if new and children:
+                children.pop().kill()
+            if not children:
+                children.append(await self._sandbox.load(model, manifest.limits, options_of(table)))
+            try:
+                yield children[0]
+            except ExecutionFault:
+                children.pop().kill()
+                raise
+
         for unit in range(manifest.units):
             await self._go_on.wait()
             if job.state != "active":
                 break
+            inputs, span = read_input(self._packs, table, unit), job.batching.span(unit)
             try:
-                outputs = (await child.execute(read_input(self._packs, table, unit))).outputs
+                if job.batching.size:
+                    outputs = (await run_batch(inputs, len(span), lend, manifest.limits)).outputs
+                    failures = failures_among(items_in(outputs, len(span)), span)
+                    job.failed_items.update(item for item, _ in failures)
+                else:
+                    async with lend() as child:
+                        outputs = (await child.execute(inputs)).outputs
                 self._packs.pin(b"everything", [cid_of(outputs)])
                 self._packs.add(outputs)
                 job.digests[unit], job.states[unit] = cid_sha256(cid_of(outputs)), "settled"
             except ExecutionFault as fault:
                 job.reasons[unit], job.states[unit] = fault.reason, "failed"
-                child.kill()  # as it is done after every fault
-                child = await self._sandbox.load(self._packs.read(manifest.model), manifest.limits)
             if unit == manifest.units - 1:
                 job.state = "completed"
             await self._tell()
-        child.kill()
+        for child in children:
+            child.kill()
 
     async def _tell(self) -> None:
         async with self._changed:
@@ -158,7 +185,29 @@ class LoneComputer:
                     await self._changed.wait()
         return {"job": self._view(job), "letters": found.letters}
 
-    async def _answers(self, job: str, units: list[int]) -> Any:
+    async def _changes(self, job: str, cursor: Any, wait_s: float, again: list[int]) -> Any:
+        found, start = self.jobs[job], 0 if cursor is None else cursor[1]
+        with trio.move_on_after(wait_s):
+            async with self._changed:
+                while len(found.states) == start and found.state == "active":
+                    await self._changed.wait()
+        answers = self._located(job, [*again, *list(found.states)[start:]])
+        return Changes(self._view(job), found.batching, answers, ("log", len(found.states)))
+
+    async def _ended(self, job: str, wait_s: float) -> Any:
+        with trio.move_on_after(wait_s):
+            async with self._changed:
+                while self.jobs[job].state == "active":
+                    await self._changed.wait()
+        return self._view(job)
+
+    async def _names(self, job: str, start: int, stop: int) -> Any:
+        return []
+
+    async def _answers(self, job: str, units: list[int], outputs: bool) -> Any:
+        return []  # nobody votes here, so there are no certificates
+
+    def _located(self, job: str, units: list[int]) -> list[Answer]:
         found, answers = self.jobs[job], []
         for unit in units:
             state = found.states.get(unit, "open")

@@ -17,10 +17,10 @@ class Deserted:
     """A node whose job no volunteer joins."""
 
     async def call(self, method: str, **params: Any) -> Any:
-        assert method == "follow", "nothing is written before the job ends"
+        assert method == "ended", "nothing is written before the job ends"
         await trio.lowlevel.checkpoint()
         counts = dict.fromkeys(("volunteers", "settled", "failed", "certified"), 0)
-        return {"job": {"state": "active", "reason": "", **counts}, "letters": "o"}
+        return {"state": "active", "reason": "", **counts}
 
 
 @pytest.mark.parametrize("name", ["out.npz", "folder"])

@@ -12,12 +12,13 @@ C order. Its name is the tensor's, percent-encoded except for letters, digits an
 
 from __future__ import annotations
 
+import ctypes
 import os
 import re
 import secrets
 import struct
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from math import prod
 from pathlib import Path
 from typing import BinaryIO
@@ -103,11 +104,47 @@ def write_outputs(directory: Path, unit: int, bundle: bytes) -> Path:
             raise
         _sync_folder(path.parent)
     except OSError as error:
-        raise P2pfleetError(
-            f"{path} cannot be written: {error.strerror or error}.",
-            "Free some space or choose another folder, then fetch the results again.",
-        ) from error
+        raise _unwritable(path, error) from error
     return path
+
+
+def write_many_outputs(directory: Path, bundles: Iterable[tuple[int, bytes]]) -> None:
+    """Write the file of each unit like :func:`write_outputs`, but sync the disk once, at the end.
+
+    A power cut before that can leave new files incomplete. Files that are right already are not
+    touched, so it cannot damage the results of an earlier call.
+    """
+    folder = directory / "outputs"
+    part = f"{folder}/.{secrets.token_hex(8)}.part"
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        present = set(os.listdir(folder))
+        try:
+            for unit, bundle in bundles:
+                name = f"{unit:06d}.npz"
+                data = b"".join(_file_pieces(decode_bundle(bundle, MAX_BLOB_BYTES)))
+                if name in present and _holds(folder / name, data):
+                    continue
+                # Strings instead of paths, which would take as long as the rest.
+                with open(part, "xb") as stream:
+                    stream.write(data)
+                os.replace(part, f"{folder}/{name}")
+        finally:
+            Path(part).unlink(missing_ok=True)
+        _sync_disk(folder)
+    except OSError as error:
+        raise _unwritable(folder, error) from error
+
+
+def _holds(path: Path, data: bytes) -> bool:
+    return path.is_file() and path.stat().st_size == len(data) and path.read_bytes() == data
+
+
+def _unwritable(path: Path, error: OSError) -> P2pfleetError:
+    return P2pfleetError(
+        f"{path} cannot be written: {error.strerror or error}.",
+        "Free some space or choose another folder, then fetch the results again.",
+    )
 
 
 def read_outputs_file(path: Path, limit: int = MAX_BLOB_BYTES) -> bytes:
@@ -195,6 +232,16 @@ def _npy_header(tensor: Tensor) -> bytes:
     unpadded = len(_NPY_MAGIC) + 2 + len(text) + 1
     text += b" " * (-unpadded % _NPY_ALIGN) + b"\n"
     return _NPY_MAGIC + struct.pack("<H", len(text)) + text
+
+
+def _sync_disk(folder: Path) -> None:
+    """Make everything durable that was written to the file system of ``folder``."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    finally:
+        os.close(descriptor)
 
 
 def _sync_folder(folder: Path) -> None:

@@ -223,6 +223,15 @@ class SqliteStore:
             (job,),
         )
 
+    def units_among(self, job: JobId, units: Sequence[int]) -> list[tuple[int, str, bytes]]:
+        """See the port."""
+        return self._database.rows(
+            "SELECT unit, state, detail FROM units"
+            " WHERE job = (SELECT number FROM jobs WHERE job = ?)"
+            " AND unit IN (SELECT value FROM json_each(?)) ORDER BY unit",
+            (job, str(list(units))),
+        )
+
     def unit_times(self, job: JobId) -> list[tuple[int | None, int | None]]:
         """See the port."""
         return self._database.rows(

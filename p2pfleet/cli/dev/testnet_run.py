@@ -274,18 +274,13 @@ def _judge(
 def _wrong_settled(plan: NetworkScenario, results: Path) -> list[int]:
     """The settled units whose answer is not onnxruntime's."""
     from p2pfleet.jobs.results.reader import read_manifest
-    from p2pfleet.jobs.results.writer import CERTIFICATES, UnitLine
     from p2pfleet.testnet.scenarios.reference_model import right_answers, wrong_units
 
     comparison = read_manifest(results).manifest.comparison
     inputs = tuple(Path(path) for path in plan.job.inputs)
-    wrong = wrong_units(
+    return wrong_units(  # only settled units have a file
         results, right_answers(Path(plan.job.model), inputs, plan.job.split), comparison
     )
-    with (results / CERTIFICATES).open("rb") as stream:
-        lines = [msgspec.json.decode(line, type=UnitLine) for line in stream]
-    settled = {line.unit for line in lines if line.state == "settled"}
-    return [unit for unit in wrong if unit in settled]
 
 
 def _nodes(

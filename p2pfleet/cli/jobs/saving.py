@@ -53,7 +53,7 @@ async def save_results(
             retries = await _write_folder(link, job, check_results_folder(to.path, job))
         else:
             with scratch_folder(data_dir) as folder:
-                retries = await _write_folder(link, job, folder)
+                retries = await _write_folder(link, job, folder, packed=True)
                 write = partial(
                     write_results_file, folder, to.path, to.form, stack=to.stack, data_dir=data_dir,
                     note=lambda text: output.note(f"note: {text}"),
@@ -101,11 +101,11 @@ def results_command(place: DataDir, job: str, to: Path | None = None) -> str:
     return command(place, "job", "results", job[:12], "--output", to or results_folder(job))
 
 
-async def _write_folder(link: Link, job: str, folder: Path) -> list[dict[str, Any]]:
+async def _write_folder(link: Link, job: str, folder: Path, **how: bool) -> list[dict[str, Any]]:
     """Write a results folder, and return the states of the job's retries."""
     from p2pfleet.jobs.results.writer import RETRY
 
-    report = await link.call("results", job=job, output=str(folder), outputs=True)
+    report = await link.call("results", job=job, output=str(folder), outputs=True, **how)
     retries = []
     while report := report.get(RETRY):
         retries.append(report["job"])

@@ -58,18 +58,20 @@ def _share_lines(account: Mapping[str, Any]) -> list[str]:
 
 
 def _dispute_lines(account: Mapping[str, Any]) -> list[str]:
-    lines = []
+    lines, shown = [], 0
     for dispute in account["disputes"][:SHOWN]:
-        against = dispute["against"]
+        against, first, units = dispute["against"], dispute["unit"], dispute.get("units", 1)
+        which = f"units {first} to {first + units - 1}" if units > 1 else f"unit {first}"
+        shown += units
         decided = (
             "decided by the publisher's own execution"
             if dispute["by_word"]
             else f"{dispute['votes']} agreed on the one that is {dispute['state']}"
         )
         lines.append(
-            f"unit {dispute['unit']}: {dispute['answers']} different answers; {decided}; "
+            f"{which}: {dispute['answers']} different answers; {decided}; "
             f"dissenting: {', '.join(peer[-8:] for peer in against)}"
         )
-    if account["disputed"] > len(lines):
-        lines.append(f"and {account['disputed'] - len(lines)} more units with different answers")
+    if account["disputed"] > shown:
+        lines.append(f"and {account['disputed'] - shown} more units with different answers")
     return lines

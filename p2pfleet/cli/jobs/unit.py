@@ -141,6 +141,8 @@ def _first(values: list[Any]) -> str:
 
 
 def _certified(found: dict[str, Any]) -> str:
+    if found["agrees"] is None and found.get("batch") is not None:
+        return f"no certified output on this node (the unit is {found['state']})"
     if found["agrees"] is None:
         return f"no certificate on this node (the unit is {found['state']})"
     if found["agrees"]:

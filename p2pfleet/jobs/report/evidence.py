@@ -24,14 +24,22 @@ import msgspec
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.jobs.report.markup import size
-from p2pfleet.jobs.results.reader import Problems, lines
-from p2pfleet.jobs.results.writer import CERTIFICATES, HASHED, REPORT, SIGNATURE, UnitLine, keyless
+from p2pfleet.jobs.results.reader import Problems, lines, read_report
+from p2pfleet.jobs.results.writer import (
+    BATCH_HASHED,
+    CERTIFICATES,
+    HASHED,
+    REPORT,
+    SIGNATURE,
+    keyless,
+)
 
 EVIDENCE_MAX: Final = 16 * 2**20
 """The largest archive that a page carries, in bytes."""
 UNPACKED_MAX: Final = 512 * 2**20
 FILES: Final = (*HASHED, REPORT)
 SIGNED_FILES: Final = (*FILES, SIGNATURE)
+BATCH_FILES: Final = (*BATCH_HASHED, REPORT, SIGNATURE)
 
 _LINK: Final = (
     '<a id="evidence" download="evidence.zip" href="data:application/zip;base64,',
@@ -89,7 +97,8 @@ def _named(value: str) -> tuple[str, str]:
 
 
 def _files(folder: Path) -> tuple[str, ...]:
-    return SIGNED_FILES if (folder / SIGNATURE).exists() else FILES
+    signature = (SIGNATURE,) if (folder / SIGNATURE).exists() else ()
+    return (*read_report(folder).hashed, REPORT, *signature)
 
 
 def packed(folder: Path, most: int = EVIDENCE_MAX) -> bytes | None:
@@ -113,7 +122,8 @@ def packed(folder: Path, most: int = EVIDENCE_MAX) -> bytes | None:
 def without_keys(folder: Path) -> Iterator[Path]:
     """A folder with the same evidence while the block runs, but for the keys of a private job's
     outputs: a page goes further than a results folder. The folder itself, if there are none."""
-    read = [line for _, line in lines(folder / CERTIFICATES, UnitLine, Problems())]
+    kind = read_report(folder).line
+    read = [line for _, line in lines(folder / CERTIFICATES, kind, Problems())]
     if all(line.key is None for line in read):
         yield folder
         return
@@ -147,7 +157,7 @@ def _unpack(archive: bytes, folder: Path) -> None:
     left = UNPACKED_MAX
     with zipfile.ZipFile(io.BytesIO(archive)) as opened:
         members = opened.infolist()
-        if tuple(member.filename for member in members) not in (FILES, SIGNED_FILES):
+        if tuple(member.filename for member in members) not in (FILES, SIGNED_FILES, BATCH_FILES):
             raise Malformed("its evidence does not have the files of a results folder")
         for member in members:
             if member.compress_type != zipfile.ZIP_DEFLATED:

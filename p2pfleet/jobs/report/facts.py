@@ -73,7 +73,8 @@ def facts_of(folder: Path, examined: Examined) -> Facts:
     answers = examined.answers
     states = {line.unit: line.state for line in examined.lines}
     frames = {name: one.frame for name, one in examined.frames.items()}
-    account = account_of(((states[unit], answers[unit]) for unit in sorted(answers)), frames)
+    decided = ((states[unit], answers[unit]) for unit in sorted(answers))
+    account = account_of(decided, frames, examined.batching)
     used = [
         examined.snapshots[Digest(bytes.fromhex(one.hash))].snapshot
         for one in examined.verification.snapshots

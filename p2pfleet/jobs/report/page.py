@@ -6,6 +6,8 @@ The page has no scripts and makes no requests. Untrusted text goes through :func
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from heapq import merge
+from itertools import islice
 from typing import Final
 
 from p2pfleet import __version__
@@ -186,6 +188,8 @@ def _terms(facts: Facts) -> Iterator[str]:
     sealed = facts.examined.manifest
     manifest, limits = sealed.manifest, sealed.manifest.limits
     course, energy = facts.noted.course, facts.noted.energy
+    batching = facts.examined.batching
+    batches = f" in batches of {batching.size:,}" if batching.size else ""
     model = f"SHA-256 <code>{cid_sha256(manifest.model).hex()}</code>"
     rows = [
         ("certification rule", shown(facts.examined.verification.rule)),
@@ -193,7 +197,7 @@ def _terms(facts: Facts) -> Iterator[str]:
         ("by", f"<code>{shown(peer_text(manifest.publisher))}</code>"),
         ("job", f"<code>{sealed.job.hex()}</code>"),
         ("model", f"{size(manifest.model_bytes)}, {model}"),
-        ("inputs", f"{count(manifest.units, 'unit')}, {size(manifest.total_bytes)}"),
+        ("inputs", f"{count(batching.items, 'unit')}{batches}, {size(manifest.total_bytes)}"),
         (
             "limits per unit",
             f"{size(limits.memory_bytes)} of memory, {span(limits.cpu_ms / 1000)} of processor "
@@ -308,7 +312,7 @@ def _disputes(facts: Facts) -> Iterator[str]:
     )
     rows = [
         [
-            f"{dispute.unit:,}",
+            _numbers(range(dispute.unit, dispute.unit + dispute.units)),
             f"{dispute.answers:,}",
             "the publisher, which ran the unit itself"
             if dispute.by_word
@@ -321,23 +325,29 @@ def _disputes(facts: Facts) -> Iterator[str]:
         for dispute in account.disputes
     ]
     yield from _table(["unit", "answers", "decided by", "overruled"], rows, numbers=(0, 1))
-    if account.disputed > len(rows):
-        yield f'<p class="soft">and {account.disputed - len(rows):,} more.</p>'
+    if more := account.disputed - sum(dispute.units for dispute in account.disputes):
+        yield f'<p class="soft">and {more:,} more.</p>'
 
 
 def _failures(facts: Facts) -> Iterator[str]:
-    failed = [line for line in facts.examined.lines if line.state == "failed"]
-    if not failed:
+    examined, total = facts.examined, facts.examined.verification.failed
+    if not total:
         return
+    whole = (
+        (unit, line.reason or "")
+        for line in examined.lines
+        if line.state == "failed"
+        for unit in examined.batching.span(line.unit)
+    )
     rows = [
-        [f"{line.unit:,}", _name(facts, line.unit), f"<bdi>{shown(line.reason or '')}</bdi>"]
-        for line in failed[:PEERS_MAX]
+        [f"{unit:,}", _name(facts, unit), f"<bdi>{shown(reason)}</bdi>"]
+        for unit, reason in islice(merge(whole, examined.failures.items()), PEERS_MAX)
     ]
     yield "<h2>Failed units</h2>"
     yield "<p>These have no answer. The reasons are stated by the publisher.</p>"
     yield from _table(["unit", "input", "reason"], rows, numbers=(0,))
-    if len(failed) > len(rows):
-        yield f'<p class="soft">and {len(failed) - len(rows):,} more.</p>'
+    if total > len(rows):
+        yield f'<p class="soft">and {total - len(rows):,} more.</p>'
 
 
 # ---- every unit ----------------------------------------------------------------------------------
@@ -349,7 +359,10 @@ def _units(facts: Facts) -> Iterator[str]:
         return
     yield "<h2>Certificates</h2>"
     yield f"<details{' open' if len(lines) <= OPEN_ROWS else ''}>"
-    yield f"<summary>{count(len(lines), 'unit')}</summary>"
+    batching = facts.examined.batching
+    units = count(sum(len(batching.span(line.unit)) for line in lines), "unit")
+    each = f", one certificate for each batch of {batching.size:,}" if batching.size else ""
+    yield f"<summary>{units}{each}</summary>"
     rows = (_unit_row(facts, line) for line in lines[:ROWS_MAX])
     headings = ["unit", "input", "state", "answer (digest)", "for", "against"]
     yield from _table(headings, rows, numbers=(0, 4, 5))
@@ -363,14 +376,20 @@ def _units(facts: Facts) -> Iterator[str]:
 
 def _unit_row(facts: Facts, line: UnitLine) -> list[str]:
     answer = f"<code>{line.digest[:16]}</code>" if line.digest else ""
+    items = facts.examined.batching.span(line.unit)
+    names = [_name(facts, unit) for unit in sorted({items[0], items[-1]})]
     return [
-        f"{line.unit:,}",
-        _name(facts, line.unit),
+        _numbers(items),
+        " to ".join(filter(None, names)),
         shown(line.state),
         answer,
         "publisher" if line.audit is not None else f"{len(line.votes or ()):,}",
         f"{len(line.against):,}",
     ]
+
+
+def _numbers(items: range) -> str:
+    return f"{items[0]:,}\N{EN DASH}{items[-1]:,}" if len(items) > 1 else f"{items[0]:,}"
 
 
 def _name(facts: Facts, unit: int) -> str:

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import msgspec
+
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.runtime.basis import basis_view
 
 
@@ -19,7 +22,16 @@ def tally_of(basis: Mapping[str, Any] | None) -> AuditTally:
     )
 
 
-def checked_basis(claimed: Any, manifest: Manifest, settled: int, audited: int) -> dict[str, Any]:
+def item_basis(
+    manifest: Manifest, batching: Batching, tally: AuditTally, settled: int
+) -> dict[str, Any]:
+    """Return the ``basis_view`` of ``settled`` items that have an output."""
+    return basis_view(msgspec.structs.replace(manifest, units=batching.items), tally, settled)
+
+
+def checked_basis(
+    claimed: Any, manifest: Manifest, batching: Batching, settled: int, audited: int
+) -> dict[str, Any]:
     """Cross-check a signed basis against the certificates and compute it again from its counts.
 
     The tally may be lower than the certificates show, which only weakens the bound.
@@ -27,7 +39,8 @@ def checked_basis(claimed: Any, manifest: Manifest, settled: int, audited: int) 
     Args:
         claimed: The value of ``basis`` in the report.
         manifest: The job's manifest.
-        settled: How many units the folder lists as settled.
+        batching: The job's items and batches.
+        settled: How many items the folder lists as settled.
         audited: How many of those have a valid certificate with the publisher's ``audit``.
 
     Raises:
@@ -38,11 +51,12 @@ def checked_basis(claimed: Any, manifest: Manifest, settled: int, audited: int) 
     tally = tally_of(claimed)
     for name in AuditTally.__struct_fields__:
         count = getattr(tally, name)
-        if type(count) is not int or not 0 <= count <= manifest.units:
-            raise Malformed(f"{name!r} is not a number from 0 to {manifest.units}")
+        if type(count) is not int or not 0 <= count <= batching.items:
+            raise Malformed(f"{name!r} is not a number from 0 to {batching.items}")
     if claimed.get("settled") != settled:
         raise Malformed(f"it does not refer to the {settled} settled units")
-    if tally.executed > audited:
+    # The items drawn from a batch leave no entry in its certificate.
+    if not batching.size and tally.executed > audited:
         raise Malformed(
             f"it claims {tally.executed} executions by the publisher, but {audited} settled units "
             "have a certificate with an audit"
@@ -51,7 +65,7 @@ def checked_basis(claimed: Any, manifest: Manifest, settled: int, audited: int) 
         raise Malformed(f"it covers more than the {settled} settled units")
     if tally.covered and not manifest.trust.audit_ppm:
         raise Malformed("it claims a sample in a job without audits")
-    basis = basis_view(manifest, tally, settled)
+    basis = item_basis(manifest, batching, tally, settled)
     if claimed.get("wrong_share_max") != basis["wrong_share_max"]:
         raise Malformed("its error bound does not follow from its counts")
     return basis

@@ -14,6 +14,8 @@ OWN_FILES = (
     "snapshots.jsonl",
     "frames.jsonl",
     "certificates.jsonl",
+    "table.bin",
+    "failures.jsonl",
     "signature.json",
     "report.json",
 )

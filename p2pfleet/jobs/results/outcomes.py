@@ -1,23 +1,31 @@
 """Serve the unit states and results of this node's jobs to a waiting client.
 
-The client long-polls a string with one state letter per unit, then requests results only for the
-units whose letter changed.
+``changes`` waits until units change and returns their answers, so its cost does not grow with the
+job. Outputs do not pass through it: the client reads them from the node's packs. ``follow`` and
+``answers`` describe single items, for the dashboard and for clients of release 0.1.0.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import secrets
+from array import array
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
+from itertools import groupby
 from typing import Any
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
+from p2pfleet.core.effects import SaveUnits
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256
+from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256, sha256
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
+from p2pfleet.jobs.results.batches import Batching, items_in
+from p2pfleet.jobs.results.items import LETTERS, ItemLedger, JobItems
 from p2pfleet.jobs.results.writer import UnitLine
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.store import Store
@@ -25,20 +33,25 @@ from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.unit_keys import SecretOf, own_lock
 
-LETTERS = {"open": "o", "certified": "c", "settled": "s", "contested": "x", "failed": "f"}
+__all__ = ["ANSWERS_MAX", "LETTERS", "NAMES_MAX", "Answer", "Changes", "Cursor", "Outcomes"]
+
 ANSWERS_MAX = 1_000
+NAMES_MAX = 2_000
 WAIT_MAX_S = 30.0
 _PAUSE_S, _PAUSE_A_UNIT_S = 0.02, 2e-6
-_JOBS_NAMED = 16
+_JOBS_KEPT = 16
+
+Cursor = tuple[str, int]
+"""A change log's name, and a position in it."""
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """What is known of a unit. The output bundle is the ``length`` bytes from ``offset`` of the
+    """What is known of a unit. The output is the ``length`` bytes from ``offset`` of the
     file ``path`` in the node's data folder; ``path`` is empty while the bytes are not here.
 
     ``certificate`` is the unit's line of ``certificates.jsonl`` (``protocol/results.md``). Of a
     private job the bytes are encrypted; ``key`` and ``salt`` open them. ``name`` is the file or
-    rows that the unit came from.
+    rows that the unit came from. ``batch`` is the batch that holds an item.
     """
 
     unit: int
@@ -52,12 +65,39 @@ class Answer(msgspec.Struct, frozen=True):
     key: str = ""
     salt: str = ""
     name: str = ""
+    batch: int | None = None
+
+
+class Changes(msgspec.Struct, frozen=True):
+    """The units of a job that changed. In a batched job, each answer is that of a whole batch.
+
+    Attributes:
+        job: The job's view.
+        cursor: Where the next request continues.
+        more: Further changes are waiting.
+    """
+
+    job: dict[str, Any]
+    batching: Batching
+    answers: list[Answer] = []
+    cursor: Cursor | None = None
+    more: bool = False
+
+
+class _ChangeLog:
+    """The units of one job in the order in which they changed, starting with those in the store."""
+
+    def __init__(self) -> None:
+        self.name = secrets.token_hex(8)
+        self.units = array("I")
+        self.loading = trio.Lock()
+        self.loaded = False
 
 
 class Outcomes:
     """Reports on the units of one node's jobs.
 
-    ``view`` describes a job as a whole, and ``names_of`` reads the names of its units.
+    ``view`` describes a job as the core sees it, and ``names_of`` reads the names of its items.
     """
 
     def __init__(
@@ -65,6 +105,7 @@ class Outcomes:
         driver: Driver,
         store: Store,
         packs: Packs,
+        items: JobItems,
         view: Callable[[JobId], dict[str, Any]],
         manifest_of: Callable[[JobId], Manifest],
         secret_of: SecretOf,
@@ -73,110 +114,261 @@ class Outcomes:
         self._driver = driver
         self._store = store
         self._packs = packs
-        self._view = view
+        self._items = items
+        self._core_view = view
         self._manifest_of = manifest_of
         self._secret_of = secret_of
-        self._names_of = lru_cache(maxsize=_JOBS_NAMED)(names_of)
+        self._names_of = lru_cache(maxsize=_JOBS_KEPT)(names_of)
+        self._logs: dict[JobId, _ChangeLog] = {}
+        driver.on_units = self._note
 
-    def name_failures(self, job: JobId, view: dict[str, Any]) -> dict[str, Any]:
-        """Return the job's ``view`` with the unit's ``name`` in each of its failures."""
+    # ---- a job as a whole --------------------------------------------------------------------
+
+    def view(self, job: JobId) -> dict[str, Any]:
+        """Describe a job in items. It reads the outputs that ``refresh`` has not read yet."""
+        self._items.trim(self._driver.node.book.knows)
+        view = self._items.view(job, self._manifest_of(job), self._core_view(job))
         failures = [{**one, "name": self._name(job, one["unit"])} for one in view["failures"]]
         return {**view, "failures": failures}
 
-    async def follow(self, job: JobId, seen: str | None, wait_s: float) -> dict[str, Any]:
-        """The job, and as ``letters`` the states of its units, as soon as they are not ``seen`` any
-        more, the job is over, or ``wait_s`` seconds have passed."""
-        letters = ""
-        with trio.move_on_after(min(max(0.0, wait_s), WAIT_MAX_S)):
-            while (letters := self._open_letters(job)) == seen:
-                await self._driver.changed()
-                await trio.sleep(_PAUSE_S + _PAUSE_A_UNIT_S * len(letters))
-        # What is said of a unit is on disk: a program may act on it, and the power may fail.
-        await self._driver.durable()
-        view = self._view(job)
+    def batching(self, job: JobId) -> Batching:
+        """Return how a job is batched; as plain units if its table is not here."""
+        manifest = self._manifest_of(job)
+        return self._items.batching(job, manifest) or Batching(manifest.units)
+
+    async def refresh(self, job: JobId) -> ItemLedger | None:
+        """Update the ledger of a batched job of this node's own in a thread, and return it."""
+        node = self._driver.node
+        known = node.jobs.get(job) or node.ended.get(job) or self._store.job(job)
+        if known is None or not known.own:
+            return None
+        ledger, over = self._items.ledger(job, self._manifest_of(job)), job not in node.jobs
+        if ledger is not None and ledger.behind(over):
+            await trio.to_thread.run_sync(ledger.update, over)
+        return ledger
+
+    async def unanswered(self, job: JobId) -> list[int]:
+        """Return the items of a finished job of this node's own that have no result.
+
+        Raises:
+            P2pfleetError: There is nothing to retry.
+        """
+        view = self._core_view(job)
+        if not view["own"] or view["state"] == "active":
+            raise P2pfleetError(
+                "Only a job that you published and that has ended can be retried.",
+                "See `p2pfleet job list --own`.",
+                ExitCode.USAGE,
+            )
+        items = [item for item, letter in enumerate(await self.letters(job)) if letter not in "cs"]
+        if not items:
+            raise P2pfleetError(
+                "Every unit of that job has an answer.",
+                "There is nothing to retry.",
+                ExitCode.USAGE,
+            )
+        return items
+
+    def forget(self, job: JobId) -> None:
+        """Drop what is in memory of a job that was removed."""
+        self._logs.pop(job, None)
+        self._items.forget(job)
+
+    def _note(self, saved: SaveUnits) -> None:
+        node = self._driver.node
+        known = node.jobs.get(saved.job) or node.ended.get(saved.job)
+        if known is not None and known.own:
+            self._items.note(known.manifest, saved)
+        if saved.job in self._logs:
+            self._logs[saved.job].units.extend(row.unit for row in saved.rows)
+
+    async def _own_view(self, job: JobId) -> dict[str, Any]:
+        await self.refresh(job)
+        view = self.view(job)
         if not view["own"]:
             raise P2pfleetError(
                 "This node did not publish that job, so it does not have its results.",
                 "Run the command on the publisher's node.",
                 ExitCode.USAGE,
             )
-        if view["state"] != "active":
-            rows = await trio.to_thread.run_sync(self._store.units, job)
-            letters = _letters(view["units"], {unit: state for unit, state, _ in rows})
-        return {"job": view, "letters": letters}
+        return view
 
-    async def answers(self, job: JobId, units: Sequence[int]) -> list[Answer]:
-        """What is known of these units, at most ``ANSWERS_MAX`` of them."""
-        open_job = self._driver.node.jobs.get(job)
-        if open_job is not None:
-            known = open_job.settlement.units
-            found = [
-                (unit, known[unit].state, known[unit].reason, known[unit].certificate)
-                for unit in units
-                if unit in known
-            ]
-        else:
-            found = await trio.to_thread.run_sync(self._stored, job, set(units))
-        manifest = self._manifest_of(job)
+    # ---- results in bulk ---------------------------------------------------------------------
+
+    async def changes(
+        self, job: JobId, cursor: Cursor | None, wait_s: float, again: Sequence[int] = ()
+    ) -> Changes:
+        """Return the units that changed since ``cursor``, and the units ``again``.
+
+        Waits up to ``wait_s`` for a change or the end of the job. A cursor that is ``None``, or
+        from before a restart, starts from the beginning.
+        """
+        log = await self._log(job)
+        start = cursor[1] if cursor is not None and cursor[0] == log.name else 0
+        await self._wait(job, wait_s, lambda: len(log.units) > start)
+        view = await self._own_view(job)
+        end = min(len(log.units), start + ANSWERS_MAX)
+        more, batching = end < len(log.units), self.batching(job)
+        # A program may act on a result, and the power may fail.
+        await self._driver.durable()
+        units, manifest = {*log.units[start:end], *again}, self._manifest_of(job)
 
         def read() -> list[Answer]:
-            lock = own_lock(self._packs, manifest, self._secret_of)
-            answers = (self._answer(*each, lock, manifest.salt) for each in found)
-            return [msgspec.structs.replace(one, name=self._name(job, one.unit)) for one in answers]
+            found = self._answers(job, manifest, units, certificates=False)
+            return found if batching.size else self._named(job, found)
+
+        answers = await trio.to_thread.run_sync(read) if units else []
+        return Changes(view, batching, answers, (log.name, end), more)
+
+    async def ended(self, job: JobId, wait_s: float) -> dict[str, Any]:
+        """Return the job's view when it has ended, or after ``wait_s`` seconds."""
+        await self._wait(job, wait_s, lambda: False)
+        view = await self._own_view(job)
+        await self._driver.durable()
+        return view
+
+    async def names(self, job: JobId, start: int, stop: int) -> list[str]:
+        """Return the names of a range of items; fewer, or none, if they are not known."""
+        return await trio.to_thread.run_sync(lambda: list(self._names_of(job)[start:stop]))
+
+    async def _log(self, job: JobId) -> _ChangeLog:
+        if job not in self._logs:
+            ended = [one for one in self._logs if one not in self._driver.node.jobs]
+            for one in ended[:-_JOBS_KEPT]:
+                del self._logs[one]
+        log = self._logs.setdefault(job, _ChangeLog())
+        async with log.loading:
+            if not log.loaded:
+                await self._driver.durable()
+                rows = await trio.to_thread.run_sync(self._store.units, job)
+                log.units[:0] = array("I", (unit for unit, _, _ in rows))
+                log.loaded = True
+        return log
+
+    async def _wait(self, job: JobId, wait_s: float, changed: Callable[[], bool]) -> None:
+        with trio.move_on_after(min(max(0.0, wait_s), WAIT_MAX_S)):
+            while job in self._driver.node.jobs and not changed():
+                await self._driver.changed()
+                await trio.sleep(_PAUSE_S)  # so that changes arrive together
+
+    # ---- single items ------------------------------------------------------------------------
+
+    async def follow(self, job: JobId, seen: str | None, wait_s: float) -> dict[str, Any]:
+        """The job, and as ``letters`` the states of its items, as soon as they are not ``seen`` any
+        more, the job is over, or ``wait_s`` seconds have passed."""
+        until = trio.current_time() + min(max(0.0, wait_s), WAIT_MAX_S)
+        while True:
+            view = await self._own_view(job)
+            log = await self._log(job) if seen else None
+            count = 0 if log is None else len(log.units)
+            letters = await self.letters(job)
+            left_s = until - trio.current_time()
+            if log is None or letters != seen or view["state"] != "active" or left_s <= 0:
+                return {"job": view, "letters": letters}
+            await self._wait(job, left_s, lambda: len(log.units) > count)  # noqa: B023
+            await trio.sleep(_PAUSE_A_UNIT_S * len(letters))
+
+    async def letters(self, job: JobId) -> str:
+        """Return the durable state of each item of an own job, as one of ``LETTERS``."""
+        ledger = await self.refresh(job)
+        if ledger is not None:
+            letters = await trio.to_thread.run_sync(ledger.letters)
+            await self._driver.durable()
+            return letters
+        await self._driver.durable()
+        found = [LETTERS["open"]] * self._manifest_of(job).units
+        for unit, state, _ in await trio.to_thread.run_sync(self._store.units, job):
+            found[unit] = LETTERS[state]
+        return "".join(found)
+
+    async def answers(self, job: JobId, units: Sequence[int], outputs: bool = True) -> list[Answer]:
+        """Return what is known of these items, at most ``ANSWERS_MAX`` of them.
+
+        Without ``outputs``, the items of a batch have the batch's digest and no place.
+        """
+        await self._driver.durable()
+        manifest, batching = self._manifest_of(job), self.batching(job)
+        wanted = sorted({unit for unit in units if 0 <= unit < batching.items})
+
+        def read() -> list[Answer]:
+            found = self._answers(job, manifest, map(batching.batch_of, wanted), certificates=True)
+            if batching.size:
+                by_batch = {answer.unit: answer for answer in found}
+                found = [
+                    answer
+                    for batch, items in groupby(wanted, batching.batch_of)
+                    if batch in by_batch
+                    for answer in self._of_items(by_batch[batch], batching, items, outputs)
+                ]
+            return self._named(job, found)
 
         return await trio.to_thread.run_sync(read)
+
+    def _of_items(
+        self, batch: Answer, batching: Batching, items: Iterable[int], outputs: bool
+    ) -> Iterator[Answer]:
+        common = replace(batch, batch=batch.unit, path="", offset=0, length=0, key="", salt="")
+        if not outputs or not batch.path:
+            yield from (replace(common, unit=item) for item in items)
+            return
+        if batch.key:
+            raise P2pfleetError(
+                "This client is too old to read the results of a private job in batches.",
+                "Upgrade p2pfleet in the environment of your program.",
+                ExitCode.USAGE,
+            )
+        data = self._packs.read(cid_from_sha256(Digest(bytes.fromhex(batch.digest))))
+        span = batching.span(batch.unit)
+        records = items_in(data, len(span))
+        for item in items:
+            record = records[item - span.start]
+            if isinstance(record, str):
+                failed = batch.state == "settled"  # before that, the failure is not final
+                yield Answer(item, "failed" if failed else "open", record)
+            else:  # any copy of the bytes will do
+                offset, digest = batch.offset + data.index(record), sha256(record).hex()
+                place = {"path": batch.path, "offset": offset, "length": len(record)}
+                yield replace(common, unit=item, digest=digest, **place)
+
+    # ---- reading the store -------------------------------------------------------------------
 
     def _name(self, job: JobId, unit: int) -> str:
         names = self._names_of(job)
         return names[unit] if unit < len(names) else ""
 
-    def _open_letters(self, job: JobId) -> str:
-        """Empty for a job that the core does not work on any more."""
-        found = self._driver.node.jobs.get(job)
-        if found is None:
-            return ""
-        states = {number: unit.state for number, unit in found.settlement.units.items()}
-        return _letters(found.manifest.units, states)
+    def _named(self, job: JobId, answers: Iterable[Answer]) -> list[Answer]:
+        return [replace(one, name=self._name(job, one.unit)) for one in answers]
 
-    def _stored(
-        self, job: JobId, units: set[int]
-    ) -> list[tuple[int, str, str, Certificate | None]]:
-        found: list[tuple[int, str, str, Certificate | None]] = []
-        for unit, state, detail in self._store.units(job):
-            if unit not in units:
-                continue
-            if state == "failed":
-                found.append((unit, state, detail.decode(errors="replace"), None))
-            else:
-                certificate = decode(detail, Certificate, MAX_FRAME_BYTES) if detail else None
-                found.append((unit, state, "", certificate))
-        return found
+    def _answers(
+        self, job: JobId, manifest: Manifest, units: Iterable[int], certificates: bool
+    ) -> list[Answer]:
+        """Return the answers of those protocol units that are in the store. Blocks."""
+        lock = own_lock(self._packs, manifest, self._secret_of)
+        return [
+            self._answer(*row, lock, manifest.salt, certificates)
+            for row in self._store.units_among(job, sorted(set(units)))
+        ]
 
     def _answer(
         self,
         unit: int,
         state: str,
-        reason: str,
-        certificate: Certificate | None,
+        detail: bytes,
         lock: JobCipher | None,
         salt: bytes,
+        with_certificate: bool,
     ) -> Answer:
-        if certificate is None or state == "failed":
-            return Answer(unit, state, reason)
-        digest: Digest = certificate.digest
+        if state == "failed" or not detail:
+            return Answer(unit, state, detail.decode(errors="replace"))
+        certificate: Certificate = decode(detail, Certificate, MAX_FRAME_BYTES)
         opener = None if lock is None else lock.unit(unit)
-        told = opener is not None and state == "settled"
-        line = UnitLine.of(state, certificate, opener.output_key.hex() if told and opener else None)
-        found = Answer(unit, state, digest=digest.hex(), certificate=line)
-        place = self._packs.locate(cid_from_sha256(digest))
+        found = Answer(unit, state, digest=certificate.digest.hex())
+        if with_certificate:
+            key = opener.output_key.hex() if opener is not None and state == "settled" else None
+            found = replace(found, certificate=UnitLine.of(state, certificate, key))
+        place = self._packs.locate(cid_from_sha256(certificate.digest))
         if place is None:
             return found
         path, offset, length = place
-        found = msgspec.structs.replace(found, path=str(path), offset=offset, length=length)
-        if opener is None:
-            return found
-        return msgspec.structs.replace(found, key=opener.key.hex(), salt=salt.hex())
-
-
-def _letters(units: int, states: Mapping[int, str]) -> str:
-    return "".join(LETTERS[states.get(unit, "open")] for unit in range(units))
+        found = replace(found, path=str(path), offset=offset, length=length)
+        return found if opener is None else replace(found, key=opener.key.hex(), salt=salt.hex())

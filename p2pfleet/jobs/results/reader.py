@@ -16,18 +16,25 @@ from typing import Any, TypeVar
 import msgspec
 
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, Reject
-from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId, sha256
+from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId, cid_of, sha256
 from p2pfleet.core.model.network import NetworkParameters, NetworkTerms, network_terms
 from p2pfleet.core.model.puzzle import fits
 from p2pfleet.core.rules.admission import judge_frame
+from p2pfleet.core.wire.batches import MAX_FAILURE_BYTES
+from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.core.wire.names import MAX_TABLE_BYTES
+from p2pfleet.core.wire.tables import decode_table, options_of
 from p2pfleet.core.wire.verified import (
     VerifiedFrame,
     VerifiedManifest,
     VerifiedSnapshot,
 )
+from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.writer import (
+    BATCH_FORMAT,
+    BATCH_HASHED,
     CERTIFICATES,
-    FORMAT,
+    FAILURES,
     FRAMES,
     HASHED,
     MANIFEST,
@@ -35,12 +42,16 @@ from p2pfleet.jobs.results.writer import (
     RETRY,
     SIGNATURE,
     SNAPSHOTS,
+    TABLE,
     UNSIGNED_FORMAT,
+    BatchLine,
+    FailureLine,
     FrameLine,
     NetworkText,
     SealedText,
     SignatureText,
     SnapshotLine,
+    UnitLine,
 )
 from p2pfleet.runtime.crypto.signing import open_sealed, signed_results
 
@@ -73,6 +84,16 @@ class Report(msgspec.Struct, frozen=True):
         """The folder's format version."""
         return int(self.fields.get("format", UNSIGNED_FORMAT))
 
+    @property
+    def hashed(self) -> tuple[str, ...]:
+        """The files whose hashes it must have."""
+        return BATCH_HASHED if self.format == BATCH_FORMAT else HASHED
+
+    @property
+    def line(self) -> type[UnitLine]:
+        """The type of the lines in certificates.jsonl."""
+        return BatchLine if self.format == BATCH_FORMAT else UnitLine
+
 
 def read_report(folder: Path) -> Report:
     """Read report.json. Raises :class:`P2pfleetError` if its format is newer than ours."""
@@ -84,8 +105,8 @@ def read_report(folder: Path) -> Report:
     version = fields.get("format", UNSIGNED_FORMAT)
     if type(version) is not int or version < UNSIGNED_FORMAT:
         return Report(b"", {})
-    if version > FORMAT:
-        raise newer_format(folder, version, FORMAT)
+    if version > BATCH_FORMAT:
+        raise newer_format(folder, version, BATCH_FORMAT)
     return Report(data, fields)
 
 
@@ -208,13 +229,14 @@ def check_files(
     of everybody who takes part in it.
     """
     unknown = NetworkTerms(manifest.manifest.network)
-    report = (read or read_report(folder)).fields
+    read = read or read_report(folder)
+    report = read.fields
     try:
         hashes = dict(report["files"])
     except (KeyError, TypeError, ValueError):
         problems.add(f"{REPORT} is missing or damaged")
         return unknown
-    for name in HASHED:
+    for name in read.hashed:
         try:
             with (folder / name).open("rb") as file:
                 actual = hashlib.file_digest(file, "sha256").hexdigest()
@@ -238,6 +260,42 @@ def check_files(
     if not fits(terms, manifest.manifest.publisher):
         problems.add("the publisher's key does not fit the network")
     return terms
+
+
+def read_batching(
+    folder: Path, manifest: Manifest, report: Report, problems: Problems
+) -> Batching | None:
+    """Return how the job is batched, by the table that its manifest names; ``None`` if invalid."""
+    if report.format != BATCH_FORMAT:
+        return Batching(manifest.units)
+    try:
+        data = _bounded(folder / TABLE, MAX_TABLE_BYTES)
+        if cid_of(data) != manifest.table:
+            raise Malformed("it is not the table that the manifest names")
+        batching = Batching.of(options_of(decode_table(data)), manifest)
+        if not batching.size or report.fields.get("batch") != batching.size:
+            raise Malformed(f"it does not have the batches that {REPORT} states")
+    except (OSError, Malformed) as error:
+        problems.add(f"{TABLE} is invalid: {error}")
+        return None
+    return batching
+
+
+def read_failures(folder: Path, batching: Batching, problems: Problems) -> dict[int, str]:
+    """Return the reasons of the items that failed within their batches."""
+    failures: dict[int, str] = {}
+    last = -1
+    for number, line in lines(folder / FAILURES, FailureLine, problems) if batching.size else ():
+        reason = line.reason
+        if not last < line.unit < batching.items:
+            problems.add(f"{FAILURES} line {number}: no such unit, or it is out of order")
+        elif not (
+            0 < len(reason) <= MAX_FAILURE_BYTES and reason.isascii() and reason.isprintable()
+        ):
+            problems.add(f"{FAILURES} line {number}: a batch cannot hold this reason")
+        else:
+            last, failures[line.unit] = line.unit, reason
+    return failures
 
 
 def read_frames(

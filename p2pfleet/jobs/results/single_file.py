@@ -12,6 +12,7 @@ import msgspec
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.extras import require
+from p2pfleet.jobs.results.batches import Batching, items_in
 from p2pfleet.jobs.results.failures import failure_text
 
 if TYPE_CHECKING:
@@ -39,11 +40,15 @@ class _Report(msgspec.Struct, frozen=True):
     job: _Job = _Job()
     retry_of: _RetryOf | None = None
     unit_names: tuple[str, ...] = ()
+    batch: int = 0
 
 
 class _Line(msgspec.Struct, frozen=True):
-    unit: int
-    state: str
+    """A line of certificates.jsonl or of failures.jsonl."""
+
+    unit: int = 0
+    batch: int | None = None
+    state: str = "failed"
     reason: str = ""
 
 
@@ -150,10 +155,11 @@ class _Results:
     """A results folder with its retries. Units have their numbers in the first job."""
 
     def __init__(self, folder: Path) -> None:
-        from p2pfleet.jobs.results.writer import CERTIFICATES, REPORT, RETRY
+        from p2pfleet.jobs.results.writer import CERTIFICATES, FAILURES, PACKED, REPORT, RETRY
 
         self.files: dict[int, str] = {}
         self._reasons: dict[int, str] = {}
+        self._packed: dict[str, Sequence[int]] = {}
         numbers: Sequence[int] | None = None
         try:
             self._report = report = msgspec.json.decode(
@@ -164,8 +170,17 @@ class _Results:
                 for file in (folder / "outputs").glob("[0-9]*.npz"):
                     unit = int(file.stem)
                     self.files[unit if numbers is None else numbers[unit]] = str(file)
-                for unit, reason in _failures(folder / CERTIFICATES):
+                batching = Batching(report.job.units, report.batch)
+                failed = dict(_failures(folder / CERTIFICATES, batching))
+                failed.update(_failures(folder / FAILURES, batching))
+                for unit, reason in failed.items():
                     self._reasons[unit if numbers is None else numbers[unit]] = reason
+                for file in (folder / PACKED).glob("[0-9]*.bin"):
+                    span, name = batching.span(int(file.stem)), str(file)
+                    units = span if numbers is None else numbers[span.start : span.stop]
+                    self._packed[name] = units
+                    pairs = zip(span, units, strict=True)
+                    self.files.update((unit, name) for own, unit in pairs if own not in failed)
                 folder = folder / RETRY
                 if not folder.is_dir():
                     return
@@ -183,8 +198,17 @@ class _Results:
     def bundles(self) -> Iterator[tuple[int, bytes]]:
         from p2pfleet.adapters.inputs.outputs import read_outputs_file
 
+        ahead: dict[int, bytes] = {}
         for unit in sorted(self.files):
-            yield unit, read_outputs_file(Path(self.files[unit]))
+            name = self.files[unit]
+            if name not in self._packed:
+                yield unit, read_outputs_file(Path(name))
+                continue
+            if unit not in ahead:
+                units = self._packed[name]
+                pairs = zip(units, items_in(Path(name).read_bytes(), len(units)), strict=True)
+                ahead.update((number, item) for number, item in pairs if isinstance(item, bytes))
+            yield unit, ahead.pop(unit)
 
     def row_index(self, data_dir: Path | None) -> Path | None:
         from p2pfleet.adapters.inputs.row_index import row_index_path
@@ -230,13 +254,14 @@ class _Results:
         return f"unit {unit} is not finished: the job is {self._state}"
 
 
-def _failures(certificates: Path) -> Iterator[tuple[int, str]]:
+def _failures(lines: Path, batching: Batching) -> Iterator[tuple[int, str]]:
     """Yield each failed unit and its reason."""
-    with suppress(FileNotFoundError), certificates.open("rb") as file:
+    with suppress(FileNotFoundError), lines.open("rb") as file:
         for text in file:
             line = msgspec.json.decode(text, type=_Line)
             if line.state == "failed":
-                yield line.unit, line.reason
+                units = (line.unit,) if line.batch is None else batching.span(line.batch)
+                yield from ((unit, line.reason) for unit in units)
 
 
 def _wrong(message: str, advice: str) -> P2pfleetError:

@@ -1,7 +1,8 @@
 """Summarise a job: votes per peer, disagreements, and progress over time.
 
 Everything except times is derived from certificates and their frames, so the publisher's node and a
-reader of the results folder compute the same summary.
+reader of the results folder compute the same summary. All counts are items: a vote for a batch is a
+vote for each item in it.
 """
 
 from __future__ import annotations
@@ -9,11 +10,13 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import accumulate
 from typing import Any
 
 import msgspec
 
 from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId, peer_text
+from p2pfleet.core.model.job import MAX_UNITS
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import (
     Certificate,
@@ -28,10 +31,12 @@ from p2pfleet.core.wire.messages import (
     frame_hash,
 )
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
+from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.ports.store import Store, StoredJob
 
 DISPUTES_TOLD = 100
 POINTS_MAX = 200
+_PLAIN = Batching(MAX_UNITS)
 
 
 class Share(msgspec.Struct, frozen=True):
@@ -43,9 +48,10 @@ class Share(msgspec.Struct, frozen=True):
     against: int
 
 
-class Dispute(msgspec.Struct, frozen=True):
+class Dispute(msgspec.Struct, frozen=True, omit_defaults=True):
     """A certified unit to which there were several answers. ``votes`` decided it against those of
-    ``against``, or (``by_word``) the publisher did by running the unit itself."""
+    ``against``, or (``by_word``) the publisher did by running the unit itself. A dispute about a
+    batch concerns ``units`` items, starting at ``unit``."""
 
     unit: int
     state: str
@@ -53,6 +59,7 @@ class Dispute(msgspec.Struct, frozen=True):
     votes: int
     against: tuple[str, ...]
     by_word: bool
+    units: int = 1
 
 
 class JobSummary(msgspec.Struct, frozen=True):
@@ -69,7 +76,9 @@ Decided = tuple[str, Certificate]
 """The state of a certified or settled unit, and its certificate."""
 
 
-def account_of(decided: Iterable[Decided], frames: Mapping[FrameHash, Frame]) -> JobSummary:
+def account_of(
+    decided: Iterable[Decided], frames: Mapping[FrameHash, Frame], batching: Batching = _PLAIN
+) -> JobSummary:
     """The account of these units. Votes whose frames are missing are left out."""
     replicas: Counter[int] = Counter()
     votes: Counter[PeerId] = Counter()
@@ -79,21 +88,23 @@ def account_of(decided: Iterable[Decided], frames: Mapping[FrameHash, Frame]) ->
     for state, certificate in decided:
         agreed = _voters(certificate.votes, frames)
         others = _voters(certificate.against, frames)
-        replicas[len(agreed) + len(others)] += 1
-        votes.update(agreed.keys())
-        against.update(others.keys())
+        span = batching.span(certificate.unit)
+        replicas[len(agreed) + len(others)] += len(span)
+        votes.update(dict.fromkeys(agreed, len(span)))
+        against.update(dict.fromkeys(others, len(span)))
         if not others:
             continue
-        disputed += 1
+        disputed += len(span)
         if len(disputes) < DISPUTES_TOLD:
             disputes.append(
                 Dispute(
-                    certificate.unit,
+                    span.start,
                     state,
                     len({certificate.digest, *others.values()}),
                     len(agreed),
                     tuple(peer_text(peer) for peer in sorted(others)),
                     certificate.audit is not None,
+                    len(span),
                 )
             )
     peers = sorted({*votes, *against}, key=lambda peer: (-votes[peer], against[peer], peer))
@@ -124,15 +135,22 @@ def course_of(
     closed_ms: int | None,
     times: Sequence[tuple[int | None, int | None]],
     executions: int,
+    sizes: Sequence[int] | None = None,
 ) -> dict[str, Any]:
     """How a job went on, by its publisher's clock (UTC milliseconds).
 
     ``times`` are those of ``Store.unit_times``. ``progress`` has lines of (time, units certified by
     then, units settled or failed by then), ``POINTS_MAX`` at most; ``executions`` counts every
-    answer that somebody committed to, whether it counts or not.
+    answer that somebody committed to, whether it counts or not. ``sizes`` are the items of each
+    of ``times``; by default one.
     """
-    certified = sorted(at for at, _ in times if at is not None)
-    over = sorted(at for _, at in times if at is not None)
+
+    def curve(column: int) -> tuple[list[int], list[int]]:
+        rows = zip(times, sizes or [1] * len(times), strict=True)
+        points = sorted((at, size) for row, size in rows if (at := row[column]) is not None)
+        return [at for at, _ in points], [0, *accumulate(size for _, size in points)]
+
+    (certified, certified_by), (over, over_by) = curve(0), curve(1)
     moments = sorted({*certified, *over})
     if len(moments) > POINTS_MAX:
         first, span = moments[0], moments[-1] - moments[0]
@@ -143,24 +161,31 @@ def course_of(
         "last_over_ms": over[-1] if over else None,
         "closed_ms": closed_ms,
         "executions": executions,
-        "progress": [[at, bisect_right(certified, at), bisect_right(over, at)] for at in moments],
+        "progress": [
+            [at, certified_by[bisect_right(certified, at)], over_by[bisect_right(over, at)]]
+            for at in moments
+        ],
     }
 
 
-def executed(frames: Iterable[Frame]) -> Counter[PeerId]:
+def executed(frames: Iterable[Frame], batching: Batching = _PLAIN) -> Counter[PeerId]:
     """How many units each author committed to, each unit once."""
     units: dict[PeerId, set[int]] = {}
     for frame in frames:
         for entry in frame.entries:
             if isinstance(entry, Commit):
                 units.setdefault(frame.author, set()).update(item.unit for item in entry.items)
-    return Counter({peer: len(found) for peer, found in units.items()})
+    return Counter(
+        {peer: sum(len(batching.span(unit)) for unit in found) for peer, found in units.items()}
+    )
 
 
 # ---- at a node -----------------------------------------------------------------------------------
 
 
-def course_at(store: Store, stored: StoredJob, frames: Iterable[Frame]) -> dict[str, Any]:
+def course_at(
+    store: Store, stored: StoredJob, frames: Iterable[Frame], batching: Batching = _PLAIN
+) -> dict[str, Any]:
     """How a job in ``store`` went on, as far as this node saw it."""
     manifest: Manifest = decode(stored.manifest.body, Manifest, MAX_FRAME_BYTES)
     closed_ms = None
@@ -168,10 +193,14 @@ def course_at(store: Store, stored: StoredJob, frames: Iterable[Frame]) -> dict[
         closure: Closure = decode(stored.closure.body, Closure, MAX_FRAME_BYTES)
         closed_ms = closure.issued_ms
     times = store.unit_times(stored.job)
-    return course_of(manifest.issued_ms, closed_ms, times, executed(frames).total())
+    sizes = [batching.size or 1] * len(times)
+    if batching.size and sizes and store.units_among(stored.job, [manifest.units - 1]):
+        sizes[-1] = len(batching.span(manifest.units - 1))
+    executions = executed(frames, batching).total()
+    return course_of(manifest.issued_ms, closed_ms, times, executions, sizes)
 
 
-def account_at(store: Store, job: JobId) -> dict[str, Any] | None:
+def account_at(store: Store, job: JobId, batching: Batching = _PLAIN) -> dict[str, Any] | None:
     """The account and the course of a job in ``store``, as plain values; ``None`` if it is not
     there. Reads all of its frames: call it in a thread."""
     stored = store.job(job)
@@ -184,11 +213,11 @@ def account_at(store: Store, job: JobId) -> dict[str, Any] | None:
         for _, state, detail in rows
         if state in ("certified", "settled") and detail
     )
-    made = account_of(decided, frames)
-    by_peer = executed(frames.values())
+    made = account_of(decided, frames, batching)
+    by_peer = executed(frames.values(), batching)
     found: dict[str, Any] = msgspec.to_builtins(made, str_keys=True)
     found["executed"] = {peer_text(peer): by_peer[peer] for peer in sorted(by_peer)}
-    found["course"] = course_at(store, stored, frames.values())
+    found["course"] = course_at(store, stored, frames.values(), batching)
     return found
 
 

@@ -6,9 +6,10 @@ caller must know the publisher and require its signature (``Verification.signed`
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -16,8 +17,9 @@ from p2pfleet.adapters.inputs import outputs_path, read_outputs_file
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, FrameHash, PeerId
-from p2pfleet.core.model.job import Exact, FixedQuorum
+from p2pfleet.core.model.job import MAX_BLOB_BYTES, Exact, FixedQuorum
 from p2pfleet.core.rules.certificate import check_certificate, passed
+from p2pfleet.core.wire.batches import MAX_RECORD_BYTES, Item, encode_batch
 from p2pfleet.core.wire.messages import (
     Certificate,
     Endorse,
@@ -28,7 +30,8 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedManifest, VerifiedSnapshot
-from p2pfleet.jobs.results.basis import checked_basis
+from p2pfleet.jobs.results.basis import checked_basis, item_basis
+from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.reader import (
     Problems,
     Report,
@@ -36,13 +39,14 @@ from p2pfleet.jobs.results.reader import (
     check_retry,
     check_signature,
     lines,
+    read_batching,
+    read_failures,
     read_frames,
     read_manifest,
     read_report,
     read_snapshots,
 )
-from p2pfleet.jobs.results.writer import CERTIFICATES, REPORT, UNSIGNED_FORMAT, UnitLine
-from p2pfleet.runtime.basis import basis_view
+from p2pfleet.jobs.results.writer import CERTIFICATES, FAILURES, REPORT, UNSIGNED_FORMAT, UnitLine
 from p2pfleet.runtime.crypto.private_jobs import sealed_output
 
 
@@ -58,7 +62,7 @@ class UsedSnapshot(msgspec.Struct, frozen=True):
 
 
 class Verification(msgspec.Struct, frozen=True):
-    """What a folder proves. It holds together if ``problems`` is empty.
+    """What a folder proves. It holds together if ``problems`` is empty. Units are items.
 
     ``certified`` counts settled units too. Of them, ``audited`` rest on the publisher's own word,
     ``single`` on the vote of one peer, and ``newcomers`` on votes of peers without any record;
@@ -97,7 +101,8 @@ class Verification(msgspec.Struct, frozen=True):
 
 class Examined(msgspec.Struct, frozen=True):
     """A folder that was verified, and what was read for it: ``answers`` are the certificates that
-    hold, ``lines`` the decided and failed units."""
+    hold, ``lines`` the decided and failed units. In a batched job both are by batch, and
+    ``failures`` are the items that failed in settled batches."""
 
     verification: Verification
     manifest: VerifiedManifest
@@ -105,18 +110,28 @@ class Examined(msgspec.Struct, frozen=True):
     snapshots: Mapping[Digest, VerifiedSnapshot]
     answers: Mapping[int, Certificate]
     lines: Sequence[UnitLine]
+    batching: Batching
+    failures: Mapping[int, str]
 
 
 class _Found:
     """What was seen in the certificates that hold; ``place`` is where the outputs are, if they are
     at hand, ``keys`` those of a private job's outputs that only stand there."""
 
-    def __init__(self, place: Path | None, keys: Mapping[int, str]) -> None:
+    def __init__(
+        self,
+        place: Path | None,
+        keys: Mapping[int, str],
+        batching: Batching,
+        failures: Mapping[int, str],
+    ) -> None:
+        self.batching = batching
+        self.failures = failures
         self.place = place
         self.keys = keys
         self.lines: list[UnitLine] = []
         self.counts = {"settled": 0, "certified": 0, "contested": 0, "failed": 0}
-        self.outputs: set[Path] = set()
+        self.outputs: set[str] = set()
         self.voters: set[PeerId] = set()
         self.audited = 0
         self.single = 0
@@ -124,6 +139,11 @@ class _Found:
         self.endorsed = 0
         self.answers: dict[int, Certificate] = {}
         self.named: dict[Digest, int] = {}
+        self._failed = Counter(map(batching.batch_of, failures))
+
+    def answered(self, unit: int) -> int:
+        """Return how many items of a protocol unit are not listed as failures."""
+        return len(self.batching.span(unit)) - self._failed[unit]
 
 
 def verify_results(folder: Path, trust: VerifiedSnapshot | None = None) -> Verification:
@@ -151,16 +171,24 @@ def examine(folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None =
     terms = check_files(folder, manifest, problems, report)
     frames = read_frames(folder, manifest, terms, problems)
     snapshots = read_snapshots(folder, problems)
-    keys = {} if outputs is None or outputs == folder else _keys(outputs, problems)
-    found = _Found(outputs, keys)
-    for line in _decided(folder, manifest.manifest, found, problems):
-        _check_unit(line, manifest, frames, snapshots, trust, found, problems)
-    for path in sorted((outputs / "outputs").glob("*")) if outputs is not None else ():
-        if path not in found.outputs and not path.name.startswith("."):
-            problems.add(f"{path.name}: an output without a certificate")
+    keys = {} if outputs is None or outputs == folder else _keys(outputs, report, problems)
     body = manifest.manifest
+    batching = read_batching(folder, body, report, problems)
+    if batching is None:  # nothing says which files make a batch
+        batching, outputs = Batching(body.units), None
+    found = _Found(outputs, keys, batching, read_failures(folder, batching, problems))
+    for line in _decided(folder, body, report, found, problems):
+        _check_unit(line, manifest, frames, snapshots, trust, found, problems)
+    names = () if outputs is None else (path.name for path in (outputs / "outputs").glob("*"))
+    for name in sorted(name for name in names if name not in found.outputs and name[0] != "."):
+        problems.add(f"{name}: an output without a certificate")
+    settled = {line.unit for line in found.lines if line.state == "settled"}
+    for item in found.failures:
+        if batching.batch_of(item) not in settled:
+            problems.add(f"{FAILURES}: unit {item} is not in a settled batch")
     counts = found.counts
-    ringers = _check_ringers(body, frames, found.answers, problems)
+    counts["failed"] += len(found.failures)
+    ringers = _check_ringers(body, frames, found, problems)
     signed = check_signature(folder, body.publisher, manifest.job, report, problems)
     if signed and outputs == folder:
         check_retry(folder, report, problems)
@@ -168,11 +196,11 @@ def examine(folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None =
     verification = Verification(
         job=manifest.job.hex(),
         publisher=body.publisher,
-        units=body.units,
+        units=batching.items,
         settled=counts["settled"],
         certified=counts["certified"] + counts["settled"],
         failed=counts["failed"],
-        open=body.units - counts["settled"] - counts["certified"] - counts["failed"],
+        open=batching.items - counts["settled"] - counts["certified"] - counts["failed"],
         outputs=len(found.outputs),
         voters=len(found.voters),
         ringers=ringers,
@@ -189,27 +217,36 @@ def examine(folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None =
         format=report.format,
         basis=basis,
     )
-    return Examined(verification, manifest, frames, snapshots, found.answers, found.lines)
+    return Examined(
+        verification,
+        manifest,
+        frames,
+        snapshots,
+        found.answers,
+        found.lines,
+        batching,
+        found.failures,
+    )
 
 
 def _basis(
     manifest: Manifest, signed: Report | None, found: _Found, problems: Problems
 ) -> dict[str, Any] | None:
     """Return what the settled units rest on. A tally counts only in a ``signed`` report."""
-    settled = [line for line in found.lines if line.state == "settled"]
+    settled = found.counts["settled"]
     if signed is None:
-        return basis_view(manifest, AuditTally(), len(settled))
-    audited = sum(line.audit is not None for line in settled)
+        return item_basis(manifest, found.batching, AuditTally(), settled)
+    audited = sum(line.state == "settled" and line.audit is not None for line in found.lines)
     try:
-        return checked_basis(signed.fields.get("basis"), manifest, len(settled), audited)
+        return checked_basis(signed.fields.get("basis"), manifest, found.batching, settled, audited)
     except Malformed as error:
         problems.add(f"the audit tally in {REPORT} is invalid: {error}")
         return None
 
 
-def _keys(outputs: Path, problems: Problems) -> dict[int, str]:
+def _keys(outputs: Path, report: Report, problems: Problems) -> dict[int, str]:
     """The keys of outputs that a results folder has."""
-    read = lines(outputs / CERTIFICATES, UnitLine, problems)
+    read = lines(outputs / CERTIFICATES, report.line, problems)
     return {line.unit: line.key for _, line in read if line.key is not None}
 
 
@@ -232,20 +269,20 @@ def rule_in_words(manifest: Manifest) -> str:
 
 
 def _decided(
-    folder: Path, manifest: Manifest, found: _Found, problems: Problems
+    folder: Path, manifest: Manifest, report: Report, found: _Found, problems: Problems
 ) -> Iterator[UnitLine]:
     """The lines of units that are certified or settled; the others are counted."""
     seen: set[int] = set()
-    for number, line in lines(folder / CERTIFICATES, UnitLine, problems):
+    for number, line in lines(folder / CERTIFICATES, report.line, problems):
         where = f"{CERTIFICATES} line {number}"
         if line.unit in seen:
-            problems.add(f"{where}: unit {line.unit} is listed twice")
+            problems.add(f"{where}: {found.batching.label(line.unit)} is listed twice")
             continue
         seen.add(line.unit)
         if line.state not in found.counts or not 0 <= line.unit < manifest.units:
             problems.add(f"{where}: no such unit or state")
             continue
-        found.counts[line.state] += 1
+        found.counts[line.state] += found.answered(line.unit)
         found.lines.append(line)
         if line.state in ("certified", "settled"):
             yield line
@@ -260,7 +297,7 @@ def _check_unit(
     found: _Found,
     problems: Problems,
 ) -> None:
-    where = f"unit {line.unit}"
+    where = found.batching.label(line.unit)
     try:
         certificate = line.certificate(manifest.job)
     except Malformed as error:
@@ -283,7 +320,8 @@ def _check_unit(
             problems.add(f"{where}: its certificate is not supported by your trust snapshot: {why}")
             return
     if certificate.snapshot is not None:
-        found.named[certificate.snapshot] = found.named.get(certificate.snapshot, 0) + 1
+        before = found.named.get(certificate.snapshot, 0)
+        found.named[certificate.snapshot] = before + found.answered(line.unit)
     found.answers[line.unit] = certificate
     _count(certificate, used, frames, found)
 
@@ -296,12 +334,13 @@ def _count(
 ) -> None:
     voters = [frames[vote.frame].author for vote in certificate.votes]
     found.voters.update(voters)
+    items = found.answered(certificate.unit)
     if certificate.audit is not None:
-        found.audited += 1
+        found.audited += items
         return
-    found.single += len(voters) == 1
-    found.newcomers += not any(passed(used, voter) for voter in voters)
-    found.endorsed += any(
+    found.single += items * (len(voters) == 1)
+    found.newcomers += items * (not any(passed(used, voter) for voter in voters))
+    found.endorsed += items * any(
         isinstance(frames[vote.frame].frame.entries[vote.index], Endorse)
         for vote in certificate.votes
     )
@@ -316,27 +355,41 @@ def _output(
 ) -> bytes | None:
     """The bytes that a settled unit's certificate is for, if they are there and right.
 
+    A batch is rebuilt from the files and failures of its items.
     Of a private job these are the encrypted output, which the line's key makes anew.
     """
     if line.state != "settled" or found.place is None:
         return None
-    path = outputs_path(found.place, line.unit)
-    found.outputs.add(path)
-    try:
-        bundle = read_outputs_file(path)
-    except P2pfleetError as error:
-        problems.add(error.message)
+    span, where = found.batching.span(line.unit), found.batching.label(line.unit)
+    items: list[Item] = []
+    files = []
+    for item in span:
+        if item in found.failures:
+            items.append(found.failures[item])
+            continue
+        path = outputs_path(found.place, item)
+        files.append(path.name)
+        try:
+            items.append(
+                read_outputs_file(path, MAX_RECORD_BYTES if found.batching.size else MAX_BLOB_BYTES)
+            )
+        except P2pfleetError as error:
+            problems.add(error.message)
+    found.outputs.update(files)
+    if len(items) < len(span):
         return None
+    bundle = encode_batch(items) if found.batching.size else cast("bytes", items[0])
     if line.key is None and line.unit in found.keys:
         line = msgspec.structs.replace(line, key=found.keys[line.unit])
     if line.key is not None:
         try:
             bundle = sealed_output(line.output_key(), manifest.salt, line.unit, bundle)
         except Malformed as error:
-            problems.add(f"unit {line.unit}: its key is {error}")
+            problems.add(f"{where}: its key is {error}")
             return None
     if digest_of(bundle) != certificate.digest:
-        problems.add(f"{path.name}: not the output that was certified for unit {line.unit}")
+        named = " to ".join(dict.fromkeys(files[:1] + files[-1:])) or FAILURES
+        problems.add(f"{named}: not the output that was certified for {where}")
         return None
     return bundle
 
@@ -344,7 +397,7 @@ def _output(
 def _check_ringers(
     manifest: Manifest,
     frames: Mapping[FrameHash, VerifiedFrame],
-    answers: Mapping[int, Certificate],
+    found: _Found,
     problems: Problems,
 ) -> int | None:
     """How many ringers were opened, after holding them against the certificates.
@@ -359,15 +412,14 @@ def _check_ringers(
             if isinstance(entry, OpenRingers):
                 opened = {ringer.unit: ringer for ringer in entry.ringers}
     for unit, ringer in sorted(opened.items()):
-        made = answers.get(unit)
+        made = found.answers.get(unit)
         if made is None or made.digest == ringer.digest:
             continue
         # Within a tolerance another's bytes may stand for the publisher's, on its own word.
         if isinstance(manifest.comparison, Exact) or made.audit is None:
-            problems.add(
-                f"unit {unit}: its certificate contradicts the known answer of this ringer"
-            )
-    return len(opened)
+            where = found.batching.label(unit)
+            problems.add(f"{where}: its certificate contradicts the known answer of this ringer")
+    return sum(len(found.batching.span(unit)) for unit in opened)
 
 
 def _used(snapshot: VerifiedSnapshot, units: int) -> UsedSnapshot:

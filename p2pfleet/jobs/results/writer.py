@@ -3,7 +3,9 @@
 manifest.json        the signed manifest
 snapshots.jsonl      the signed trust snapshots that certificates name, each once
 frames.jsonl         the signed frames that certificates refer to, each once
-certificates.jsonl   one line per decided unit
+certificates.jsonl   one line per decided unit, or per decided batch
+table.bin            of a batched job: the unit table, which says how items make batches
+failures.jsonl       of a batched job: one line per failed item of a settled batch
 outputs/000042.npz   the output of unit 42
 report.json          for people and scripts; written last, with the hashes of the files above
 signature.json       the publisher's signature of report.json
@@ -14,13 +16,13 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
 
-from p2pfleet.adapters.inputs import write_outputs
+from p2pfleet.adapters.inputs.outputs import write_many_outputs, write_outputs
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.ids import (
     Digest,
@@ -47,12 +49,12 @@ from p2pfleet.core.wire.messages import (
     frame_hash,
 )
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
-from p2pfleet.durable_file import replace_file
-from p2pfleet.jobs.results.basis import tally_of
+from p2pfleet.durable_file import os_errors_explained, replace_file
+from p2pfleet.jobs.results.basis import item_basis, tally_of
+from p2pfleet.jobs.results.batches import NOT_A_BATCH, Batching, Failure, failures_among, items_in
 from p2pfleet.jobs.results.summary import course_at, opened
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.store import Store, StoredJob
-from p2pfleet.runtime.basis import basis_view
 from p2pfleet.runtime.crypto.private_jobs import KEY_BYTES, JobCipher
 from p2pfleet.runtime.crypto.signing import Signer
 
@@ -60,14 +62,21 @@ MANIFEST = "manifest.json"
 SNAPSHOTS = "snapshots.jsonl"
 FRAMES = "frames.jsonl"
 CERTIFICATES = "certificates.jsonl"
+TABLE = "table.bin"
+FAILURES = "failures.jsonl"
+PACKED = "batches"
 REPORT = "report.json"
 SIGNATURE = "signature.json"
 RETRY = "retry"
 HASHED = (MANIFEST, SNAPSHOTS, FRAMES, CERTIFICATES)
 """The files whose hashes stand in the report."""
+BATCH_HASHED = (*HASHED, TABLE, FAILURES)
+"""The same for a batched job."""
 UNSIGNED_FORMAT = 1
 """The version of a folder without a signature, and of one whose report names no version."""
 FORMAT = 2
+BATCH_FORMAT = 3
+"""The version of the folder of a batched job, and the newest."""
 
 Progress = Callable[[int, int], None]
 
@@ -204,6 +213,19 @@ class UnitLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         return found
 
 
+class BatchLine(UnitLine, frozen=True):
+    """The line of a batch. Its number is called ``batch``, so that nobody takes it for an item."""
+
+    unit: int = msgspec.field(name="batch")
+
+
+class FailureLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One line of failures.jsonl: an item, and its record in the output of its batch."""
+
+    unit: int
+    reason: str
+
+
 class NetworkText(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The normative parameters of a network in ``report.json``; the owner as a peer id."""
 
@@ -252,7 +274,7 @@ def write_results(
     folder: Path,
     *,
     stored: StoredJob,
-    names: tuple[str, ...],
+    names: Sequence[str],
     view: Mapping[str, Any],
     network: NetworkParameters,
     store: Store,
@@ -264,6 +286,9 @@ def write_results(
     retry_of: Mapping[str, Any] | None = None,
     signer: Signer | None = None,
     retry_report: str | None = None,
+    batching: Batching | None = None,
+    failures_of: Callable[[int], list[Failure]] | None = None,
+    packed: bool = False,
 ) -> dict[str, Any]:
     """Write everything that is decided so far into ``folder``; returns the report.
 
@@ -275,6 +300,10 @@ def write_results(
     is unsigned. ``retry_report`` is the SHA-256 of the report in ``retry/``, which the signature
     then covers. May be called again later: files are replaced one by one, each atomically. Raises
     :class:`P2pfleetError` when the folder cannot be written or an output is damaged.
+
+    A batched job has a ``batching``; without ``outputs``, ``failures_of`` tells which items of a
+    batch failed. With ``packed``, each batch's output is one file in ``batches/``: such a folder
+    cannot be verified, and only serves to make a single file of results quickly.
     """
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -286,24 +315,52 @@ def write_results(
     # Frames after the ledger: a certificate is never saved before the frames that it rests on.
     rows = store.units(stored.job)
     frames = {frame_hash(sealed): sealed for sealed in store.job_frames(stored.job)}
+    manifest: Manifest = decode(stored.manifest.body, Manifest, MAX_FRAME_BYTES)
+    batching = batching or Batching(manifest.units)
+    kind = BatchLine if batching.size else UnitLine
     lines: list[UnitLine] = []
     certificates: list[Certificate] = []
-    for number, (unit, state, detail) in enumerate(rows):
-        if state == "failed":
-            lines.append(UnitLine(unit, state, reason=detail.decode(errors="replace")))
-        elif detail:
-            certificate: Certificate = decode(detail, Certificate, MAX_FRAME_BYTES)
-            key = None
-            if state == "settled" and outputs:
-                data = _output(packs, unit, certificate.digest)
-                if lock is not None:
-                    opener = lock.unit(unit)
-                    data, key = opener.open("output", data), opener.output_key.hex()
-                write_outputs(folder, unit, data)
-            certificates.append(certificate)
-            lines.append(UnitLine.of(state, certificate, key))
-        if progress is not None:
-            progress(number + 1, len(rows))
+    failures: list[Failure] = []
+
+    def collect() -> Iterator[tuple[int, bytes]]:
+        """Fill the lists above, and yield the items that get a file of their own."""
+        for number, (unit, state, detail) in enumerate(rows):
+            if state == "failed":
+                lines.append(kind(unit, state, reason=detail.decode(errors="replace")))
+            elif detail:
+                yield from decided(state, decode(detail, Certificate, MAX_FRAME_BYTES))
+            if progress is not None:
+                progress(number + 1, len(rows))
+
+    def decided(state: str, certificate: Certificate) -> Iterator[tuple[int, bytes]]:
+        unit, key, failed = certificate.unit, None, list[Failure]()
+        span = batching.span(unit)
+        if state == "settled" and outputs:
+            data = _output(packs, batching.label(unit), certificate.digest)
+            if lock is not None:
+                opener = lock.unit(unit)
+                data, key = opener.open("output", data), opener.output_key.hex()
+            items = items_in(data, len(span)) if batching.size else [data]
+            failed = failures_among(items, span)
+            if batching.size and packed:
+                _write_packed(folder, unit, data)
+            else:
+                pairs = zip(span, items, strict=True)
+                yield from ((index, item) for index, item in pairs if isinstance(item, bytes))
+        elif state == "settled" and failures_of is not None:
+            failed = failures_of(unit)
+        if sum(reason == NOT_A_BATCH for _, reason in failed) == len(span):
+            lines.append(kind(unit, "failed", reason=NOT_A_BATCH))  # nobody could rebuild it
+            return
+        failures.extend(failed)
+        certificates.append(certificate)
+        lines.append(kind.of(state, certificate, key))
+
+    if batching.size and outputs and not packed:
+        write_many_outputs(folder, collect())
+    else:
+        for unit, bundle in collect():
+            write_outputs(folder, unit, bundle)
     wanted = _frames_behind(certificates, frames)
     wanted.update(_opened_ringers(frames, stored.manifest))
     named = {certificate.snapshot for certificate in certificates}
@@ -314,21 +371,26 @@ def write_results(
         FRAMES: _json_lines(FrameLine.of(frames[name]) for name in frames if name in wanted),
         CERTIFICATES: _json_lines(lines),
     }
+    form = UNSIGNED_FORMAT if signer is None else FORMAT
+    if batching.size:
+        form, texts[TABLE] = BATCH_FORMAT, packs.read(manifest.table)
+        texts[FAILURES] = _json_lines(FailureLine(*failure) for failure in failures)
     # A running job may have settled more units since ``view`` was taken.
-    settled = sum(line.state == "settled" for line in lines)
-    manifest: Manifest = decode(stored.manifest.body, Manifest, MAX_FRAME_BYTES)
+    spans = (batching.span(line.unit) for line in lines if line.state == "settled")
+    settled = sum(map(len, spans)) - len(failures)
     report = {
-        "format": UNSIGNED_FORMAT if signer is None else FORMAT,
+        "format": form,
+        **({"batch": batching.size} if batching.size else {}),
         "job": dict(view),
-        "basis": basis_view(manifest, tally_of(view.get("basis")), settled),
+        "basis": item_basis(manifest, batching, tally_of(view.get("basis")), settled),
         "network": msgspec.to_builtins(NetworkText.of(network)),
-        "course": course_at(store, stored, map(opened, frames.values())),
+        "course": course_at(store, stored, map(opened, frames.values()), batching),
         "retry_of": retry_of,
         "retry_report": retry_report,
         "unit_names": list(names),
         "files": {name: sha256(text).hex() for name, text in texts.items()},
         "certificates_without_keys": None if lock is None else sha256(keyless(lines)).hex(),
-        "keys_given": None if lock is None else _readers(store, stored.job),
+        "keys_given": None if lock is None else _readers(store, stored.job, batching),
         "key_delegate": None if delegate is None else _delegated(store, stored.job, delegate),
     }
     data = json.dumps(report, indent=1).encode() + b"\n"
@@ -345,23 +407,29 @@ def keyless(lines: Iterable[UnitLine]) -> bytes:
     return _json_lines(msgspec.structs.replace(line, key=None) for line in lines)
 
 
-def _output(packs: Packs, unit: int, digest: Digest) -> bytes:
+def _write_packed(folder: Path, batch: int, data: bytes) -> None:
+    with os_errors_explained(folder):
+        (folder / PACKED).mkdir(exist_ok=True)
+        (folder / PACKED / f"{batch:06d}.bin").write_bytes(data)
+
+
+def _output(packs: Packs, label: str, digest: Digest) -> bytes:
     try:
         return packs.read(cid_from_sha256(digest))
     except KeyError as error:
         raise P2pfleetError(
-            f"The output of unit {unit} is no longer stored here: the results were fetched "
+            f"The output of {label} is no longer stored here: the results were fetched "
             "earlier, then deleted to free space.",
             "Use the copy that was saved then; 'p2pfleet job report' can still produce its "
             "evidence.",
         ) from error
 
 
-def _readers(store: Store, job: JobId) -> dict[str, list[int]]:
+def _readers(store: Store, job: JobId, batching: Batching) -> dict[str, list[int]]:
     """By peer, the units of a private job whose keys it was given."""
     readers: dict[str, list[int]] = {}
     for row in store.keys_given(job):
-        readers.setdefault(peer_text(row.peer), []).append(row.unit)
+        readers.setdefault(peer_text(row.peer), []).extend(batching.span(row.unit))
     return readers
 
 

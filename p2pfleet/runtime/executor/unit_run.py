@@ -14,15 +14,17 @@ from typing import Any
 import trio
 
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
-from p2pfleet.core.model.ids import Digest, JobId, cid_sha256, peer_text
-from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable
+from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256, cid_sha256, peer_text
+from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable, RunOptions
 from p2pfleet.core.rules.admission import beyond
 from p2pfleet.core.rules.consent import refused
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.volunteer.volunteer import RELEASED_FAULTS
+from p2pfleet.core.wire.batches import decode_batch, decode_inputs
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
+from p2pfleet.core.wire.tables import options_of
 from p2pfleet.core.wire.tensors import ITEM_BYTES, Tensor, decode_bundle, digest_of
 from p2pfleet.ports.bulk import BlobNotFound, Packs
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
@@ -57,31 +59,33 @@ async def run_unit(
     fetch: FetchBlob,
     consent: Consent,
     own: bool,
-    decided: tuple[str, Digest | None],
+    decided: Callable[[int], Awaitable[tuple[str, Digest | None]]],
     secret_of: SecretOf | None,
 ) -> dict[str, Any]:
-    """Run unit ``number`` of ``job``; returns everything that is to be seen, for JSON.
+    """Run item ``number`` of ``job``; returns everything that is to be seen, for JSON.
 
-    ``consent`` says what the node may run, ``own`` whether it publishes the job; ``decided`` is the
-    unit's state, as far as it is known here, and the digest that was certified; ``secret_of`` makes
-    the secret of one's own private job. A unit that cannot
+    ``consent`` says what the node may run, ``own`` whether it publishes the job; ``decided`` gives
+    a protocol unit's state, as far as it is known here, and the digest that was certified;
+    ``secret_of`` makes the secret of one's own private job. A unit that cannot
     be run is no error: ``fault`` tells it, and ``volunteer`` what a volunteer would do about it
     (it ``votes``, ``fails`` the unit, or ``releases`` it to others). Raises :class:`P2pfleetError`
     when there is no such unit, a blob cannot be had, or the sandbox is too weak for the job.
     """
     _check_may_run(consent, manifest, own)
-    if not 0 <= number < manifest.units:
-        raise P2pfleetError(
-            f"The job has no unit {number}: they are numbered from 0 to {manifest.units - 1}.",
-            f"See `p2pfleet job show {job.hex()[:12]}`.",
-            ExitCode.USAGE,
-        )
-    state, certified = decided
+    model, data, lock, options = await _blobs(job, manifest, number, packs, fetch, secret_of)
+    state, certified = await decided(options.unit_of(number))
+    if options.batch:
+        if certified is not None:
+            state, certified = await trio.to_thread.run_sync(
+                _certified_item, packs, certified, state, lock, options, number
+            )
+        lock = None  # only whole batches are encrypted
     report: dict[str, Any] = {
         "job": job.hex(),
         "name": manifest.name,
         "publisher": peer_text(manifest.publisher),
         "unit": number,
+        "batch": options.unit_of(number) if options.batch else None,
         "sandbox": sandbox_view(sandbox.report),
         "beyond": beyond(manifest.limits, consent.most),
         "limits": limits_view(manifest.limits, consent.most),
@@ -98,10 +102,9 @@ async def run_unit(
         "certified_digest": None if certified is None else certified.hex(),
         "agrees": None,
     }
-    model, data, lock = await _blobs(job, manifest, number, packs, fetch, secret_of)
     report["inputs"] = await trio.to_thread.run_sync(_tensors, data)
     try:
-        child = await sandbox.start(model, manifest.limits)
+        child = await sandbox.start(model, manifest.limits, options)
         try:
             await _load(child.load, report)
             execution = await child.execute(data)
@@ -123,6 +126,22 @@ async def run_unit(
     return report
 
 
+def _certified_item(
+    packs: Packs, batch: Digest, state: str, lock: UnitCipher | None, options: RunOptions, item: int
+) -> tuple[str, Digest | None]:
+    """Return an item's state and digest by its batch's certified output, if that is here."""
+    span = options.items_of(options.unit_of(item))
+    try:
+        data = packs.read(cid_from_sha256(batch))
+        items = decode_batch(data if lock is None else lock.open("output", data), len(span))
+    except (KeyError, Malformed):
+        return state, None
+    found = items[item - span.start]
+    if isinstance(found, str):
+        return "failed" if state == "settled" else state, None
+    return state, digest_of(found)
+
+
 def _check_may_run(consent: Consent, manifest: Manifest, own: bool) -> None:
     """What is too dangerous for a volunteer is so for a curious owner, too; one's own is not."""
     if own:
@@ -141,12 +160,11 @@ def _check_may_run(consent: Consent, manifest: Manifest, own: bool) -> None:
 
 def decided_unit(store: Store, job: JobId, number: int) -> tuple[str, Digest | None]:
     """State and certified digest of a unit as the ledger has them. Blocks; call it in a thread."""
-    for unit, state, detail in store.units(job):
-        if unit == number:
-            if state == "failed" or not detail:
-                return state, None
-            certificate: Certificate = decode(detail, Certificate, MAX_FRAME_BYTES)
-            return state, certificate.digest
+    for _, state, detail in store.units_among(job, [number]):
+        if state == "failed" or not detail:
+            return state, None
+        certificate: Certificate = decode(detail, Certificate, MAX_FRAME_BYTES)
+        return state, certificate.digest
     return "open", None
 
 
@@ -179,8 +197,8 @@ async def _blobs(
     packs: Packs,
     fetch: FetchBlob,
     secret_of: SecretOf | None,
-) -> tuple[bytes, bytes, UnitCipher | None]:
-    """The model, the unit's input bundle, and the lock of a private job's unit."""
+) -> tuple[bytes, bytes, UnitCipher | None, RunOptions]:
+    """The model, the item's input bundle, the lock of a private job's unit, and the options."""
     table = BlobRef(manifest.table, 0, manifest.table_bytes, cid_sha256(manifest.table))
     model = BlobRef(manifest.model, 0, manifest.model_bytes, cid_sha256(manifest.model))
     what = "unit table"
@@ -188,6 +206,14 @@ async def _blobs(
         await fetch(table)
         raw = await trio.to_thread.run_sync(packs.read, manifest.table)
         units = await trio.to_thread.run_sync(checked_table, raw, manifest)
+        options = options_of(units)
+        count, unit = options.items or manifest.units, options.unit_of(number)
+        if not 0 <= number < count:
+            raise P2pfleetError(
+                f"The job has no unit {number}: they are numbered from 0 to {count - 1}.",
+                f"See `p2pfleet job show {job.hex()[:12]}`.",
+                ExitCode.USAGE,
+            )
         lock = None
         if isinstance(units, PrivateTable):
             if secret_of is None:
@@ -197,14 +223,19 @@ async def _blobs(
                     "A volunteer gets a unit's key only while it has a claim on the unit.",
                     ExitCode.USAGE,
                 )
-            lock = JobCipher(secret_of(manifest.salt), manifest.salt).unit(number)
+            lock = JobCipher(secret_of(manifest.salt), manifest.salt).unit(unit)
         what = "model"
         await fetch(model)
         data = await trio.to_thread.run_sync(packs.read, manifest.model)
         what = f"input of unit {number}"
         inputs = Inputs(job, units, packs, lambda _, ref, __: fetch(ref))
-        found = await inputs.fetch(number, ())
-        return data, found if lock is None else lock.open("input", found), lock
+        found = await inputs.fetch(unit, ())
+        if lock is not None:
+            found = lock.open("input", found)
+        if options.batch:
+            span = options.items_of(unit)
+            found = decode_inputs(found, len(span))[number - span.start]
+        return data, found, lock, options
     except BlobNotFound as error:
         raise P2pfleetError(
             f"The {what} is not stored here and cannot be fetched: {error}.",

@@ -148,11 +148,13 @@ function volunteersCard(account, reputation, age) {
 
 function disputesCard(account) {
   if (!account) return null;
-  const row = (one) => [number(one.unit), one.by_word ? "Executed here" : count(one.votes, "vote"), one.against.map((peer) => [peerName(peer), " "])];
+  const units = (one) => (one.units > 1 ? `${number(one.unit)}–${number(one.unit + one.units - 1)}` : number(one.unit));
+  const row = (one) => [units(one), one.by_word ? "Executed here" : count(one.votes, "vote"), one.against.map((peer) => [peerName(peer), " "])];
   const shown = account.disputes.slice(0, ROWS_SHOWN);
+  const more = account.disputed - shown.reduce((sum, one) => sum + (one.units ?? 1), 0);
   return wideCard(
     "Disputes",
     account.disputed ? table(["Unit", "Decided by", "Overruled"], shown.map(row)) : note("No certificate has a vote against it."),
-    account.disputed > shown.length && note(`And ${number(account.disputed - shown.length)} more.`),
+    more > 0 && note(`And ${number(more)} more.`),
   );
 }

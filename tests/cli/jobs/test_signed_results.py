@@ -29,6 +29,7 @@ from p2pfleet.jobs.report import evidence
 from p2pfleet.jobs.report.facts import facts_of
 from p2pfleet.jobs.report.page import page
 from p2pfleet.jobs.results.basis import checked_basis
+from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.results.reader import read_manifest, signed_retry
 from p2pfleet.jobs.results.verify import examine
@@ -235,7 +236,7 @@ def test_damage_in_format_1_still_fails(invoke: Invoke, tmp_path: Path) -> None:
 def test_a_newer_format_asks_for_an_upgrade(invoke: Invoke, results: Path) -> None:
     file = page_of(invoke, results)
     file.write_text(file.read_text().replace('format" content="2"', 'format" content="3"'))
-    sign(results, report_of(results) | {"format": 3})
+    sign(results, report_of(results) | {"format": 4})
     for path in (results, file):
         code, found = verified(invoke, path)
         assert code == ExitCode.DAMAGED
@@ -316,7 +317,8 @@ def test_the_bound_of_a_sampled_job_survives_json() -> None:
     )
     basis = basis_view(manifest, AuditTally(executed=412, covered=19_588), 20_000)
     assert 0.005 < basis["wrong_share_max"] < 0.01
-    assert checked_basis(json.loads(json.dumps(basis)), manifest, 20_000, 412) == basis
+    claimed = json.loads(json.dumps(basis))
+    assert checked_basis(claimed, manifest, Batching(20_000), 20_000, 412) == basis
 
 
 def test_the_summary_of_submit_tells_the_basis_and_a_command_that_finds_the_key(

@@ -1,0 +1,299 @@
+"""Count the items of batched jobs, for the views of a running node.
+
+The core counts batches and does not look into outputs. Which items of a settled batch failed is
+read from its output once, and saved when the job ends, because outputs may then be evicted.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from p2pfleet.core.effects import SaveUnits, UnitRow
+from p2pfleet.core.errors import Malformed, P2pfleetError
+from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256
+from p2pfleet.core.model.job import PLAIN, RunOptions
+from p2pfleet.core.state.job.job import FAILURES_KEPT
+from p2pfleet.core.wire.codec import decode
+from p2pfleet.core.wire.messages import Certificate, Manifest
+from p2pfleet.core.wire.names import MAX_FRAME_BYTES
+from p2pfleet.core.wire.tables import START_BYTES, has_options
+from p2pfleet.durable_file import make_folder, replace_file
+from p2pfleet.jobs.results.basis import item_basis, tally_of
+from p2pfleet.jobs.results.batches import Batching, Failure, failures_among, items_in
+from p2pfleet.ports.bulk import Packs
+from p2pfleet.ports.store import Store
+from p2pfleet.runtime.executor.unit_keys import SecretOf, own_lock
+
+log = logging.getLogger(__name__)
+
+LETTERS = {"open": "o", "certified": "c", "settled": "s", "contested": "x", "failed": "f"}
+JOBS_KEPT = 512
+_DECIDED = ("certified", "settled", "contested", "failed")
+
+
+def failures_path(notes: Path, job: JobId) -> Path:
+    """Return the file in which a publisher keeps the failed items of a batched job."""
+    return notes / f"{job.hex()}.failures"
+
+
+class ItemLedger:
+    """The state of every item of one batched job that this node published.
+
+    ``note`` is for the event loop. The other methods block and are thread-safe.
+
+    Attributes:
+        summary: Items by state, and the first failures, as of the last ``update``.
+    """
+
+    def __init__(
+        self,
+        batching: Batching,
+        stored_rows: Callable[[], list[tuple[int, str, bytes]]],
+        read_output: Callable[[int, Digest], bytes],
+        file: Path,
+    ) -> None:
+        self.summary: tuple[Counter[str], list[Failure]] = Counter(), []
+        self._batching = batching
+        self._stored_rows = stored_rows
+        self._read_output = read_output
+        self._file = file
+        self._lock = threading.Lock()
+        self._loaded = False
+        self._unsaved = False
+        self._pending: dict[int, UnitRow] = {}
+        self._states: dict[int, str] = {}
+        self._counts: Counter[str] = Counter()
+        self._first: list[Failure] = []
+        self._reasons: dict[int, str] = {}
+        self._read: dict[int, list[Failure]] = {}
+
+    def note(self, rows: Mapping[int, UnitRow]) -> None:
+        """Queue the core's newest rows, by batch."""
+        self._pending.update(rows)
+
+    def behind(self, over: bool) -> bool:
+        """Return whether ``update`` has work to do."""
+        return bool(self._pending) or not self._loaded or (over and self._unsaved)
+
+    def update(self, over: bool, wait: bool = True) -> None:
+        """Apply the queued rows, and save the failures if the job is ``over``.
+
+        Without ``wait``, do nothing while another thread updates the ledger.
+        """
+        if not self._lock.acquire(blocking=wait):
+            return
+        try:
+            if not self._loaded:
+                with suppress(OSError, msgspec.MsgspecError):
+                    saved = self._file.read_bytes()
+                    self._read = msgspec.msgpack.decode(saved, type=dict[int, list[Failure]])
+                for row in self._stored_rows():
+                    self._apply(*row)
+                self._loaded = True
+            for batch in list(self._pending):
+                new = self._pending.pop(batch)
+                self._apply(batch, new.state, new.detail)
+            self.summary = self._counts.copy(), self._first
+            if over and self._unsaved:
+                self._save()
+        finally:
+            self._lock.release()
+
+    @property
+    def saved(self) -> bool:
+        """Whether the failures of every output that was read are on the disk."""
+        return not self._unsaved
+
+    def failures(self, batch: int) -> list[Failure]:
+        """Return the failed items of a settled batch, as of the last ``update``."""
+        return self._read.get(batch, [])
+
+    def current_failures(self, batch: int) -> list[Failure]:
+        """Return the failed items of a batch that may have settled since the last ``update``."""
+        if batch not in self._read:
+            self.update(over=False)
+        return self.failures(batch)
+
+    def letters(self) -> str:
+        """Return each item's state as one of ``LETTERS``."""
+        letters = bytearray(LETTERS["open"].encode() * self._batching.items)
+        with self._lock:
+            for batch, state in self._states.items():
+                span = self._batching.span(batch)
+                letters[span.start : span.stop] = LETTERS[state].encode() * len(span)
+                for item, _ in self.failures(batch):
+                    letters[item] = ord(LETTERS["failed"])
+        return letters.decode()
+
+    def _apply(self, batch: int, state: str, detail: bytes) -> None:
+        before = self._states.get(batch)
+        if before is not None:
+            self._count(batch, before, -1)
+        self._states[batch] = state
+        if state == "failed":
+            self._reasons[batch] = detail.decode(errors="replace")
+        elif state == "settled" and batch not in self._read:
+            self._read_failures(batch, decode(detail, Certificate, MAX_FRAME_BYTES).digest)
+        self._count(batch, state, 1)
+        if before == "failed":  # late votes can decide a batch that had failed
+            failed = (one for each in sorted(self._states) for one in self._failed(each))
+            self._first = list(islice(failed, FAILURES_KEPT))
+        elif new := list(islice(self._failed(batch), FAILURES_KEPT)):
+            self._first = heapq.nsmallest(FAILURES_KEPT, {*self._first, *new})
+
+    def _count(self, batch: int, state: str, sign: int) -> None:
+        failed = len(self.failures(batch)) if state == "settled" else 0
+        self._counts[state] += sign * (len(self._batching.span(batch)) - failed)
+        self._counts["failed"] += sign * failed
+
+    def _failed(self, batch: int) -> Iterator[Failure]:
+        if self._states[batch] == "failed":
+            return (Failure(item, self._reasons[batch]) for item in self._batching.span(batch))
+        return iter(self.failures(batch))
+
+    def _read_failures(self, batch: int, digest: Digest) -> None:
+        try:
+            span = self._batching.span(batch)
+            found = failures_among(items_in(self._read_output(batch, digest), len(span)), span)
+        except (KeyError, Malformed, P2pfleetError) as error:
+            log.warning("the output of batch %d cannot be read: %r", batch, error)
+            return
+        self._read[batch] = [Failure(item, sys.intern(reason)) for item, reason in found]
+        self._unsaved = True
+
+    def _save(self) -> None:
+        try:
+            make_folder(self._file.parent)
+            replace_file(self._file, msgspec.msgpack.encode(self._read))
+        except OSError as error:
+            log.warning("%s cannot be written: %s", self._file, error)
+        else:
+            self._unsaved = False
+
+
+class JobItems:
+    """Knows how the jobs of one node are batched, and keeps the ledgers of its own ones.
+
+    ``notes`` is the folder of what only the publisher knows. Call it from the event loop.
+    """
+
+    def __init__(self, store: Store, packs: Packs, secret_of: SecretOf, notes: Path) -> None:
+        self._store = store
+        self._packs = packs
+        self._secret_of = secret_of
+        self._notes = notes
+        self._batchings: dict[JobId, Batching] = {}
+        self._ledgers: dict[JobId, ItemLedger] = {}
+        self._early: dict[JobId, dict[int, UnitRow]] = {}
+
+    def batching(self, job: JobId, manifest: Manifest) -> Batching | None:
+        """Return how a job is batched, or ``None`` if its unit table is not here."""
+        if job not in self._batchings:
+            try:
+                self._batchings[job] = Batching.of(self._options(manifest), manifest)
+            except (KeyError, P2pfleetError):
+                return None
+            except Malformed:  # volunteers refuse such a job
+                self._batchings[job] = Batching(manifest.units)
+        return self._batchings[job]
+
+    def ledger(self, job: JobId, manifest: Manifest) -> ItemLedger | None:
+        """Return the ledger of an own job, if it is batched."""
+        batching = self.batching(job, manifest)
+        if batching is None:
+            return None
+        early = self._early.pop(job, {})
+        if batching.size and job not in self._ledgers:
+            rows, read = partial(self._store.units, job), partial(self._output, manifest)
+            self._ledgers[job] = ItemLedger(batching, rows, read, failures_path(self._notes, job))
+            self._ledgers[job].note(early)
+        return self._ledgers.get(job)
+
+    def note(self, manifest: Manifest, saved: SaveUnits) -> None:
+        """Take in the rows that the core is about to save for an own job."""
+        ledger, rows = self.ledger(saved.job, manifest), {row.unit: row for row in saved.rows}
+        if ledger is not None:
+            ledger.note(rows)
+        elif saved.job not in self._batchings:  # a recalled job's votes can precede its table
+            self._early.setdefault(saved.job, {}).update(rows)
+
+    def trim(self, known: Callable[[JobId], bool]) -> None:
+        """Forget the jobs that are not ``known``, once there are many."""
+        if len(self._batchings) > JOBS_KEPT:
+            for job in [job for job in self._batchings if not known(job)]:
+                self.forget(job)
+
+    def forget(self, job: JobId) -> None:
+        """Drop what is in memory of a job."""
+        for kept in (self._batchings, self._ledgers, self._early):
+            kept.pop(job, None)
+
+    def view(self, job: JobId, manifest: Manifest, view: dict[str, Any]) -> dict[str, Any]:
+        """Convert a job's ``view`` from batches to items, and add ``batch``, their size.
+
+        Another publisher's counts are estimates, because its outputs are not here. Without the
+        unit table, ``batch`` is ``None`` and the counts stay those of the manifest's units.
+        """
+        batching = self.batching(job, manifest)
+        if batching is None or not batching.size:
+            return {**view, "batch": None if batching is None else 1}
+        items, completed = batching.items, view["state"] == "completed"
+        ledger = self.ledger(job, manifest) if view["own"] else None
+        if ledger is None:
+            counts = Counter({state: view[state] * items // manifest.units for state in _DECIDED})
+            first = [
+                Failure(batching.span(one["unit"])[0], one["reason"]) for one in view["failures"]
+            ]
+        else:
+            over = view["state"] != "active"
+            ledger.update(over, wait=over)
+            counts, first = ledger.summary
+        decided = sum(counts[state] for state in _DECIDED)
+        basis = view["basis"] and item_basis(
+            manifest, batching, tally_of(view["basis"]), counts["settled"]
+        )
+        done = items if completed else decided - counts["contested"]
+        return {
+            **view,
+            **{state: counts[state] for state in _DECIDED},
+            "units": items,
+            "done": None if view["done"] is None else done,
+            "open": 0 if completed else items - decided,
+            "running": view["running"] * items // manifest.units,
+            "votes": view["votes"] * items // manifest.units,
+            "budget": view["budget"] and view["budget"] * batching.size,
+            "failures": [{"unit": item, "reason": why} for item, why in first],
+            "basis": basis,
+            "batch": batching.size,
+        }
+
+    def _options(self, manifest: Manifest) -> RunOptions:
+        """Read a table's last field without decoding its units, which may be a million."""
+        start = next(self._packs.ranges([(manifest.table, 0, START_BYTES)]))
+        if start is None:
+            raise KeyError(manifest.table)
+        if not has_options(start):
+            return PLAIN
+        table = self._packs.read(manifest.table)
+        try:
+            last = msgspec.msgpack.decode(table, type=list[msgspec.Raw])[-1]
+            return msgspec.msgpack.decode(last, type=RunOptions)
+        except (msgspec.MsgspecError, RecursionError) as error:
+            raise Malformed("the table has no valid options") from error
+
+    def _output(self, manifest: Manifest, batch: int, digest: Digest) -> bytes:
+        data = self._packs.read(cid_from_sha256(digest))
+        lock = own_lock(self._packs, manifest, self._secret_of)
+        return data if lock is None else lock.unit(batch).open("output", data)
