@@ -75,7 +75,7 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
 
     async def job(params: Mapping[str, Any]) -> Any:
         found = node.find_job(_text(params, "job"))
-        await node.outcomes.refresh(found)
+        await node.refresh_jobs(found)
         view = node.job(found)
         await node.durable()
         return view

@@ -213,9 +213,9 @@ class RunningNode:
         """One job; its items by state, and why the first failed ones did."""
         return self.outcomes.view(job)
 
-    async def refresh_jobs(self) -> None:
-        """Do the disk work of :meth:`jobs` in a thread."""
-        for job in [*self._remembered(), *self._driver.node.jobs]:
+    async def refresh_jobs(self, *jobs: JobId) -> None:
+        """Do the disk work of :meth:`job` in a thread; by default for all of :meth:`jobs`."""
+        for job in jobs or [*self._remembered(), *self._driver.node.jobs]:
             await self.outcomes.refresh(job)
 
     def _core_view(self, job: JobId) -> dict[str, Any]:

@@ -101,6 +101,9 @@ class EmbeddedNode:
     def find_job(self, text: str) -> bytes:
         return bytes.fromhex(text)
 
+    async def refresh_jobs(self, *_: bytes) -> None:
+        await trio.lowlevel.checkpoint()
+
     async def durable(self) -> None:
         await trio.lowlevel.checkpoint()
 
@@ -111,7 +114,7 @@ class EmbeddedNode:
     async def fetched(self, _: bytes) -> None:
         await trio.lowlevel.checkpoint()
 
-    async def results(self, _: bytes, folder: Path, outputs: bool) -> dict[str, Any]:
+    async def results(self, _: bytes, folder: Path, **how: bool) -> dict[str, Any]:
         await trio.lowlevel.checkpoint()
         (folder / "report.json").write_text(json.dumps({"job": {"id": JOB}}))
         return {"job": DONE}
