@@ -66,7 +66,7 @@ def read_toml(path: Path) -> tuple[str, dict[str, Any]]:
     """The text of a file and the table in it. Raises :class:`P2pfleetError`."""
     try:
         # Non-blocking: a named pipe in place of the file must not hold the command up.
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+        descriptor = os.open(path, os.O_RDONLY | getattr(os, "O_NONBLOCK", 0))
         with os.fdopen(descriptor, "rb") as stream:
             if not stat.S_ISREG(os.fstat(descriptor).st_mode):
                 raise P2pfleetError(
@@ -89,47 +89,85 @@ def read_toml(path: Path) -> tuple[str, dict[str, Any]]:
             "Check that the path names a configuration file.",
             ExitCode.USAGE,
         )
+    text, foreign_line = _decoded(data)
+    if "\0" in text[:4]:
+        raise ConfigError(str(path), ["line 1: the file is UTF-16 or not text"], _SAVE_AS_UTF8)
     try:
-        text = _decoded(data)
-        return text, tomllib.loads(text)
-    except UnicodeDecodeError as error:
-        raise ConfigError(
-            str(path), [error.reason], "Save the file with UTF-8 encoding."
-        ) from error
+        table = tomllib.loads(text)
     except (ValueError, RecursionError) as error:
-        reason = _explained(str(error), text) if str(error) else "it is too deeply nested"
-        raise ConfigError(str(path), [reason], "The file must be valid TOML in UTF-8.") from error
+        reason = _explained(str(error), text) if isinstance(error, ValueError) else _TOO_DEEP
+        raise ConfigError(str(path), [reason], "Correct the file and try again.") from error
+    # Comments may be in any code page, but a value would be misread.
+    if foreign_line and not repr(table).isascii():
+        lines = enumerate(text.split("\n"), 1)
+        line = next((n for n, one in lines if not one.split("#")[0].isascii()), foreign_line)
+        raise ConfigError(str(path), [f"line {line}: invalid UTF-8"], _SAVE_AS_UTF8)
+    return text, table
 
 
-def _decoded(data: bytes) -> str:
-    """The text; a mark of UTF-8 at its head, as some editors write it, is left out."""
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or b"\0" in data[:4]:
-        raise UnicodeDecodeError("utf-8", data[:4], 0, 1, "the file is encoded in UTF-16")
+def _decoded(data: bytes) -> tuple[str, int]:
+    """Return the text as editors save it, and the first line whose encoding is a guess (or 0)."""
+    wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        return data.decode("utf-8-sig")
+        return data.decode("utf-16" if wide else "utf-8-sig"), 0
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        what = f"line {line}: invalid UTF-8"
-        raise UnicodeDecodeError("utf-8", data[:4], 0, 1, what) from error
+        text = data.removeprefix(codecs.BOM_UTF8).decode("cp1252", "replace")
+        return text, data.count(b"\n", 0, error.start) + 1
 
 
-_PLACE = re.compile(r"(?s)(.*) \(at line ([0-9]+), column [0-9]+\)")
+_TOO_DEEP = "its lists or tables are nested too deeply"
+_SAVE_AS_UTF8 = "Save the file with UTF-8 encoding."
+_PLACE = re.compile(r"(?s)(.*) \(at (?:line ([0-9]+), column ([0-9]+)|end of document)\)")
 _SYNTAX = {
-    "Cannot overwrite a value": "duplicate key",
+    "Cannot overwrite a value": "duplicate key; keep one of the two",
     "Cannot declare": "duplicate section; merge the two",
     "Invalid value": 'text needs straight quotes around it, as in "info"; a number needs none',
     "Expected '='": "expected key = value, as in slots = 1",
+    "Expected ']": "a section's name needs its closing bracket, as in [energy]",
+    "Expected newline": "text follows the value; put text in quotes, and # before a comment",
+    "Invalid statement": "expected key = value or [section]; a comment begins with #",
+    "Illegal character '\\n'": "the closing quote is missing",
+    "Unterminated string": "the closing quote is missing",
+    "Unclosed array": "a comma before this item, or the list's closing ], is missing",
+    "Unclosed inline table": "a comma or the closing } is missing; keep { } on one line",
+    "Unescaped": "put text with backslashes in single quotes, as in 'C:\\data'",
+    "Invalid hex value": "put text with backslashes in single quotes, as in 'C:\\data'",
+}
+# Unquoted values as people type them. Each pattern follows an "=", and its remedy may quote it.
+_SPELLINGS = {
+    r"(-?[0-9]+),([0-9]+)": r"write decimals with a point (\1.\2), and no thousands separator",
+    r"([0-9]{1,2}:[0-9]{2})": r'a time needs quotes: "\1"',
+    r"(?i:true|yes|on)\b": "write true, in lower case",
+    r"(?i:false|no|off)\b": 'write false, in lower case; a word needs quotes, as in "off"',
+    r"0+([0-9]+)": r"write the number without leading zeros: \1",
+    r"(-?)(\.[0-9]+)": r"write a digit before the point: \g<1>0\2",
+    r"(-?[0-9.]+) ?(?:[%€$£°]|[a-zA-Z]+\b)": "write a plain number, in the key's unit",
+    r"[a-zA-Z]": _SYNTAX["Invalid value"],
+    r"(?:#.*)?$": "the value is missing",
 }
 
 
 def _explained(reason: str, text: str) -> str:
-    """What the TOML reader says, with the line that it means."""
+    """Turn tomllib's message into the line and a remedy."""
     match = _PLACE.fullmatch(reason)
     if match is None:
         return reason
-    plain = next((said for begin, said in _SYNTAX.items() if match[1].startswith(begin)), match[1])
-    line = int(match[2])
-    return f"line {line}, {text.split(chr(10))[line - 1].strip()[:60]!r}: {plain}"
+    lines = (text if match[2] else text.rstrip()).split("\n")
+    number = int(match[2] or len(lines))
+    line = lines[number - 1].rstrip()
+    remedy = next((said for begin, said in _SYNTAX.items() if match[1].startswith(begin)), match[1])
+    if not match[2] and match[1] == "Invalid value" and not line.endswith("="):
+        remedy = "the file ends before a value or a list is complete"
+    before, equals, _ = line[: int(match[3] or len(line))].rpartition("=")
+    if equals and not match[1].startswith("Cannot"):
+        value = line[len(before) + 1 :].lstrip()[:80]
+        for pattern, template in _SPELLINGS.items():
+            typed = re.match(pattern, value)
+            if typed and not re.match(r"(true|false)\b", value):
+                remedy = typed.expand(template)
+                break
+    shown = "swarm_key = ..." if "swarm_key" in line else line.strip()[:60]
+    return f"line {number}, {shown!r}: {remedy}"
 
 
 def checked(

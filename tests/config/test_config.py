@@ -404,9 +404,8 @@ def test_the_environment_names_the_data_folder(
 @pytest.mark.parametrize(
     ("content", "word"),
     [
-        ("slots = 2\n".encode("utf-16"), "UTF-16"),
         ("slots = 2\n".encode("utf-16-be"), "UTF-16"),
-        ("a = 1\n# für\n".encode("latin-1"), "line 2: invalid UTF-8"),
+        ("# für\nnetwork = 'für'\n".encode("latin-1"), "line 2: invalid UTF-8"),
         (b"slots = 1\nslots = 2\n", "line 2, 'slots = 2': duplicate key"),
         (b"[energy]\n[meter]\n[energy]\n", "line 3, '[energy]': duplicate section"),
         (b"log_level = debug\n", "line 1, 'log_level = debug': text needs straight quotes"),
@@ -423,7 +422,7 @@ def test_a_file_that_is_no_toml_is_explained_by_its_line(
     with pytest.raises(ConfigError) as caught:
         load_config(None, data_dir=folder)
     assert word in caught.value.mistakes[0]
-    assert "UTF-8" in caught.value.advice
+    assert ("UTF-8" in caught.value.advice) == ("UTF" in word)
 
 
 def test_a_mark_of_utf_8_and_other_line_ends_are_no_mistake(folder: Path) -> None:
