@@ -7,6 +7,7 @@ before anything reaches a terminal.
 from __future__ import annotations
 
 import json
+import re
 import sys
 import threading
 import traceback
@@ -118,11 +119,14 @@ class Output:
         click.echo(json.dumps({"error": problem, **getattr(error, "document", {})}, indent=2))
 
 
+_NUMBER = re.compile(r"[0-9]+(\.[0-9]+)?( .?FLOP)?")
+
+
 def table(headings: Sequence[str], rows: Iterable[Sequence[Any]]) -> list[str]:
     """Lines with aligned columns: numbers to the right, text to the left."""
     listed = [[_cell(value) for value in row] for row in rows]
     numeric = [
-        bool(listed) and all(row[column].replace(".", "", 1).isdigit() for row in listed)
+        bool(listed) and all(_NUMBER.fullmatch(row[column]) for row in listed)
         for column in range(len(headings))
     ]
     widths = [
@@ -145,6 +149,14 @@ def _cell(value: Any) -> str:
     if isinstance(value, float):
         return f"{value:.3f}"
     return clean(str(value))[:140] if value not in (None, "") else "-"
+
+
+def flop(operations: int) -> str:
+    """An amount of work or credit for people: ``45 FLOP``, ``6.49 GFLOP``, ``120 TFLOP``."""
+    value, prefixes = float(f"{operations:.3g}"), ["", *"kMGTPEZ"]
+    while value >= 1000 and len(prefixes) > 1:
+        value, prefixes = value / 1000, prefixes[1:]
+    return f"{value:.3g} {prefixes[0]}FLOP"
 
 
 def duration(seconds: float) -> str:

@@ -235,4 +235,4 @@ def _summary(
         )
         for node in document["nodes"]
     ]  # fmt: skip
-    return [*lines, *table(("node", "credit", "contradicted", "score", "role"), rows), ""]
+    return [*lines, *table(("node", "agreed", "contradicted", "score", "role"), rows), ""]

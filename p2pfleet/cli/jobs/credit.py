@@ -12,7 +12,7 @@ import click
 
 from p2pfleet.cli.node.control import check_peer, client_of
 from p2pfleet.cli.options import common, located
-from p2pfleet.cli.output import Output, exit_codes, table
+from p2pfleet.cli.output import Output, exit_codes, flop, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.node.data_dir import DataDir
@@ -94,16 +94,17 @@ def _lines(found: dict[str, Any]) -> list[str]:
     for publisher in found["publishers"]:
         said = "owed to the volunteers of" if publisher["own"] else "earned from"
         lines += ["", f"{said} {publisher['publisher']}:"]
-        numbers = ("units", "work", "credit", "receipts")
-        rows = [
-            (job["job"][:12], job["name"], *(job[name] for name in numbers))
-            for job in publisher["jobs"]
-        ]
-        rows.append(("all", "", *(publisher[name] for name in numbers)))
-        lines += table(("job", "name", *numbers), rows)
+        rows = [(job["job"][:12], job["name"], *_figures(job)) for job in publisher["jobs"]]
+        rows.append(("all", "", *_figures(publisher)))
+        lines += table(("job", "name", "units", "work", "credit", "receipts"), rows)
+    lines += ["", "Work is the models' operations (FLOP); credit adds a bonus for fast answers."]
     if len(found["publishers"]) > 1:
-        lines += ["", "Credit from different publishers is not added up."]
+        lines.append("Credit from different publishers is not added up.")
     return lines[1:]
+
+
+def _figures(row: dict[str, Any]) -> tuple[object, ...]:
+    return row["units"], flop(row["work"]), flop(row["credit"]), row["receipts"]
 
 
 def _export(output: Output, place: DataDir, file: Path, publishers: tuple[str, ...]) -> None:
@@ -144,7 +145,7 @@ def _verify(output: Output, file: Path, named: list[PeerId], data_dir: Path | No
     document = {"verified": code is ExitCode.OK, "consistent": not problems, **view}
     document["problems"] = problems
     lines = [
-        f"{each['publisher']}: {each['credit']} credit for {each['units']} units in "
+        f"{each['publisher']}: {flop(each['credit'])} of credit for {each['units']} units in "
         f"{len(each['jobs'])} jobs, from {each['receipts']} receipts"
         for each in view["publishers"]
     ]

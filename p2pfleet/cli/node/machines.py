@@ -9,7 +9,7 @@ import click
 
 from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import common, located
-from p2pfleet.cli.output import Output, duration, exit_codes, table
+from p2pfleet.cli.output import Output, duration, exit_codes, flop, table
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.node.data_dir import DataDir
 
@@ -125,7 +125,7 @@ def _totals(found: list[dict[str, Any]]) -> dict[str, Any]:
 def _lines(found: list[dict[str, Any]], totals: dict[str, Any]) -> list[str]:
     rows = [(one["name"], *_figures(one["report"]), _seen(one), _state(one)) for one in found]
     kwh = f"{totals['energy_j'] / JOULES_A_KWH:.2f}"
-    rows.append(("all", totals["units"], totals["credit"], kwh, "", "", ""))
+    rows.append(("all", totals["units"], flop(totals["credit"]), kwh, "", "", ""))
     headings = ("machine", "units", "credit", "kWh", "version", "seen", "state")
     lines = table(headings, rows)
     if len(found) == 1:
@@ -137,7 +137,8 @@ def _figures(report: dict[str, Any] | None) -> tuple[object, ...]:
     if report is None:
         return ("",) * 4
     kwh = f"{report['energy_j'] / JOULES_A_KWH:.2f}"
-    return report["units"], report["credit"], kwh, report["software"].removeprefix("p2pfleet/")
+    version = report["software"].removeprefix("p2pfleet/")
+    return report["units"], flop(report["credit"]), kwh, version
 
 
 def _state(one: dict[str, Any]) -> str:

@@ -1,7 +1,7 @@
 // Energy and work by period, from the node's energy ledger and its receipts.
 
 import { h } from "./dom.js";
-import { amount, count, duration, energy, number, sum } from "./format.js";
+import { amount, count, duration, energy, flop, number, sum } from "./format.js";
 import { card, foreign, note, peerName, table, tiles } from "./parts.js";
 
 const DAY_MS = 86_400_000;
@@ -58,12 +58,12 @@ export function workCard(ledger, credit) {
     .filter((one) => !one.own)
     .flatMap((one) => one.jobs.map((job) => ({ ...job, publisher: one.publisher })))
     .sort((a, b) => b.issued_ms - a.issued_ms);
-  const row = (job) => [foreign(job.name || job.job.slice(0, 12)), peerName(job.publisher), number(job.units)];
+  const row = (job) => [foreign(job.name || job.job.slice(0, 12)), peerName(job.publisher), number(job.units), flop(job.credit)];
   return card(
     "Work done",
     tiles(periods(ledger).slice(0, 2).map(tile)),
     jobs.length
-      ? [note(`You have contributed to ${count(jobs.length, "job")}. Most recently:`), table(["Job", "Publisher", ">Units accepted"], jobs.slice(0, 5).map(row))]
+      ? [note(`You have contributed to ${count(jobs.length, "job")}. Most recently:`), table(["Job", "Publisher", ">Units accepted", ">Credit"], jobs.slice(0, 5).map(row))]
       : note("Jobs appear here once their publishers have accepted your results."),
   );
 }

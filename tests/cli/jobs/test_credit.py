@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from p2pfleet.adapters.store import SqliteStore
+from p2pfleet.cli.output import flop
 from p2pfleet.core.effects import SaveJob, SaveReceipt
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId, NetworkId, peer_text, sha256
@@ -79,10 +80,20 @@ def test_credit_is_shown_by_publisher_and_never_added_up_across(
     assert f"earned from {OTHER}:" in shown.stdout
     assert f"owed to the volunteers of {PEER}:" in shown.stdout
     assert "not added up" in shown.stdout
+    assert "30 FLOP  45 FLOP" in shown.stdout
     assert "90" not in shown.stdout
     assert "\x1b" not in shown.stdout
     assert document(invoke("credit", "--json")) == FOUND
     assert node.of("credit")[0] == {"publishers": []}
+
+
+@pytest.mark.parametrize(
+    ("operations", "text"),
+    [(0, "0 FLOP"), (999_600, "1 MFLOP"), (6_493_726_800, "6.49 GFLOP"), (12 * 10**13, "120 TFLOP"),
+     (2**63, "9.22 EFLOP")],
+)  # fmt: skip
+def test_credit_has_three_digits_and_a_unit(operations, text):
+    assert flop(operations) == text
 
 
 def test_a_node_without_receipts_says_so(invoke: Invoke, node: FakeNode) -> None:
@@ -198,7 +209,7 @@ def test_receipts_of_unknown_publishers_are_consistent_and_no_more(
     assert "fresh keys" in result.stderr
     named = invoke("credit", "--verify", "r", "--publisher", peer_text(PAULA.peer))
     assert named.exit_code == 0
-    assert "45 credit for 3 units" in named.stdout
+    assert "45 FLOP of credit for 3 units" in named.stdout
     wrong = invoke("credit", "--verify", "r", "--publisher", peer_text(CAROL.peer))
     assert wrong.exit_code == ExitCode.FAILED
     assert "not named" in wrong.stdout

@@ -34,6 +34,7 @@ def test_a_machine_is_added_shown_as_it_was_last_and_removed(invoke: Invoke, hom
     shown = invoke("machines", "list")
     assert "away; last: paused: \\x1b[2J" in shown.stdout
     assert "1.00" in shown.stdout
+    assert "70 FLOP" in shown.stdout
     assert invoke("machines", "remove", "car").exit_code == 0
     assert document(invoke("machines", "--json"))["machines"] == []
 
