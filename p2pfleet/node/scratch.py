@@ -6,7 +6,6 @@ the client. Folders left by a killed client are deleted when the next one is cre
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 import tempfile
@@ -20,12 +19,12 @@ def scratch_folder(data_dir: Path) -> Iterator[Path]:
     """A new empty folder below ``data_dir``, which exists; it is gone when the block ends."""
     home = data_dir / "client"
     home.mkdir(mode=0o700, exist_ok=True)
-    with _locked(home, fcntl.LOCK_EX):
+    with _locked(home):
         for left in home.iterdir():
-            with suppress(OSError), _locked(left, fcntl.LOCK_EX | fcntl.LOCK_NB):
+            with suppress(OSError), _locked(left, wait=False):
                 shutil.rmtree(left, ignore_errors=True)
         folder = Path(tempfile.mkdtemp(dir=home))
-        in_use = _lock(folder, fcntl.LOCK_EX)
+        in_use = _lock(folder)
     try:
         yield folder
     finally:
@@ -34,19 +33,21 @@ def scratch_folder(data_dir: Path) -> Iterator[Path]:
 
 
 @contextmanager
-def _locked(folder: Path, how: int) -> Iterator[None]:
-    descriptor = _lock(folder, how)
+def _locked(folder: Path, wait: bool = True) -> Iterator[None]:
+    descriptor = _lock(folder, wait)
     try:
         yield
     finally:
         os.close(descriptor)
 
 
-def _lock(folder: Path, how: int) -> int:
+def _lock(folder: Path, wait: bool = True) -> int:
     """A descriptor that holds a lock on ``folder``; it ends with the process at the latest."""
+    import fcntl  # not at the top: Windows has none, and the API must still import there
+
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        fcntl.flock(descriptor, how)
+        fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
     except BaseException:
         os.close(descriptor)
         raise

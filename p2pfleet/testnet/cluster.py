@@ -7,7 +7,6 @@ all even if the starting command dies.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import secrets
 import shlex
@@ -30,6 +29,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import make_folder
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.system import require_linux, usable_cores
 from p2pfleet.testnet.fork_server import PROGRAM, ForkedProcess, ForkServer
 from p2pfleet.testnet.processes import (
     ProcessName,
@@ -44,7 +44,7 @@ LOG_FILE = "node.log"
 MAX_NODES = 200
 MAX_RECORD_BYTES = 2**20
 PEERS_WANTED = 4
-BEGIN_AT_ONCE = 6 * (os.cpu_count() or 1)
+BEGIN_AT_ONCE = 6 * usable_cores()
 STOP_TIMEOUT_S = 10.0
 _LOOK_EVERY_S = 0.2
 _ASK_TIMEOUT_S = 10.0
@@ -91,6 +91,11 @@ class LocalNetwork:
     """The network in ``directory``. One command at a time starts or stops nodes there."""
 
     def __init__(self, directory: Path, note: Note) -> None:
+        require_linux(
+            "A local network (Client.local, --local, demo, testnet)",
+            "Its volunteers need the Linux sandbox. From here, publish to a network of Linux "
+            "volunteers: Client(network=FILE), or --network FILE.",
+        )
         self.directory = directory.expanduser().absolute()
         self._note = note
         self._starter = ForkServer()
@@ -417,6 +422,8 @@ class LocalNetwork:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
+        import fcntl  # not at the top: Windows has none, and the API must still import there
+
         make_folder(self.directory)
         descriptor = os.open(self.directory / "testnet.lock", os.O_RDWR | os.O_CREAT, 0o600)
         try:

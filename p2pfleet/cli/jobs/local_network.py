@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -23,6 +22,7 @@ from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.jobs.submit.request import VOLUNTEER_MEMORY_MB
 from p2pfleet.node.data_dir import DataDir, join_network, make_folder
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.system import usable_cores, usable_memory
 from p2pfleet.testnet.cluster import LocalNetwork
 
 if TYPE_CHECKING:
@@ -63,11 +63,8 @@ def local_volunteers(
     output: Output, interruptions: Interruptions, place: DataDir, terms: Mapping[str, Any]
 ) -> Iterator[None]:
     """Run volunteers beside the temporary ``place``, and make it join their network."""
-    import psutil
-
-    memory_mb = psutil.virtual_memory().total // 2**20
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    volunteers, slots = network_size(terms, cores or 1, memory_mb)
+    memory_mb = usable_memory().total // 2**20
+    volunteers, slots = network_size(terms, usable_cores(), memory_mb)
     network = LocalNetwork(place.folder.parent / "network", lambda _: None)
     # The user owns these volunteers, so they accept any job that the machine can hold.
     unit_mb = min(2**20, max(memory_mb, VOLUNTEER_MEMORY_MB, terms.get("memory_mb") or 0))

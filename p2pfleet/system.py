@@ -1,0 +1,117 @@
+"""What the operating system offers a process: its kind, and the cores and memory it may use.
+
+In a container or a systemd service, the limits of the control group apply, not the host's totals.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from p2pfleet.core.errors import P2pfleetError
+
+PROC = Path("/proc")
+CGROUPS = Path("/sys/fs/cgroup")
+# By cgroup version: the limit, the usage, and the part of the usage that is reclaimable cache.
+_MEMORY_FILES = (
+    ("memory.max", "memory.current", "inactive_file"),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
+)
+
+
+class Memory(NamedTuple):
+    """Bytes that a process may use in all, and that it can still get without swapping."""
+
+    total: int
+    available: int
+
+
+def require_posix() -> None:
+    """Raise :class:`P2pfleetError` on Windows, which lacks what every node needs."""
+    if sys.platform == "win32":
+        raise P2pfleetError(
+            "p2pfleet needs Unix sockets and file locks, which Python lacks on Windows.",
+            "Run it in WSL 2 ('wsl --install'), or on a Linux machine.",
+        )
+
+
+def require_linux(what: str, advice: str) -> None:
+    """Raise :class:`P2pfleetError` with ``advice`` unless this is Linux, which ``what`` needs."""
+    require_posix()
+    if sys.platform != "linux":
+        raise P2pfleetError(f"{what} needs Linux, and this system is {sys.platform}.", advice)
+
+
+def usable_cores(pid: int = 0) -> int:
+    """Return how many cores a process (0: this one) can keep busy, by its affinity and quota."""
+    try:
+        cores = len(os.sched_getaffinity(pid))
+    except (AttributeError, OSError):
+        cores = os.cpu_count() or 1
+    for group in _groups(pid, "cpu"):
+        words = _words(group / "cpu.max") or [
+            *_words(group / "cpu.cfs_quota_us"),
+            *_words(group / "cpu.cfs_period_us"),
+        ]
+        if len(words) == 2 and all(word.isdecimal() and int(word) for word in words):
+            cores = min(cores, math.ceil(int(words[0]) / int(words[1])))
+    return cores
+
+
+def usable_memory(pid: int = 0) -> Memory:
+    """Return the memory of a process (0: this one): the host's, or its cgroups' if that is less."""
+    import psutil
+
+    host = psutil.virtual_memory()
+    total, available = host.total, host.available
+    for group in _groups(pid, "memory"):
+        for limit_file, usage_file, cache_key in _MEMORY_FILES:
+            limit = _number(group / limit_file)
+            if limit is not None:
+                stat = _words(group / "memory.stat")
+                cache = int(stat[stat.index(cache_key) + 1]) if cache_key in stat else 0
+                used = max(0, (_number(group / usage_file) or 0) - cache)
+                total, available = min(total, limit), min(available, max(0, limit - used))
+    return Memory(total, available)
+
+
+def memory_limits_ignored() -> bool:
+    """Return whether the kernel has cgroups without a memory controller, as Raspberry Pi OS has."""
+    controllers = _words(CGROUPS / "cgroup.controllers")
+    # Only the root of the hierarchy, which has no cgroup.type, lists all that the kernel has.
+    root = not (CGROUPS / "cgroup.type").exists()
+    disabled = "cgroup_disable=memory" in _words(PROC / "cmdline")
+    return bool(controllers) and "memory" not in controllers and (root or disabled)
+
+
+def _groups(pid: int, controller: str) -> Iterator[Path]:
+    """Yield the folders of a process's cgroup and its ancestors, in either cgroup version.
+
+    In a container the mount may show only the container's own group, so some may not exist.
+    """
+    for line in _text(PROC / str(pid or "self") / "cgroup").splitlines():
+        _, controllers, path = line.split(":", 2)
+        if not controllers or controller in controllers.split(","):
+            root, group = CGROUPS / (controller if controllers else ""), Path(path.lstrip("/"))
+            if ".." not in group.parts:  # else it lies outside this cgroup namespace
+                yield from (root / one for one in (group, *group.parents))
+
+
+def _text(file: Path) -> str:
+    try:
+        return os.fsdecode(file.read_bytes())
+    except OSError:
+        return ""
+
+
+def _words(file: Path) -> list[str]:
+    return _text(file).split()
+
+
+def _number(file: Path) -> int | None:
+    text = _text(file).strip()
+    return int(text) if text.isdecimal() else None
