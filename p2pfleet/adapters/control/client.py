@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import socket
+import time
 from pathlib import Path
 from typing import Any
 
@@ -11,19 +12,38 @@ import msgspec
 
 from p2pfleet.adapters.control.socket_path import MAX_LINE_BYTES, SOCKET_NAME, socket_path
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.system import require_posix
+
+CALL_S = 600.0
+SILENCE_S = 2.0
+PING_S = 20.0
+
+
+class NoAnswer(P2pfleetError):
+    """A node holds the control socket, but does not answer."""
 
 
 class ControlClient:
-    """Calls methods of the node that runs in ``data_dir``."""
+    """Calls methods of the node that runs in ``data_dir``.
 
-    def __init__(self, data_dir: Path, timeout_s: float = 600.0) -> None:
+    With ``timeout_s`` a call waits that long, whatever the node does. Without, it waits up to ten
+    minutes for a node that is working on it, but gives up on one that is frozen.
+    """
+
+    def __init__(self, data_dir: Path, timeout_s: float | None = None) -> None:
+        require_posix()
         self._data_dir = data_dir
-        self._timeout_s = timeout_s
+        self._timeout_s = CALL_S if timeout_s is None else timeout_s
+        self._watchful = timeout_s is None
 
     def alive(self) -> bool:
-        """Whether a node answers."""
+        """Whether a node answers. Without ``timeout_s``, a frozen one raises :class:`NoAnswer`."""
         try:
             self.call("ping")
+        except NoAnswer:
+            if self._watchful:
+                raise
+            return False
         except P2pfleetError:
             return False
         return True
@@ -46,8 +66,8 @@ class ControlClient:
                 f"Start one with: p2pfleet run --data-dir {shlex.quote(str(self._data_dir))}",
                 ExitCode.NO_NODE,
             ) from error
-        except TimeoutError as error:
-            raise P2pfleetError(
+        except (TimeoutError, BlockingIOError) as error:  # the second: its backlog is full
+            raise self._suspended() or NoAnswer(
                 f"The node in {self._data_dir} did not answer in {self._timeout_s:.0f} s.",
                 "See its log, or stop it and start it again.",
                 ExitCode.NO_NODE,
@@ -71,11 +91,45 @@ class ControlClient:
             )
         return answer["result"]
 
-    @staticmethod
-    def _read_line(connection: socket.socket) -> bytes:
+    def _ping(self) -> None:
+        """Raise :class:`NoAnswer` if the node is frozen; a node that is stopping is not."""
+        try:
+            self.call("ping")
+        except NoAnswer:
+            raise
+        except P2pfleetError:
+            return
+
+    def _suspended(self) -> NoAnswer | None:
+        """Return the error for a node that Ctrl-Z or SIGSTOP has suspended, if that is the case."""
+        import psutil
+
+        try:
+            pid = int((self._data_dir / "lock").read_bytes())
+            if psutil.Process(pid).status() != psutil.STATUS_STOPPED:
+                return None
+        except (OSError, ValueError, OverflowError, psutil.Error):
+            return None
+        return NoAnswer(
+            f"The node in {self._data_dir} does not answer: its process is suspended (Ctrl-Z).",
+            f"Resume it with 'fg' in its terminal, or with: kill -CONT {pid}",
+            ExitCode.NO_NODE,
+        )
+
+    def _read_line(self, connection: socket.socket) -> bytes:
         parts = bytearray()
+        deadline = time.monotonic() + self._timeout_s
+        if self._watchful:
+            connection.settimeout(SILENCE_S)
         while not parts.endswith(b"\n"):
-            data = connection.recv(65536)
+            try:
+                data = connection.recv(65536)
+            except TimeoutError:
+                if not self._watchful or time.monotonic() > deadline or self._suspended():
+                    raise
+                # A node that is working on a long request still answers a second one.
+                ControlClient(self._data_dir, PING_S)._ping()
+                continue
             if not data or len(parts) > MAX_LINE_BYTES:
                 break
             parts += data
