@@ -121,9 +121,7 @@ async def open_node(config: NodeConfig, *, liar: bool = False) -> AsyncIterator[
             "Start a testnet with a lying node: p2pfleet testnet up --liars 1",
             ExitCode.USAGE,
         )
-    if config.network.requirement is not None:
-        opened_requirement(config.network)
-    opened_pages(config.network)
+    check_network_signatures(config)
     _use_few_arenas()
     clock = SystemClock()
     with lock_data_dir(config.data_dir) as folder:
@@ -163,7 +161,14 @@ class _BlobGate:
         return self.node.may_fetch(peer, cid)
 
 
-def _own_admission(config: NodeConfig) -> VerifiedAdmission | None:
+def check_network_signatures(config: NodeConfig) -> None:
+    """Raise :class:`P2pfleetError` unless the owner signed what the network file says it did."""
+    if config.network.requirement is not None:
+        opened_requirement(config.network)
+    opened_pages(config.network)
+
+
+def own_admission(config: NodeConfig) -> VerifiedAdmission | None:
     """What `p2pfleet network join` left in the data folder, if it was ever run there."""
     file = config.data_dir / ADMISSION_FILE
     try:
@@ -228,7 +233,7 @@ async def _running(
     ).patient(config.timeout_multiplier)
     recorder = Recorder(config.data_dir / "recording") if config.recording else None
     gate = _BlobGate()
-    members = RosterGate(clock, _own_admission(config)) if config.network.terms.closed else None
+    members = RosterGate(clock, own_admission(config)) if config.network.terms.closed else None
 
     def belongs(peer: PeerId) -> bool:
         return gate.node is None or gate.node.roster.member(peer)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import resource
 import shutil
@@ -10,6 +11,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import msgspec
@@ -17,12 +19,18 @@ import pytest
 import trio
 
 from p2pfleet.adapters.control.socket_path import socket_path
-from p2pfleet.cli.doctor import command, installation, machine, network, sensors
+from p2pfleet.adapters.store.data_folder import lock_data_dir
+from p2pfleet.adapters.store.packs import FilePacks
+from p2pfleet.adapters.store.policy_state_file import POLICY_STATE_FILE
+from p2pfleet.adapters.store.sqlite_store import SqliteStore
+from p2pfleet.cli.doctor import command, installation, machine, network, sensors, start
 from p2pfleet.cli.doctor.finding import CheckContext
 from p2pfleet.config.node_file import load_config
-from p2pfleet.core.errors import ExitCode
+from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.network import SignedRequirement
+from p2pfleet.node.app import open_node
 from p2pfleet.node.telemetry_setup import read_sources
+from p2pfleet.node.work_filter import WORK_FILE
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import FakeNode, serving
 
@@ -255,3 +263,78 @@ def test_reachability_is_what_the_peers_found(
 ) -> None:
     status = {"addresses": [address], "reachable": reachable}
     assert network.reachability(CheckContext(tmp_path, status=status)).level == level
+
+
+def start_findings(home: Path) -> list[tuple[str, str]]:
+    config = load_config(None, data_dir=home, read_sections=read_sources)
+    return [(one.level, one.seen) for one in trio.run(start.obstacles, CheckContext(home, config))]
+
+
+def refusal_of_run(home: Path) -> str:
+    async def main() -> None:
+        async with open_node(load_config(None, data_dir=home, roles=("publisher",))):
+            pass
+
+    with pytest.raises(P2pfleetError) as caught:
+        trio.run(main)
+    return caught.value.message
+
+
+@pytest.fixture
+def used(invoke: Invoke, home: Path) -> Path:
+    """A data folder with the stores that a first run leaves."""
+    invoke("init")
+    (home / "node.toml").write_text(f'listen = ["/ip4/127.0.0.1/tcp/0"]\nmdns = false\n{NO_LIMITS}')
+    SqliteStore.open(home / "node.sqlite").close()
+    FilePacks(home / "packs", 2**26).close()
+    return home
+
+
+def test_it_changes_nothing_in_a_sound_folder(used: Path) -> None:
+    before = {path: path.is_file() and path.read_bytes() for path in used.rglob("*")}
+    assert [level for level, _ in start_findings(used)] == ["ok"]
+    assert {path: path.is_file() and path.read_bytes() for path in used.rglob("*")} == before
+
+
+@pytest.mark.parametrize("name", ["node.sqlite", "packs/packs.sqlite", "VERSION"])
+def test_it_refuses_a_damaged_store_in_the_words_of_run(used: Path, name: str) -> None:
+    file = used / name
+    file.write_bytes(file.read_bytes()[:5000] if file.exists() else b"p2pfleet data folder 99")
+    assert start_findings(used) == [("problem", refusal_of_run(used))]
+
+
+@pytest.mark.parametrize("name", ["machines.json", POLICY_STATE_FILE, WORK_FILE])
+def test_a_damaged_state_file_is_a_problem(used: Path, name: str) -> None:
+    (used / name).write_text("{")
+    ((level, seen),) = start_findings(used)
+    assert (level, name in seen) == ("problem", True)
+
+
+def test_a_port_in_use_and_a_held_folder_are_problems(used: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken, lock_data_dir(used):
+        address = f"/ip4/127.0.0.1/tcp/{taken.getsockname()[1]}"
+        (used / "node.toml").write_text(f'listen = ["{address}"]\n{NO_LIMITS}')
+        (_, held), (_, port) = start_findings(used)
+    assert "another node" in held
+    assert f"cannot listen on {address}" in port
+
+
+def test_a_read_only_folder_makes_it_fail(
+    invoke: Invoke, used: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(**_: Any) -> None:
+        raise OSError(errno.EROFS, "Read-only file system")
+
+    monkeypatch.setattr(start, "tempfile", SimpleNamespace(TemporaryFile=refuse))
+    found = document(invoke("doctor", "--json"))
+    assert (found["fit"], levels(found)["start"]) == (False, "problem")
+    assert "Mount it for writing" in advice(found, "start")
+
+
+def test_more_slots_than_the_cgroup_has_cores_are_a_warning(
+    invoke: Invoke, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    invoke("init")
+    monkeypatch.setattr(machine, "usable_cores", lambda pid: {77: 2}[pid])
+    found = machine.cores(patient(home, f"slots = 3\n{NO_LIMITS}", pid=77))
+    assert (found.level, found.advice) == ("warning", "Lower slots in node.toml to 2.")

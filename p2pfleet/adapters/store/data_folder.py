@@ -7,7 +7,7 @@ import logging
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
@@ -38,10 +38,7 @@ def lock_data_dir(path: Path) -> Iterator[Path]:
         descriptor = os.open(path / "lock", os.O_RDWR | os.O_CREAT, 0o600)
     try:
         with os_errors_explained(path / "lock"):
-            try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError as error:
-                raise _held(path, os.pread(descriptor, 32, 0)) from error
+            _lock(path, descriptor)
             os.ftruncate(descriptor, 0)
             os.pwrite(descriptor, f"{os.getpid()}\n".encode("ascii"), 0)
             if not _version_file(path).exists():
@@ -50,6 +47,21 @@ def lock_data_dir(path: Path) -> Iterator[Path]:
     finally:
         # The file stays: deleting it would let two nodes lock two files of one name.
         os.close(descriptor)
+
+
+def check_data_dir(path: Path) -> None:
+    """Raise what :func:`lock_data_dir` would for the layout and the lock, but change nothing."""
+    with os_errors_explained(path):
+        _check_version(path)
+        with suppress(FileNotFoundError), (path / "lock").open("r+b") as file:
+            _lock(path, file.fileno())
+
+
+def _lock(folder: Path, descriptor: int) -> None:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError as error:
+        raise _held(folder, os.pread(descriptor, 32, 0)) from error
 
 
 def _version_file(folder: Path) -> Path:

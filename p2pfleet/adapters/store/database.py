@@ -11,7 +11,7 @@ import os
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
@@ -138,6 +138,21 @@ class Database:
             self._writer.close()
 
 
+def check_database(path: Path, kind: DatabaseKind) -> None:
+    """Raise what :meth:`Database.open` would, but neither create nor migrate the file."""
+    with os_errors_explained(path):
+        if not path.exists():
+            _check_no_log(path)
+            return
+        _check_head(path, kind)
+        path.open("r+b").close()
+        # Unless it is immutable, even a reader leaves a log and its index beside the file.
+        mode = "mode=ro" if log_path(path).exists() else "immutable=1"
+    uri = f"{path.absolute().as_uri()}?{mode}"
+    with _explained(path, kind), closing(sqlite3.connect(uri, uri=True)) as connection:
+        _check(connection, path, kind)
+
+
 def insert_rows(
     connection: sqlite3.Connection, statement: str, rows: Sequence[Sequence[Any]]
 ) -> None:
@@ -189,15 +204,8 @@ def _create(path: Path, kind: DatabaseKind) -> None:
     So an empty or half-made file under that name is always damage, never a young database that
     may silently be filled anew.
     """
-    log = log_path(path)
-    if log.exists() and log.stat().st_size > 0:
-        # SQLite would replay the log of another file into the new one.
-        raise P2pfleetError(
-            f"{path} is missing, but its write-ahead log {log.name} is there.",
-            f"Restore {path.name}, or move {log.name} away too to start afresh.",
-            ExitCode.DAMAGED,
-        )
-    log.unlink(missing_ok=True)
+    _check_no_log(path)
+    log_path(path).unlink(missing_ok=True)
     fresh = path.with_name(path.name + ".new")
     for suffix in ("", "-wal", "-shm", "-journal"):
         fresh.with_name(fresh.name + suffix).unlink(missing_ok=True)
@@ -216,6 +224,17 @@ def _create(path: Path, kind: DatabaseKind) -> None:
         os.close(descriptor)
     fresh.rename(path)
     sync_folder(path.parent)
+
+
+def _check_no_log(path: Path) -> None:
+    log = log_path(path)
+    if log.exists() and log.stat().st_size > 0:
+        # SQLite would replay the log of another file into the new one.
+        raise P2pfleetError(
+            f"{path} is missing, but its write-ahead log {log.name} is there.",
+            f"Restore {path.name}, or move {log.name} away too to start afresh.",
+            ExitCode.DAMAGED,
+        )
 
 
 def _check_head(path: Path, kind: DatabaseKind) -> None:

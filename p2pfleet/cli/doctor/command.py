@@ -35,7 +35,7 @@ def doctor(output: Output, place: DataDir) -> None:
     import trio
 
     context, found = _context(place)
-    sandbox, more = trio.run(_examine, context)
+    sandbox, more = trio.run(_examine, context, any(one.check == "node" for one in found))
     found += more
     fit = all(one.level != "problem" for one in found)
     output.result(
@@ -86,7 +86,7 @@ def _ask(folder: Path) -> tuple[dict[str, Any] | None, list[Finding]]:
         return None, [Finding("node", "problem", error.message, error.advice)]
 
 
-async def _examine(context: CheckContext) -> tuple[dict[str, Any], list[Finding]]:
+async def _examine(context: CheckContext, frozen: bool) -> tuple[dict[str, Any], list[Finding]]:
     """Everything, in the order in which it is told; whatever waits, waits at the same time."""
     import trio
 
@@ -105,14 +105,21 @@ async def _examine(context: CheckContext) -> tuple[dict[str, Any], list[Finding]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(try_sandbox)
         nursery.start_soon(ask_bootstrap)
+    folder = installation.folder(context)
+    obstacles = []
+    if context.status is None and not frozen:
+        from p2pfleet.cli.doctor import start  # imports the whole node
+
+        obstacles = [one for one in await start.obstacles(context) if one.seen != folder.seen]
     return sandbox, [
         _sandbox(sandbox, context),
-        installation.folder(context),
+        folder,
+        *obstacles,
         *installation.agreement(context),
         *installation.versions(context),
         machine.clock(context),
         machine.disk(context),
-        *((machine.memory(context),) if context.volunteers else ()),
+        *((machine.memory(context), machine.cores(context)) if context.volunteers else ()),
         machine.descriptors(context),
         *answering,
         network.peers(context),
@@ -134,7 +141,13 @@ def _sandbox(sandbox: dict[str, Any], context: CheckContext) -> Finding:
     grade = sandbox["grade"]
     seen = f"grade {grade}{': ' if sandbox['reason'] else ''}{sandbox['reason']}"
     if grade == "A":
-        return Finding("sandbox", "ok", f"{seen}, untrusted models are isolated")
+        seen += ", untrusted models are isolated"
+        if any(one["name"] == "landlock" and not one["held"] for one in sandbox["properties"]):
+            seen += (
+                "; this kernel has no Landlock, so a container without namespaces would get "
+                "grade C and run no untrusted jobs"
+            )
+        return Finding("sandbox", "ok", seen)
     if not context.volunteers:
         return Finding("sandbox", "ok", f"{seen} This node runs no untrusted jobs.")
     return Finding("sandbox", "warning" if grade == "B" else "problem", seen, sandbox["advice"])

@@ -1,4 +1,4 @@
-"""Checks of the host: clock, disk, memory, file descriptors and energy meter."""
+"""Checks of the host: clock, disk, memory, cores, file descriptors and energy meter."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.config.node_file import DISK_MB
 from p2pfleet.core.model.metering import Method
+from p2pfleet.system import memory_limits_ignored, usable_cores, usable_memory
 
 MIB = 2**20
 LEAST_FREE_MB = 200
@@ -23,7 +24,10 @@ def clock(context: CheckContext) -> Finding:
     told = {} if context.status is None else context.status.get("clock", {})
     if told.get("warning"):
         fault, _, advice = str(told["warning"]).partition(": ")
-        return Finding("clock", "problem", fault, f"{advice[:1].upper()}{advice[1:]}.")
+        # Without an estimate there are too few peers to tell whose clock is wrong.
+        sure = told.get("ahead_ms") is not None or not (context.status or {}).get("peers")
+        advice = f"{advice[:1].upper()}{advice[1:]}."
+        return Finding("clock", "problem" if sure else "warning", fault, advice)
     if told.get("ahead_ms") is not None:
         return Finding("clock", "ok", "agrees with the peers' clocks")
     synchronised = _synchronised()
@@ -71,19 +75,39 @@ def disk(context: CheckContext) -> Finding:
 
 def memory(context: CheckContext) -> Finding:
     """Whether as many units as the owner grants fit in at a time."""
-    import psutil
-
-    total_mb = psutil.virtual_memory().total // MIB
+    total_mb = usable_memory(_pid(context)).total // MIB
     config = context.config
     slots, unit_mb = (1, 2048) if config is None else (config.slots, config.memory_mb)
     seen = f"{total_mb} MiB; a unit may use {unit_mb} MiB, {slots} at a time"
     if slots * unit_mb <= total_mb * 0.9:
+        if memory_limits_ignored():
+            return Finding(
+                "memory", "warning",
+                f"{seen}; this kernel ignores the memory limit of a service or container",
+                "Units are limited all the same. To limit the whole node on Raspberry Pi OS, add "
+                "cgroup_enable=memory to /boot/firmware/cmdline.txt and reboot.",
+            )  # fmt: skip
         return Finding("memory", "ok", seen)
     return Finding(
         "memory", "warning", seen,
         f"Lower memory_mb in node.toml to {max(64, int(total_mb * 0.8) // slots)}, or use fewer "
         "slots.",
     )  # fmt: skip
+
+
+def cores(context: CheckContext) -> Finding:
+    """Whether each slot has a core."""
+    usable = usable_cores(_pid(context))
+    slots = 1 if context.config is None else context.config.slots
+    seen = f"{usable} usable, {slots} used for units"
+    if slots <= usable:
+        return Finding("cores", "ok", seen)
+    return Finding("cores", "warning", seen, f"Lower slots in node.toml to {usable}.")
+
+
+def _pid(context: CheckContext) -> int:
+    """The running node's process, whose limits may differ from this shell's; else 0."""
+    return 0 if context.status is None else int(context.status.get("pid", 0))
 
 
 def descriptors(context: CheckContext) -> Finding:

@@ -86,6 +86,8 @@ def peers(context: CheckContext) -> Finding:
     if context.status is None:
         begin = f"Start one: p2pfleet run{folder_option(context.folder)}"
         return Finding("peers", "unknown", "no node is running", begin)
+    if not context.status["peers"] and context.status.get("clock", {}).get("warning"):
+        return Finding("peers", "warning", "none until the clocks agree", "See the 'clock' check.")
     outside = context.status["network"].get("outside")
     if outside:
         return Finding(
