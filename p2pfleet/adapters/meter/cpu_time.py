@@ -43,9 +43,10 @@ def _family(first: int) -> Iterable[int]:
     waiting, found = [first], {first}
     while waiting and len(found) < _PROCESSES_MAX:
         children: set[int] = set()
-        for thread in Path(f"/proc/{waiting.pop()}/task").glob("*/children"):
-            with suppress(OSError):
-                children.update(map(int, thread.read_text("ascii").split()))
+        with suppress(OSError):  # the process may end while its threads are listed
+            for thread in Path(f"/proc/{waiting.pop()}/task").glob("*/children"):
+                with suppress(OSError):
+                    children.update(map(int, thread.read_text("ascii").split()))
         waiting += children - found
         found |= children
     return found
