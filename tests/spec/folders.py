@@ -71,6 +71,7 @@ class Folder:
         ringers: Sequence[Ringer] = (),
         parameters: NetworkParameters = PARAMETERS,
         lock: JobCipher | None = None,
+        table: bytes = b"table",
     ) -> None:
         self.lock = lock
         self.parameters = parameters
@@ -87,8 +88,8 @@ class Folder:
             name="forged",
             model=cid_of(b"model"),
             model_bytes=5,
-            table=cid_of(b"table"),
-            table_bytes=5,
+            table=cid_of(table),
+            table_bytes=len(table),
             units=UNITS,
             total_bytes=2,
             limits=Limits(2**20, 1000, 1000),
@@ -105,7 +106,7 @@ class Folder:
         self.job = job_id(self.sealed)
         self.booth = Booth(network, self.job, self._seal)
         self.rows: dict[int, tuple[str, bytes]] = {}
-        self.outputs: dict[Cid, bytes] = {}
+        self.outputs: dict[Cid, bytes] = {cid_of(table): table}
 
     @staticmethod
     def _seal(frame: Frame) -> VerifiedFrame:
@@ -153,6 +154,9 @@ class Folder:
     def units(self, job: bytes) -> list[tuple[int, str, bytes]]:
         assert job == self.job
         return [(unit, *self.rows[unit]) for unit in sorted(self.rows)]
+
+    def units_among(self, job: bytes, units: Sequence[int]) -> list[tuple[int, str, bytes]]:
+        return [row for row in self.units(job) if row[0] in units]
 
     def unit_times(self, job: bytes) -> list[tuple[int | None, int | None]]:
         assert job == self.job

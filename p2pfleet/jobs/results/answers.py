@@ -76,7 +76,7 @@ class AnswerStream:
             self.owed[unit] = None
             return ()
         items: Iterable[tuple[int, Value]] = zip(batching.span(unit), values, strict=True)
-        if self._told.get(unit) == answer.digest:
+        if self._told.get(unit) == answer.digest:  # only its failures are left
             items = [item for item in items if isinstance(item[1], str)]
         self._doubted.discard(unit)
         if answer.state == "certified" and any(isinstance(value, str) for value in values):
