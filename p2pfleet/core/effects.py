@@ -486,7 +486,8 @@ class Prove(_Effect, frozen=True, tag="Prove"):
 class Compare(_Effect, frozen=True, tag="Compare"):
     """Get another's output for a unit and compare it with one that is here, ``own``.
 
-    The runtime answers with Compared.
+    The runtime answers with Compared. A publisher says whether the outputs are ``batched``, since
+    its job may not be open.
     """
 
     job: JobId
@@ -494,6 +495,22 @@ class Compare(_Effect, frozen=True, tag="Compare"):
     candidate: BlobRef
     own: Digest
     sources: tuple[PeerId, ...]
+    batched: bool = False
+
+
+class CheckItems(_Effect, frozen=True, tag="CheckItems"):
+    """Execute some items of a batch and compare them with its output ``digest``, which is here.
+
+    ``items`` are positions in the batch. With ``failures``, every item that the output marks as
+    failed is executed first. The runtime answers with ItemsChecked.
+    """
+
+    job: JobId
+    unit: int
+    digest: Digest
+    items: tuple[int, ...]
+    failures: bool
+    sources: tuple[PeerId, ...] = ()
 
 
 class AskKeys(_Effect, frozen=True, tag="AskKeys"):
@@ -561,6 +578,7 @@ Act = (
     | MakeCommitments
     | CheckCommitments
     | Compare
+    | CheckItems
     | Prove
     | AskKeys
     | GiveKeys

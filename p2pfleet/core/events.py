@@ -8,7 +8,7 @@ from p2pfleet.core.effects import Earning, KeyGiven, Move, OwnSeed, RecordRow, U
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import Digest, JobId, PeerId
-from p2pfleet.core.model.job import BlobRef
+from p2pfleet.core.model.job import PLAIN, BlobRef, RunOptions
 from p2pfleet.core.model.permission import Permission
 from p2pfleet.core.wire.messages import (
     AuthorPosition,
@@ -428,14 +428,15 @@ inputs lie in it."""
 
 class InputsKnown(_Event, frozen=True, tag="InputsKnown"):
     """The unit table of a job is here: the packs it names; and of a private job, who was ``chosen``
-    to get keys (nobody in particular: empty), else ``None``, and its ``delegate``. ``needs`` are
-    those that the table declares."""
+    to get keys (nobody in particular: empty), else ``None``, and its ``delegate``. ``needs`` and
+    ``options`` are those that the table declares."""
 
     job: JobId
     packs: KnownPacks
     chosen: tuple[PeerId, ...] | None = None
     delegate: PeerId | None = None
     needs: tuple[str, ...] = ()
+    options: RunOptions = PLAIN
 
 
 class JobOpened(_Event, frozen=True, tag="JobOpened"):
@@ -504,7 +505,8 @@ class Compared(_Event, frozen=True, tag="Compared"):
     """Another's output for a unit was compared with ``own``.
 
     ``verdict``: same (the same answer by the job's rule), near (not the same, but no further off
-    than processors may differ: a hundred times the tolerance), different, or unavailable.
+    than processors may differ: a hundred times the tolerance), incomplete (batches that differ only
+    in which items failed), different, or unavailable.
     """
 
     job: JobId
@@ -512,6 +514,21 @@ class Compared(_Event, frozen=True, tag="Compared"):
     candidate: Digest
     own: Digest
     verdict: str
+
+
+class ItemsChecked(_Event, frozen=True, tag="ItemsChecked"):
+    """The answer to CheckItems; ``failed`` are the items marked as failed, if the output was read.
+
+    ``verdict``: same, near, incomplete or different as in :class:`Compared` (different also if the
+    output is not a batch of the right size), unable (the items cannot be executed here), or lost
+    (the output is no longer here).
+    """
+
+    job: JobId
+    unit: int
+    digest: Digest
+    verdict: str
+    failed: tuple[int, ...] | None = None
 
 
 class BlobArrived(_Event, frozen=True, tag="BlobArrived"):
@@ -613,6 +630,7 @@ Event = (
     | CommitmentsMade
     | CommitmentsChecked
     | Compared
+    | ItemsChecked
     | BlobArrived
     | BlobFailed
 )

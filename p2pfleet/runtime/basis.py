@@ -18,8 +18,12 @@ RISK_WITHOUT_FINDING = 0.049
 RISK_WITH_FINDINGS = 0.001
 
 
-def basis_view(manifest: Manifest, tally: AuditTally, settled: int) -> dict[str, Any]:
+def basis_view(
+    manifest: Manifest, tally: AuditTally, settled: int, items: int | None = None
+) -> dict[str, Any]:
     """Describe what ``settled`` results of a job rest on.
+
+    In a batched job, ``settled`` counts the items that have an output and ``items`` all of them.
 
     Returns:
         The counts of ``tally``; ``unaudited``, the settled units that neither an execution nor a
@@ -32,7 +36,7 @@ def basis_view(manifest: Manifest, tally: AuditTally, settled: int) -> dict[str,
     if settled and tally.executed >= settled:
         share = 0.0
     elif tally.covered:
-        block = min(block_units(manifest.trust.audit_ppm), manifest.units)
+        block = min(block_units(manifest.trust.audit_ppm), items or manifest.units)
         limit = _unfound_limit(block, tally.findings, tally.covered)
         if limit <= tally.covered:
             exact = Context(2, ROUND_CEILING).divide(Decimal(limit + unaudited), Decimal(settled))
@@ -40,6 +44,7 @@ def basis_view(manifest: Manifest, tally: AuditTally, settled: int) -> dict[str,
     return {
         "settled": settled,
         "executed": tally.executed,
+        "checked": tally.checked,
         "wrong": tally.wrong,
         "near": tally.near,
         "findings": tally.findings,
@@ -81,6 +86,8 @@ def _sentence(
     if not tally.executed:
         return f"no audit is recorded: the results rest on {_votes(stop)}"
     found = f"{tally.wrong:,} wrong and replaced" if tally.wrong else "none wrong"
+    if tally.wrong and tally.checked:  # a refuted batch counts once
+        found = f"at least {found}"
     if tally.near:
         found += f", {tally.near:,} different only as processors may differ"
     text = f"{tally.executed:,} of {settled:,} units re-executed here, {found}"

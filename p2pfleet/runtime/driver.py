@@ -22,6 +22,7 @@ from p2pfleet.core.effects import (
     AskKeys,
     Challenge,
     CheckCommitments,
+    CheckItems,
     Compare,
     Effect,
     Execute,
@@ -310,7 +311,9 @@ class Driver:
         match effect:
             case Execute() | CheckCommitments() | Fetch() | OpenJob() | Withdraw() | ShutJob():
                 self._executor.act(effect)  # first: some of them come once a unit
-            case MakeCommitments() | SetPaused() | Compare() | Challenge() | Unlock():
+            case (
+                MakeCommitments() | SetPaused() | Compare() | Challenge() | Unlock() | CheckItems()
+            ):
                 self._executor.act(effect)
             case Sign():
                 raise AssertionError("signed in _step")

@@ -105,12 +105,12 @@ class Cluster:
             model_bytes=1000,
             table=cid,
             table_bytes=1000,
-            units=plan.units,
+            units=plan.batches,
             total_bytes=INPUT_BYTES * plan.units,
             limits=Limits(MEMORY_BYTES, plan.cpu_ms, OUTPUT_LIMIT_BYTES),
             comparison=Tolerance() if plan.tolerance else Exact(),
             stop=_stop(plan),
-            shards=min(plan.shards, plan.units),
+            shards=min(plan.shards, plan.batches),
             lease_ms=plan.lease_ms,
             issued_ms=issued,
             expires_ms=issued + plan.lasts_ms,
@@ -128,13 +128,15 @@ class Cluster:
         verified = unseal(seal(manifest))
         assert isinstance(verified, VerifiedManifest)
         job = verified.job
-        packs = packs_of(salt, plan.units, manifest.shards)
+        packs = packs_of(salt, plan.batches, manifest.shards)
         # One for all: whoever has everything adds nothing to it.
-        inputs, whole = dict.fromkeys(range(plan.units), True), dict.fromkeys(packs, True)
+        inputs, whole = dict.fromkeys(range(plan.batches), True), dict.fromkeys(packs, True)
         for holder in (machine, *volunteers[: plan.custodians]):
             holder.disk.models[job] = True
             holder.disk.inputs[job], holder.disk.packs[job] = inputs, whole
         machine.disk.pack_sizes[job] = told_of(packs)
+        machine.disk.options[job] = plan.options
+        self.world.batches.add(job, plan.options, plan.failing)
         self.world.divergent[job] = plan.divergent
         self.world.salts[job] = salt
         self.world.manifests[job] = manifest
@@ -157,7 +159,8 @@ class Cluster:
         if not count:
             return None
         chance = self.kernel.random
-        units = sorted(chance.sample(range(plan.units), min(count, plan.units, RINGERS_MAX)))
+        count = min(-(-count // (plan.batch or 1)), plan.batches, RINGERS_MAX)
+        units = sorted(chance.sample(range(plan.batches), count))
         mine = machine.kind.numeric_class
         return OpenRingers(
             chance.randbytes(32),
@@ -167,7 +170,7 @@ class Cluster:
     @staticmethod
     def _tell(machine: Machine, verified: VerifiedManifest) -> None:
         machine.tell(ev.ManifestReceived(machine.peer, verified))
-        machine.tell(ev.InputsKnown(verified.job, machine.disk.pack_sizes[verified.job]))
+        machine.tell(machine.disk.inputs_known(verified.job))
         known = machine.disk.ringers.get(verified.job)
         if known is not None:
             machine.tell(ev.RingersKnown(verified.job, *known))

@@ -20,6 +20,7 @@ from p2pfleet.core.rules.commitment import SEED_BYTES, commitment
 from p2pfleet.core.rules.shards import units_of
 from p2pfleet.core.wire.messages import Manifest, RevealItem
 from p2pfleet.core.wire.verified import VerifiedManifest
+from p2pfleet.sim.batches import Batches
 from p2pfleet.sim.disk import Disk
 from p2pfleet.sim.kernel import Kernel
 from p2pfleet.sim.scenario import MachineKind
@@ -135,6 +136,7 @@ Order = (
     | ef.MakeCommitments
     | ef.CheckCommitments
     | ef.Compare
+    | ef.CheckItems
 )
 
 
@@ -142,17 +144,19 @@ class Compute:
     """Runs what the core asks for in ``slots`` children; all of it ends with the power.
 
     Units of jobs that this machine publishes take no slot: they run beside, one at a time.
+    ``executed`` counts items, and ``audited`` those of own jobs.
     """
 
-    def __init__(self, kernel: Kernel, host: Host) -> None:
+    def __init__(self, kernel: Kernel, host: Host, batches: Batches | None = None) -> None:
         self.kernel, self.host = kernel, host
+        self.batches = batches or Batches()
         self.executed = self.audited = 0
         self.clear()
 
     def clear(self) -> None:
         """The machine went off."""
         self.paused = False
-        self._tokens = 0
+        self._tokens = self._checks_until = 0
         self._open: dict[JobId, bool] = {}
         self._own: dict[JobId, bool] = {}
         self._shuts: dict[JobId, int] = {}
@@ -181,6 +185,8 @@ class Compute:
                 self._for_job(job, READ_MS, self._check, effect)
             case ef.Compare(job=job):
                 self._for_job(job, FETCH_MS, self._compare, effect)
+            case ef.CheckItems(job=job):
+                self._for_job(job, READ_MS, self._check_items, effect)
             case ef.Execute(job=job, unit=unit):
                 task = (job, unit)
                 if job in self._open and task not in self._under_way:
@@ -242,7 +248,9 @@ class Compute:
             self._own[job] = effect.manifest.publisher == self.host.peer
             packs = self.host.packs(job)
             if packs:
-                self.host.tell(ev.InputsKnown(job, told_of(packs)))
+                self.host.tell(
+                    ev.InputsKnown(job, told_of(packs), options=self.batches.options(job))
+                )
             self.host.tell(ev.JobOpened(job))
         else:
             self.host.tell(ev.JobUnavailable(job, "nobody here has the model", final=False))
@@ -349,8 +357,26 @@ class Compute:
         elif {candidate, effect.own} <= set(self.host.right_digests(job, unit)):
             verdict = "same" if isinstance(manifest.comparison, Tolerance) else "near"
         else:
-            verdict = "different"
+            verdict = self.batches.mismatch(job, candidate)
         self.host.tell(ev.Compared(job, unit, candidate, effect.own, verdict))
+
+    def _check_items(self, effect: ef.CheckItems) -> None:
+        job, unit, digest = effect.job, effect.unit, effect.digest
+        if digest not in self.host.disk.outputs.get(job, {}):
+            self.host.tell(ev.ItemsChecked(job, unit, digest, "lost"))
+            return
+        verdict, failed, count = self.batches.check(effect, self.host.right_digests(job, unit))
+        self.executed += count
+        self.audited += count
+        wait_ms = 0
+        if count:  # one after the other
+            if self.kernel.chance(self.host.kind.fails):
+                verdict = "unable"
+            start = max(self.kernel.now, self._checks_until)
+            self._checks_until = start + count * self.host.unit_ms()
+            wait_ms = self._checks_until - self.kernel.now
+        answer = ev.ItemsChecked(job, unit, digest, verdict, failed)
+        self._for_job(job, (wait_ms, wait_ms), self.host.tell, answer)
 
     def _manifest(self, job: JobId) -> Manifest | None:
         stored = self.host.disk.jobs.get(job)
@@ -386,7 +412,7 @@ class Compute:
             self.host.tell(ev.UnitUnavailable(*task, "nobody here has the input"))
             self._work()
             return
-        wall_ms = self.host.unit_ms()
+        wall_ms = self.host.unit_ms() * self.batches.size(*task)
         self._later((wall_ms, wall_ms), self._finish, task, token, wall_ms)
 
     def _finish(self, task: Task, token: int, wall_ms: int = 1) -> None:
@@ -395,8 +421,8 @@ class Compute:
         if self.paused and not self._is_own(task):
             self._frozen.append((task, token))
             return
-        self.executed += 1
-        self.audited += self._is_own(task)
+        self.executed += self.batches.size(*task)
+        self.audited += self.batches.size(*task) * self._is_own(task)
         if self.kernel.chance(self.host.kind.fails):
             kind = ("wall", "crash", "killed")[self.kernel.random.randrange(3)]
             del self._under_way[task]

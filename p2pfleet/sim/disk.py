@@ -14,6 +14,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.events import KnownPacks
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256
+from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.rules import commitment
 from p2pfleet.core.rules.closed import acceptance_order
@@ -88,6 +89,7 @@ class Disk:
         self.inputs: dict[JobId, dict[int, bool]] = {}
         self.packs: dict[JobId, dict[Digest, bool]] = {}
         self.pack_sizes: dict[JobId, KnownPacks] = {}
+        self.options: dict[JobId, RunOptions] = {}
         self.outputs: dict[JobId, dict[Digest, int]] = {}
         self.unsynced: Sequence[ef.Write] = ()
         self.syncs = 0
@@ -129,6 +131,7 @@ class Disk:
             "ringers",
             "models",
             "pack_sizes",
+            "options",
             "jobs_records",
         ):
             setattr(kept, name, dict(getattr(self, name)))
@@ -261,13 +264,17 @@ class Disk:
             record = unseal(sealed)
             assert isinstance(record, VerifiedJobsRecord)
             yield ev.JobsRecordReceived(me, record)
-        for known, sizes in self.pack_sizes.items():
+        for known in self.pack_sizes:
             if known in self.jobs and self.jobs[known].state == "active":
-                yield ev.InputsKnown(known, sizes)
+                yield self.inputs_known(known)
         for known, (secret, ringers) in self.ringers.items():
             if known in self.jobs and self.jobs[known].state == "active":
                 yield ev.RingersKnown(known, secret, ringers)
         yield ev.RestoreFinished()
+
+    def inputs_known(self, job: JobId) -> ev.InputsKnown:
+        """What the table of an own job says."""
+        return ev.InputsKnown(job, self.pack_sizes[job], options=self.options.get(job, PLAIN))
 
     def frame_range(self, effect: ef.SendFrames) -> list[Sealed]:
         """The frames that an answer to a summary sends, by number."""

@@ -22,6 +22,7 @@ from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedFrame
+from p2pfleet.sim.batches import Batches
 from p2pfleet.sim.clocks import Clock
 from p2pfleet.sim.compute import NETWORK, Answer, Compute, packs_of, right_digest, right_digests
 from p2pfleet.sim.disk import Disk
@@ -70,6 +71,7 @@ class World:
         self.machines: list[Machine] = []
         self.by_peer: dict[PeerId, Machine] = {}
         self.divergent: dict[JobId, float] = {}
+        self.batches = Batches()
         self.salts: dict[JobId, bytes] = {}
         self.manifests: dict[JobId, ms.Manifest] = {}
         self.publishers: dict[PeerId, bool] = {}
@@ -89,7 +91,7 @@ class Machine:
         self.peer = peer_of(name)
         self.skew, self.drift = skew, drift
         self.disk = Disk()
-        self.compute = Compute(world.kernel, self)
+        self.compute = Compute(world.kernel, self, world.batches)
         self.behaviour: Behaviour = Behaviour(self)
         self.clock = Clock(0, skew, drift)
         self.node: Node | None = None
@@ -309,7 +311,7 @@ class Machine:
             case (
                 ef.OpenJob() | ef.Execute() | ef.Withdraw() | ef.ShutJob() | ef.SetPaused()
                 | ef.Fetch() | ef.Challenge() | ef.MakeCommitments() | ef.CheckCommitments()
-                | ef.Compare()
+                | ef.Compare() | ef.CheckItems()
             ):  # fmt: skip
                 self.compute.act(act)
             case ef.PublishRecord():
@@ -485,7 +487,10 @@ class Behaviour:
 
     def wrong(self, job: JobId, unit: int, who: bytes) -> Digest:
         """The wrong answer of ``who``: always the same for one unit."""
-        return Digest(hashlib.sha256(b"wrong" + who + self.right(job, unit)).digest())
+        digest = Digest(hashlib.sha256(b"wrong" + who + self.right(job, unit)).digest())
+        kind = self.machine.kind
+        self.machine.world.batches.lie(digest, kind.items, kind.as_failures)
+        return digest
 
 
 _WRITES = frozenset(get_args(ef.Write))

@@ -31,7 +31,7 @@ class Outcome(msgspec.Struct, frozen=True):
     ``trace`` is the trace's hash; ``events`` counts all that was taken from the heap,
     ``core_events`` what cores took in; ``ended_ms`` is simulated time. ``executions`` counts units
     that were run, by anybody, for the ``units`` there are, ``audits`` those of them that publishers
-    ran of their own jobs.
+    ran of their own jobs, and ``ringers`` those that they ran before. All of these count items.
     """
 
     scenario: str
@@ -51,6 +51,7 @@ class Outcome(msgspec.Struct, frozen=True):
     lost: int
     jobs: tuple[str, ...]
     violations: tuple[Violation, ...]
+    ringers: int = 0
 
     @property
     def held(self) -> bool:
@@ -131,8 +132,9 @@ def simulate(scenario: Scenario, seed: int, story: Story | None = None) -> Outco
         panel.invariants.violated("?", f"an assertion failed: {_place(error)}")
     for checker in panel.all:
         checker.at_end()
+    sizes = cluster.world.batches
     rows = [
-        row
+        (row.state, sizes.size(job, row.unit))
         for job in cluster.published
         if job in cluster.publisher(job).disk.jobs
         for row in cluster.publisher(job).disk.jobs[job].units.values()
@@ -145,9 +147,9 @@ def simulate(scenario: Scenario, seed: int, story: Story | None = None) -> Outco
         core_events=trace.steps,
         ended_ms=kernel.now,
         units=sum(job.units for job in scenario.jobs),
-        settled=sum(row.state == "settled" for row in rows),
+        settled=sum(size for state, size in rows if state == "settled"),
         wrong=len(panel.safety.wrong),
-        failed=sum(row.state == "failed" for row in rows),
+        failed=sum(size for state, size in rows if state == "failed"),
         executions=sum(machine.compute.executed for machine in cluster.machines),
         audits=sum(machine.compute.audited for machine in cluster.machines),
         crashes=sum(machine.crashes for machine in cluster.machines),
@@ -155,6 +157,11 @@ def simulate(scenario: Scenario, seed: int, story: Story | None = None) -> Outco
         lost=cluster.network.lost + cluster.world.dropped,
         jobs=tuple(job.hex() for job in cluster.published),
         violations=panel.found(),
+        ringers=sum(
+            sizes.size(job, ringer.unit)
+            for job in cluster.published
+            for ringer in cluster.publisher(job).disk.ringers.get(job, (b"", ()))[1]
+        ),
     )
 
 

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.core.model.job import Trust
+from p2pfleet.core.model.job import RunOptions, Trust
 from p2pfleet.core.rules import terms
 
 MAX_FILE_BYTES = 64 * 1024
@@ -105,7 +105,8 @@ class MachineKind(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     share of executions whose child dies. ``rate`` is how often an adversary does what it does, as
     its file says; ``after_ms`` is when it begins to. Those of one ``ring`` (by default: of one
     kind) agree on what they lie. ``history`` is how many checks the publishers know that they have
-    passed before. ``keys`` is how many a forger writes frames for.
+    passed before. ``keys`` is how many a forger writes frames for. A wrong batch has ``items``
+    wrong items (0: all of them), which with ``as_failures`` are marked as failed.
     """
 
     name: Name
@@ -120,6 +121,8 @@ class MachineKind(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ring: Annotated[str, Meta(max_length=32)] = ""
     history: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
     keys: Annotated[int, Meta(ge=1, le=1_000)] = 2
+    items: Annotated[int, Meta(ge=0, le=UNITS_MAX)] = 0
+    as_failures: bool = False
 
 
 class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -133,6 +136,9 @@ class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     it counts for (no round number, so that credit is rounded), and after ``lasts_ms`` the job
     expires. ``custodians`` volunteers have all its inputs from the beginning. Terms that are left
     out are those of ``submit`` (``core/rules/terms``); ``crowd`` is then the number of volunteers.
+
+    With ``batch``, so many of the ``units`` are the items of one protocol unit, and the share
+    ``failing`` of them fails everywhere. Everything that is counted in units then counts items.
     """
 
     publisher: Annotated[str, Meta(max_length=40)]
@@ -154,6 +160,18 @@ class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     lasts_ms: Annotated[int, Meta(ge=1_000, le=DAY_MS)] = DAY_MS
     divergent: Share = 0.0
     custodians: Annotated[int, Meta(ge=0, le=MACHINES_MAX)] = 0
+    batch: Annotated[int, Meta(ge=0, le=4_096)] = 0
+    failing: Share = 0.0
+
+    @property
+    def options(self) -> RunOptions:
+        """What the job's unit table says."""
+        return RunOptions(self.batch, self.units if self.batch else 0)
+
+    @property
+    def batches(self) -> int:
+        """The units of the job's manifest."""
+        return self.options.unit_of(self.units - 1) + 1
 
 
 class Fault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

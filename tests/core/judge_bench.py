@@ -19,7 +19,7 @@ from tests.core.samples import GOOD, OUTPUT_BYTES, Poll, record
 TWO_NEWCOMERS = Confidence(error_ppb=100_000_000, faulty_ppm=100_000, replicas_max=8)
 ALL = Trust(audit_ppm=1_000_000)
 SECRET = bytes(range(32))
-ASKED = (ef.OpenJob, ef.Execute, ef.Fetch, ef.Compare)
+ASKED = (ef.OpenJob, ef.Execute, ef.Fetch, ef.Compare, ef.CheckItems)
 
 Right = Callable[[int], Digest]
 Verdict = Callable[[Digest, Digest], str]
@@ -34,7 +34,11 @@ def different(candidate: Digest, own: Digest) -> str:
 
 
 def attend(
-    bench: Bench, told: list[Any], right: Right = good, verdict: Verdict = different
+    bench: Bench,
+    told: list[Any],
+    right: Right = good,
+    verdict: Verdict = different,
+    check: Callable[[ef.CheckItems], tuple[str, tuple[int, ...]]] | None = None,
 ) -> list[Any]:
     """Answer whatever the publisher asks of its machine, until it asks for nothing more."""
     found = list(told)
@@ -56,6 +60,8 @@ def attend(
             case ef.Compare(job=job, unit=unit, candidate=ref, own=own):
                 candidate = Digest(ref.sha256)
                 event = ev.Compared(job, unit, candidate, own, verdict(candidate, own))
+            case ef.CheckItems() as asked if check is not None:
+                event = ev.ItemsChecked(asked.job, asked.unit, asked.digest, *check(asked))
             case _:
                 continue
         more = bench.tell(event)

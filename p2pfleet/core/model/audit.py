@@ -8,13 +8,17 @@ import msgspec
 class AuditTally(msgspec.Struct, frozen=True, array_like=True):
     """What the publisher executed itself, and what it found.
 
+    A batched job counts items, but not the failed ones; a refuted batch is one ``wrong`` result.
+
     Attributes:
-        executed: Units settled on the publisher's own answer. Their certificates have ``audit``.
+        executed: Settled results that the publisher executed.
         wrong: Certified results that such an execution overturned.
         near: Certified results that differed from it only as numeric classes may.
         findings: Those of ``wrong`` that the random sample found.
         covered: Units not executed here that were settled in a lot whose sample passed.
         level: How many times the sampling rate is doubled at present.
+        checked: Those of ``executed`` that were single items of a batch. The certificates of all
+            others have ``audit``.
     """
 
     executed: int = 0
@@ -23,3 +27,4 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
     findings: int = 0
     covered: int = 0
     level: int = 0
+    checked: int = 0

@@ -4,6 +4,8 @@ Certified results are grouped into blocks in order of arrival, and one result of
 executed again. Blocks are settled together, in lots. A cheat who puts k wrong results into a lot
 with blocks of size B passes with probability at most (1 - 1/B)^k, so it expects to get at most
 B/e of them through: 1/(e n) of a lot of n blocks, whatever its number of keys.
+
+In a batched job, ``units`` are its items.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ LOT_BLOCKS_MAX = 56
 """37 blocks hold one attempt to 1 % of a lot; 56 also cover further attempts after a finding."""
 OPTIONAL_MIN = 16
 OPTIONAL_PERCENT = 8
+OPTIONAL_BATCHES_MIN = 2
 
 
 def default_ppm(units: int) -> int:
@@ -50,9 +53,9 @@ def lot_units(audit_ppm: int, units: int, level: int = 0) -> int:
     return block * _ceil(_ceil(units, block), 2)
 
 
-def optional_checks(units: int) -> int:
+def optional_checks(units: int, batch: int = 0) -> int:
     """Return how many executions a job spends at most on doubts that fresh keys can raise."""
-    return max(OPTIONAL_MIN, units * OPTIONAL_PERCENT // 100)
+    return max(OPTIONAL_MIN, units * OPTIONAL_PERCENT // 100, OPTIONAL_BATCHES_MIN * batch)
 
 
 def _ceil(count: int, size: int) -> int:

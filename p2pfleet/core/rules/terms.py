@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from functools import lru_cache
+
+from p2pfleet.core.model.job import Confidence, StopRule
 from p2pfleet.core.rules.credibility import replicas_missing
 
 QUORUM = 2
@@ -12,6 +16,8 @@ CPU_MS = 60_000
 REPLICAS_MAX = 64
 RINGERS_PERCENT = 2
 """Of a job with a confidence rule; one with a quorum has none."""
+TRUSTED_CHECKS_MAX = 64
+WARM_UP_PERCENT = 5
 
 
 def replicas_for_quorum(quorum: int) -> int:
@@ -23,6 +29,29 @@ def replicas_for_confidence(faulty_ppm: int, error_ppb: int) -> int:
     """Return the same where newcomers' votes have to reach a confidence."""
     needed = replicas_missing({}, 0, faulty_ppm, error_ppb)
     return REPLICAS_MAX if needed is None else replicas_for_quorum(needed)
+
+
+@lru_cache(maxsize=16)
+def trusted_checks(stop: StopRule) -> int:
+    """Return the record from which on further checks save no vote soon; 0 for a quorum."""
+    if not isinstance(stop, Confidence):
+        return 0
+    votes = [
+        replicas_missing({}, 0, stop.faulty_ppm, stop.error_ppb, checks=checks) or REPLICAS_MAX
+        for checks in range(TRUSTED_CHECKS_MAX + 1)
+    ]
+    return votes.index(min(votes))
+
+
+def batch_for_records(stop: StopRule, items: int, checks: Iterable[int]) -> int:
+    """Return the largest batch with which volunteers that have ``checks`` earn trust cheaply.
+
+    A batch earns each voter one check, and is executed twice until they are trusted. Those
+    batches should be a small part of the job.
+    """
+    trusted = trusted_checks(stop)
+    twice = sum(max(0, trusted - each) for each in checks) // 2
+    return max(1, items * WARM_UP_PERCENT // (100 * twice)) if twice else items
 
 
 def ringers_for(units: int) -> int:

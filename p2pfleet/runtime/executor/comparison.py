@@ -15,6 +15,7 @@ from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
 from p2pfleet.core.model.job import Exact
 from p2pfleet.core.rules.comparison import DEFAULTS, FLOATS, Allowance, allowance, within
+from p2pfleet.core.wire.batches import decode_batch
 from p2pfleet.core.wire.tensors import ITEM_BYTES, Tensor, decode_bundle
 
 NEAR: Final = 100
@@ -31,6 +32,8 @@ largest one. ``protocol/comparison.md`` has the measurements."""
 
 QUANTISED_SHARE: Final = 0.25
 """Share of a quantised model's integer or boolean output that may differ, rounded up."""
+
+VERDICTS: Final = ("same", "near", "incomplete", "different")
 
 _CHUNK: Final = 2**16
 """Elements that are compared at a time: some hundred kilobytes, however large a tensor is."""
@@ -89,6 +92,34 @@ def verdict(
         return "same"
     tolerance = Tolerance() if isinstance(comparison, Exact) else comparison
     return "near" if _held_together(candidate, own, tolerance, NEAR, quantised) else "different"
+
+
+def batch_verdict(
+    candidate: bytes, own: bytes, comparison: Exact | Tolerance, *, quantised: bool = False
+) -> str:
+    """Return the worst :func:`verdict` on the items of two batch outputs, each judged alone.
+
+    Any two failures are the same. An item that failed in only one of them is *incomplete*.
+    """
+    try:
+        ours = decode_batch(own)
+        theirs = decode_batch(candidate, len(ours))
+    except Malformed:
+        return "different"
+    found = "same"
+    for one, two in zip(theirs, ours, strict=True):
+        if isinstance(one, str) or isinstance(two, str):
+            found = found if type(one) is type(two) else worst(found, "incomplete")
+        elif one != two:
+            found = worst(found, verdict(one, two, comparison, quantised=quantised))
+        if found == "different":
+            break
+    return found
+
+
+def worst(*verdicts: str) -> str:
+    """Return the verdict that is furthest from *same*."""
+    return max(verdicts, key=VERDICTS.index)
 
 
 def _held_together(

@@ -18,6 +18,7 @@ import trio
 from p2pfleet.core.effects import (
     Challenge,
     CheckCommitments,
+    CheckItems,
     Compare,
     Execute,
     Fetch,
@@ -65,6 +66,7 @@ from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, Batcher, fetch_together
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs, packs_known
+from p2pfleet.runtime.executor.item_checks import check_items, unable
 from p2pfleet.runtime.executor.output_writer import OutputWriter, Submit, keep_together
 from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs, unchecked
 from p2pfleet.runtime.executor.pipeline import GONE, JobPipeline, PipelineContext, Twist
@@ -90,6 +92,7 @@ Order = (
     | MakeCommitments
     | CheckCommitments
     | Compare
+    | CheckItems
     | Unlock
 )
 ManifestOf = Callable[[JobId], Manifest | None]
@@ -256,6 +259,10 @@ class Executor:
                     partial(self._compare, effect),
                     lambda why: [compared(effect, UNAVAILABLE)],
                 )
+            case CheckItems(job=job):
+                pipeline = self._pipelines.get(job)
+                check = partial(check_items, effect, pipeline, self._packs, self._kept)
+                self._start(job, partial(self._answer, check), lambda why: [unable(effect)])
             case Unlock(job=job):
                 self._start(
                     job,
@@ -435,7 +442,10 @@ class Executor:
             if locks is None or lock is not None:
                 # A stranger's model is never parsed outside the sandbox.
                 model = manifest.model if manifest.publisher == self._me else None
-                verdict = await self._kept.compare(effect, manifest.comparison, lock, model)
+                pipeline = self._pipelines.get(effect.job)
+                batched = effect.batched or bool(pipeline is not None and pipeline.options.batch)
+                rule = manifest.comparison
+                verdict = await self._kept.compare(effect, rule, lock, model, batched)
         await self._submit(compared(effect, verdict))
 
     async def _locks(self, job: JobId, manifest: Manifest) -> UnitCiphers | None:

@@ -48,9 +48,10 @@ def packs_known(job: JobId, manifest: Manifest, table: UnitTable) -> InputsKnown
         for number, size in pack_sizes(table).items()
     }
     packs = tuple((digest, *named[digest]) for digest in sorted(named))
+    options = options_of(table)
     if isinstance(table, PrivateTable):
-        return InputsKnown(job, packs, table.chosen, table.delegate, needs_of(table))
-    return InputsKnown(job, packs, needs=needs_of(table))
+        return InputsKnown(job, packs, table.chosen, table.delegate, needs_of(table), options)
+    return InputsKnown(job, packs, needs=needs_of(table), options=options)
 
 
 class Inputs:

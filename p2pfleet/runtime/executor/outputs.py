@@ -26,7 +26,7 @@ from p2pfleet.core.wire.messages import RevealItem
 from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
 from p2pfleet.runtime.executor.batcher import MemoryBlob
-from p2pfleet.runtime.executor.comparison import verdict
+from p2pfleet.runtime.executor.comparison import batch_verdict, verdict
 
 log = logging.getLogger(__name__)
 
@@ -126,6 +126,7 @@ class Outputs:
         comparison: Exact | Tolerance,
         lock: UnitCipher | None = None,
         model: Cid | None = None,
+        batched: bool = False,
     ) -> str:
         """Fetch the candidate, and what ``verdict`` says of it; or that it could not be had.
 
@@ -144,7 +145,8 @@ class Outputs:
                         await self._bulk.fetch(candidate, effect.sources)
                     if deadline.cancelled_caught:
                         return UNAVAILABLE
-                work = partial(self._compare, candidate, effect.own, comparison, lock, model)
+                judge = partial(self.verdict, comparison=comparison, model=model, batched=batched)
+                work = partial(self._compare, candidate, effect.own, lock, judge)
                 return await trio.to_thread.run_sync(work, limiter=self._readers)
             except (BlobNotFound, P2pfleetError, KeyError) as error:
                 log.info("output %s is not compared: %s", ref.sha256.hex()[:16], error)
@@ -154,9 +156,8 @@ class Outputs:
         self,
         candidate: MemoryBlob,
         own: Digest,
-        comparison: Exact | Tolerance,
         lock: UnitCipher | None,
-        model: Cid | None,
+        judge: Callable[[bytes, bytes], str],
     ) -> str:
         mine = self._packs.read(cid_from_sha256(own))
         trio.from_thread.check_cancelled()
@@ -171,9 +172,21 @@ class Outputs:
                 theirs = lock.open("output", theirs)
             except Malformed:
                 return "different"  # whoever has the key can write only what opens
-        found = verdict(theirs, mine, comparison)
+        return judge(theirs, mine)
+
+    def verdict(
+        self,
+        theirs: bytes,
+        mine: bytes,
+        comparison: Exact | Tolerance,
+        model: Cid | None,
+        batched: bool,
+    ) -> str:
+        """Compare two opened outputs. ``model`` is given for an own job. Blocks."""
+        judge = batch_verdict if batched else verdict
+        found = judge(theirs, mine, comparison)
         if found == "different" and model is not None and self._model_is_quantised(model):
-            return verdict(theirs, mine, comparison, quantised=True)
+            return judge(theirs, mine, comparison, quantised=True)
         return found
 
     def _model_is_quantised(self, model: Cid) -> bool:

@@ -89,10 +89,10 @@ class JobPipeline:
         tools: PipelineContext,
     ) -> None:
         self.manifest = manifest
+        self.inputs = inputs
         self.options = inputs.options
         self.locks = locks
         self._job = job
-        self._inputs = inputs
         self._tools = tools
         self._wanted: dict[int, tuple[PeerId, ...]] = {}
         self._ahead: dict[int, bytes] = {}  # from when an input is asked for; empty until it comes
@@ -158,7 +158,7 @@ class JobPipeline:
         self._leave_step(unit)
         self._wanted.pop(unit, None)
         if self._ahead.pop(unit, None) is not None:
-            self._ahead_bytes -= self._inputs.length(unit)
+            self._ahead_bytes -= self.inputs.length(unit)
         self._locked.discard(unit)
         self._ready.pop(unit, None)
         self._suspects.discard(unit)
@@ -246,7 +246,7 @@ class JobPipeline:
         sources = next(iter(self._wanted.values()))
         units: list[int] = []
         for unit, theirs in list(islice(self._wanted.items(), FETCH_UNITS)):
-            length = self._inputs.length(unit)
+            length = self.inputs.length(unit)
             if units and (theirs != sources or self._ahead_bytes + length > AHEAD_BYTES):
                 break
             units.append(unit)
@@ -256,7 +256,7 @@ class JobPipeline:
         self._begin(units, partial(self._fetch, sources))
 
     async def _fetch(self, sources: Sequence[PeerId], step: _Step) -> None:
-        found = await self._inputs.at_hand(list(step.units), sources)
+        found = await self.inputs.at_hand(list(step.units), sources)
         for unit in list(step.units):
             if unit in found:
                 self._arrived(unit, found[unit])
@@ -265,7 +265,7 @@ class JobPipeline:
                 self._begin([unit], partial(self._fetch_alone, unit, sources))
 
     async def _fetch_alone(self, unit: int, sources: Sequence[PeerId], step: _Step) -> None:
-        data = await self._inputs.fetch(unit, sources)
+        data = await self.inputs.fetch(unit, sources)
         if step.units:
             self._arrived(unit, data)
 

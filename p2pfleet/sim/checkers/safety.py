@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 class Safety(Checker):
     """Watches the ledgers of publishers, row by row as they become durable.
 
-    ``wrong`` counts the units settled with what no honest machine gets, which the scenario may
+    ``wrong`` counts the items settled with what no honest machine gets, which the scenario may
     allow; that a unit is settled twice is never allowed.
     """
 
@@ -69,9 +69,14 @@ class Safety(Checker):
         if certificate.digest not in machine.disk.outputs.get(job, {}):
             self.violated(machine.name, "settled without its output", job, row.unit)
         if not self._right(job, row.unit, certificate.digest):
-            self.wrong[key] = True
+            before, batches = len(self.wrong), self.cluster.world.batches
+            items = batches.options(job).items_of(row.unit)
+            for place in sorted(batches.falsified(job, row.unit, certificate.digest)):
+                self.wrong[job, items[place]] = True
+            if batches.mismatch(job, certificate.digest) == "incomplete":
+                self.violated(machine.name, "a false failure was settled", job, row.unit)
             allows = self.cluster.scenario.expect.allows
-            if allows(len(self.wrong) - 1) and not allows(len(self.wrong)):
+            if allows(before) and not allows(len(self.wrong)):
                 self.violated(machine.name, "a wrong result was settled", job, row.unit)
 
     def _right(self, job: JobId, unit: int, digest: Digest) -> bool:

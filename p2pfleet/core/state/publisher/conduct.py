@@ -28,6 +28,10 @@ class Conduct(msgspec.Struct):
             return self.mismatches[peer] > MISMATCHES_FREE + self.passes.get(peer, 0)
         return kind in PROVED
 
+    def expel(self, peer: PeerId) -> None:
+        """Use up the peer's tolerated mismatches, so that its next one excludes it."""
+        self.mismatches[peer] = MISMATCHES_FREE + self.passes.get(peer, 0)
+
     def proven(self, peer: PeerId) -> bool:
         """Whether the peer has passed more checks in this job than it has failed."""
         return self.passes.get(peer, 0) > self.mismatches.get(peer, 0)

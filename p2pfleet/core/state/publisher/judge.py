@@ -3,6 +3,7 @@
 A certified unit is provisional. Its output is fetched and its commitments are checked. A disputed
 unit is then executed locally; any other waits in a lot (``lots``) until the lot's sample has
 passed. Only a local execution counts against a volunteer or fails a unit (``protocol/audits.md``).
+Of a batch, only single items are executed (``items``) unless there is a dispute.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import msgspec
 
 from p2pfleet.core.effects import (
     CheckCommitments,
+    CheckItems,
     Compare,
     Effect,
     Execute,
@@ -23,13 +25,15 @@ from p2pfleet.core.effects import (
     SaveAudits,
     SaveUnits,
 )
+from p2pfleet.core.events import ItemsChecked
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, Millis, PeerId, cid_from_sha256
-from p2pfleet.core.model.job import BlobRef
+from p2pfleet.core.model.job import BlobRef, RunOptions
 from p2pfleet.core.rules import audit as plan
 from p2pfleet.core.rules import certificate as rule
 from p2pfleet.core.rules.reputation import DIFFERED
 from p2pfleet.core.state.publisher.conduct import Conduct
+from p2pfleet.core.state.publisher.items import ItemChecks
 from p2pfleet.core.state.publisher.lots import Lots
 from p2pfleet.core.state.publisher.stalls import Stalls
 from p2pfleet.core.state.voting import ballots
@@ -88,7 +92,8 @@ class Judge(msgspec.Struct):
         uncompared: Units with dissenting answers that wait for a comparison.
         dissent: The finished comparisons of such answers, by unit.
         doubted: Units that wait to be executed outside the sample.
-        optional: How many optional executions have been started (see :meth:`_in_doubt`).
+        optional: How many items the optional executions have taken (see :meth:`_in_doubt`).
+        checked: Finished item checks that the next round concludes.
         executing: Units in the sandbox.
         answers: Own answers that have not been compared with the votes yet.
         audited: Units whose ``Audit`` entry is written.
@@ -101,6 +106,8 @@ class Judge(msgspec.Struct):
     lots: Lots = msgspec.field(default_factory=Lots)
     conduct: Conduct = msgspec.field(default_factory=Conduct)
     stalls: Stalls = msgspec.field(default_factory=Stalls)
+    items: ItemChecks = msgspec.field(default_factory=ItemChecks)
+    checked: list[ItemsChecked] = []
     tally: AuditTally = AuditTally()
     saved: AuditTally = AuditTally()
     ringers: dict[int, Digest] = {}
@@ -134,17 +141,36 @@ class Judge(msgspec.Struct):
         self.tally = self.saved = tally
         self.lots.level = tally.level
 
+    def learn(self, settlement: Settlement, options: RunOptions) -> None:
+        """The unit table is known. In a job that was recovered from others, that may come late."""
+        if options.batch and not self.options.batch:
+            self.lots = Lots(self.lots.audit_ppm, options.items, options, level=self.lots.level)
+            settlement.touched.update(dict.fromkeys(self.reviewed, True))
+            self.reviewed = {}
+
+    @property
+    def options(self) -> RunOptions:
+        """How the job's items are batched."""
+        return self.lots.options
+
     @property
     def busy(self) -> bool:
         """Whether something is under way that may still move a record."""
-        return bool(self.trials or self.executing or self.answers or self.doubted)
+        return bool(
+            self.trials or self.executing or self.answers or self.doubted or self.items.running
+        )
 
     def tries(self, number: int) -> bool:
         """Whether a unit is queued for execution here, executing, or being compared."""
         return number in self.doubted or self._under_way(number)
 
     def _under_way(self, number: int) -> bool:
-        return number in self.executing or number in self.answers or number in self.trials
+        return (
+            number in self.executing
+            or number in self.answers
+            or number in self.trials
+            or number in self.items.running
+        )
 
     def know(self, secret: bytes, ringers: tuple[Ringer, ...]) -> None:
         """These units' answers are known from the beginning, and their outputs are here."""
@@ -178,9 +204,16 @@ class Judge(msgspec.Struct):
         if checks or any((number, a, p) in self.checking for p, a in self._voted(unit, digest)):
             return checks
         if unit.audit is not None:
-            self._count(executed=1)
+            if not self._screened(settlement, number, digest):
+                return []
+            self._count(executed=self._outputs(number))
             return [self._settle(settlement, (number,))]
         if number in self.audited or self._under_way(number):
+            return []
+        if not self._screened(settlement, number, digest):
+            return []
+        if self.items.refuted(number, digest):
+            self.doubted[number] = True
             return []
         unknown = self._uncompared(settlement, number, digest, context)
         if unknown:
@@ -270,10 +303,12 @@ class Judge(msgspec.Struct):
             return ""
         if number in settlement.stuck:
             return "needed"
-        limit = plan.optional_checks(settlement.manifest.units)
+        limit = plan.optional_checks(self.lots.units, self.options.batch)
         if unit.certificate is None:
             split = unit.votes_against and unit.used > settlement.of_newcomers
             return "optional" if split and self.optional < limit else ""
+        if self.items.refuted(number, unit.certificate.digest):
+            return "optional" if self.optional < limit else ""
         disputing = []
         trial = self.dissent.get(number)
         if trial is not None and trial.digest == unit.certificate.digest:
@@ -315,10 +350,14 @@ class Judge(msgspec.Struct):
             del self.doubted[number]
             doubt = self._in_doubt(settlement, number, context)
             if doubt and not self._under_way(number):
-                self.optional += doubt == "optional"
+                self.optional += self.lots.size(number) if doubt == "optional" else 0
                 self._start(number)
             else:
+                self._expel(settlement, number, context)
                 settlement.touched[number] = True
+        for number in list(islice(self.items.unscreened, self.items.room)):
+            del self.items.unscreened[number]
+            settlement.touched[number] = True
         if not self._checks_pending():
             room = max(0, COMPARED_AT_ONCE - len(self.trials))
             for number in list(islice(self.uncompared, room)):
@@ -330,11 +369,14 @@ class Judge(msgspec.Struct):
             stalled = self.stalls.next(settlement, context.now, self._may_take_over)
             if stalled is not None:
                 self._start(stalled)
-        if self.unstarted and not self.opened:
-            effects += self.open_job(settlement, context.sources())
-        elif self.unstarted:
-            effects += [Execute(settlement.job, n, context.sources()) for n in self.unstarted]
-            self.unstarted = []
+        if not (self.unstarted or self.items.unsent):
+            return effects
+        sources = context.sources()
+        if not self.opened:
+            return effects + self.open_job(settlement, sources)
+        effects += [Execute(settlement.job, n, sources) for n in self.unstarted]
+        effects += [msgspec.structs.replace(each, sources=sources) for each in self.items.send()]
+        self.unstarted = []
         return effects
 
     def _sample(self, settlement: Settlement, context: Context) -> list[Effect]:
@@ -343,7 +385,13 @@ class Judge(msgspec.Struct):
             drawn = self.lots.draw(self.coin + settlement.job, last)
             if drawn is None:
                 break
-            self._start(drawn)
+            if self.options.batch:
+                items = self.lots.drawn[drawn].items
+                self.items.start(
+                    CheckItems(settlement.job, drawn, self.reviewed[drawn], items, False)
+                )
+            else:
+                self._start(drawn)
         return self.settle_lot(settlement, context, last and self.lots.sampled)
 
     def _all_listed(self, settlement: Settlement) -> bool:
@@ -377,6 +425,7 @@ class Judge(msgspec.Struct):
     def not_opened(self, settlement: Settlement) -> list[Effect]:
         """Model or table could not be had."""
         self.opening = False
+        self.checked += [ItemsChecked(c.job, c.unit, c.digest, "unable") for c in self.items.send()]
         numbers, self.unstarted = self.unstarted, []
         return [each for n in numbers for each in self.faulted(settlement, n, "unavailable", "")]
 
@@ -413,10 +462,92 @@ class Judge(msgspec.Struct):
             return _fail(settlement, number, settlement.stuck.get(number, said))
         return []
 
+    # ---- items of batches --------------------------------------------------------------------
+
+    def _screened(self, settlement: Settlement, number: int, digest: Digest) -> bool:
+        """Whether a certified output needs no screening any more; otherwise see to it."""
+        if not self.options.batch or self.items.batch(number, digest).screened:
+            return True
+        if number in self.items.running:
+            return False
+        if self.items.room:
+            # The failures of a batch that was executed here only have to be counted.
+            failures = settlement.units[number].audit is None
+            self.items.start(CheckItems(settlement.job, number, digest, (), failures))
+        else:
+            self.items.unscreened[number] = True
+        return False
+
+    def _outputs(self, number: int) -> int:
+        """Return how many items of a screened unit are known to have an output."""
+        if not self.options.batch:
+            return 1
+        failed = self.items.batches[number].failed
+        return 0 if failed is None else self.lots.size(number) - len(failed)
+
+    def _conclude_check(self, settlement: Settlement, event: ItemsChecked, around: Context) -> None:
+        """Judge the voters for a batch by some of its items, and pass or reject their block."""
+        check, number, verdict = self.items.finish(event), event.unit, event.verdict
+        if check is None:
+            return
+        unit, batch = settlement.units[number], self.items.batch(number, check.digest)
+        if verdict == "lost":  # the unit is reviewed when its output has been fetched again
+            self.here.pop(check.digest, None)
+            self._unlist(number)
+            return
+        batch.screened = settlement.touched[number] = True
+        batch.failed = batch.failed if event.failed is None else event.failed
+        if unit.audit is not None or unit.final:
+            return
+        if verdict == "unable":
+            if number in self.lots.drawn:
+                self.lots.skip(number)
+            return
+        trial = Trial(check.digest, "audited", verdicts={check.digest: verdict})
+        _explain(unit, trial, around, self.me)
+        verdict = trial.verdicts[check.digest]
+        voters = sorted(p for p, votes in unit.votes.items() if votes[0].digest == check.digest)
+        if verdict not in AGREES:
+            batch.refuted = True
+            if verdict == "different":  # the others are judged when the whole batch is executed
+                for peer in voters:
+                    if not self._foreign(peer, around):
+                        self._catch(number, peer, "failed audit")
+            self._sampled(settlement, number, wrong=True)
+            return
+        self._count(near=verdict == "near")
+        batch.passed |= frozenset(check.items)
+        if number in self.lots.drawn:
+            self.lots.accept(number)
+        # One check for a batch, however many items passed: a cheat may falsify whole batches.
+        if check.items and not batch.credited and verdict == "same":
+            batch.credited = True
+            opened = {peer for (peer, _), held in unit.opened.items() if held}
+            self.moves += [Move(number, peer, "audited") for peer in voters if peer in opened]
+        elif check.items and verdict == "near":
+            for peer in voters:
+                self.conduct.note(peer, "audited")
+
+    def _expel(self, settlement: Settlement, number: int, context: Context) -> None:
+        """Exclude the voters for a refuted batch that is not executed here, so that it reopens."""
+        unit = settlement.units[number]
+        if unit.state != "certified" or unit.certificate is None or self._under_way(number):
+            return
+        digest = unit.certificate.digest
+        if self.items.refuted(number, digest) and number not in self.audited:
+            for peer in ballots.supporters(
+                settlement, number, digest, context.now, lambda p: p not in settlement.excluded
+            ):
+                self.conduct.expel(peer)
+                self.moves.append(Move(number, peer, DIFFERED))
+
     # ---- comparisons -------------------------------------------------------------------------
 
     def compare_answers(self, settlement: Settlement, context: Context) -> list[Effect]:
         """Compare the votes on each unit that was executed here with its result."""
+        checked, self.checked = self.checked, []
+        for event in checked:
+            self._conclude_check(settlement, event, context)
         answers, self.answers = self.answers, {}
         return [
             effect
@@ -446,7 +577,8 @@ class Judge(msgspec.Struct):
             ref = BlobRef(cid_from_sha256(other), 0, length, bytes(other))
             trial.waiting[other] = True
             sources = tuple(peer for peer, _ in holders)
-            effects.append(Compare(settlement.job, number, ref, trial.digest, sources))
+            batched = bool(self.options.batch)
+            effects.append(Compare(settlement.job, number, ref, trial.digest, sources, batched))
         return effects
 
     def compared(self, number: int, candidate: Digest, verdict: str) -> None:
@@ -468,16 +600,16 @@ class Judge(msgspec.Struct):
             self.dissent[number] = trial
             return []
         self.audited[number] = True
-        own = context.numeric_class(self.me)
-        for digest, verdict in trial.verdicts.items():
-            classes = {context.numeric_class(peer) for peer, _ in unit.holders(digest)}
-            if verdict == "near" and own and classes == {own}:
-                trial.verdicts[digest] = UNEXPLAINED
+        _explain(unit, trial, context, self.me)
         self._judge_voters(unit, number, trial, context)
         verdict = "same" if trial.certified is None else trial.verdict(trial.certified)
         # The output of a drawn unit is here, so only one outside the sample can be unavailable.
         wrong = verdict not in AGREES and (verdict != "unavailable" or number in self.lots.drawn)
         self._count(near=verdict == "near")
+        if trial.certified is not None and self.items.refuted(number, trial.certified):
+            self._count(wrong=-1)  # it was counted when it was refuted
+            if not wrong:  # only the size of the whole output made its items fail
+                self.optional -= self.lots.size(number)
         self._sampled(settlement, number, wrong)
         certified = None if unit.certificate is None else unit.certificate.digest
         for voted in (certified, unit.leading):
@@ -518,14 +650,20 @@ class Judge(msgspec.Struct):
                 continue  # it came too late, or counts for nothing and was not fetched
             elif (
                 self._foreign(peer, context)
-                or verdict == UNEXPLAINED
+                or verdict in (UNEXPLAINED, "incomplete")
                 or (verdict == "unavailable" and not context.numeric_class(peer))
             ):
                 self.moves.append(Move(number, peer, DIFFERED))
             else:
                 kind = "failed ringer" if trial.kind == "ringer" else "failed audit"
-                self.moves.append(Move(number, peer, kind))
+                self._catch(number, peer, kind)
         self.moves += [Move(number, peer, DIFFERED) for peer in sorted(unit.failures)]
+
+    def _catch(self, number: int, peer: PeerId, kind: str) -> None:
+        # In the place of a check that the same batch has earned, it would spare the later ones.
+        if self.options.batch:
+            self.moves.append(Move(number, peer, ""))
+        self.moves.append(Move(number, peer, kind))
 
     # ---- settled -----------------------------------------------------------------------------
 
@@ -536,8 +674,15 @@ class Judge(msgspec.Struct):
         lot = self.lots.take(last)
         for number in sorted({n for n, _, _ in self.checking if n in lot}) if lot else ():
             self.lots.passed[number] = lot.pop(number)  # a late commitment is being opened
+        checked = covered = 0
         for number in lot:
             digest = self.reviewed.pop(number)
+            batch = self.items.batches.get(number)
+            passed = 0 if batch is None else len(batch.passed.difference(batch.failed or ()))
+            checked += passed
+            covered += lot[number] * (self._outputs(number) - passed)
+            if batch is not None and batch.credited:
+                continue  # another move would replace the check that its voters have earned
             counted = ballots.counted(settlement, number, context.now, context.counts)
             mine = rule.candidate(digest, counted)
             for ballot in mine.votes:
@@ -547,13 +692,14 @@ class Judge(msgspec.Struct):
                 self.moves.append(Move(number, ballot.peer, "confirmed" if spare else "matched"))
         if not lot:
             return []
-        self._count(covered=sum(lot.values()))
+        self._count(executed=checked, checked=checked, covered=covered)
         return [self._settle(settlement, lot)]
 
     def _settle(self, settlement: Settlement, numbers: Iterable[int]) -> Effect:
         rows = []
         for number in numbers:
             self.dissent.pop(number, None)
+            self.items.batches.pop(number, None)
             self._unlist(number)
             rows.append(settlement.settle(number))
         return SaveUnits(settlement.job, tuple(rows))
@@ -584,6 +730,15 @@ class Judge(msgspec.Struct):
 def ringer_list(ringers: dict[int, Digest]) -> tuple[Ringer, ...]:
     """Ringers as they are told: by unit."""
     return tuple(Ringer(number, ringers[number]) for number in sorted(ringers))
+
+
+def _explain(unit: Unit, trial: Trial, context: Context, me: PeerId) -> None:
+    """Mark the near verdicts for which no difference of numeric class accounts."""
+    own = context.numeric_class(me)
+    for digest, verdict in trial.verdicts.items():
+        classes = {context.numeric_class(peer) for peer, _ in unit.holders(digest)}
+        if verdict == "near" and own and classes == {own}:
+            trial.verdicts[digest] = UNEXPLAINED
 
 
 def _fail(settlement: Settlement, number: int, reason: str) -> list[Effect]:

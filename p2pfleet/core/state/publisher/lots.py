@@ -2,6 +2,10 @@
 
 The plan and its bound are in ``rules/audit``. The draw is made only when a block is complete, so
 the votes in it are fixed before anybody, the publisher included, knows which one is audited.
+
+In a batched job, blocks and lots count items. A block holds as many whole batches as fit, one at
+least. Its items are cut into runs of the block size, and one place of each run is drawn; a place
+beyond the last item is a blank. So every item is drawn with the probability of a plain unit.
 """
 
 from __future__ import annotations
@@ -11,6 +15,7 @@ from itertools import islice
 import msgspec
 
 from p2pfleet.core.model.ids import sha256
+from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.rules import audit as plan
 
 DRAWS_MAX = 3
@@ -18,16 +23,21 @@ DRAWS_MAX = 3
 
 
 class Block(msgspec.Struct):
-    """Results that share one audit, and how many draws from them could not be executed."""
+    """Results that share one audit, and how many draws from them could not be executed.
+
+    ``items`` are the positions that were drawn in a batch.
+    """
 
     units: dict[int, bool]
     failed_draws: int = 0
+    items: tuple[int, ...] = ()
 
 
 class Lots(msgspec.Struct):
     """The results of one job that wait for their lot.
 
     Attributes:
+        units: The job's items.
         waiting: Results in no block yet, in order of arrival.
         drawn: Blocks whose audit is under way, by the unit that was drawn.
         redraw: Blocks whose drawn unit could not serve as the sample.
@@ -38,6 +48,7 @@ class Lots(msgspec.Struct):
 
     audit_ppm: int = 0
     units: int = 1
+    options: RunOptions = PLAIN
     waiting: dict[int, bool] = {}
     drawn: dict[int, Block] = {}
     redraw: list[Block] = []
@@ -66,27 +77,54 @@ class Lots(msgspec.Struct):
         """Return the unit to audit for the next block; only the ``last`` block may be short."""
         self.redraw = [block for block in self.redraw if block.units]
         if self.redraw:
-            block = self.redraw.pop()
-        elif self.waiting:
+            return self._draw_from(self.redraw.pop(), secret, blanks=False)
+        while self.waiting:
             size = plan.block_units(self.audit_ppm, self.level)
+            size = max(1, size // (self.options.batch or 1))
             if len(self.waiting) < size and not last:
                 return None
             block = Block(dict.fromkeys(islice(self.waiting, size), True))
             for number in block.units:
                 del self.waiting[number]
-        else:
-            return None
+            drawn = self._draw_from(block, secret, blanks=bool(self.waiting) or not last)
+            if drawn is not None:
+                return drawn
+            self.passed.update(block.units)
+        return None
+
+    def _draw_from(self, block: Block, secret: bytes, blanks: bool) -> int | None:
+        """Draw a block's items, which lie in one unit; without ``blanks``, at least one."""
+        size = plan.block_units(self.audit_ppm, self.level)
+        total = sum(map(self.size, block.units))
+        span = size if blanks else min(size, total)
+        places = [start + self.chance(secret, span) for start in range(0, total, size)]
+        first = 0
+        for number in block.units:
+            end = first + self.size(number)
+            block.items = tuple(place - first for place in places if first <= place < end)
+            if block.items:
+                del block.units[number]
+                self.drawn[number] = block
+                return number
+            first = end
+        return None
+
+    def chance(self, secret: bytes, count: int) -> int:
+        """Return a number below ``count`` that nobody without ``secret`` can predict."""
         self.draws += 1
-        chance = int.from_bytes(sha256(secret + self.draws.to_bytes(8, "big")), "big")
-        number = list(block.units)[chance % len(block.units)]
-        del block.units[number]
-        self.drawn[number] = block
-        return number
+        return int.from_bytes(sha256(secret + self.draws.to_bytes(8, "big")), "big") % count
+
+    def size(self, number: int) -> int:
+        """Return how many items a unit has."""
+        return len(self.options.items_of(number))
 
     def accept(self, number: int) -> None:
         """The audit of ``number`` agreed: its block joins the lot."""
         self.passed.update(self.drawn.pop(number).units)
-        self.audits += 1
+        if self.options.batch:
+            self.passed[number] = True  # its other items rest on the sample too
+        else:
+            self.audits += 1
 
     def reject(self, number: int) -> list[int]:
         """The audit of ``number`` found a wrong result: sample the lot anew at twice the rate.
@@ -116,9 +154,9 @@ class Lots(msgspec.Struct):
     def take(self, last: bool) -> dict[int, bool]:
         """Return the lot if it is full or the ``last``: by unit, whether the sample covers it."""
         ppm = self.audit_ppm
-        full = not ppm or len(self.passed) + self.audits >= plan.lot_units(
-            ppm, self.units, self.level
-        )
+        batch, final = self.options.batch or 1, self.options.unit_of(self.units - 1)
+        items = len(self.passed) * batch - (final in self.passed) * (batch - self.size(final))
+        full = not ppm or items + self.audits >= plan.lot_units(ppm, self.units, self.level)
         if not (full or last):
             return {}
         if full and self.level and plan.has_many_lots(ppm, self.units):

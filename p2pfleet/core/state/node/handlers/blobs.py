@@ -59,6 +59,8 @@ def _inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list[E
     if job is None:
         return []
     job.needs = event.needs
+    if job.publisher is not None:
+        job.publisher.judge.learn(job.settlement, event.options)
     if event.chosen is not None:
         job.private = job.private or Private()
         job.private.opened(event.chosen, event.delegate, own=job.publisher is not None)

@@ -113,12 +113,23 @@ def _compared(node: NodeState, event: ev.Compared, now: Millis) -> list[Effect]:
     return advance(node, job, now)
 
 
+def _items_checked(node: NodeState, event: ev.ItemsChecked, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is None or job.publisher is None:
+        return []
+    if event.verdict == "lost":
+        job.publisher.lost(event.digest, [event.unit], now)
+    job.publisher.judge.checked.append(event)
+    return advance(node, job, now)
+
+
 HANDLERS: Table = {
     ev.BlobArrived: _several,
     ev.CommitmentsChecked: _several,
     ev.CommitmentsMade: _commitments_made,
     ev.Compared: _compared,
     ev.EventBatch: _several,
+    ev.ItemsChecked: _items_checked,
     ev.UnitExecuted: _several,
     ev.UnitFaulted: _not_executed,
     ev.UnitUnavailable: _not_executed,

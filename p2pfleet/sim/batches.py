@@ -1,0 +1,71 @@
+"""What the items of simulated batches hold. A digest stands for an output, as everywhere here."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection
+
+from p2pfleet.core import effects as ef
+from p2pfleet.core.model.ids import Digest, JobId
+from p2pfleet.core.model.job import PLAIN, RunOptions
+
+
+class Batches:
+    """The batch sizes of all jobs, and how each wrong output differs from the right one."""
+
+    def __init__(self) -> None:
+        self._jobs: dict[JobId, tuple[RunOptions, float]] = {}
+        self._lies: dict[Digest, tuple[int, bool]] = {}
+
+    def add(self, job: JobId, options: RunOptions, failing: float) -> None:
+        """Note a job, of whose items the share ``failing`` fails on every machine."""
+        self._jobs[job] = (options, failing)
+
+    def options(self, job: JobId) -> RunOptions:
+        """Return how a job's items are batched."""
+        return self._jobs.get(job, (PLAIN, 0.0))[0]
+
+    def size(self, job: JobId, unit: int) -> int:
+        """Return how many items a unit has."""
+        return len(self.options(job).items_of(unit))
+
+    def lie(self, digest: Digest, items: int, as_failures: bool) -> None:
+        """Note that a wrong output falsifies only so many items (0: all), or marks them failed."""
+        self._lies[digest] = (items, as_failures)
+
+    def falsified(self, job: JobId, unit: int, digest: Digest) -> set[int]:
+        """Return the wrong items of a wrong output."""
+        failing = self._failing(job, unit)
+        sound = [item for item in range(self.size(job, unit)) if item not in failing]
+        count = self._lies.get(digest, (0, False))[0] or len(sound)
+        sound.sort(key=lambda item: hashlib.sha256(digest + item.to_bytes(4)).digest())
+        return set(sound[:count])
+
+    def mismatch(self, job: JobId, digest: Digest) -> str:
+        """Return the verdict on a wrong output."""
+        marks = self.options(job).batch and self._lies.get(digest, (0, False))[1]
+        return "incomplete" if marks else "different"
+
+    def check(
+        self, effect: ef.CheckItems, right: Collection[Digest]
+    ) -> tuple[str, tuple[int, ...], int]:
+        """Return the verdict of a check, the items marked as failed, and how many it executes."""
+        job, unit, digest = effect.job, effect.unit, effect.digest
+        wrong = set() if digest in right else self.falsified(job, unit, digest)
+        verdict = self.mismatch(job, digest)
+        failed = sorted(self._failing(job, unit) | (wrong if verdict == "incomplete" else set()))
+        for done, item in enumerate(failed if effect.failures else (), 1):
+            if item in wrong:
+                return verdict, tuple(failed), done
+        executed = len(effect.items) + len(failed) * effect.failures
+        return "same" if wrong.isdisjoint(effect.items) else verdict, tuple(failed), executed
+
+    def _failing(self, job: JobId, unit: int) -> set[int]:
+        options, share = self._jobs.get(job, (PLAIN, 0.0))
+        if not share:
+            return set()
+        marks = (
+            hashlib.sha256(job + item.to_bytes(8, "big")).digest()
+            for item in options.items_of(unit)
+        )
+        return {n for n, mark in enumerate(marks) if int.from_bytes(mark[:4]) < share * 2**32}

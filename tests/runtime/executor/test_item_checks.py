@@ -1,0 +1,144 @@
+"""The publisher executes single items of a batch. The fake model returns its input."""
+
+from __future__ import annotations
+
+import msgspec
+import numpy as np
+import pytest
+
+from p2pfleet.core.effects import CheckItems, Compare
+from p2pfleet.core.events import Compared, ItemsChecked
+from p2pfleet.core.model.comparison import Tolerance
+from p2pfleet.core.model.ids import cid_of, sha256
+from p2pfleet.core.model.job import Exact, RunOptions
+from p2pfleet.core.wire.batches import encode_batch
+from p2pfleet.core.wire.codec import encode
+from p2pfleet.core.wire.tables import decode_table, with_options
+from p2pfleet.ports.sandbox import ExecutionFault
+from p2pfleet.runtime.crypto.private_jobs import JobCipher
+from p2pfleet.runtime.executor.comparison import batch_verdict
+from tests.adapters.sandbox.guarded import guarded
+from tests.adapters.sandbox.models import bundle
+from tests.runtime.workbench import JOB, ME, bench, job_of, ref_to
+
+FAILED = "cpu: too slow"
+LOCK = JobCipher(b"\3" * 32, b"\3" * 16).unit(0)
+
+
+def item(*values):
+    return bundle(y=np.float32(values))
+
+
+ITEMS = [item(n + 1) for n in range(8)]
+
+
+def output(**changes):
+    return encode_batch(changes.get(f"at{n}", each) for n, each in enumerate(ITEMS))
+
+
+def batched_job(packs, private=False):
+    data = LOCK.seal("input", output()) if private else output()
+    plain = job_of(packs, data, chosen=() if private else None, comparison=Tolerance())
+    table = encode(with_options(decode_table(packs.read(plain.table)), RunOptions(8, 8)))
+    packs.add(table)
+    return msgspec.structs.replace(plain, publisher=ME, table=cid_of(table), table_bytes=len(table))
+
+
+async def check(there, claimed, items=(), failures=True):
+    there.packs.add(claimed)
+    there.act(CheckItems(JOB, 0, sha256(claimed), items, failures))
+    event = await there.next(ItemsChecked)
+    executed = [ITEMS.index(each) for call in there.own.calls for each in call]
+    return event.verdict, event.failed, executed
+
+
+@pytest.mark.parametrize(
+    ("theirs", "ours", "rule", "verdict"),
+    [
+        ([item(1e6), item(1)], [item(1e6 + 50), item(1)], Tolerance(), "same"),
+        # A large item lends its tolerance to no other.
+        ([item(1e6), item(1)], [item(1e6), item(2)], Tolerance(), "different"),
+        ([item(1), item(1)], [item(1), item(1.001)], Tolerance(), "near"),
+        ([item(1), FAILED], [item(1), "model: no"], Exact(), "same"),
+        ([item(1), FAILED], [item(1.001), item(1)], Tolerance(), "incomplete"),
+        ([item(1), item(1)], [item(1), FAILED], Tolerance(), "incomplete"),
+        ([FAILED, item(1)], [item(1), item(2)], Tolerance(), "different"),
+        ([item(1)], [item(1), item(1)], Tolerance(), "different"),
+        ([item(1), item(1)], [item(1)], Tolerance(), "different"),
+    ],
+)
+def test_batches_are_compared_item_by_item(theirs, ours, rule, verdict):
+    assert batch_verdict(encode_batch(theirs), encode_batch(ours), rule) == verdict
+
+
+@pytest.mark.parametrize(
+    ("claimed", "items", "expected"),
+    [
+        (output(), (), ("same", (), [])),
+        (output(at3=item(99)), (2, 6), ("same", (), [2, 6])),
+        (output(at3=item(99)), (3, 6), ("different", (), [3, 6])),
+        (output(at3=item(4.004)), (3,), ("near", (), [3])),
+        (encode_batch([FAILED] * 8), (), ("incomplete", tuple(range(8)), [0])),
+        (encode_batch(ITEMS[:7]), (), ("different", None, [])),
+        (b"junk", (), ("different", None, [])),
+    ],
+    ids=["nothing drawn", "missed", "found", "near", "false failures", "short", "junk"],
+)
+@guarded()
+async def test_only_drawn_and_failed_items_are_executed(packs, claimed, items, expected):
+    async with bench(packs) as there:
+        await there.open(batched_job(packs))
+        assert await check(there, claimed, items) == expected
+        assert len(there.own.started) == bool(expected[2]), "no model is loaded for nothing"
+
+
+@guarded()
+async def test_a_true_failure_does_not_hide_a_later_false_one(packs):
+    async with bench(packs) as there:
+        await there.open(batched_job(packs))
+        there.own.poison = ITEMS[1]
+        assert (await check(there, output(at1=FAILED)))[:2] == ("same", (1,))
+        assert (await check(there, output(at1=FAILED, at7=FAILED)))[0] == "incomplete"
+        assert (await check(there, output(at7=FAILED), failures=False))[:2] == ("same", (7,))
+
+
+@pytest.mark.parametrize(
+    ("kind", "verdict"), [("memory", "unable"), ("wall", "unable"), ("model", "incomplete")]
+)
+@guarded()
+async def test_a_result_is_invented_only_if_no_machine_can_run_its_item(packs, kind, verdict):
+    async with bench(packs) as there:
+        await there.open(batched_job(packs))
+        there.own.unit_fault = ExecutionFault(kind, "no")
+        assert (await check(there, output(), (5,)))[0] == verdict
+
+
+@guarded()
+async def test_the_items_of_a_private_batch_are_checked(packs):
+    async with bench(packs) as there:
+        await there.open(batched_job(packs, private=True))
+        sealed = LOCK.seal("output", output(at3=item(99)))
+        assert (await check(there, sealed, (2,)))[0] == "same"
+        assert (await check(there, sealed, (3,)))[0] == "different"
+        assert (await check(there, output()))[0] == "different", "it is not encrypted"
+
+
+@guarded()
+async def test_an_output_that_is_gone_is_reported_lost(packs):
+    async with bench(packs) as there:
+        await there.open(batched_job(packs))
+        there.act(CheckItems(JOB, 0, sha256(b"gone"), (), True))
+        assert (await there.next(ItemsChecked)).verdict == "lost"
+
+
+@pytest.mark.parametrize("opened", [False, True])
+@guarded()
+async def test_compare_reads_the_outputs_of_a_batched_job_as_batches(packs, opened):
+    theirs = output(at3=item(4.00001))
+    async with bench(packs) as there:
+        there.known[JOB] = batched_job(packs)
+        if opened:
+            await there.open(there.known[JOB])
+        packs.add(theirs)
+        there.act(Compare(JOB, 0, ref_to(theirs), sha256(output()), (), batched=not opened))
+        assert (await there.next(Compared)).verdict == "same"
