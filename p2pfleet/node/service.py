@@ -487,7 +487,7 @@ class RunningNode:
                 "id": node.network.hex(),
                 "closed": node.roster.closed,
                 "member": node.roster.member(node.me),
-                "outside": node.roster.outside(node.me),
+                "outside": node.outside,
                 "refused": dict(self._network.refused),
             },
             "version": __version__,

@@ -319,7 +319,7 @@ def idle_reason(node: Node) -> str:
     if refused and not any(job.volunteer is not None for job in node.jobs.values()):
         return refused
     if not node.membership.present():
-        return "no peer is connected yet"
+        return "no peer until the clocks agree" if node.clock_fault else "no peer is connected yet"
     active = [job for job in node.jobs.values() if job.volunteer is not None]
     if not active:
         reasons = [job.reason for job in node.jobs.values() if job.reason and not job.own]

@@ -163,6 +163,8 @@ class Submitter:
     ) -> Draft:
         """``holder`` holds the blobs; ``notes`` are those of unfinished jobs, which it may be."""
         node = self._driver.node
+        if node.clock_fault:  # the job would carry the wrong time for good
+            raise P2pfleetError(f"{node.clock_fault}.", "Submit the job once the clocks agree.")
         snapshot = node.snapshot_for(request.model_class)
         draft: Draft = await self.prepare(
             request,
