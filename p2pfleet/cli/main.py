@@ -18,6 +18,7 @@ import click
 from p2pfleet import __version__
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.system import require_posix
 
 # Name -> (location, first sentence of its help), in the order of --help. The sentence is repeated
 # here so that --help imports no command; a test compares the two.
@@ -90,6 +91,7 @@ class Commands(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in _COMMANDS:
             return None
+        require_posix()
         module, name = _COMMANDS[cmd_name][0].split(":")
         command = getattr(importlib.import_module(f"p2pfleet.cli.{module}"), name)
         assert isinstance(command, click.Command)

@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 import msgspec
-import psutil
 
 from p2pfleet.core.model.job import Limits
 from p2pfleet.jobs.submit.limits import BY_FAULT, CPU, MEMORY, MIB, OUTPUT, Resource, Usage
@@ -20,6 +19,7 @@ from p2pfleet.jobs.submit.request import VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB
 from p2pfleet.jobs.submit.ringers import Bench
 from p2pfleet.jobs.submit.submission import LEAST_LIMITS, SubmitRequest, limits_of
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, Sandbox, SandboxJob
+from p2pfleet.system import usable_memory
 
 T = TypeVar("T")
 
@@ -34,7 +34,7 @@ CPU_OVERRUN: Final = 3
 
 def spare_memory() -> int:
     """Return how many bytes a trial may use without making this machine swap."""
-    spare_mb: int = psutil.virtual_memory().available * 3 // 4 // MIB
+    spare_mb = usable_memory().available * 3 // 4 // MIB
     return max(round(LEAST_LIMITS["memory_mb"]), spare_mb) * MIB
 
 

@@ -18,13 +18,14 @@ from p2pfleet.jobs.tasks.graph import Graph, Value, listed
 from p2pfleet.jobs.tasks.options import BadItem, refusal
 from p2pfleet.jobs.tasks.picture_config import PictureConfig, read_picture_config
 from p2pfleet.jobs.tasks.sources import check_item_file
+from p2pfleet.system import usable_cores
 
 INPUT = "pictures"
 MAX_PIXELS = 120_000_000
 MAX_FILE_BYTES = 256 * 2**20
 UNIT_PIXELS = 16 * 224**2
 """About two seconds and 300 MiB for ResNet-50."""
-THREADS = min(4, os.cpu_count() or 1)
+THREADS = min(4, usable_cores())
 # Not every format that Pillow knows: for EPS it would run Ghostscript on the file.
 FORMATS = ("JPEG", "PNG", "WEBP", "AVIF", "TIFF", "GIF", "BMP", "PPM", "JPEG2000")
 
