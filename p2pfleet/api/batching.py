@@ -8,15 +8,15 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
-from typing import Any
+from contextlib import contextmanager, suppress
+from typing import NamedTuple
 
 import trio
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.api.job import TrioJob
+from p2pfleet.api.job import TrioJob, UnitResult
 from p2pfleet.api.terms import in_python
 from p2pfleet.core.errors import P2pfleetError
 
@@ -24,7 +24,8 @@ log = logging.getLogger(__name__)
 
 GATHER_S = 0.05
 GATHER_MAX_S = 0.5
-UNITS_MAX = 10_000
+HOLD_MAX_S = 5.0
+UNITS_MAX = 65_536
 BYTES_MAX = 256 * 2**20
 FAULTS_IN_A_ROW = 3
 CANCEL_S = 2.0
@@ -34,17 +35,11 @@ Answer = Future[Outputs]
 Publish = Callable[[Sequence[bytes]], Awaitable[TrioJob]]
 
 
-class PendingUnit:
+class PendingUnit(NamedTuple):
     """A submitted unit: its input bundle and the future for its outputs."""
 
-    def __init__(self, bundle: bytes, answer: Answer) -> None:
-        self.bundle = bundle
-        self.answer = answer
-
-    def fail(self, error: P2pfleetError) -> None:
-        """Nobody will answer it."""
-        if self.answer.set_running_or_notify_cancel():
-            self.answer.set_exception(in_python(error))
+    bundle: bytes
+    answer: Answer
 
 
 class SubmitBatcher:
@@ -58,6 +53,8 @@ class SubmitBatcher:
         self._token = token
         self._lock = threading.Lock()
         self._pending: list[PendingUnit] = []
+        self._bytes = 0
+        self._holders = 0
         self._filled = trio.Event()
         self._last: TrioJob | None = None
 
@@ -65,9 +62,21 @@ class SubmitBatcher:
         """Queue one unit."""
         with self._lock:
             self._pending.append(PendingUnit(bundle, answer))
+            self._bytes += len(bundle)
             first = len(self._pending) == 1
         if first:
             self._soon(self._notice)
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Announce more units: the next job waits for the block's end, up to ``HOLD_MAX_S``."""
+        with self._lock:
+            self._holders += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._holders -= 1
 
     def _notice(self) -> None:
         self._filled.set()
@@ -84,8 +93,9 @@ class SubmitBatcher:
                     await self._filled.wait()
                     self._filled = trio.Event()
                     await self._gather()
-                    while batch := self._take():
-                        await self._begin(batch, nursery)
+                    await self._begin(self._take(), nursery)
+                    if self._pending:
+                        self._filled.set()
         finally:
             for item in self._take(math.inf):
                 item.answer.cancel()
@@ -93,20 +103,23 @@ class SubmitBatcher:
 
     async def _gather(self) -> None:
         """Return when no more come, or the first has waited long enough."""
-        with trio.move_on_after(GATHER_MAX_S):
-            count = 0
-            while count < len(self._pending) < UNITS_MAX:
-                count = len(self._pending)
-                await trio.sleep(GATHER_S)
+        began, count = trio.current_time(), 0
+        while len(self._pending) < UNITS_MAX and self._bytes < BYTES_MAX:
+            waited = trio.current_time() - began
+            coming = count < len(self._pending) and waited < GATHER_MAX_S
+            if not coming and not (self._holders and waited < HOLD_MAX_S):
+                return
+            count = len(self._pending)
+            await trio.sleep(GATHER_S)
 
     def _take(self, most_bytes: float = BYTES_MAX) -> list[PendingUnit]:
         with self._lock:
             taken, size = 0, 0
             for item in self._pending[: UNITS_MAX if math.isfinite(most_bytes) else None]:
-                size += len(item.bundle)
-                if taken and size > most_bytes:
+                if taken and size + len(item.bundle) > most_bytes:
                     break
-                taken += 1
+                taken, size = taken + 1, size + len(item.bundle)
+            self._bytes -= size
             found, self._pending = self._pending[:taken], self._pending[taken:]
         return found
 
@@ -123,46 +136,49 @@ class SubmitBatcher:
                     faults += 1
                     failed = batch if faults >= FAULTS_IN_A_ROW else batch[:1]
                     batch = batch[len(failed) :]
-                    await _resolve([(item, error) for item in failed])
+                    await _resolve([(item.answer, error) for item in failed])
                     continue
-                nursery.start_soon(self._deliver, job, batch)
+                nursery.start_soon(self._deliver, job, dict(enumerate(one.answer for one in batch)))
                 return
         except trio.Cancelled:
             for item in batch:
                 item.answer.cancel()
             raise
 
-    async def _deliver(self, job: TrioJob, batch: Sequence[PendingUnit]) -> None:
+    async def _deliver(self, job: TrioJob, undecided: dict[int, Answer]) -> None:
         """Hand out the answers as they become final. The job ends when nobody waits any more."""
-        undecided = set(range(len(batch)))
-        waiting = trio.CancelScope()
+        waiting, looking = trio.CancelScope(), threading.Event()
 
         def look() -> None:
-            if all(batch[unit].answer.cancelled() for unit in undecided):
+            looking.clear()
+            if all(answer.cancelled() for answer in undecided.values()):
                 waiting.cancel()
 
         def cancelled(answer: Answer) -> None:
-            if answer.cancelled():
+            if answer.cancelled() and not looking.is_set():
+                looking.set()
                 self._soon(look)
 
-        for item in batch:
-            item.answer.add_done_callback(cancelled)
+        for answer in undecided.values():
+            answer.add_done_callback(cancelled)
         try:
             with waiting:
-                async for result in job.results(final=True):
-                    if result.index in undecided:
-                        undecided.remove(result.index)
-                        await _resolve([(batch[result.index], result)])
+                async for group in job.result_groups(final=True):
+                    new = {one.index: one for one in group if one.index in undecided}
+                    await _resolve([(undecided[unit], result) for unit, result in new.items()])
+                    for unit in new:
+                        del undecided[unit]
                 progress = await job.progress()
                 why = progress.reason or f"it is {progress.state}"
                 error = P2pfleetError(f"the job ended before this unit was decided: {why}.")
-                await _resolve([(batch[unit], error) for unit in sorted(undecided)])
+                await _resolve([(answer, error) for answer in undecided.values()])
                 undecided.clear()
         except Exception as fault:
-            await _resolve([(batch[unit], _as_error(fault)) for unit in sorted(undecided)])
+            error = _as_error(fault)
+            await _resolve([(answer, error) for answer in undecided.values()])
         finally:
-            for unit in undecided:
-                batch[unit].answer.cancel()
+            for answer in undecided.values():
+                answer.cancel()
             if undecided:
                 with trio.move_on_after(CANCEL_S, shield=True), suppress(P2pfleetError):
                     await job.cancel()
@@ -185,20 +201,19 @@ def _as_error(error: Exception) -> P2pfleetError:
     return P2pfleetError(f"internal error: {error!r}.", "Please report it.")
 
 
-async def _resolve(answers: Sequence[tuple[PendingUnit, Any]]) -> None:
+async def _resolve(answers: Sequence[tuple[Answer, UnitResult | P2pfleetError]]) -> None:
     """In a thread, because whoever waits may have given us a callback that takes its time."""
     await trio.to_thread.run_sync(_resolve_all, answers)
 
 
-def _resolve_all(answers: Sequence[tuple[PendingUnit, Any]]) -> None:
-    for item, answer in answers:
-        if isinstance(answer, P2pfleetError):
-            item.fail(answer)
+def _resolve_all(answers: Sequence[tuple[Answer, UnitResult | P2pfleetError]]) -> None:
+    for answer, result in answers:
+        if not answer.set_running_or_notify_cancel():
+            continue
+        if isinstance(result, P2pfleetError):
+            answer.set_exception(in_python(result))
             continue
         try:
-            outputs = answer.answer()
+            answer.set_result(result.answer())
         except P2pfleetError as error:
-            item.fail(error)
-            continue
-        if item.answer.set_running_or_notify_cancel():
-            item.answer.set_result(outputs)
+            answer.set_exception(in_python(error))

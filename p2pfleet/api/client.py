@@ -15,7 +15,7 @@ import os
 import warnings
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from concurrent.futures import Future, wait
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import partial
@@ -23,6 +23,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
+import numpy as np
 import trio
 
 from p2pfleet.adapters.inputs import Array
@@ -37,12 +38,14 @@ from p2pfleet.api.trio_client import Items, Job, KnownModel, TrioClient, open_cl
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.tasks import Classify, Embed
+from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.training import ADAM, Fitted, Optimizer, Plan, Round, fit
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-AHEAD = 4_096
+AHEAD, AHEAD_MAX = 4_096, 32_768
+AHEAD_BYTES = 128 * 2**20
 
 
 class Client:
@@ -183,12 +186,13 @@ class Client:
             P2pfleetError: The model is refused, or an input has the wrong name, type or shape.
         """
         with _in_python():
-            return self._enqueue(self._know(model), arrays)
+            known = self._know(model)
+            return self._enqueue(known, known.bundle(arrays))
 
     def map(
         self, model: Model, batches: Iterable[Arrays | Array], **terms: Unpack[Terms]
     ) -> Iterator[Future[dict[str, Array]]]:
-        """Submit one unit per batch, up to 4,096 ahead of the consumer.
+        """Submit one unit per batch, up to 4,096 ahead of the consumer (32,768 if they are small).
 
         Args:
             model: An ONNX file, a model folder, ``"hf:org/name"``, ONNX bytes or a ``ModelProto``.
@@ -206,17 +210,37 @@ class Client:
             known = client._know(model)
         rest = enumerate(batches)
         ahead: deque[Future[dict[str, Array]]] = deque()
+        # An iterator may be endless, so it is read further ahead only as results are consumed.
+        window, most = AHEAD_MAX if isinstance(batches, Sized) else AHEAD, AHEAD_MAX
+        signature = known.signature
 
         def fill() -> None:
-            while len(ahead) < AHEAD and (following := next(rest, None)) is not None:
-                number, batch = following
-                with _in_python(f"batch {number}: "):
-                    ahead.append(client._enqueue(known, named(batch, known.signature)))
+            nonlocal most
+            largest = 0
+            with known.batcher.held():
+                for number, batch in rest:
+                    try:
+                        bundle = known.bundle(named(batch, signature))
+                        ahead.append(client._enqueue(known, bundle))
+                    except P2pfleetError as error:
+                        told = in_python(error)
+                        told.message = f"batch {number}: {told.message}"
+                        raise told from None
+                    if len(bundle) > largest:
+                        largest = len(bundle)
+                        size = largest + _output_bytes(signature, named(batch, signature))
+                        most = max(AHEAD, min(most, AHEAD_BYTES // size))
+                    if len(ahead) >= min(window, most):
+                        return
 
         def futures() -> Iterator[Future[dict[str, Array]]]:
+            nonlocal window
             while ahead:
                 yield ahead.popleft()
-                fill()
+                # Half a window at a time: each refill becomes a job.
+                if len(ahead) == min(window, most) // 2:
+                    window = min(2 * window, AHEAD_MAX)
+                    fill()
 
         fill()
         return futures()
@@ -226,10 +250,9 @@ class Client:
         known = client.known(model, self._terms)
         return known or self._background.call(client.know, model, self._terms)
 
-    def _enqueue(self, known: KnownModel, arrays: Arrays) -> Future[dict[str, Array]]:
+    def _enqueue(self, known: KnownModel, bundle: bytes) -> Future[dict[str, Array]]:
         self._background.start()  # which says so if the client is closed
         answer: Future[dict[str, Array]] = Future()
-        bundle = known.bundle(arrays)
         self._owed.add(answer)
         answer.add_done_callback(partial(_answered, self))
         known.batcher.put(bundle, answer)
@@ -485,12 +508,12 @@ class PublishedJob:
         Raises:
             P2pfleetError: No volunteer joined in time, or outputs are missing.
         """
-        results = self._job.results(final=final)
+        results = self._job.result_groups(final=final)
         # After Ctrl-C the cancelled step may still be unwinding, and a running generator cannot be
         # closed.
         stepping = trio.Lock()
 
-        async def following() -> UnitResult | None:
+        async def following() -> list[UnitResult] | None:
             async with stepping:
                 return await anext(results, None)
 
@@ -501,10 +524,10 @@ class PublishedJob:
         try:
             while True:
                 with _in_python():
-                    result = self._call(following)
-                if result is None:
+                    group = self._call(following)
+                if group is None:
                     return
-                yield result
+                yield from group
         finally:
             with suppress(P2pfleetError):
                 self._call(close)
@@ -600,14 +623,21 @@ class PublishedJob:
 
 
 @contextmanager
-def _in_python(where: str = "") -> Iterator[None]:
+def _in_python() -> Iterator[None]:
     """Raises the sentence here, and not from the depths where it was found."""
     try:
         yield
     except P2pfleetError as error:
-        told = in_python(error)
-        told.message = where + told.message
-        raise told from None
+        raise in_python(error) from None
+
+
+def _output_bytes(signature: ModelSignature, arrays: Arrays) -> int:
+    """Guess the size of a unit's outputs, taking each free axis as the longest of its inputs."""
+    longest = max((axis for array in arrays.values() for axis in np.shape(array)), default=1)
+    return sum(
+        np.dtype(spec.dtype).itemsize * math.prod(axis or longest for axis in spec.shape)
+        for spec in signature.outputs
+    )
 
 
 def _answered(client: Client, answer: Future[dict[str, Array]]) -> None:

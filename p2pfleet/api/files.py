@@ -19,7 +19,8 @@ from typing import Any, Protocol, runtime_checkable
 import numpy as np
 from numpy.lib import format as npy
 
-from p2pfleet.adapters.inputs import Array, arrays_from_bundle
+from p2pfleet.adapters.inputs import Array
+from p2pfleet.adapters.inputs.bundle_file import SUFFIX, write_bundles
 from p2pfleet.adapters.models import ModelSource, read_model, resolve_model
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
@@ -96,15 +97,14 @@ class Files:
         return source
 
     def units(self, bundles: Iterable[bytes]) -> Path:
-        """A new folder with one file a unit, in their order; for ``remove``."""
-        folder = self._new()
+        """Write the units into a file in a new folder, and return the file; for ``remove``."""
+        path = self._new() / f"inputs{SUFFIX}"
         try:
-            for number, bundle in enumerate(bundles):
-                write_arrays(folder / f"{number:06d}.npz", arrays_from_bundle(bundle, len(bundle)))
+            write_bundles(path, bundles)
         except BaseException:
-            self.remove(folder)
+            self.remove(path.parent)
             raise
-        return folder
+        return path
 
     def arrays(self, arrays: Arrays) -> Path:
         """A new folder with one file that holds these arrays; for ``remove``."""
@@ -159,7 +159,7 @@ def write_arrays(path: Path, arrays: Arrays) -> None:
 
 def named(given: Arrays | Array, signature: ModelSignature) -> Arrays:
     """The inputs of one unit by name; a single array is that of a model with one input."""
-    if isinstance(given, Mapping):
+    if type(given) is not np.ndarray and isinstance(given, Mapping):
         return given
     if len(signature.inputs) == 1:
         return {signature.inputs[0].name: given}

@@ -37,6 +37,8 @@ class Terms(TypedDict, total=False):
         lease_s: Seconds for which a volunteer may hold a unit (default: fitted, at least 30).
         window_s: Seconds that a volunteer waits for other commitments before revealing.
         shards: Number of shards that the units are divided into.
+        batch: Number of units that are scheduled and sent together (default: up to 2 s of work).
+            1 turns batches off.
         expires_h: Hours after which volunteers may drop the job.
         priority: ``"low"``, ``"normal"`` or ``"high"``, relative to your other jobs.
         deadline: When computing stops, such as ``"6h"`` or ``"2027-03-01T18:00"``.
@@ -67,6 +69,7 @@ class Terms(TypedDict, total=False):
     lease_s: float
     window_s: float
     shards: int
+    batch: int
     expires_h: float
     priority: str
     deadline: str

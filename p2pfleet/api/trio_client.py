@@ -6,11 +6,11 @@ async with open_client(network="lab.toml") as client:
 
 from __future__ import annotations
 
+import inspect
 import os
 import warnings
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
-from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
@@ -20,7 +20,8 @@ import msgspec
 import numpy as np
 import trio
 
-from p2pfleet.adapters.inputs import Array, bundle_from_arrays
+from p2pfleet.adapters.inputs import Array
+from p2pfleet.adapters.inputs.bundles import BundleEncoder
 from p2pfleet.adapters.inputs.tables import is_table, write_table_input
 from p2pfleet.api.batching import Answer, Outputs, SubmitBatcher
 from p2pfleet.api.files import Arrays, Files, Model, named
@@ -90,29 +91,23 @@ class Job:
         self.terms: Mapping[str, Any] = checked_terms(terms)
 
 
-@dataclass(frozen=True, slots=True)
 class KnownModel:
-    """A model that the node has looked at, and the terms on which it is run."""
+    """A model that the node has validated, and the batcher that publishes its units.
 
-    path: Path
-    signature: ModelSignature
-    terms: Mapping[str, Any]
-    batcher: SubmitBatcher
-    _warned: set[str] = field(default_factory=set, compare=False)
+    Attributes:
+        bundle: Copies one unit's inputs into a bundle, warning once of each type conversion.
+    """
 
-    def bundle(self, arrays: Arrays) -> bytes:
-        """Copy one unit's inputs into a canonical bundle, warning once of each type conversion.
+    def __init__(self, signature: ModelSignature, batcher: SubmitBatcher) -> None:
+        self.signature = signature
+        self.batcher = batcher
+        self.bundle = BundleEncoder(signature, self._warn)
+        self._warned: set[str] = set()
 
-        Raises:
-            P2pfleetError: An input does not fit the model.
-        """
-        notes: list[str] = []
-        bundle = bundle_from_arrays(arrays, self.signature, notes.append)
-        for text in notes:
-            if text not in self._warned:
-                self._warned.add(text)
-                warnings.warn(text, JobWarning, stacklevel=4)
-        return bundle
+    def _warn(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            warnings.warn(text, JobWarning, stacklevel=_callers_level())
 
 
 class TrioClient:
@@ -179,7 +174,7 @@ class TrioClient:
                     return job
 
                 batcher = SubmitBatcher(publish, self._token)
-                known = self._known[key] = KnownModel(path, signature, terms, batcher)
+                known = self._known[key] = KnownModel(signature, batcher)
                 self._nursery.start_soon(batcher.run)
         return known
 
@@ -378,11 +373,11 @@ class TrioClient:
         terms: Mapping[str, Any],
         name: str | None,
     ) -> dict[str, Any]:
-        folder = await trio.to_thread.run_sync(self._files.units, bundles)
+        file = await trio.to_thread.run_sync(self._files.units, bundles)
         try:
-            return await self._ask_files(method, model, [folder], terms, name)
+            return await self._ask_files(method, model, [file], terms, name)
         finally:
-            self._files.remove(folder)
+            self._files.remove(file.parent)
 
     async def _ask_files(
         self,
@@ -465,6 +460,14 @@ async def open_client(
             files.close()
 
 
+def _callers_level() -> int:
+    """Return the ``stacklevel`` that attributes a warning to the code that called p2pfleet."""
+    level, frame = 0, inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("p2pfleet."):
+        level, frame = level + 1, frame.f_back
+    return level
+
+
 def _for_python(text: str) -> str:
     """Name the command line's options in ``text`` as keyword arguments."""
     return in_python(P2pfleetError(text)).message
@@ -493,10 +496,10 @@ def _told_apart(inputs: Iterator[Any]) -> tuple[list[AnyPath], Iterator[Arrays |
 def _bundles(
     inputs: Iterable[Arrays | Array], signature: ModelSignature, note: Callable[[str], None]
 ) -> Iterator[bytes]:
-    count = 0
+    count, encode = 0, BundleEncoder(signature, note)
     for count, arrays in enumerate(inputs, 1):
         try:
-            yield bundle_from_arrays(named(arrays, signature), signature, note)
+            yield encode(named(arrays, signature))
         except P2pfleetError as error:
             raise P2pfleetError(
                 f"unit {count - 1}: {error.message}", error.advice, error.code

@@ -129,8 +129,11 @@ class Packs(BlobReader, Protocol):
         """Begin or continue to fetch. The finished range is kept under the CID of its SHA-256."""
         ...
 
-    def add(self, data: bytes) -> Cid:
-        """Keep one blob durably; returns its CID. Raises :class:`P2pfleetError` (quota, disk)."""
+    def add(self, data: bytes, cid: Cid | None = None) -> Cid:
+        """Keep one blob durably and return its CID, which a caller who has computed it may pass.
+
+        Raises :class:`P2pfleetError` (quota, disk).
+        """
         ...
 
     def add_pack(

@@ -17,6 +17,7 @@ import numpy.typing as npt
 from p2pfleet.adapters.inputs.casting import cast, cast_note, ignore, misfit
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.job import MAX_BLOB_BYTES
+from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.tensors import (
     ITEM_BYTES,
     MAX_RANK,
@@ -95,6 +96,52 @@ def bundle_from_arrays(
             "Split them into smaller units: --split AXIS:SIZE.",
         )
     return bundle
+
+
+class BundleEncoder:
+    """:func:`bundle_from_arrays` for many units of one model. Thread-safe.
+
+    Arrays with the types and shapes of the previous unit are not checked again.
+    """
+
+    def __init__(self, signature: ModelSignature, note: Callable[[str], None] = ignore) -> None:
+        self._signature = signature
+        self._note = note
+        self._layout: tuple[tuple[str, np.dtype[Any], tuple[int, ...], bytes], ...] = ()
+
+    def __call__(self, arrays: Mapping[str, Array]) -> bytes:
+        """Return the bundle of one unit's inputs. Raises as :func:`bundle_from_arrays`."""
+        layout = self._layout
+        if layout and len(arrays) == len(layout):
+            parts: list[Any] = []
+            for name, dtype, shape, head in layout:
+                array = arrays.get(name)
+                if type(array) is not np.ndarray or array.shape != shape or array.dtype != dtype:
+                    break
+                parts += head, array if array.flags.c_contiguous else array.tobytes()
+            else:
+                return b"".join(parts)
+        bundle = bundle_from_arrays(arrays, self._signature, self._note)
+        self._learn(arrays, bundle)
+        return bundle
+
+    def _learn(self, arrays: Mapping[str, Array], bundle: bytes) -> None:
+        layout, end = [], len(bundle)
+        for spec in reversed(self._signature.inputs):
+            if spec.dtype == "bool":  # its bytes have to be normalised
+                return
+            dtype, shape = np.dtype(spec.dtype).newbyteorder("<"), np.shape(arrays[spec.name])
+            stop = end - prod(shape) * dtype.itemsize
+            empty = Tensor(spec.name, spec.dtype, shape, b"")  # type: ignore[arg-type]
+            end = stop - len(encode(empty)) - _extra_length_bytes(end - stop)
+            first = spec is self._signature.inputs[0]
+            layout.append((spec.name, dtype, shape, bundle[0 if first else end : stop]))
+        self._layout = tuple(reversed(layout))
+
+
+def _extra_length_bytes(size: int) -> int:
+    """Return how much longer MessagePack's header of ``size`` bytes is than that of none."""
+    return 0 if size < 2**8 else 1 if size < 2**16 else 3
 
 
 def arrays_from_bundle(bundle: bytes, limit: int) -> dict[str, Array]:

@@ -22,7 +22,8 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfleet.adapters.inputs.bundles import Array, bundle_from_arrays
+from p2pfleet.adapters.inputs.bundle_file import SUFFIX, read_bundles
+from p2pfleet.adapters.inputs.bundles import Array, BundleEncoder, bundle_from_arrays
 from p2pfleet.adapters.inputs.casting import ignore
 from p2pfleet.adapters.inputs.files import MAX_INPUT_BYTES, holds_table, open_input_file
 from p2pfleet.adapters.inputs.reading import StoredArray, in_memory, read_rows
@@ -33,6 +34,7 @@ from p2pfleet.core.model.job import MAX_UNITS
 from p2pfleet.core.wire.tensors import MAX_RANK
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 
+_BLOCK_BYTES = 2**18
 _SPLIT_TEXT = re.compile(r"([0-9]{1,3})(?::([0-9]{1,12}))?", re.ASCII)
 
 
@@ -109,7 +111,10 @@ def units_from_files(
     )
     count = 0
     for path in paths:
-        if holds_table(path):
+        stem = printable(path.stem)
+        if path.suffix == SUFFIX:
+            stem, units = "", _numbered(read_bundles(path))
+        elif holds_table(path):
             units = _table_units(path, grouping, split, count)
         else:
             units = _array_units(path, signature, split, max_bytes, note)
@@ -120,7 +125,11 @@ def units_from_files(
                     f"{path}: the inputs give more than {MAX_UNITS} units, the limit for one job.",
                     "Make larger pieces with --split AXIS:SIZE, or publish several jobs.",
                 )
-            yield printable(path.stem) + part, bundle
+            yield stem + part, bundle
+
+
+def _numbered(bundles: Iterable[bytes]) -> Iterator[tuple[str, bytes]]:
+    return ((f"{number:06d}", bundle) for number, bundle in enumerate(bundles))
 
 
 def _array_units(
@@ -130,9 +139,10 @@ def _array_units(
     max_bytes: int,
     note: Callable[[str], None],
 ) -> Iterator[tuple[str, bytes]]:
+    encode = BundleEncoder(signature, note)
     with open_input_file(path, signature) as arrays:
         for part, pieces in _pieces(arrays, signature, split, max_bytes):
-            yield part, bundle_from_arrays(pieces, signature, note)
+            yield part, encode(pieces)
 
 
 def _table_rows(signature: ModelSignature, split: Split | None) -> int | None:
@@ -198,15 +208,18 @@ def _pieces(
     others = {name: array for name, array in arrays.items() if name not in to_cut}
     repeated = read_rows(others, None, max_bytes)
     # Only rows lie in a file one behind the other; for another axis all of it has to be here.
-    whole = read_rows(to_cut, None, max_bytes) if split.axis else {}
-    index: list[slice] = [slice(None)] * split.axis
-    for start in range(0, length, split.size):
-        stop = min(start + split.size, length)
-        if split.axis:
-            pieces = {name: array[(*index, slice(start, stop))] for name, array in whole.items()}
-        else:
-            pieces = read_rows(to_cut, stop - start, max_bytes)
-        yield f"[{start}:{stop}]", {**repeated, **pieces}
+    piece_bytes = sum(array.held_bytes(split.size) for array in to_cut.values())
+    pieces_read = max(1, min(_BLOCK_BYTES, max_bytes) // max(1, piece_bytes))
+    step = length if split.axis else pieces_read * split.size
+    before = (slice(None),) * split.axis
+    for first in range(0, length, step):
+        count = min(step, length - first)
+        block = read_rows(to_cut, None if split.axis else count, max_bytes).items()
+        for start in range(0, count, split.size):
+            stop = min(start + split.size, count)
+            index = (*before, slice(start, stop))
+            pieces = {name: array[index] for name, array in block}
+            yield f"[{first + start}:{first + stop}]", {**repeated, **pieces}
 
 
 def _is_cut(array: StoredArray, spec: TensorSpec, split: Split) -> bool:

@@ -101,9 +101,9 @@ class FilePacks:
 
     # ---- adding ------------------------------------------------------------------------------
 
-    def add(self, data: bytes) -> Cid:
-        """Keep one blob durably; returns its CID. Raises :class:`P2pfleetError` (quota, disk)."""
-        cid = cid_of(data)
+    def add(self, data: bytes, cid: Cid | None = None) -> Cid:
+        """Keep one blob durably; see the port."""
+        cid = cid or cid_of(data)
         if self.locate(cid) is None:
             self._keep_new(cid, data, ())
         return cid

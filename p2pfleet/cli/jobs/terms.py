@@ -13,6 +13,7 @@ from p2pfleet.cli.output import exit_codes
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.job import (
     BUDGET_MAX,
+    MAX_BATCH,
     MAX_SHARDS,
     NORMAL,
     PRIORITIES,
@@ -131,6 +132,11 @@ _TERMS = [
         "--shards", type=click.IntRange(1, MAX_SHARDS), metavar="NUMBER",
         help=f"Number of shards, each computed by its own volunteers (default: one per {CROWD} "
         "connected volunteers). Raise it if the network is larger than this node sees.",
+    ),
+    _option(
+        "--batch", type=click.IntRange(1, MAX_BATCH), metavar="N",
+        help="Number of units that are scheduled and sent together; each keeps its own result "
+        "(default: up to 2 s of work). 1 turns batches off.",
     ),
     _option(
         "--expires-h", type=click.FloatRange(0.01, 720), default=24.0, show_default=True,

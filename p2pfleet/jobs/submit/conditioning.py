@@ -55,7 +55,7 @@ class Conditioning(msgspec.Struct, frozen=True):
 
     ``moved`` is the input that was perturbed ("" if it did not come to that). ``sentence`` says
     what was found, for the person who publishes. ``shifted`` are the floating outputs that moved
-    with the input, however little.
+    with the input, however little. ``warm_us`` is the CPU time of the second run.
     """
 
     verdict: Verdict
@@ -64,6 +64,7 @@ class Conditioning(msgspec.Struct, frozen=True):
     sentence: str
     first: Execution
     shifted: tuple[str, ...] = ()
+    warm_us: int | None = None
 
 
 async def examine(child: SandboxJob, inputs: bytes) -> Conditioning:
@@ -83,6 +84,13 @@ async def examine(child: SandboxJob, inputs: bytes) -> Conditioning:
             first,
         )  # fmt: skip
     again = await child.execute(inputs)
+    found = await _perturbed(child, inputs, first, again)
+    return msgspec.structs.replace(found, warm_us=again.cpu_us)
+
+
+async def _perturbed(
+    child: SandboxJob, inputs: bytes, first: Execution, again: Execution
+) -> Conditioning:
     if again.outputs != first.outputs:
         verdicts = await trio.to_thread.run_sync(_compare_exactly, first.outputs, again.outputs)
         return Conditioning(

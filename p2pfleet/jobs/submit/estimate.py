@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from p2pfleet.core.model.ids import Millis
-from p2pfleet.core.model.job import FixedQuorum
+from p2pfleet.core.model.job import PLAIN, FixedQuorum, RunOptions
 from p2pfleet.core.model.metering import MeterConfig
 from p2pfleet.core.rules import certificate
 from p2pfleet.core.rules.custody import COPIES
@@ -95,28 +95,32 @@ def _replicas(manifest: Manifest, checks: int | None) -> int:
     return min(certificate.missing(stop, (), (), checks or 0, trusting), stop.replicas_max)
 
 
-def estimate(manifest: Manifest, first: Execution, network: NetworkCapacity) -> dict[str, Any]:
+def estimate(
+    manifest: Manifest, first: Execution, network: NetworkCapacity, options: RunOptions = PLAIN
+) -> dict[str, Any]:
     """What the job would take, if every unit is like the ``first``, which has run here.
 
     ``executions`` by volunteers, ``replicas`` of them a unit, with ``cpu_hours`` in all;
     ``transfer_bytes`` over the network; ``energy_kwh``; ``seconds`` until it is over, ``None`` if
     no connected volunteer can take it. ``rests_on`` has the assumption behind each figure.
+    Units and executions count items.
     """
     replicas = _replicas(manifest, network.checks)
-    wanted = manifest.units * replicas
+    items, batch = options.items or manifest.units, options.batch or 1
+    wanted = items * replicas
     budget = manifest.effort.budget
-    executions = wanted if budget is None else min(budget, wanted)
+    executions = wanted if budget is None else min(budget * batch, wanted)
     # A model runs on one thread, so its processor time is what a unit takes on an idle machine.
-    unit_s = max(1, first.cpu_ms) / 1000
+    unit_s = first.cpu_us / 1e6 if options.batch else max(1, first.cpu_ms) / 1000
     volunteers, slots = len(network.slots), sum(network.slots)
-    moved = _moved(manifest, len(first.outputs), executions, volunteers)
+    moved = _moved(manifest, items * len(first.outputs), executions / items, volunteers)
     seconds = None
     if slots:
-        turns = -(-executions // slots)
-        seconds = turns * (unit_s + COST_MS / 1000) * (1 + network.publishers)
+        turns = -(-executions // (slots * batch))
+        seconds = turns * (batch * unit_s + COST_MS / 1000) * (1 + network.publishers)
         seconds = max(seconds, manifest.units / SETTLED_A_SECOND)
     return {
-        "units": manifest.units,
+        "units": items,
         "unit_seconds": unit_s,
         "replicas": replicas,
         "executions": executions,
@@ -129,11 +133,9 @@ def estimate(manifest: Manifest, first: Execution, network: NetworkCapacity) -> 
     }
 
 
-def _moved(manifest: Manifest, output: int, executions: int, volunteers: int) -> float:
+def _moved(manifest: Manifest, outputs: int, share: float, volunteers: int) -> float:
     """Bytes: inputs to whoever runs a unit, the model to every volunteer, outputs to the publisher;
     and the copies of all that volunteers keep for it."""
-    share = executions / manifest.units
-    outputs = manifest.units * output
     kept = min(COPIES, volunteers) * (manifest.total_bytes + outputs)
     return share * manifest.total_bytes + max(1, volunteers) * manifest.model_bytes + outputs + kept
 

@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from p2pfleet.core.model.job import Limits
+from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.jobs.submit.limits import BY_FAULT, CPU, MEMORY, MIB, OUTPUT, Resource, Usage
 from p2pfleet.jobs.submit.request import VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB
 from p2pfleet.jobs.submit.ringers import Bench
@@ -47,13 +47,20 @@ class FittingBench(Bench):
 
     Attributes:
         limits: Those of the next child.
+        options: Likewise.
         usage: The most that was measured so far.
         exceeded: The given limits that had to be raised, in order.
     """
 
     def __init__(
-        self, model: bytes, request: SubmitRequest, sandbox: Sandbox, most: Limits
+        self,
+        model: bytes,
+        request: SubmitRequest,
+        sandbox: Sandbox,
+        most: Limits,
+        options: RunOptions = PLAIN,
     ) -> None:
+        self.options = options
         self._model = model
         self._request = request
         self._sandbox = sandbox
@@ -165,7 +172,7 @@ class FittingBench(Bench):
     async def _loaded(self) -> SandboxJob:
         while True:
             try:
-                child = await self._sandbox.load(self._model, self.limits)
+                child = await self._sandbox.load(self._model, self.limits, self.options)
             except ExecutionFault as fault:
                 if fault.kind != "memory" or not self._raise(MEMORY):
                     raise

@@ -1,15 +1,16 @@
 """Turn a model and input files into a manifest whose blobs are stored durably.
 
-The model is loaded in the publisher's sandbox so that errors surface at once. Inputs are checked
-against its signature and packed as they are read. Then the ``trial`` runs some of them, the
-``limits`` are fitted to it, and the ``ringers`` are computed.
+The model is loaded in the publisher's sandbox so that errors surface at once. The ``trial`` runs
+some of the first ``items``, which decides the batch size (``batching``), and all are packed as they
+are read. Then the ``limits`` are fitted to the trial, and the ``ringers`` are computed.
 """
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import closing, nullcontext
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
@@ -18,34 +19,43 @@ from typing import Any
 import msgspec
 import trio
 
-from p2pfleet.adapters.inputs import parse_split, units_from_files
-from p2pfleet.adapters.inputs.row_index import RowIndexWriter
 from p2pfleet.adapters.models import read_model
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import Cid, Digest, JobId, NetworkId, PeerId, cid_of
 from p2pfleet.core.model.job import (
-    MAX_UNITS,
+    PLAIN,
     Confidence,
     Limits,
     PrivateTable,
+    RunOptions,
+    StopRule,
     Trust,
     UnitTable,
 )
 from p2pfleet.core.model.labels import Labels
+from p2pfleet.core.rules.comparison import FLOATS
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest, Ringer
 from p2pfleet.core.wire.names import MAX_TABLE_BYTES
-from p2pfleet.core.wire.tables import with_needs
+from p2pfleet.core.wire.tables import options_of, with_needs, with_options
+from p2pfleet.jobs.submit.batching import (
+    FULL_OPTIMIZATION_GAIN,
+    ITEM_OVERHEAD_US,
+    Audience,
+    Load,
+    batch_size,
+    check_batch,
+)
 from p2pfleet.jobs.submit.effort import effort_of, too_little
-from p2pfleet.jobs.submit.fingerprint import Fingerprint, SameJob
+from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, FittingBench, spare_memory
-from p2pfleet.jobs.submit.input_files import input_files
+from p2pfleet.jobs.submit.items import InputFiles, Items, all_stored_items, pack_items
 from p2pfleet.jobs.submit.limits import MEMORY, fitted
-from p2pfleet.jobs.submit.packing import Keep, pack, parted
+from p2pfleet.jobs.submit.packing import parted
 from p2pfleet.jobs.submit.quantisation import quantisation_notes
 from p2pfleet.jobs.submit.request import check_seconds
 from p2pfleet.jobs.submit.retry import StoredUnits
-from p2pfleet.jobs.submit.samples import Sample, Samples
+from p2pfleet.jobs.submit.samples import Samples
 from p2pfleet.jobs.submit.sizing import measures, sized, small_units
 from p2pfleet.jobs.submit.submission import (
     LEAST_LIMITS,
@@ -54,7 +64,6 @@ from p2pfleet.jobs.submit.submission import (
     check_bounds,
     check_ringers,
     chosen_of,
-    comparison_of,
     delegate_of,
     lease_ms,
     limits_of,
@@ -64,22 +73,15 @@ from p2pfleet.jobs.submit.submission import (
     told,
     window_ms,
 )
-from p2pfleet.jobs.submit.trial import (
-    batch_warnings,
-    cannot_load,
-    findings,
-    ringers_of,
-    run_first,
-    run_others,
-    unconfined,
-)
+from p2pfleet.jobs.submit.trial import Trial, cannot_load, unconfined
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, Sandbox
-from p2pfleet.runtime.crypto.private_jobs import JobCipher, sealed_length
+from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.unit_keys import SecretOf
 
 __all__ = ["Draft", "Pin", "SubmitRequest", "prepare", "read_signature"]
 
+MAX_WORK = 2**53 - 1
 RETRY_CPU_MS = 300_000
 """How long a unit may run in the trial of a retry: it may have failed for lack of time."""
 RETRY_SAMPLES = 4
@@ -94,18 +96,18 @@ DELEGATE_NOTE = (
 
 
 class Draft(msgspec.Struct, frozen=True):
-    """A manifest whose blobs are all durably in the packs, and the names of its units.
+    """A manifest whose blobs are all durably in the packs, and the names of its items.
 
     ``warnings``: why volunteers may not agree on it; ``notes``: what was not tested, or took long.
     ``ringers`` and ``ringers_secret`` are what only the publisher knows until the job ends.
     ``fingerprint`` is equal for what was asked for equally, ``inputs`` for equal inputs. ``split``
-    is how these were cut. ``first`` is what the first unit took here. ``needs`` is what the
-    model requires of volunteers (``ModelSignature.needs``).
+    is how these were cut. ``first`` is what the first item took here. ``needs`` is what the
+    model and the run options require of volunteers.
     """
 
     manifest: Manifest
     blobs: tuple[Cid, ...]
-    names: tuple[str, ...]
+    names: Sequence[str]
     warnings: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     ringers: tuple[Ringer, ...] = ()
@@ -117,12 +119,19 @@ class Draft(msgspec.Struct, frozen=True):
     first: Execution | None = None
     needs: tuple[str, ...] = ()
 
+    @property
+    def options(self) -> RunOptions:
+        """How its units are executed."""
+        return PLAIN if self.table is None else options_of(self.table)
+
     def terms(self) -> dict[str, Any]:
         """What the job asks for, in plain words and numbers."""
-        return told(self.manifest, len(self.ringers), self.table)
+        ringers = sum(len(self.options.items_of(one.unit)) for one in self.ringers)
+        return told(self.manifest, ringers, self.table)
 
 
 Pin = Callable[[list[Cid]], None]
+Survey = Callable[[StopRule, Sequence[PeerId]], Awaitable[Audience]]
 
 
 async def prepare(
@@ -141,6 +150,7 @@ async def prepare(
     most: Limits = DEFAULT_NODE,
     rows: Path | None = None,
     stored: StoredUnits | None = None,
+    survey: Survey | None = None,
 ) -> Draft:
     """Read, check and store a job's model and inputs, and fit its limits.
 
@@ -153,6 +163,7 @@ async def prepare(
         most: What this node's configuration gives one unit.
         rows: Where to write the row index of input tables, unless the request brings its own.
         stored: For a retry, the model and inputs to use instead of the request's files.
+        survey: Tells who is connected, of the chosen volunteers if there are any.
 
     Returns:
         The draft, with the trial's warnings and notes.
@@ -176,6 +187,7 @@ async def prepare(
     )
     check_bounds(trust)
     check_ringers(request)
+    check_batch(request)
     chosen = chosen_of(request, stop)
     if delegate_of(request) == publisher:
         raise P2pfleetError(
@@ -192,65 +204,70 @@ async def prepare(
         _check_model_size(model, limits)
     salt, keep = secrets.token_bytes(16), partial(_keep, packs, pin=pin)
     lock = JobCipher(secret_of(salt), salt) if request.private else None
-    bench = FittingBench(model, request, sandbox, most)
+    audience = Audience() if survey is None else await survey(stop, chosen)
+    full = not request.exact and audience.gains(FULL_OPTIMIZATION_GAIN, stop)
+    bench = FittingBench(model, request, sandbox, most, RunOptions(full_optimization=full))
     if stored is not None:
         bench.allow_time(max(RETRY_CPU_MS, stored.retried.manifest.limits.cpu_ms))
-    try:
-        await bench.start()
-    except ExecutionFault as fault:
-        raise cannot_load(request.model, fault, bench) from fault
-    signature = bench.child.signature
-    try:
+    with ExitStack() as cleanup:
+        quantised = await _load(bench, request, model, cleanup)
+        signature = bench.child.signature
         if measures(request):
             found = await sized(request, bench, signature)
             request = msgspec.structs.replace(request, split=found.split)
             notes += (found.note,)
-        model_cid = await trio.to_thread.run_sync(_keep, packs, model, pin)
-        files = _InputFiles(request, signature, rows)
-        units = files.read() if stored is None else stored.read(packs, secret_of)
+        model_cid = await trio.to_thread.run_sync(keep, model)
+        reading = partial(InputFiles, request, signature, rows)
+        if unfinished:
+            await trio.to_thread.run_sync(_find_same, reading(), request, model_cid, unfinished)
+        files = reading()
+        source = files.read() if stored is None else stored.read(packs, secret_of)
         samples = Samples(1 if stored is None else RETRY_SAMPLES)
-        table, names = await trio.to_thread.run_sync(
-            _pack_inputs, units, keep, lock, samples, bench.most_memory
-        )
-        marks = files.marks
-        fingerprint = marks.of(request, model_cid)
-        for known in (fingerprint, marks.legacy(request, model_cid)):
-            if known in unfinished:
-                raise SameJob(unfinished[known])
+        items = Items(source, samples, bench.most_memory, request.private)
+        cleanup.callback(items.close)
+        await trio.to_thread.run_sync(items.read_ahead)
+        trial = Trial(bench, request)
+        await trial.begin(samples)
+
+        def choose() -> tuple[int, str]:
+            sizes = items.total_bytes, items.largest_bytes, bench.usage.output_bytes
+            return batch_size(request, Load(len(items.names), *sizes, trial.slowest_us), audience)
+
+        size, note = choose()
+        table = await trio.to_thread.run_sync(pack_items, items, size, keep, lock)
+        await trial.measure(samples)
+        better, remark = choose()
+        if _recut(request, size, better):
+            again = all_stored_items(packs, table, size > 1, lock)
+            table = await trio.to_thread.run_sync(pack_items, again, better, keep, lock)
+            size, note = better, remark
+        names, count = items.names, len(items.names)
         volunteers = min(max(1, crowd()), 1_000_000)
         shards = shards_of(request, len(table.units), volunteers)
-        early += _early_warnings(too_little(effort, stop, len(table.units)), request.strict)
+        early += _early_warnings(too_little(effort, stop, count), request.strict)
         table = await trio.to_thread.run_sync(parted, table, salt, shards, packs, keep)
         if request.private:
             table = PrivateTable(table.packs, table.units, chosen, delegate_of(request))
-        table = with_needs(table, signature.needs)
+        options, execution = bench.options, trial.first
+        if size > 1:
+            options = msgspec.structs.replace(options, batch=size, items=count)
+            execution = msgspec.structs.replace(execution, cpu_us=trial.first_us + ITEM_OVERHEAD_US)
+        table = with_options(with_needs(table, signature.needs), options)
         raw_table = encode(table)
         if len(raw_table) > MAX_TABLE_BYTES:
             raise P2pfleetError(
                 f"The job has {len(table.units)} units, too many for one unit table.",
                 "Make larger units with --split AXIS:SIZE, or publish several jobs.",
             )
-        first, *others = samples.chosen()
-        tried = await run_first(bench, request, first)
-        comparison, misplaced = await trio.to_thread.run_sync(
-            comparison_of, request, tried.conditioning.first.outputs, signature
-        )
-        trial = findings(tried, comparison, signature, strict=request.strict)
-        ran, late = await run_others(bench, request, others)
-        quantised = await trio.to_thread.run_sync(quantisation_notes, model)
-        # Where rounding alone changes the outputs, a difference says nothing about batches.
-        verdict = tried.conditioning.verdict
-        telling = verdict in ("steady", "untested") or (quantised and verdict == "ill-conditioned")
-        if telling and (request.split or request.rows or files.were_cut):
-            late += await batch_warnings(bench, request, [(first, tried.conditioning.first), *ran])
+        if request.split or request.rows or files.were_cut:
+            await trial.check_rows(bool(quantised))
+        fingerprint = files.marks.of(request, model_cid)
         request, chosen_limits = fitted(request, bench.usage)
-        small = small_units(request, len(table.units), tried.conditioning.first.cpu_ms)
-        notes += (*files.notes, *small, *chosen_limits)
-        ringers, more = await ringers_of(
-            request, bench, packs, table, names, tried.conditioning, keep, lock
-        )
-    finally:
-        bench.kill()
+        small = small_units(request, count, execution.cpu_ms) if size == 1 else ()
+        notes += (*files.notes, *small, *filter(None, [note]), *chosen_limits)
+        ringers = await trial.ringers(request, packs, table, names, keep, lock)
+    if effort.budget is not None:
+        effort = msgspec.structs.replace(effort, budget=max(1, effort.budget // size))
     table_cid = await trio.to_thread.run_sync(_keep, packs, raw_table, pin)
     manifest = Manifest(
         network=network,
@@ -263,7 +280,7 @@ async def prepare(
         units=len(table.units),
         total_bytes=sum(unit.length for unit in table.units),
         limits=limits_of(request),
-        comparison=comparison,
+        comparison=trial.comparison,
         stop=stop,
         shards=shards,
         lease_ms=lease_ms(request),
@@ -273,10 +290,10 @@ async def prepare(
         trust=msgspec.structs.replace(
             trust,
             ringers=ringers.hash,
-            audit_ppm=audit_ppm(request, len(table.units)),
+            audit_ppm=audit_ppm(request, count),
             crowd=volunteers,
         ),
-        work=tried.work,
+        work=min(trial.work * size, MAX_WORK),
         labels=Labels(request.purpose, request.subject, request.licence),
         effort=effort,
     )
@@ -284,18 +301,56 @@ async def prepare(
     return Draft(
         manifest,
         (model_cid, table_cid, *table.packs, *ringers.blobs),
-        tuple(names),
-        (*unconfined(sandbox.report), *early, *misplaced, *trial.warnings, *late, *more.warnings),
-        (*notes, *_private_notes(request), *quantised, *trial.notes, *more.notes),
+        names,
+        (*unconfined(sandbox.report), *early, *trial.warnings),
+        (*notes, *_private_notes(request), *quantised, *trial.notes),
         ringers.ringers,
         ringers.secret if ringers.ringers else b"",
         table,
         fingerprint,
-        marks.inputs if stored is None else stored.retried.inputs,
+        files.marks.inputs if stored is None else stored.retried.inputs,
         request.split,
-        tried.conditioning.first,
-        signature.needs,
+        execution,
+        (*signature.needs, *options.needs),
     )
+
+
+async def _load(
+    bench: FittingBench, request: SubmitRequest, model: bytes, cleanup: ExitStack
+) -> tuple[str, ...]:
+    """Load the model as volunteers will, and return the note on its quantisation, if any.
+
+    Full optimisation changes the last digits by processor, so it is kept only where a tolerance
+    absorbs that. Only an admitted model can be examined for it.
+    """
+    try:
+        await bench.start()
+        cleanup.callback(bench.kill)
+        quantised = await trio.to_thread.run_sync(quantisation_notes, model)
+        floats = any(spec.dtype in FLOATS for spec in bench.child.signature.outputs)
+        if bench.options.full_optimization and (quantised or not floats):
+            bench.options = msgspec.structs.replace(bench.options, full_optimization=False)
+            await bench.renew()
+    except ExecutionFault as fault:
+        raise cannot_load(request.model, fault, bench) from fault
+    return quantised
+
+
+def _find_same(
+    files: InputFiles, request: SubmitRequest, model: Cid, unfinished: Mapping[str, JobId]
+) -> None:
+    """Raise :class:`SameJob` before anything is packed: other batches would take room again."""
+    deque(files.read(), maxlen=0)
+    for known in (files.marks.of(request, model), files.marks.legacy(request, model)):
+        if known in unfinished:
+            raise SameJob(unfinished[known])
+
+
+def _recut(request: SubmitRequest, size: int, better: int) -> bool:
+    """Whether the items after the first ones call for packing everything a second time."""
+    if request.budget is not None or request.batch is not None:
+        return better != size
+    return not size / 2 < better < size * 8
 
 
 async def read_signature(model: str, limits: Limits, sandbox: Sandbox) -> ModelSignature:
@@ -346,81 +401,6 @@ def _early_warnings(shortage: str, strict: bool) -> tuple[str, ...]:
 
 
 def _keep(packs: Packs, data: bytes, pin: Pin) -> Cid:
-    pin([cid_of(data)])
-    return packs.add(data)
-
-
-class _InputFiles:
-    """Reads a request's files as units, and collects what else they yield.
-
-    Attributes:
-        marks: Sees every unit of the files, also those that the request leaves out.
-        were_cut: Whether a file gave more than one unit.
-    """
-
-    def __init__(
-        self, request: SubmitRequest, signature: ModelSignature, rows: Path | None
-    ) -> None:
-        self.marks = Fingerprint()
-        self.notes: list[str] = []
-        self.were_cut = False
-        self._request = request
-        self._signature = signature
-        self._rows = rows if request.rows is None else None
-
-    def read(self) -> Generator[tuple[str, bytes], None, None]:
-        """Yield the name and input of each unit of the job. Blocks."""
-        request = self._request
-        split = None if request.split is None else parse_split(request.split)
-        chosen = frozenset(request.units)
-        paths = input_files(map(Path, request.inputs))
-        with nullcontext() if self._rows is None else RowIndexWriter(self._rows) as rows:
-            units = units_from_files(
-                paths,
-                self._signature,
-                split,
-                columns=request.columns,
-                rows=rows,
-                note=self.notes.append,
-            )
-            for place, (name, bundle) in enumerate(units):
-                self.marks.add(name, bundle)
-                self.were_cut = place >= len(paths)
-                if not chosen or place in chosen:
-                    yield name, bundle
-
-
-def _pack_inputs(
-    units: Generator[tuple[str, bytes], None, None],
-    keep: Keep,
-    lock: JobCipher | None,
-    samples: Samples,
-    most_bytes: int,
-) -> tuple[UnitTable, list[str]]:
-    """Pack ``units``, encrypted if there is a ``lock``; return their table and their names."""
-    names: list[str] = []
-
-    def bundles() -> Iterator[bytes]:
-        for number, (name, bundle) in enumerate(units):
-            size = len(bundle) if lock is None else sealed_length(len(bundle))
-            if size > most_bytes:
-                raise P2pfleetError(
-                    f"The input {name} is {size / 2**20:.0f} MiB; the memory limit per unit is "
-                    f"{most_bytes // 2**20} MiB.",
-                    "Make smaller units with --split AXIS:SIZE, or raise --memory-mb.",
-                    ExitCode.USAGE,
-                )
-            samples.add(Sample(number, name, bundle))
-            names.append(name)
-            assert len(names) <= MAX_UNITS
-            yield bundle if lock is None else lock.unit(number).seal("input", bundle)
-        if not names:
-            raise P2pfleetError(
-                "There are no inputs, so there is nothing to compute.",
-                "Name at least one file.",
-                ExitCode.USAGE,
-            )
-
-    # Closed at once after an error, so that a partial row index is deleted.
-    with closing(units):
-        return pack(bundles(), keep), names
+    cid = cid_of(data)
+    pin([cid])
+    return packs.add(data, cid)

@@ -13,8 +13,8 @@ from p2pfleet.core.model.job import PrivateTable, UnitTable
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
-from p2pfleet.core.wire.tables import decode_table
-from p2pfleet.jobs.submit.packing import read_input
+from p2pfleet.core.wire.tables import decode_table, options_of
+from p2pfleet.jobs.submit.items import stored_items
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
@@ -55,16 +55,19 @@ class StoredUnits:
         if not packs.pin_present(holder, [manifest.table]):
             return None
         table = decode_table(packs.read(manifest.table))
-        needed = {manifest.model, *(table.packs[table.units[unit].pack] for unit in retried.units)}
+        units = set(map(options_of(table).unit_of, retried.units))
+        needed = {manifest.model, *(table.packs[table.units[unit].pack] for unit in units)}
         return cls(retried, table) if packs.pin_present(holder, sorted(needed)) == needed else None
 
     def read(self, packs: Packs, secret_of: SecretOf) -> Generator[tuple[str, bytes], None, None]:
         """Yield each unit's name and input, decrypted if the job is private. Blocks."""
         salt = self.retried.manifest.salt
         lock = JobCipher(secret_of(salt), salt) if isinstance(self.table, PrivateTable) else None
-        for unit, name in zip(self.retried.units, self.retried.names, strict=True):
-            data = read_input(packs, self.table, unit)
-            yield name, data if lock is None else lock.unit(unit).open("input", data)
+        options, held, inputs = options_of(self.table), -1, []
+        for item, name in zip(self.retried.units, self.retried.names, strict=True):
+            if (unit := options.unit_of(item)) != held:
+                held, inputs = unit, stored_items(packs, self.table, unit, options.batch > 0, lock)
+            yield name, inputs[item - options.items_of(unit).start]
 
 
 def unanswered(store: Store, job: JobId, view: Mapping[str, Any]) -> tuple[Manifest, list[int]]:

@@ -8,21 +8,25 @@ drawn, so stopping early still leaves a random sample.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 
 import msgspec
 import trio
 
 from p2pfleet.core.model.ids import Cid, Digest, cid_from_sha256
-from p2pfleet.core.model.job import UnitTable
+from p2pfleet.core.model.job import Limits, UnitTable
 from p2pfleet.core.rules.admission import ringers_hash
 from p2pfleet.core.rules.terms import ringers_for
+from p2pfleet.core.wire.batches import decode_batch
 from p2pfleet.core.wire.messages import RINGERS_MAX, OpenRingers, Ringer
+from p2pfleet.core.wire.tables import options_of
 from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.jobs.submit.packing import read_input
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
+from p2pfleet.runtime.executor.batches import run_batch
 
 TIME_LIMIT_MS = 30_000
 """So much sandbox time the ringers take at most that nobody asked for by number."""
@@ -30,7 +34,7 @@ FAULTS_MAX = 3
 
 
 class Ringers(msgspec.Struct, frozen=True):
-    """What was computed. ``faults``: (unit, why it cannot be run) of drawn units that failed."""
+    """What was computed. ``faults``: (item, why it cannot be run) of drawn units that failed."""
 
     ringers: tuple[Ringer, ...] = ()
     secret: bytes = b""
@@ -67,6 +71,22 @@ class Bench:
         await self.renew()
         return await self.child.execute(inputs)
 
+    async def run_batch(self, batch: bytes, count: int, limits: Limits) -> Execution:
+        """Run a batch of ``count`` items as volunteers do. Raises :class:`ExecutionFault`."""
+
+        @asynccontextmanager
+        async def lend(new: bool) -> AsyncIterator[SandboxJob]:
+            if new:
+                await self.renew()
+            try:
+                yield self.child
+            except ExecutionFault as fault:
+                if fault.kind not in ("input", "output"):
+                    await self.renew()
+                raise
+
+        return await run_batch(batch, count, lend, limits)
+
     async def renew(self) -> None:
         """Start a new child, which has run nothing."""
         self.child.kill()
@@ -77,15 +97,16 @@ class Bench:
         self.child.kill()
 
 
-def how_many(units: int, asked: int | None, unit_ms: int) -> int:
-    """How many ringers a job of so many units gets, one of which takes ``unit_ms`` here.
+def how_many(items: int, asked: int | None, item_ms: float, batch: int = 1) -> int:
+    """Return how many units of ``batch`` items become ringers.
 
-    Those ``asked`` for, as far as there are units; else 2 % of the units, at least one, as many as
-    an entry can name, and never more than can be run within ``TIME_LIMIT_MS``.
+    They hold the items ``asked`` for, as far as there are any. The default is about 2 % of the
+    items and at least one unit, but no more than can be run within ``TIME_LIMIT_MS``.
     """
     if asked is not None:
-        return min(asked, units, RINGERS_MAX)
-    return min(max(1, ringers_for(units)), RINGERS_MAX, TIME_LIMIT_MS // max(1, unit_ms))
+        return min(-(-min(asked, items) // batch), RINGERS_MAX)
+    affordable = int(TIME_LIMIT_MS / max(1, item_ms * batch))
+    return min(max(1, round(ringers_for(items) / batch)), RINGERS_MAX, affordable)
 
 
 async def compute(
@@ -96,11 +117,13 @@ async def compute(
     limit_ms: int | None,
     keep: Callable[[bytes], Cid],
     lock: JobCipher | None = None,
+    limits: Limits | None = None,
 ) -> Ringers:
     """Draw ``count`` units of ``table``, run them, and ``keep`` what they gave.
 
     The bytes are needed later: another answer may differ from ours in the last digits only. Those
     of a private job, whose ``lock`` this is, are encrypted as volunteers encrypt theirs.
+    Batches need the job's ``limits``; one with a failed item is no ringer.
 
     Stops after ``limit_ms`` of sandbox time (``None``: never), and after ``FAULTS_MAX`` units
     that cannot be run. Raises :class:`P2pfleetError` if a pack cannot be read back, and
@@ -109,24 +132,32 @@ async def compute(
     drawn = secrets.SystemRandom().sample(range(len(table.units)), count)
     found: list[Ringer] = []
     faults: list[tuple[int, str]] = []
-    wall_ms = 0
+    wall_ms, options = 0, options_of(table)
     for number in drawn:
-        if limit_ms is not None and wall_ms >= limit_ms:
+        if len(faults) >= FAULTS_MAX or (limit_ms is not None and wall_ms >= limit_ms):
             break
         inputs = await trio.to_thread.run_sync(read_input, packs, table, number)
         if lock is not None:
             inputs = lock.unit(number).open("input", inputs)
+        items = options.items_of(number)
         try:
-            execution = await bench.run(inputs)
+            if options.batch:
+                assert limits is not None
+                execution = await bench.run_batch(inputs, len(items), limits)
+            else:
+                execution = await bench.run(inputs)
         except ExecutionFault as fault:
             if fault.kind == "killed":
                 raise
-            faults.append((number, fault.reason))
-            if len(faults) >= FAULTS_MAX:
-                break
+            faults.append((items.start, fault.reason))
             continue
         wall_ms += execution.wall_ms
         output = execution.outputs
+        if options.batch:
+            results = zip(items, decode_batch(output), strict=True)
+            if failed := [(item, text) for item, text in results if isinstance(text, str)]:
+                faults.append((failed[0][0], failed[0][1].partition(": ")[2]))
+                continue
         if lock is not None:
             output = lock.unit(number).seal("output", output)
         await trio.to_thread.run_sync(keep, output)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from p2pfleet.adapters.sandbox.inside.bundle import read_bundle
+from p2pfleet.adapters.sandbox.inside.bundle import BadBundle, BundleReader, Entry
 
 
 class Sample(NamedTuple):
@@ -26,15 +26,21 @@ class Samples:
         self._leading = leading
         self._first: list[Sample] = []
         self._best: dict[str, tuple[int, Sample]] = {}
+        self._reader = BundleReader()
+        self._last: list[Entry] = []
 
     def add(self, sample: Sample) -> None:
         """Consider the next unit."""
         if len(self._first) < self._leading:
             self._first.append(sample)
-        tensors = [
-            (entry.stop - entry.start, max(entry.shape[1:], default=1))
-            for entry in read_bundle(memoryview(sample.inputs))
-        ]
+        try:
+            entries = self._reader.read(memoryview(sample.inputs))
+        except BadBundle:  # the sandbox will say what is wrong with it
+            return
+        if entries is self._last:
+            return
+        self._last = entries
+        tensors = [(one.stop - one.start, max(one.shape[1:], default=1)) for one in entries]
         scores = {
             "largest": sum(size for size, _ in tensors),
             "longest": sum(size * length for size, length in tensors),

@@ -16,6 +16,7 @@ from p2pfleet.core.model.job import (
     MAX_CHOSEN,
     MAX_SHARDS,
     NORMAL,
+    PLAIN,
     PRIORITIES,
     WINDOW_MAX_MS,
     WINDOW_MIN_MS,
@@ -37,6 +38,7 @@ from p2pfleet.core.rules.shards import CROWD, count_for
 from p2pfleet.core.rules.terms import ASSUME_FAULTY, QUORUM, REPLICAS_MAX
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import RINGERS_MAX, Manifest
+from p2pfleet.core.wire.tables import options_of
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.runtime.executor.comparison import suggested
 from p2pfleet.runtime.views import effort_view
@@ -73,6 +75,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     that the inputs give only these, in ascending order. ``memory_mb``, ``cpu_s``, ``output_mb`` and
     ``lease_s`` are fitted from the trial where they are ``None``. ``rows`` is the path of a row
     index that the client made; the node copies it. ``columns`` chooses the columns of input tables.
+    ``batch`` is how many units travel as one; by default it is chosen from the trial.
     """
 
     model: str
@@ -110,6 +113,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     units: tuple[int, ...] = ()
     rows: str | None = None
     columns: str | None = None
+    batch: int | None = None
 
     @property
     def exact(self) -> bool:
@@ -140,13 +144,14 @@ def lease_ms(request: SubmitRequest) -> int:
 def comparable(request: SubmitRequest) -> dict[str, Any]:
     """Return a request's fields as release 0.1.0 stored them, to compare two requests.
 
-    A limit that is not given has its old default. The path of the row index is left out, and so is
-    ``columns`` unless it is used.
+    A limit that is not given has its old default. The path of the row index is left out, and so are
+    ``columns`` and ``batch`` unless they are used.
     """
     fields: dict[str, Any] = msgspec.to_builtins(request)
     del fields["rows"]
-    if request.columns is None:
-        del fields["columns"]
+    for newer in ("columns", "batch"):
+        if fields[newer] is None:
+            del fields[newer]
     return fields | {name: least for name, least in LEAST_LIMITS.items() if fields[name] is None}
 
 
@@ -279,9 +284,10 @@ def shards_of(request: SubmitRequest, units: int, volunteers: int) -> int:
             "volunteers.",
         )
     if request.shards > units:
+        noun = "batches" if (request.batch or 1) > 1 else "units"
         raise _wrong(
-            f"A job of {units} units cannot be split into {request.shards} shards.",
-            "Set --shards to at most the number of units, or omit it.",
+            f"A job of {units} {noun} cannot be split into {request.shards} shards.",
+            f"Set --shards to at most the number of {noun}, or omit it.",
         )
     return request.shards
 
@@ -375,8 +381,11 @@ def delegate_of(request: SubmitRequest) -> PeerId | None:
 def told(manifest: Manifest, ringers: int, table: UnitTable | None = None) -> dict[str, Any]:
     """The terms of a job in plain words and numbers, for people and programs.
 
-    ``table`` says of a private job who may run it, and who gives out its keys.
+    ``table`` says of a private job who may run it, and who gives out its keys. Counts are
+    of items, and so is ``ringers``.
     """
+    options = PLAIN if table is None else options_of(table)
+    batch, budget = options.batch or 1, manifest.effort.budget
     private = table if isinstance(table, PrivateTable) else None
     chosen = () if private is None else private.chosen
     delegate = None if private is None else private.delegate
@@ -411,6 +420,9 @@ def told(manifest: Manifest, ringers: int, table: UnitTable | None = None) -> di
         "output_mb": manifest.limits.output_bytes // 2**20,
         "lease_s": manifest.lease_ms / 1000,
         **effort_view(manifest.effort),
+        "budget": None if budget is None else budget * batch,
+        "batch": batch,
+        "full_optimization": options.full_optimization,
         "private": private is not None,
         "volunteers": None if not chosen else [peer_text(peer) for peer in chosen],
         "key_delegate": None if delegate is None else peer_text(delegate),

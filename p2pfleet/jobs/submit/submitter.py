@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -13,14 +14,18 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.inputs.row_index import row_index_path
+from p2pfleet.adapters.inputs.unit_names import UnitNames
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.core.model.ids import JobId, sha256
+from p2pfleet.core.model.ids import JobId, PeerId, sha256
+from p2pfleet.core.model.job import StopRule
+from p2pfleet.core.model.needs import BATCHES
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.durable_file import replace_file
+from p2pfleet.jobs.submit.batching import LARGE_JOB, Audience, first_replicas
 from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.prepare import Draft, SubmitRequest
@@ -31,8 +36,11 @@ from p2pfleet.jobs.submit.submission import LEAST_LIMITS, comparable
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.inputs import packs_known
+from p2pfleet.runtime.offers import refresh_offers
 
 SUBMITTED = "submitted"
+DISCOVERY_S = 2.0
+"""How long after its start a node waits for volunteers before it chooses a job's options."""
 
 
 class Submitter:
@@ -57,6 +65,8 @@ class Submitter:
         self._driver = driver
         self._packs = packs
         self._clock = clock
+        self._discovered = time.monotonic() + DISCOVERY_S
+        self._asked: set[PeerId] = set()
 
     async def submit(
         self,
@@ -174,12 +184,39 @@ class Submitter:
             pin=partial(self._packs.pin, holder),
             crowd=lambda: len(node.membership.volunteers()),
             snapshot=None if snapshot is None else snapshot.hash,
-            unfinished={note.get("fingerprint", ""): job for job, note in notes.items()},
+            unfinished={
+                note.get("fingerprint", ""): job
+                for job, note in notes.items()
+                if note.get("request", {}).get("name") == request.name
+            },
             most=self._most,
             rows=rows.path,
             stored=stored,
+            survey=self._survey if (request.batch or 1) > 1 else None,
         )
         return draft
+
+    async def _survey(self, stop: StopRule, chosen: Sequence[PeerId]) -> Audience:
+        """Count the connected volunteers by whether their offers accept run options."""
+        members = self._driver.node.membership
+
+        def connected() -> set[PeerId]:
+            return {peer for peer in members.candidates() if not chosen or peer in chosen}
+
+        with trio.move_on_after(max(0.0, self._discovered - time.monotonic())):
+            while len(connected()) < first_replicas(stop):
+                await self._driver.changed()
+        # A volunteer that does not answer delays one job, not each.
+        silent = {
+            one for one in connected() if one not in members.offers and one not in members.older
+        }
+        if silent - self._asked:
+            await refresh_offers(self._driver, self._clock)
+        self._asked = {peer for peer in silent if peer not in members.offers}
+        offers = [members.offers[peer][1] for peer in connected() if peer in members.offers]
+        current = sum(BATCHES in offer.accepts for offer in offers)
+        older = len(offers) - current + sum(peer in members.older for peer in connected())
+        return Audience(current, older)
 
     async def retry(
         self,
@@ -200,13 +237,21 @@ class Submitter:
         note = await trio.to_thread.run_sync(self._read, job)
         try:
             # The time may be over, and the budget was for all units.
-            over = {"resume": False, "shards": None, "deadline": None, "budget": None}
+            over: dict[str, Any] = {
+                "resume": False,
+                "shards": None,
+                "deadline": None,
+                "budget": None,
+            }
+            # An item may have failed only because of its batch.
+            over["batch"] = 1 if len(units) < LARGE_JOB else None
             asked = {**note["request"], **dict.fromkeys(_fitted(note)), **over, **changes}
             known = asked["units"] or range(max(units) + 1)
             asked["units"] = [known[unit] for unit in units]
-            names = tuple(note["unit_names"][unit] for unit in units)
+            known_names = UnitNames.of(note["unit_names"])
+            names = tuple(known_names[unit] for unit in units)
             retried = Retried(job, manifest, tuple(units), names, note["inputs"])
-        except (KeyError, IndexError, TypeError) as error:
+        except (KeyError, IndexError, TypeError, ValueError) as error:
             raise P2pfleetError(
                 "This node no longer has the job's original request.",
                 "Publish the failed units with 'p2pfleet submit'.",
@@ -228,22 +273,26 @@ class Submitter:
     ) -> None:
         """What only the publisher knows of a job, durable before anybody else hears of it: where it
         came from, what its units are called, and its ringers until it opens them."""
+        names = draft.names if isinstance(draft.names, UnitNames) else UnitNames(draft.names)
         note = {
             "request": {**comparable(request), "split": draft.split},
             "fitted": [limit for limit in LEAST_LIMITS if getattr(request, limit) is None],
             "fingerprint": draft.fingerprint,
             "inputs": draft.inputs,
             "retry_of": None if retried is None else retried.told(),
-            "unit_names": list(draft.names),
+            "unit_names": names.stored(),
             "ringers": [[ringer.unit, ringer.digest.hex()] for ringer in draft.ringers],
             "ringers_secret": draft.ringers_secret.hex(),
         }
         replace_file(self._place(job), msgspec.json.encode(note))
 
-    def unit_names(self, job: JobId) -> tuple[str, ...]:
-        """What the units of an own job are called; empty if that is not known any more."""
+    def unit_names(self, job: JobId) -> UnitNames:
+        """What the items of an own job are called; empty if that is not known any more."""
         # Names are for people; a job without them is whole.
-        return tuple(self._read(job).get("unit_names", ()))
+        try:
+            return UnitNames.of(self._read(job).get("unit_names", []))
+        except ValueError:
+            return UnitNames()
 
     def retries(self, job: JobId) -> tuple[dict[str, Any] | None, JobId | None]:
         """What an own job is a retry of (``job``, and which of its ``units``, in order), if it is

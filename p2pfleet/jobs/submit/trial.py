@@ -17,13 +17,14 @@ from p2pfleet.core.model.ids import Cid
 from p2pfleet.core.model.job import Comparison, Exact, UnitTable
 from p2pfleet.core.rules.comparison import FLOATS
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
+from p2pfleet.core.wire.tables import options_of
 from p2pfleet.jobs.submit.batch_dependence import batch_dependence
 from p2pfleet.jobs.submit.conditioning import Conditioning, examine
 from p2pfleet.jobs.submit.fitting_bench import FittingBench
 from p2pfleet.jobs.submit.limits import BY_FAULT, Usage, shortfall
 from p2pfleet.jobs.submit.ringers import TIME_LIMIT_MS, Bench, Ringers, compute, how_many
-from p2pfleet.jobs.submit.samples import Sample
-from p2pfleet.jobs.submit.submission import SubmitRequest, limits_of
+from p2pfleet.jobs.submit.samples import Sample, Samples
+from p2pfleet.jobs.submit.submission import SubmitRequest, comparison_of, limits_of
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import (
     Execution,
@@ -51,6 +52,82 @@ class FirstUnit(msgspec.Struct, frozen=True):
     work: int
     conditioning: Conditioning
     seconds: float
+
+
+class Trial:
+    """The test runs of one job, in the order of the methods. They raise :class:`P2pfleetError`.
+
+    Attributes:
+        comparison: How the job's outputs are compared.
+        work: The operations of the first item.
+        first: Its execution.
+        first_us: Its CPU time in a warm child.
+        slowest_us: The longest CPU time of an item.
+        warnings: Why volunteers may not agree.
+        notes: What was not tested or took long.
+    """
+
+    def __init__(self, bench: FittingBench, request: SubmitRequest) -> None:
+        self.warnings: tuple[str, ...] = ()
+        self.notes: tuple[str, ...] = ()
+        self._bench = bench
+        self._request = request
+        self._failed = False
+
+    async def begin(self, samples: Samples) -> None:
+        """Test the first item, and measure the other samples so far."""
+        bench, request, signature = self._bench, self._request, self._bench.child.signature
+        sample = samples.chosen()[0]
+        tried = await run_first(bench, request, sample)
+        self._found, self.work, self.first = (
+            tried.conditioning,
+            tried.work,
+            tried.conditioning.first,
+        )
+        self.comparison, misplaced = await trio.to_thread.run_sync(
+            comparison_of, request, self.first.outputs, signature
+        )
+        report = findings(tried, self.comparison, signature, strict=request.strict)
+        self.warnings, self.notes = (*misplaced, *report.warnings), report.notes
+        self.first_us = self.slowest_us = item_us(self._found)
+        self._ran = [(sample, self.first)]
+        await self.measure(samples)
+
+    async def measure(self, samples: Samples) -> None:
+        """Measure the samples that have not run yet, unless an earlier one failed."""
+        if self._failed:
+            return
+        done = {sample.number for sample, _ in self._ran}
+        new = [sample for sample in samples.chosen() if sample.number not in done]
+        ran, warnings = await run_others(self._bench, self._request, new)
+        self._ran += ran
+        self._failed = bool(warnings)
+        self.warnings += warnings
+        self.slowest_us = max([self.slowest_us, *(execution.cpu_us for _, execution in ran)])
+
+    async def check_rows(self, quantised: bool) -> None:
+        """Test whether a row's result depends on the other rows of its item."""
+        # Where rounding alone changes the outputs, a difference says nothing about rows.
+        verdict = self._found.verdict
+        if verdict in ("steady", "untested") or (quantised and verdict == "ill-conditioned"):
+            self.warnings += await batch_warnings(self._bench, self._request, self._ran)
+
+    async def ringers(
+        self,
+        request: SubmitRequest,
+        packs: Packs,
+        table: UnitTable,
+        names: Sequence[str],
+        keep: Callable[[bytes], Cid],
+        lock: JobCipher | None,
+    ) -> Ringers:
+        """Compute the ringers; ``request`` has the final limits."""
+        ringers, report = await ringers_of(
+            request, self._bench, packs, table, names, self._found, keep, lock
+        )
+        self.warnings += report.warnings
+        self.notes += report.notes
+        return ringers
 
 
 _LIMIT_ADVICE = {
@@ -111,6 +188,11 @@ async def run_first(bench: FittingBench, request: SubmitRequest, unit: Sample) -
         problem, remedy = shortfall(bench.exceeded, limits_of(request), bench.usage)
         raise P2pfleetError(f"The first unit ({unit.name}) cannot be run: {problem}.", remedy)
     return FirstUnit(unit.name, work, found, trio.current_time() - started)
+
+
+def item_us(found: Conditioning) -> int:
+    """Return the first unit's CPU time without the cost of a model's first call."""
+    return min(found.first.cpu_us, found.warm_us or found.first.cpu_us)
 
 
 async def run_others(
@@ -273,7 +355,7 @@ async def ringers_of(
     bench: FittingBench,
     packs: Packs,
     table: UnitTable,
-    names: list[str],
+    names: Sequence[str],
     found: Conditioning,
     keep: Callable[[bytes], Cid],
     lock: JobCipher | None,
@@ -288,16 +370,19 @@ async def ringers_of(
         return Ringers(), TrialReport()
     if found.verdict == "not deterministic":
         return Ringers(), TrialReport(notes=("no ringers: the model is not deterministic",))
-    count = how_many(len(table.units), asked, found.first.wall_ms)
+    batch = options_of(table).batch
+    item_ms = item_us(found) / 1000 if batch else found.first.wall_ms
+    count = how_many(len(names), asked, item_ms, batch or 1)
     if not count:
         took = found.first.wall_ms / 1000
         note = f"no ringers: a unit takes {took:.0f} s here (--ringers N forces N)"
         return Ringers(), TrialReport(notes=(note,))
     started = trio.current_time()
     try:
-        await bench.fix(limits_of(request))
+        limits = limits_of(request)
+        await bench.fix(limits)
         limit_ms = TIME_LIMIT_MS if asked is None else None
-        ringers = await compute(bench, packs, table, count, limit_ms, keep, lock)
+        ringers = await compute(bench, packs, table, count, limit_ms, keep, lock, limits)
     except ExecutionFault as fault:
         raise P2pfleetError(
             f"The ringers cannot be computed: {_plain(fault.reason)}",

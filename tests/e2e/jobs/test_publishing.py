@@ -677,7 +677,7 @@ async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_cor
     assert bytes.fromhex(note["ringers_secret"]) == draft.ringers_secret
     asked_again = request(model_class="faces", split="0")  # as the draft was cut
     assert comparable(msgspec.convert(note["request"], SubmitRequest)) == comparable(asked_again)
-    assert len(note["unit_names"]) == 4
+    assert len(node.unit_names(job)) == 4
 
     asked.clear()
     driver.happened.clear()

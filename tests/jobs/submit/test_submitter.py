@@ -107,7 +107,7 @@ def test_what_failed_is_asked_for_again_with_other_limits_and_nothing_else(desk:
     again = desk.retry(job, 2, 4, 5, memory_mb=2048)
     asked = desk.requests[-1]
     assert asked == msgspec.structs.replace(
-        desk.asked, memory_mb=2048, units=(2, 4, 5), shards=None
+        desk.asked, memory_mb=2048, units=(2, 4, 5), shards=None, batch=1
     )
     assert desk.submitter.retries(job) == (None, again)
     assert desk.submitter.retries(again) == ({"job": job.hex(), "units": [2, 4, 5]}, None)
@@ -174,4 +174,4 @@ def test_terms_that_there_are_not_and_jobs_that_nobody_noted_are_refused(desk: D
     assert "no longer has" in refused(desk.retry, job, 1)
     note.unlink()
     assert "no longer has" in refused(desk.retry, job, 1)
-    assert desk.submitter.unit_names(job) == ()
+    assert not desk.submitter.unit_names(job)

@@ -21,10 +21,15 @@ from p2pfleet.adapters.sandbox import open_executors
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import JobId, sha256
-from p2pfleet.core.model.job import Limits
+from p2pfleet.core.model.job import Limits, PrivateTable
+from p2pfleet.core.model.needs import DEFAULT_ACCEPTS
+from p2pfleet.core.rules.admission import table_fault
+from p2pfleet.core.rules.audit import default_ppm
+from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.core.wire.codec import encode
-from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.jobs.submit import fitting_bench
+from p2pfleet.core.wire.messages import Manifest, Offer
+from p2pfleet.jobs.submit import batching, fitting_bench, items
+from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE
 from p2pfleet.jobs.submit.limits import MIB
 from p2pfleet.jobs.submit.packing import read_input
@@ -64,9 +69,12 @@ class Publisher:
         self.drafts: list[Draft] = []
         self.indexed_when_published: list[bool] = []
         self.run = run
+        self.members = SimpleNamespace(volunteers=list, offers={}, older={})
+        self.members.candidates = lambda: [*self.members.offers, *self.members.older]
+        self.connect(current=2)
         self.node = SimpleNamespace(
             me=bytes(32), jobs={}, snapshot_for=lambda _: None,
-            book=SimpleNamespace(knows=lambda _: True), membership=SimpleNamespace(volunteers=list),
+            book=SimpleNamespace(knows=lambda _: True), membership=self.members,
         )  # fmt: skip
         config = SimpleNamespace(
             network=SimpleNamespace(id=bytes(32)), data_dir=self.data_dir, unit_limits=most
@@ -79,6 +87,11 @@ class Publisher:
             cast("Any", SimpleNamespace(wall_ms=lambda: 1)),
             partial(prepare, packs=self.packs, sandbox=sandbox, secret_of=sha256),
         )
+
+    def connect(self, current: int = 0, older: int = 0) -> None:
+        offer = Offer(DEFAULT_NODE, DEFAULT_ACCEPTS, True)
+        self.members.offers = {bytes([number]): (0, offer) for number in range(current)}
+        self.members.older = {bytes([255 - number]): True for number in range(older)}
 
     async def _publish(self, manifest: Manifest) -> None:
         job = JobId(sha256(encode(manifest)))
@@ -266,9 +279,84 @@ def test_a_retry_needs_none_of_the_original_files(publisher: Publisher, private:
         job = publisher.run(publisher.submitter.retry, job, manifest, units, {}, note)
     first, _, last = publisher.drafts
     assert last.table is not None
-    assert (last.names, last.manifest.model) == (("in0[12:16]",), first.manifest.model)
+    assert (tuple(last.names), last.manifest.model) == (("in0[12:16]",), first.manifest.model)
     stored = read_input(publisher.packs, last.table, 0)
     if private:
         salt = last.manifest.salt
         stored = JobCipher(sha256(salt), salt).unit(0).open("input", stored)
     assert stored == models.bundle(x=ROWS[12:])
+
+
+# ---- batches ---------------------------------------------------------------------------------
+
+
+def inputs_of(publisher: Publisher, draft: Draft) -> list[list[bytes]]:
+    salt = draft.manifest.salt
+    lock = JobCipher(sha256(salt), salt) if isinstance(draft.table, PrivateTable) else None
+    assert table_fault(draft.table, draft.manifest) is None
+    return [
+        items.stored_items(publisher.packs, draft.table, unit, draft.options.batch > 0, lock)
+        for unit in range(draft.manifest.units)
+    ]
+
+
+@pytest.mark.parametrize("private", [False, True])
+def test_a_batched_job_counts_items_and_retries_single_ones(publisher, private):
+    job = publisher.submit(
+        models.matmul(16), ROWS, split="0", batch=5, budget=52, ringers=16, private=private
+    )
+    (draft,) = publisher.drafts
+    bundles = [models.bundle(x=row[None]) for row in ROWS]
+    assert inputs_of(publisher, draft) == [bundles[at : at + 5] for at in range(0, 16, 5)]
+    assert (draft.options.items, draft.manifest.effort.budget, len(draft.ringers)) == (16, 10, 4)
+    assert [draft.terms()[name] for name in ("batch", "budget", "ringers")] == [5, 50, 16]
+    assert draft.manifest.trust.audit_ppm == default_ppm(16) != default_ppm(4000)
+    assert publisher.submitter.unit_names(job)[15] == "in0[15:16]"
+
+    shutil.rmtree(publisher.files)
+    note = publisher.drafts.append
+    publisher.run(publisher.submitter.retry, job, draft.manifest, [1, 4, 15], {}, note)
+    again = publisher.drafts[-1]
+    assert inputs_of(publisher, again) == [[bundles[1]], [bundles[4]], [bundles[15]]]
+    assert list(again.names) == ["in0[1:2]", "in0[4:5]", "in0[15:16]"]
+
+
+def test_the_default_audit_rate_and_the_estimate_count_items(publisher):
+    draft = publisher.draft(models.doubling(), np.ones(5000, np.float32), split="0", batch=500)
+    assert (draft.manifest.units, draft.terms()["audit"]) == (10, 0.02)
+    network = NetworkCapacity(slots=(1, 1), publishers=0, checks=None, cpu_w=10.0, told=True)
+    found = estimate(draft.manifest, draft.first, network, draft.options)
+    assert (found["units"], found["executions"]) == (5000, 10_000)
+
+
+def test_a_ringer_is_a_batch_of_outputs_and_a_failing_item_is_named(publisher):
+    pick = models.model(
+        [node("Gather", ["table", "x"], ["y"])],
+        [("x", TensorProto.INT64, ["n"])],
+        [("y", FLOAT, ["n"])],
+        {"table": np.arange(10, dtype=np.float32)},
+    )
+    draft = publisher.draft(pick, np.array([1, 2, 3, 99, 5, 6]), split="0", batch=2, ringers=6)
+    assert [ringer.unit for ringer in draft.ringers] == [0, 2]
+    expected = encode_batch(models.bundle(y=np.array([one], np.float32)) for one in (5, 6))
+    assert draft.ringers[1].digest == sha256(expected)
+    assert "unit 3 (in0[3:4]) cannot be run" in draft.warnings[-1]
+
+
+@pytest.mark.parametrize("private", [False, True])
+def test_large_items_after_the_first_ones_make_batches_smaller(publisher, monkeypatch, private):
+    monkeypatch.setattr(items, "AHEAD_ITEMS", 8)
+    for module in (items, batching):
+        monkeypatch.setattr(module, "MAX_BATCH_BYTES", 8_200)
+    given = [np.full(1 if number < 10 else 1000, number, np.float32) for number in range(19)]
+    draft = publisher.draft(models.doubling(), *given, batch=8, private=private)
+    bundles = [models.bundle(x=array) for array in given]
+    assert inputs_of(publisher, draft) == [bundles[at : at + 2] for at in range(0, 19, 2)]
+    assert any("2 units instead of 8" in note for note in draft.notes)
+
+
+def test_resuming_packs_nothing_again(publisher):
+    job = publisher.submit(models.matmul(16), ROWS, split="0", batch=5, private=True)
+    used = publisher.packs.used_bytes
+    again = publisher.submit(models.matmul(16), ROWS, split="0", batch=5, private=True, resume=True)
+    assert (again, publisher.packs.used_bytes) == (job, used)

@@ -1,0 +1,138 @@
+"""Choose a job's batch size, and whether its volunteers can be asked for run options at all.
+
+An item is what users call a unit: one call of the model. A batch is a protocol unit of several.
+Volunteers older than protocol 1.3 skip a job with options, so these are used only where the gain
+outweighs the loss of those volunteers.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.job import MAX_BATCH, FixedQuorum, StopRule
+from p2pfleet.core.rules.credibility import replicas_missing
+from p2pfleet.core.rules.shards import CROWD
+from p2pfleet.jobs.submit.submission import SubmitRequest, lease_ms, limits_of, stop_of, window_ms
+
+BATCH_US: Final = 2_000_000
+"""The CPU time of a full batch: well below the default window for commitments."""
+SHORT_BATCH_US: Final = 100_000
+"""Below this, the overhead of further batches costs more than a shorter tail saves."""
+BATCH_BYTES: Final = 4 * 2**20
+MAX_BATCH_BYTES: Final = 32 * 2**20
+"""The bound on a batch's input even if all its items were the largest."""
+OUTPUT_MARGIN: Final = 16
+"""A batch's output must fit the output limit, and may depend on data that the trial did not see."""
+BATCHES_PER_VOLUNTEER: Final = 16
+MIN_BATCHES: Final = 16
+ITEM_OVERHEAD_US: Final = 50
+UNIT_OVERHEAD_US: Final = 3_000
+FULL_OPTIMIZATION_GAIN: Final = 1.2
+LARGE_JOB: Final = 10_000
+"""From this many items on, a job is batched even if no volunteer is known yet."""
+BUDGET_STEPS: Final = 1_000
+"""A budget is rounded down to whole batches, which must lose at most one part in this many."""
+
+
+class Audience(NamedTuple):
+    """The connected volunteers that accept run options, and those that do not."""
+
+    current: int = 0
+    older: int = 0
+
+    def known(self, stop: StopRule) -> bool:
+        """Whether enough volunteers are connected to judge the network by them."""
+        return bool(self.older) or self.current >= min(2, first_replicas(stop))
+
+    def gains(self, factor: float, stop: StopRule) -> bool:
+        """Whether an option that makes work ``factor`` times cheaper pays on this network."""
+        if not self.older:
+            return self.known(stop)
+        enough = self.current >= first_replicas(stop)
+        return enough and self.current * factor >= self.current + self.older
+
+
+class Load(NamedTuple):
+    """What is known of a job's items.
+
+    Attributes:
+        items: How many were read. The job may have more.
+        input_bytes: The size of all these.
+        largest_bytes: The size of the largest.
+        output_bytes: The largest output in the trial.
+        cpu_us: The longest time in the trial.
+    """
+
+    items: int
+    input_bytes: int
+    largest_bytes: int
+    output_bytes: int
+    cpu_us: int
+
+
+def first_replicas(stop: StopRule) -> int:
+    """Return how many volunteers without a reputation decide a unit."""
+    if isinstance(stop, FixedQuorum):
+        return stop.quorum
+    return replicas_missing({}, 0, stop.faulty_ppm, stop.error_ppb) or stop.replicas_max
+
+
+def check_batch(request: SubmitRequest) -> None:
+    """Raise :class:`P2pfleetError` if the request's batch size is out of range."""
+    if request.batch is not None and not 1 <= request.batch <= MAX_BATCH:
+        raise P2pfleetError(
+            f"A batch of {request.batch} units is out of range.",
+            f"Set --batch to a number from 1 to {MAX_BATCH:,}, or omit it.",
+            ExitCode.USAGE,
+        )
+
+
+def batch_size(request: SubmitRequest, load: Load, audience: Audience) -> tuple[int, str]:
+    """Return the number of items in a batch (1: plain units), and a note or an empty string."""
+    if request.batch is not None:
+        asked = min(request.batch, load.items)
+        size = max(1, min(asked, _fitting(request, load)))
+        note = f"batches have {size:,} units instead of {asked:,}, to stay within the size limits"
+        return size, note if size < asked else ""
+    if request.unit_seconds is not None:
+        return 1, ""
+    stop, item_us = stop_of(request), load.cpu_us + ITEM_OVERHEAD_US
+    size = _within_budget(request, load.items, _preferred(request, load, audience), stop)
+    gain = (item_us + UNIT_OVERHEAD_US) / (item_us + UNIT_OVERHEAD_US / size)
+    large = load.items >= LARGE_JOB and gain >= 2
+    if size == 1 or audience.gains(gain, stop) or (large and not audience.known(stop)):
+        left_out = f"{audience.older} connected volunteers are too old for batches and skip the job"
+        return size, f"{left_out}; --batch 1 includes them" if size > 1 and audience.older else ""
+    note = "too few connected volunteers can run batches, so each unit is scheduled on its own"
+    return 1, f"{note}, which is slow; ask them to upgrade" if large else ""
+
+
+def _preferred(request: SubmitRequest, load: Load, audience: Audience) -> int:
+    item_us = load.cpu_us + ITEM_OVERHEAD_US
+    batch_us = min(BATCH_US, 1000 * window_ms(request) // 2, 1000 * lease_ms(request) // 4)
+    item_bytes = max(1, load.input_bytes // load.items, load.output_bytes)
+    most = min(batch_us // item_us, BATCH_BYTES // item_bytes, _fitting(request, load), MAX_BATCH)
+    volunteers = max(4, audience.current, (request.shards or 0) * CROWD)
+    short_tail = load.items // (BATCHES_PER_VOLUNTEER * volunteers)
+    spread = load.items // max(MIN_BATCHES, 2 * volunteers)
+    return max(1, min(most, max(short_tail, min(spread, SHORT_BATCH_US // item_us))))
+
+
+def _fitting(request: SubmitRequest, load: Load) -> int:
+    limits = limits_of(request)
+    return min(
+        min(MAX_BATCH_BYTES, limits.memory_bytes // 4) // max(1, load.largest_bytes),
+        limits.output_bytes // (OUTPUT_MARGIN * max(64, load.output_bytes)),
+    )
+
+
+def _within_budget(request: SubmitRequest, items: int, size: int, stop: StopRule) -> int:
+    """Shrink ``size`` until a budget that covers all items also covers all batches."""
+    if request.budget is None:
+        return size
+    least = stop.quorum if isinstance(stop, FixedQuorum) else 1
+    size = max(1, min(size, request.budget // BUDGET_STEPS))
+    while request.budget >= least * items and request.budget // size < least * -(-items // size):
+        size -= 1
+    return size

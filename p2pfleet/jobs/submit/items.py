@@ -1,0 +1,188 @@
+"""Read a job's items once, and cut them into the packed units of a table.
+
+The batch size depends on the trial, and the trial on the items. So the first items are read ahead
+into memory, and the rest stream into the packs once the size is chosen.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Final
+
+from p2pfleet.adapters.inputs import parse_split, units_from_files
+from p2pfleet.adapters.inputs.bundle_file import SUFFIX
+from p2pfleet.adapters.inputs.row_index import RowIndexWriter
+from p2pfleet.adapters.inputs.unit_names import UnitNames
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.job import MAX_UNITS, UnitTable
+from p2pfleet.core.wire.batches import decode_inputs, encode_batch
+from p2pfleet.jobs.submit.batching import MAX_BATCH_BYTES
+from p2pfleet.jobs.submit.fingerprint import Fingerprint
+from p2pfleet.jobs.submit.input_files import input_files
+from p2pfleet.jobs.submit.packing import Keep, pack, read_input
+from p2pfleet.jobs.submit.samples import Sample, Samples
+from p2pfleet.jobs.submit.submission import SubmitRequest
+from p2pfleet.ports.bulk import Packs
+from p2pfleet.ports.sandbox import ModelSignature
+from p2pfleet.runtime.crypto.private_jobs import JobCipher, sealed_length
+
+AHEAD_BYTES: Final = 64 * 2**20
+AHEAD_ITEMS: Final = 2**17
+
+Named = Generator[tuple[str, bytes], None, None]
+
+
+class InputFiles:
+    """Reads a request's files as items, and collects what else they yield.
+
+    Attributes:
+        marks: Sees every item of the files, also those that the request leaves out.
+        were_cut: Whether a file of the user's gave more than one item.
+    """
+
+    def __init__(
+        self, request: SubmitRequest, signature: ModelSignature, rows: Path | None
+    ) -> None:
+        self.marks = Fingerprint()
+        self.notes: list[str] = []
+        self.were_cut = False
+        self._request = request
+        self._signature = signature
+        self._rows = rows if request.rows is None else None
+
+    def read(self) -> Named:
+        """Yield the name and input of each item of the job. Blocks."""
+        request = self._request
+        split = None if request.split is None else parse_split(request.split)
+        chosen = frozenset(request.units)
+        paths = input_files(map(Path, request.inputs))
+        users = not all(path.suffix == SUFFIX for path in paths)
+        with nullcontext() if self._rows is None else RowIndexWriter(self._rows) as rows:
+            units = units_from_files(
+                paths,
+                self._signature,
+                split,
+                columns=request.columns,
+                rows=rows,
+                note=self.notes.append,
+            )
+            for place, (name, bundle) in enumerate(units):
+                self.marks.add(name, bundle)
+                self.were_cut = users and place >= len(paths)
+                if not chosen or place in chosen:
+                    yield name, bundle
+
+
+class Items:
+    """The items of one job. Its methods block, and raise :class:`P2pfleetError` for bad input.
+
+    Args:
+        source: Each item's name and input.
+        samples: Sees every item.
+        most_bytes: The largest input that is accepted.
+        private: Whether inputs will be encrypted.
+
+    Attributes:
+        names: Those of the items read so far.
+        total_bytes: Their size in all.
+        largest_bytes: The size of the largest.
+    """
+
+    def __init__(self, source: Named, samples: Samples, most_bytes: int, private: bool) -> None:
+        self.names = UnitNames()
+        self._samples = samples
+        self.total_bytes = self.largest_bytes = 0
+        self._source = source
+        self._unread = self._read(most_bytes, private)
+        self._ahead: deque[bytes] = deque()
+
+    def read_ahead(self) -> None:
+        """Read the first items into memory."""
+        for bundle in self._unread:
+            self._ahead.append(bundle)
+            if self.total_bytes >= AHEAD_BYTES or len(self._ahead) >= AHEAD_ITEMS:
+                return
+
+    def __iter__(self) -> Iterator[bytes]:
+        """Yield every input, once."""
+        while self._ahead:
+            yield self._ahead.popleft()
+        yield from self._unread
+
+    def close(self) -> None:
+        """Stop reading, which deletes a partial row index."""
+        self._source.close()
+
+    def _read(self, most_bytes: int, private: bool) -> Iterator[bytes]:
+        for number, (name, bundle) in enumerate(self._source):
+            assert number < MAX_UNITS
+            if len(bundle) > self.largest_bytes:
+                self.largest_bytes = len(bundle)
+                _check_size(
+                    name, sealed_length(len(bundle)) if private else len(bundle), most_bytes
+                )
+            self.total_bytes += len(bundle)
+            self._samples.add(Sample(number, name, bundle))
+            self.names.append(name)
+            yield bundle
+        if not self.names:
+            raise P2pfleetError(
+                "There are no inputs, so there is nothing to compute.",
+                "Name at least one file.",
+                ExitCode.USAGE,
+            )
+
+
+def pack_items(items: Iterable[bytes], size: int, keep: Keep, lock: JobCipher | None) -> UnitTable:
+    """Pack ``items`` in batches of ``size`` (1: plain units), encrypted if there is a ``lock``.
+
+    A batch is cut short at twice ``MAX_BATCH_BYTES``. Such a table is only good for
+    :func:`stored_items`; ``batch_size`` then gives less than half of ``size``.
+    """
+    units = items if size == 1 else _batches(items, size)
+    if lock is not None:
+        units = (lock.unit(number).seal("input", data) for number, data in enumerate(units))
+    return pack(units, keep)
+
+
+def stored_items(
+    packs: Packs, table: UnitTable, unit: int, batched: bool, lock: JobCipher | None
+) -> list[bytes]:
+    """Read the inputs of one unit's items back from the packs, decrypted. Blocks."""
+    data = read_input(packs, table, unit)
+    if lock is not None:
+        data = lock.unit(unit).open("input", data)
+    return decode_inputs(data) if batched else [data]
+
+
+def all_stored_items(
+    packs: Packs, table: UnitTable, batched: bool, lock: JobCipher | None
+) -> Iterator[bytes]:
+    """Yield the inputs of all items of a table, as :func:`stored_items` reads them."""
+    for unit in range(len(table.units)):
+        yield from stored_items(packs, table, unit, batched, lock)
+
+
+def _batches(items: Iterable[bytes], size: int) -> Iterator[bytes]:
+    batch: list[bytes] = []
+    length = 0
+    for item in items:
+        if batch and (len(batch) == size or length + len(item) > 2 * MAX_BATCH_BYTES):
+            yield encode_batch(batch)
+            batch, length = [], 0
+        batch.append(item)
+        length += len(item)
+    yield encode_batch(batch)
+
+
+def _check_size(name: str, size: int, most_bytes: int) -> None:
+    if size > most_bytes:
+        raise P2pfleetError(
+            f"The input {name} is {size / 2**20:.0f} MiB; the memory limit per unit is "
+            f"{most_bytes // 2**20} MiB.",
+            "Make smaller units with --split AXIS:SIZE, or raise --memory-mb.",
+            ExitCode.USAGE,
+        )
