@@ -165,7 +165,7 @@ class RunningNode:
         network = await self._capacity(Terms(draft.manifest, draft.needs, chosen))
         told, lacking = told_of([draft]), shortfall(draft.manifest, network)
         return {
-            **estimate(draft.manifest, draft.first, network),
+            **estimate(draft.manifest, draft.first, network, draft.options),
             **told,
             "offers": lacking["offers"],
             "warnings": told["warnings"] + lacking["warnings"],

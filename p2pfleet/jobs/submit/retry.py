@@ -1,22 +1,18 @@
-"""Find the units of a finished job that have no result, and read their stored inputs."""
+"""Read the stored inputs of the items that are published again."""
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping
+from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Any
 
 from p2pfleet.adapters.store import FilePacks
-from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.job import PrivateTable, UnitTable
-from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.tables import decode_table, options_of
 from p2pfleet.jobs.submit.items import stored_items
 from p2pfleet.ports.bulk import Packs
-from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.unit_keys import SecretOf
 
@@ -68,30 +64,3 @@ class StoredUnits:
             if (unit := options.unit_of(item)) != held:
                 held, inputs = unit, stored_items(packs, self.table, unit, options.batch > 0, lock)
             yield name, inputs[item - options.items_of(unit).start]
-
-
-def unanswered(store: Store, job: JobId, view: Mapping[str, Any]) -> tuple[Manifest, list[int]]:
-    """Return the manifest of an own job and its units without an answer. Blocks.
-
-    Args:
-        view: The job as ``job show`` has it.
-
-    Raises:
-        P2pfleetError: There is nothing to retry.
-    """
-    if not view["own"] or view["state"] == "active":
-        raise P2pfleetError(
-            "Only a job that you published and that has ended can be retried.",
-            "See `p2pfleet job list --own`.",
-            ExitCode.USAGE,
-        )
-    stored = store.job(job)
-    assert stored is not None, "own jobs are stored"
-    answered = {unit for unit, state, _ in store.units(job) if state in ("certified", "settled")}
-    units = [unit for unit in range(view["units"]) if unit not in answered]
-    if not units:
-        raise P2pfleetError(
-            "Every unit of that job has an answer.", "There is nothing to retry.", ExitCode.USAGE
-        )
-    manifest: Manifest = decode(stored.manifest.body, Manifest, MAX_FRAME_BYTES)
-    return manifest, units
