@@ -17,6 +17,9 @@ _ADDRESS = re.compile(
     re.ASCII,
 )
 _HOST_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,118}[A-Za-z0-9])?", re.ASCII)
+_DNSADDR = re.compile(
+    rf"/dnsaddr/{_HOST_NAME.pattern}(?:/p2p/(?P<peer>[1-9A-HJ-NP-Za-km-z]{{1,80}}))?", re.ASCII
+)
 
 
 def check_listen(address: str) -> str | None:
@@ -43,14 +46,17 @@ def check_announced(address: str) -> str | None:
 
 def check_bootstrap(address: str) -> str | None:
     """Why ``address`` leads to no node, or ``None`` when it may."""
-    match = _parsed(address)
-    if match is None or not match["peer"] or int(match["port"]) == 0:
+    named = _DNSADDR.fullmatch(address) if len(address) <= MAX_ADDRESS_CHARS else None
+    match = named or _parsed(address)
+    if match is None or (not named and (not match["peer"] or int(match["port"]) == 0)):
         return (
             f"{address[:MAX_ADDRESS_CHARS]!r} is not a node address; use the form "
-            "/ip4/203.0.113.7/tcp/4001/p2p/12D3KooW... (a node prints its address at startup)"
+            "/ip4/203.0.113.7/tcp/4001/p2p/12D3KooW... (a node prints its address at startup) "
+            "or /dnsaddr/example.org"
         )
     try:
-        parse_peer(match["peer"])
+        if match["peer"]:
+            parse_peer(match["peer"])
     except Malformed as error:
         return f"{address[:MAX_ADDRESS_CHARS]!r}: {error}"
     return None

@@ -66,6 +66,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         slots: Units that run at once, one thread each; 0 unless the node is a volunteer.
         departures: The car's scheduled departures, from ``[[energy.departures]]``.
         sources: Telemetry sources, if parsed (see ``p2pfleet.node.telemetry_setup``).
+        upnp_told: The owner has seen the notice about UPnP; not settable in a file.
         slow_s: Extra seconds for which a testnet node holds each unit; not settable in a file.
         foreground: A testnet node runs units at normal priority; not settable in a file.
         file: The configuration file that was read, if any.
@@ -90,6 +91,8 @@ class NodeConfig(msgspec.Struct, frozen=True):
     announce: tuple[str, ...] = ()
     bulk_port: int = 0
     mdns: bool = True
+    upnp: bool | Literal["auto"] = "auto"
+    upnp_told: bool = False
     relay: Relay = "auto"
     peers: int = 24
     timeout_multiplier: int = 1
@@ -102,6 +105,13 @@ class NodeConfig(msgspec.Struct, frozen=True):
     slow_s: float = 0.0
     foreground: bool = False
     file: Path | None = None
+
+    @property
+    def upnp_mode(self) -> Literal["auto", "on", "off"]:
+        """Whether ports are mapped. "auto" needs an owner who was told, and a real network."""
+        if self.upnp != "auto":
+            return "on" if self.upnp else "off"
+        return "auto" if self.upnp_told and not self.network.parameters.testnet else "off"
 
     @property
     def unit_limits(self) -> Limits:
@@ -121,6 +131,7 @@ NODE_KEYS: dict[str, Any] = {
     "announce": Annotated[tuple[str, ...], Meta(max_length=MAX_ANNOUNCED)],
     "bulk_port": Annotated[int, Meta(ge=0, le=65535)],
     "mdns": bool,
+    "upnp": bool | Literal["auto"],
     "relay": Relay,
     "peers": Annotated[int, Meta(ge=2, le=50)],
     "timeout_multiplier": Annotated[int, Meta(ge=1, le=20)],
@@ -249,6 +260,7 @@ def load_config(
                 "announce",
                 "bulk_port",
                 "mdns",
+                "upnp",
                 "relay",
                 "peers",
                 "timeout_multiplier",
@@ -292,8 +304,9 @@ def default_data_dir() -> Path:
 def default_listen(network: NetworkFile) -> tuple[str, ...]:
     """Where a node listens that was not told: everywhere, or on a local testnet only there."""
     local = bool(network.bootstrap) and all(map(on_loopback, network.bootstrap))
-    host = "127.0.0.1" if network.parameters.testnet and local else "0.0.0.0"  # noqa: S104
-    return (f"/ip4/{host}/tcp/0",)
+    if network.parameters.testnet and local:
+        return ("/ip4/127.0.0.1/tcp/0",)
+    return ("/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/0")
 
 
 def _find_network(

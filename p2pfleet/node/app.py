@@ -185,8 +185,8 @@ def own_admission(config: NodeConfig) -> VerifiedAdmission | None:
 
 def _vouched(config: NodeConfig) -> tuple[PeerId, ...]:
     """The peers that the configuration itself names as nodes of the network."""
-    named = (parse_peer(address.rpartition("/p2p/")[2]) for address in config.bootstrap)
-    return tuple(sorted(set(named)))
+    named = (address.partition("/p2p/")[2] for address in config.bootstrap)
+    return tuple(sorted({parse_peer(one) for one in named if one}))
 
 
 async def _tell_shown(members: RosterGate, driver: Driver) -> None:
@@ -228,6 +228,7 @@ async def _running(
         bootstrap=config.bootstrap,
         bulk_port=config.bulk_port,
         mdns=config.mdns,
+        upnp=config.upnp_mode,
         relay=config.relay,
         target_peers=config.peers,
     ).patient(config.timeout_multiplier)

@@ -48,7 +48,7 @@ def test_a_folder_without_a_configuration_is_a_volunteers(folder: Path) -> None:
     assert load_config(None, data_dir=folder) == NodeConfig(
         data_dir=folder,
         network=NETWORK,
-        listen=("/ip4/0.0.0.0/tcp/0",),
+        listen=("/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/0"),
         bootstrap=(AWAY,),
         roles=("volunteer",),
         slots=1,

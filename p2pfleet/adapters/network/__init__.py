@@ -25,7 +25,12 @@ from p2pfleet.ports.network import (
     Validator,
 )
 
+with postponed("httpx", "requests"):
+    from p2pfleet.adapters.network.discovery.names import defer_library_resolver
+
 __all__ = ["NetworkConfig", "OpenNetwork", "open_network"]
+
+defer_library_resolver()
 
 
 class OpenNetwork(Network, Protocol):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
 import socket
 from collections.abc import Iterable
@@ -15,6 +16,7 @@ from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 
 MAX_ADDRESS_CHARS = 200
+_MAX_IPV4, _MAX_IPV6 = 8, 2
 _WILDCARDS = ("0.0.0.0", "::")  # noqa: S104  (compared with, not bound)
 _HOSTS = ("ip4", "ip6", "dns", "dns4", "dns6")
 CIRCUIT = "/p2p-circuit"
@@ -22,6 +24,18 @@ _SHAPE = re.compile(
     rf"/(?:{'|'.join(_HOSTS)})/(?P<host>[^/]+)/tcp/(?P<port>[0-9]+)"
     r"(?:/p2p/[0-9A-Za-z]+(?:/p2p-circuit(?:/p2p/[0-9A-Za-z]+)?)?)?",
     re.ASCII,
+)
+_HOMES = tuple(
+    ipaddress.ip_network(one)
+    for one in (
+        "10.0.0.0/8",
+        "100.64.0.0/10",
+        "169.254.0.0/16",
+        "172.16.0.0/12",
+        "192.168.0.0/16",
+        "fc00::/7",
+        "fe80::/10",
+    )
 )
 
 
@@ -51,6 +65,18 @@ def _parse(text: str) -> Multiaddr | None:
 def on_loopback(address: Any) -> bool:
     """Whether an address leads to this machine only."""
     return str(address).startswith(("/ip4/127.", "/ip6/::1/"))
+
+
+def at_home(address: Any) -> bool:
+    """Whether a multiaddress (of a relay: the relay's) leads nowhere but within a private network
+    or this machine. A name is for everybody."""
+    kind, host = str(address).split("/", 3)[1:3]
+    if kind not in ("ip4", "ip6"):
+        return False
+    found = ipaddress.ip_address(host)
+    if isinstance(found, ipaddress.IPv6Address) and found.ipv4_mapped is not None:
+        found = found.ipv4_mapped
+    return found.is_loopback or any(found in one for one in _HOMES)
 
 
 def is_relayed(address: Any) -> bool:
@@ -156,7 +182,8 @@ def endpoint(host: str, port: int) -> str:
 def expand(addresses: Iterable[Any]) -> list[Multiaddr]:
     """Listening addresses as others can dial them: a wildcard becomes every interface's address.
 
-    Loopback stands last: it only helps nodes on the same machine.
+    Loopback stands last: it only helps nodes on the same machine. Peers keep eight addresses of a
+    node, so only two of a machine's many IPv6 addresses are given, public ones first.
     """
     found: dict[str, None] = {}
     for address in addresses:
@@ -173,6 +200,6 @@ def expand(addresses: Iterable[Any]) -> list[Multiaddr]:
             if entry.family == family and "%" not in entry.address
         ]
         own.sort(key=lambda one: (one.startswith("127.") or one == "::1", one))
-        for one in own[:8]:
+        for one in own[: _MAX_IPV4 if family == socket.AF_INET else _MAX_IPV6]:
             found[endpoint(one, int(port or 0))] = None
     return [Multiaddr(text) for text in found]

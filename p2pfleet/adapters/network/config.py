@@ -12,7 +12,8 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     ``listen``, ``announce`` and ``bootstrap`` are multiaddresses. ``announce`` replaces what is
     told to others (for a forwarded port); without it the listening addresses are told, a wildcard
-    as the addresses of the machine's interfaces. Every bootstrap address ends in ``/p2p/<id>``.
+    as the addresses of the machine's interfaces. A bootstrap address ends in ``/p2p/<id>``, or is
+    a ``/dnsaddr``.
 
     ``max_peers`` bounds the peers that are reported; up to ``visitors`` further connections are
     served for ``visit_s``, so that newcomers can ask a full node's DHT for the way.
@@ -37,6 +38,9 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     it can be dialled itself), and lets others carry its own where that is needed; ``off`` is
     neither. ``relay_circuit_bytes`` and ``relay_circuit_s`` bound one carried connection,
     ``relay_bytes_per_s`` all together.
+
+    ``upnp`` says whether the router is asked to forward the node's ports (``auto``: once peers see
+    the node behind NAT and cannot dial it). The mappings are renewed every ``upnp_renew_s``.
 
     ``bulk_port`` is the TCP port of the bulk channel (0: the system chooses), on the hosts of
     ``listen``. Blobs from ``bulk_from_bytes`` on are worth a connection of their own, and those
@@ -98,6 +102,8 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     failed_handshakes_per_address: int = 30
 
     mdns: bool = True
+    upnp: Literal["auto", "on", "off"] = "off"
+    upnp_renew_s: float = 600.0
 
     relay: Literal["auto", "on", "off"] = "auto"
     relay_reservations: int = 32

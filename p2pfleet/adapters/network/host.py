@@ -444,7 +444,8 @@ class Host:
             contain_tasks(manager)
             stack.push_async_callback(self._close)
             await self._bind()
-            await self._blobs.start([str(one).split("/")[2] for one in self._listen], self._tasks)
+            hosts = [str(one).split("/")[2] for one in self._host.get_transport_addrs()]
+            await self._blobs.start(hosts, self._tasks)
             await self._bans.load()
             for ban in self._bans.running():
                 if ban.peer is not None:
@@ -459,13 +460,15 @@ class Host:
             self._tasks.start_soon(self._dialler.save_again)
             self._tasks.start_soon(self._connection_manager.run)
             self._tasks.start_soon(watch_addresses, self._moved)
-            self._nat.start()
+            self._nat.start(self._blobs.port)
             if self._config.mdns:
                 self._tasks.start_soon(self._lan.run)
             self._started = True
             started()
             await stop.wait()
-            await self._hang_up()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._nat.mapper.close)
+                await self._hang_up()
 
     def _told_less(self) -> None:
         """The network turned out to reach beyond this home: others shall forget what it is like."""
@@ -500,8 +503,19 @@ class Host:
                 await trio.sleep(1.0)
 
     async def _bind(self) -> None:
-        for address in self._listen:
+        """Listen on every address. Beside IPv4, the IPv6 wildcard is optional, since a machine may
+        have no IPv6, and its port 0 prefers the IPv4 port, so that one firewall rule fits both."""
+        for address in sorted(self._listen, key=lambda one: str(one).startswith("/ip6/")):
+            bound = self._host.get_transport_addrs()
+            optional = bool(bound) and str(address).startswith("/ip6/::/")
+            if optional and str(address).endswith("/tcp/0"):
+                same_port = Multiaddr(endpoint("::", int(str(bound[0]).split("/")[4])))
+                if await self._swarm.listen(same_port):
+                    continue
             if await self._swarm.listen(address):
+                continue
+            if optional:
+                logger.info("not listening on %s: %s", address, _why_not(address))
                 continue
             raise P2pfleetError(
                 f"Cannot listen on {address}: {_why_not(address)}.",

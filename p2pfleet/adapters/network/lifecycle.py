@@ -10,6 +10,7 @@ import trio
 
 from p2pfleet.adapters.network.addresses import parse_bootstrap, parse_listen
 from p2pfleet.adapters.network.config import NetworkConfig
+from p2pfleet.adapters.network.discovery.names import is_dnsaddr
 from p2pfleet.adapters.network.guard.fault_isolation import Tasks, describe, tame_library
 from p2pfleet.adapters.network.host import CLOSE_S, Host
 from p2pfleet.core.errors import P2pfleetError
@@ -24,7 +25,8 @@ async def open_host(config: NetworkConfig, build: Callable[[Tasks], Host]) -> As
     for text in config.listen:
         parse_listen(text)
     for text in config.bootstrap:
-        parse_bootstrap(text)
+        if not is_dnsaddr(text):
+            parse_bootstrap(text)
     life = _Lifecycle(build)
     try:
         async with trio.open_nursery() as caller:

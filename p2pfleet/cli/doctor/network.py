@@ -9,6 +9,7 @@ import trio
 
 from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.config.addresses import on_loopback
+from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import folder_option
 
 MOST_DIALLED = 8
@@ -31,7 +32,7 @@ async def bootstrap(context: CheckContext) -> Finding:
             "Ask the network's operator for one and add it to network.toml. Without one, only "
             "nodes on the same LAN are found.",
         )  # fmt: skip
-    asked = config.bootstrap[:MOST_DIALLED]
+    asked = await _without_dnsaddr(config.bootstrap[:MOST_DIALLED])
     said = await dial(asked, encrypted=config.network.swarm_key is not None)
     silent = [f"{address}: {what}" for address, what in zip(asked, said, strict=True) if what]
     seen = f"{len(asked) - len(silent)} of {len(asked)} addresses answer"
@@ -47,6 +48,20 @@ async def bootstrap(context: CheckContext) -> Finding:
     )  # fmt: skip
 
 
+async def _without_dnsaddr(addresses: Sequence[str]) -> list[str]:
+    """Replace each ``/dnsaddr`` by the addresses in its records, if it has any."""
+    found: list[str] = []
+    for address in addresses:
+        nodes = []
+        if address.startswith("/dnsaddr/"):
+            from p2pfleet.adapters.network.discovery.names import resolve_dnsaddr
+
+            with trio.move_on_after(DIAL_S):
+                nodes = await resolve_dnsaddr(address)
+        found += [f"{way}/p2p/{peer_text(peer)}" for peer, way in nodes] or [address]
+    return found[:MOST_DIALLED]
+
+
 async def dial(addresses: Sequence[str], encrypted: bool) -> list[str]:
     """Why each of these addresses does not answer as a node would; empty if it does.
 
@@ -56,7 +71,9 @@ async def dial(addresses: Sequence[str], encrypted: bool) -> list[str]:
 
     async def one(number: int) -> None:
         match = _ADDRESS.match(addresses[number])
-        assert match is not None  # the configuration was checked
+        if match is None:
+            found[number] = "its DNS records name no node with a TCP address"
+            return
         try:
             stream = await trio.open_tcp_stream(match[1], int(match[2]))
             async with stream:
@@ -123,6 +140,6 @@ def reachability(context: CheckContext) -> Finding:
     return Finding(
         name, "warning",
         "peers cannot dial this node and it has no relay, so it has outbound connections only",
-        "Set a fixed port in listen (node.toml) and forward it on your router, or keep relay = "
-        '"auto".',
+        "Enable UPnP on your router and set upnp = true (node.toml), or set a fixed port in listen "
+        'and forward it, or keep relay = "auto".',
     )  # fmt: skip

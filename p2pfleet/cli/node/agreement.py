@@ -32,17 +32,23 @@ VERSION: Final = 1
 """Increase when the terms change in substance: every volunteer is then asked again."""
 AGREEMENT_FILE: Final = "agreement.json"
 IP_NOTE: Final = "Other peers see this machine's IP address."
+UPNP_NOTE: Final = (
+    "The node may ask your router to forward two ports to it while it runs (UPnP); 'upnp = false' "
+    "in node.toml prevents that."
+)
 
 
 class Agreement(msgspec.Struct, frozen=True):
     """``version`` of the text that somebody answered (0: nobody did), and what was said, how, and
-    when (wall clock). ``told``: whoever publishes here knows that others see the address."""
+    when (wall clock). ``told``: whoever publishes here knows that others see the address. ``upnp``:
+    the text or notice mentioned UPnP. If not, the answer holds, but no port is mapped unasked."""
 
     version: int = 0
     agreed: bool = False
     by: Literal["", "terminal", "--agree", "node.toml"] = ""
     at_ms: int = 0
     told: bool = False
+    upnp: bool = False
 
 
 def agreement_text(config: NodeConfig) -> list[str]:
@@ -60,7 +66,7 @@ def agreement_text(config: NodeConfig) -> list[str]:
         f"{(watts + config.meter.awake_w) * 24 / 1000:.2g} kWh for a full day. node.toml sets "
         "when it may compute.",
         "Disk": f"Up to {config.disk_mb} MiB in {folder}.",
-        "Network": f"Models, data and results, {traffic}.",
+        "Network": f"Models, data and results, {traffic}. {UPNP_NOTE}",
         "Privacy": "Other peers see this machine's IP address and that it takes part. "
         "'p2pfleet privacy' lists everything that leaves this machine.",
         "To pause": f"p2pfleet pause{where}",
@@ -95,7 +101,7 @@ def settle_agreement(output: Output, config: NodeConfig, agree: bool) -> None:
     if config.network.parameters.testnet:
         return
     if not config.slots:
-        tell_address(output, config)
+        tell_address(output, config, upnp=True)
         return
     file = _file(config.data_dir)
     known = file.load()
@@ -105,7 +111,7 @@ def settle_agreement(output: Output, config: NodeConfig, agree: bool) -> None:
     if known.version == 0 and (agree or config.agreed):
         for line in agreement_text(config):
             output.note(line)
-        _save(config.data_dir, Agreement(VERSION, True, how, _now_ms(), told=True))
+        _save(config.data_dir, _accepted(how))
         output.note(f"agreed by {how}")
         return
     where = folder_option(config.data_dir)
@@ -136,7 +142,7 @@ def ask(output: Output, config: NodeConfig) -> bool:
         output.note(line)
     if not click.confirm("Do you agree?", default=False, err=True):
         return False
-    _save(config.data_dir, Agreement(VERSION, True, "terminal", _now_ms(), told=True))
+    _save(config.data_dir, _accepted("terminal"))
     return True
 
 
@@ -149,12 +155,28 @@ def offer_agreement(output: Output, folder: Path, agree: bool) -> None:
         output.note(f"not yet ready to run: {error}")
 
 
-def tell_address(output: Output, config: NodeConfig) -> None:
-    """Tell whoever publishes from here, once, that others see the machine's address."""
+def with_upnp_consent(output: Output, config: NodeConfig) -> NodeConfig:
+    """Return ``config`` with UPnP allowed by default if the owner was told about it."""
+    if config.upnp != "auto" or config.network.parameters.testnet:
+        return config
+    if _file(config.data_dir).load().upnp:
+        return msgspec.structs.replace(config, upnp_told=True)
+    output.note(
+        "UPnP is off, because this folder was set up without a notice about it. To have your "
+        "router forward ports to this node, set 'upnp = true' in node.toml; 'upnp = false' hides "
+        "this note."
+    )
+    return config
+
+
+def tell_address(output: Output, config: NodeConfig, upnp: bool = False) -> None:
+    """Tell whoever publishes from here, once, that others see the address, and about ``upnp``."""
     known = _file(config.data_dir).load()
     if not known.told and not config.network.parameters.testnet:
         output.note(IP_NOTE)
-        _save(config.data_dir, msgspec.structs.replace(known, told=True))
+        if upnp:
+            output.note(UPNP_NOTE)
+        _save(config.data_dir, msgspec.structs.replace(known, told=True, upnp=upnp))
 
 
 @click.group(invoke_without_command=True, epilog=exit_codes())
@@ -182,7 +204,7 @@ def accept(output: Output, place: DataDir, yes: bool) -> None:
     """Read and accept the volunteer agreement."""
     config = _config(place)
     if yes:
-        _save(config.data_dir, Agreement(VERSION, True, "--agree", _now_ms(), told=True))
+        _save(config.data_dir, _accepted("--agree"))
     elif not _asks(output):
         raise P2pfleetError(
             "there is no terminal for the prompt.",
@@ -214,6 +236,10 @@ def withdraw(output: Output, place: DataDir) -> None:
     if stopped:
         lines.append("the running node is stopping")
     output.result({"agreed": False, "stopped": stopped}, lines)
+
+
+def _accepted(how: Literal["terminal", "--agree", "node.toml"]) -> Agreement:
+    return Agreement(VERSION, True, how, _now_ms(), told=True, upnp=True)
 
 
 def _config(place: DataDir) -> NodeConfig:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from p2pfleet.cli.node.agreement import settle_agreement
+from p2pfleet.cli.node.agreement import settle_agreement, with_upnp_consent
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes
@@ -76,7 +76,7 @@ def run(
     if place.network is not None or not (config.data_dir / NETWORK_FILE).exists():
         join_network(config.data_dir, config.network)
     settle_agreement(output, config, agree)
-    run_node(output, config)
+    run_node(output, with_upnp_consent(output, config))
 
 
 def run_node(

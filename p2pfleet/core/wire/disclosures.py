@@ -293,6 +293,17 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         fields={},
     ),
     Disclosure(
+        key="upnp",
+        what=(
+            "a search for a UPnP router; the router is asked to forward two ports, labelled "
+            "'p2pfleet' and the end of your node's key, until the node stops"
+        ),
+        to="lan",
+        why="Peers can then dial a node behind NAT directly, instead of through a relay.",
+        off="Set 'upnp = false' in node.toml.",
+        fields={},
+    ),
+    Disclosure(
         key="own-machines",
         what=(
             "whether the node is computing, or why and until when it is paused; its units, "

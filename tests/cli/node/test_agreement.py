@@ -120,6 +120,30 @@ def test_a_text_that_changed_is_agreed_to_anew_by_a_person(
     assert len(started) == 1
 
 
+def test_upnp_is_used_when_needed_once_the_owner_has_read_about_it(
+    invoke: Invoke, earnest: Path, started: Started
+) -> None:
+    assert "(UPnP)" in invoke("run", "--agree").stderr
+    for setting in ("false", "true"):
+        (earnest / "node.toml").write_text(f"upnp = {setting}\n{NO_LIMITS}")
+        assert invoke("run").exit_code == 0
+    assert [config.upnp_mode for config in started] == ["auto", "off", "on"]
+
+
+@pytest.mark.parametrize("roles", ['["volunteer"]', '["bootstrap"]'])
+def test_an_answer_to_a_text_without_upnp_still_holds_but_opens_no_port(
+    invoke: Invoke, earnest: Path, started: Started, roles: str
+) -> None:
+    (earnest / "node.toml").write_text(f"roles = {roles}\n{NO_LIMITS}")
+    (earnest / AGREEMENT_FILE).write_text(
+        '{"version": 1, "agreed": true, "by": "terminal", "at_ms": 1, "told": true}'
+    )
+    assert "upnp = true" in invoke("run", "--agree").stderr
+    assert invoke("agreement", "accept", "--yes").exit_code == 0
+    assert "UPnP is off" not in invoke("run").stderr
+    assert [config.upnp_mode for config in started] == ["off", "auto"]
+
+
 def test_a_testnet_asks_nothing(invoke: Invoke, home: Path, started: Started) -> None:
     home.mkdir()
     save_network(home / "network.toml", NetworkFile(NetworkParameters("trying", testnet=True)))
@@ -127,6 +151,7 @@ def test_a_testnet_asks_nothing(invoke: Invoke, home: Path, started: Started) ->
     assert done.exit_code == 0
     assert "IP address" not in done.stderr
     assert not (home / AGREEMENT_FILE).exists()
+    assert started[0].upnp_mode == "off"
 
 
 def test_a_publisher_is_told_of_the_address_once(

@@ -73,22 +73,21 @@ class BulkServer:
         self._listeners: list[trio.SocketListener] = []
 
     async def listen(self, hosts: list[str]) -> None:
-        """Take the port on every host. Without it the node does without the bulk channel."""
-        port = self._config.bulk_port
-        try:
-            for host in hosts:
-                listeners = await trio.open_tcp_listeners(port, host=host)
-                self._listeners += listeners
-                port = listeners[0].socket.getsockname()[1]
-        except OSError as error:
-            logger.warning(
-                "cannot listen on bulk port %d, so blob transfers will be slow: %s",
-                port,
-                describe(error),
-            )
-            await self._unlisten()
-            return
-        self.port = port
+        """Take one port on every host. Where that fails, peers use the libp2p connection."""
+        for host in dict.fromkeys(hosts):
+            port = self.port or self._config.bulk_port
+            try:
+                self._listeners += await trio.open_tcp_listeners(port, host=host)
+            except OSError as error:
+                logger.warning(
+                    "cannot listen on bulk port %d, so blob transfers will be slow: %s",
+                    port,
+                    describe(error),
+                )
+                if not self.port:
+                    return
+            else:
+                self.port = self._listeners[0].socket.getsockname()[1]
 
     async def _unlisten(self) -> None:
         self.port = 0

@@ -73,6 +73,11 @@ class Blobs:
         """See the port ``Bulk``."""
         return self._answers.given_bytes + self._transport.taken_bytes
 
+    @property
+    def port(self) -> int:
+        """The TCP port of the bulk channel; 0 if there is none."""
+        return self._server.port
+
     async def start(self, hosts: list[str], tasks: Tasks) -> None:
         """Listen on these hosts and serve in the background."""
         if self._config.bulk:

@@ -5,7 +5,6 @@ The rule is specified in ``protocol/transport.md``.
 
 from __future__ import annotations
 
-import ipaddress
 import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -13,32 +12,16 @@ from typing import Any
 from libp2p.peer import peer_record
 from multiaddr import Multiaddr
 
-from p2pfleet.adapters.network.addresses import endpoint
-
-_HOMES = tuple(
-    ipaddress.ip_network(one)
-    for one in (
-        "10.0.0.0/8",
-        "100.64.0.0/10",
-        "169.254.0.0/16",
-        "172.16.0.0/12",
-        "192.168.0.0/16",
-        "fc00::/7",
-        "fe80::/10",
-    )
-)
+from p2pfleet.adapters.network.addresses import at_home, endpoint, on_loopback
 
 
-def at_home(address: Any) -> bool:
-    """Whether a multiaddress (of a relay: the relay's) leads nowhere but within a private network
-    or this machine. A name is for everybody."""
-    kind, host = str(address).split("/", 3)[1:3]
-    if kind not in ("ip4", "ip6"):
-        return False
-    found = ipaddress.ip_address(host)
-    if isinstance(found, ipaddress.IPv6Address) and found.ipv4_mapped is not None:
-        found = found.ipv4_mapped
-    return found.is_loopback or any(found in one for one in _HOMES)
+def _on_a_lan(addresses: Iterable[Any]) -> bool:
+    """Whether these addresses are all private. Beside a private IPv4 address, IPv6 ones do not
+    count: where a LAN has IPv6, every machine has a public address."""
+    texts = [str(one) for one in addresses]
+    if any(one.startswith("/ip4/") and not on_loopback(one) for one in texts):
+        texts = [one for one in texts if not one.startswith("/ip6/")]
+    return all(map(at_home, texts))
 
 
 class _Seconds:
@@ -71,13 +54,13 @@ class AddressFilter:
     ) -> None:
         self._announced = frozenset(map(str, announced))
         self._settled = bool(bootstrap)
-        self._abroad = not all(map(at_home, bootstrap))
+        self._abroad = not _on_a_lan(bootstrap)
         self._changed = changed
 
     def hear(self, addresses: Iterable[Any]) -> None:
         """The node knows of these, its own or others': without a bootstrap they tell where the
         network lives."""
-        if not self._settled and not all(map(at_home, addresses)):
+        if not self._settled and not _on_a_lan(addresses):
             self._settled = self._abroad = True
             self._changed()
 

@@ -19,6 +19,7 @@ import trio
 from multiaddr import Multiaddr
 
 from p2pfleet.adapters.network.addresses import (
+    at_home,
     is_relayed,
     on_loopback,
     parse_bootstrap,
@@ -27,7 +28,7 @@ from p2pfleet.adapters.network.addresses import (
     with_peer,
 )
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.discovery.address_filter import at_home
+from p2pfleet.adapters.network.discovery.names import follow_dnsaddr, is_dnsaddr
 from p2pfleet.adapters.network.guard.admission import Admission
 from p2pfleet.adapters.network.guard.fault_isolation import describe
 from p2pfleet.adapters.network.identity import library_id
@@ -109,8 +110,9 @@ class Dialler:
         self._booked: set[PeerId] = set()
         self._sought: frozenset[PeerId] = frozenset()
         for text in config.bootstrap:
-            peer, address = parse_bootstrap(text)
-            self._learn(peer, [address], bootstrap=True)
+            if not is_dnsaddr(text):
+                peer, address = parse_bootstrap(text)
+                self._learn(peer, [address], bootstrap=True)
 
     async def load(self) -> None:
         """Take over the saved address book."""
@@ -256,6 +258,9 @@ class Dialler:
     async def run(self) -> None:
         """Dial for ever."""
         async with trio.open_nursery() as nursery:
+            if names := [one for one in self._config.bootstrap if is_dnsaddr(one)]:
+                first_s = self._config.retry_first_s
+                nursery.start_soon(follow_dnsaddr, names, self.learn, lambda: self.lonely, first_s)
             while True:
                 self._wake = trio.Event()
                 next_at = trio.current_time() + _TICK_S

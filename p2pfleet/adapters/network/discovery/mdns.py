@@ -123,6 +123,8 @@ class Lan:
         from zeroconf import ServiceBrowser, Zeroconf
 
         hosts = list(dict.fromkeys(one.split("/")[2] for one in told))
+        # One IP version is enough to be heard, and the record has the addresses of both.
+        hosts = [one for one in hosts if ":" not in one] or hosts
         send, receive = trio.open_memory_channel[str](_MAX_WAITING)
         token = trio.lowlevel.current_trio_token()
 

@@ -15,6 +15,7 @@ from multiaddr import Multiaddr
 
 from p2pfleet.adapters.network.addresses import CIRCUIT, is_relayed, parse_dialable
 from p2pfleet.adapters.network.config import NetworkConfig
+from p2pfleet.adapters.network.discovery.names import resolve_host
 from p2pfleet.adapters.network.guard.bans import Bans
 from p2pfleet.adapters.network.guard.connection_gater import ConnectionGater
 from p2pfleet.adapters.network.guard.fault_isolation import describe, refused, shielded
@@ -36,6 +37,7 @@ _SUPERSEDED_S = 3.0
 _CIRCUITS = "relays"
 _RETURNS_PER_S = 0.5
 _RETURNS_AT_ONCE = 4.0
+_NAME_QUERIES = 8
 MAX_PAUSE_S = 4.0
 """How much later somebody is let in from where the banned come back again and again. Less than
 anybody's patience with a handshake: whoever shares the address waits, but gets in."""
@@ -325,12 +327,21 @@ def connect_quickly(swarm: Any, seconds: float, gater: ConnectionGater) -> None:
 def _limited(
     dial: Callable[[Any], Any], seconds: float, gater: ConnectionGater
 ) -> Callable[[Any], Any]:
+    threads = trio.CapacityLimiter(_NAME_QUERIES)
+
     async def limited(address: Any) -> Any:
         try:
-            with trio.fail_after(seconds):
-                return gater.protected(await dial(address))
-        except trio.TooSlowError as error:
-            raise OpenConnectionError("no answer") from error
+            ways = await resolve_host(str(address), threads)
+        except OSError as error:
+            raise OpenConnectionError(f"cannot resolve {address}: {error}") from error
+        failure = OpenConnectionError("no answer")
+        for way in ways:
+            try:
+                with trio.move_on_after(seconds):
+                    return gater.protected(await dial(Multiaddr(way)))
+            except OpenConnectionError as error:
+                failure = error
+        raise failure
 
     return limited
 

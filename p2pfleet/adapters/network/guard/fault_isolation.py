@@ -58,7 +58,8 @@ def tame_library() -> None:
     Its loggers write to stderr (one of them through the root logger, which installs a handler),
     at ERROR for what any stranger can cause. Its TCP listener sets SO_REUSEPORT, with which two
     nodes on one port both start and share the connections at random instead of the second
-    learning that the port is taken. It does not know where an IPv6 connection comes from.
+    learning that the port is taken. It does not know where an IPv6 connection comes from, and
+    cannot listen on one port with both IP versions.
     """
     if not os.environ.get("LIBP2P_DEBUG"):
         for name in ("libp2p", "libp2p.network.auto_connector", "zeroconf"):
@@ -66,7 +67,21 @@ def tame_library() -> None:
         logging.getLogger("multiaddr").setLevel(logging.WARNING)
     swarm_connection.logging = logging.getLogger("libp2p.network.connection")
     tcp._set_reuse_flags = _reuse_address_only
+    tcp._open_reuseport_listeners = _open_listeners
     TrioTCPStream.get_remote_address = _remote_address
+
+
+_library_listeners = tcp._open_reuseport_listeners
+
+
+async def _open_listeners(host: str | None, port: int) -> Any:
+    try:
+        return await _library_listeners(host, port)
+    except tcp.OpenConnectionError:
+        if host != "::":
+            raise
+    # The library's socket takes IPv4 too, which may have a listener already. Trio's does not.
+    return await trio.open_tcp_listeners(port, host=host)
 
 
 def _reuse_address_only(sock: Any) -> None:

@@ -103,6 +103,8 @@ class Reachability:
         self.reachable: bool | None = None
         self.mapped: tuple[str, ...] = ()
         """Addresses of a router that lead here, which at least two peers have dialled."""
+        self.behind_nat = trio.Event()
+        """Set once peers have seen an IPv4 address that is not this machine's, and failed there."""
         host.set_stream_handler(REACH, self.serve)
 
     def ask_again(self) -> None:
@@ -174,6 +176,8 @@ class Reachability:
         if outside:
             yes = sum(dialled is not None for _, dialled in outside)
             self.reachable = 2 * yes > len(outside)
+        if not self.reachable and any(seen not in own and ":" not in seen for seen, _ in outside):
+            self.behind_nat.set()
         if (self.reachable, self.mapped) != before:
             logger.info("others can dial this node: %s", self.reachable)
             self._changed()

@@ -18,12 +18,13 @@ from p2pfleet.adapters.network.nat.circuit_client import Circuits
 from p2pfleet.adapters.network.nat.hole_punching import Punching
 from p2pfleet.adapters.network.nat.reachability import Reachability
 from p2pfleet.adapters.network.nat.relay import Relay
+from p2pfleet.adapters.network.nat.upnp import PortMapper
 from p2pfleet.adapters.network.sessions import Sessions
 from p2pfleet.core.model.ids import PeerId
 
 
 class Nat:
-    """Reachability, relays and hole punching of one node.
+    """Reachability, port mapping, relays and hole punching of one node.
 
     ``listening`` gives the addresses that it listens on, ``changed`` is called when others can
     reach it elsewhere than before, ``protect`` wraps raw connections as the network wants them;
@@ -47,6 +48,8 @@ class Nat:
         self._sessions = sessions
         self._tasks = tasks
         self._listening = listening
+        self._changed = changed
+        self.mapper = PortMapper(str(host.get_id()), config.upnp_renew_s, self._mapped)
         self.reachability = Reachability(
             config, host, self._direct_peers, self._ports, protect, changed
         )
@@ -59,29 +62,45 @@ class Nat:
             config, host, admission, self._relays, self._needs, changed, self._arrived, protect
         )
 
-    def start(self) -> None:
+    def start(self, bulk_port: int) -> None:
         """Begin to find out and to keep places, in the background."""
         if all(on_loopback(one) for one in self._listening()):
             return  # on one machine there is nothing in between
         self._tasks.start_soon(self.reachability.run)
+        if self._config.upnp != "off" and not self._config.announce:
+            self._tasks.start_soon(self._map_ports, bulk_port)
         if self.circuits is not None:
             self._tasks.start_soon(self.circuits.keep_places)
+
+    async def _map_ports(self, bulk_port: int) -> None:
+        if self._config.upnp == "auto":
+            await self.reachability.behind_nat.wait()
+        for address in self._host.get_transport_addrs():
+            _, kind, host, _, port = str(address).split("/")
+            if kind == "ip4" and not on_loopback(address):
+                await self.mapper.run(host, int(port), bulk_port)
+
+    def _mapped(self) -> None:
+        self.reachability.ask_again()
+        self._changed()
 
     def addresses(self) -> list[Any]:
         """Where else this node can be dialled than where it listens."""
         ways = [] if self.circuits is None else self.circuits.addresses()
-        return [Multiaddr(one) for one in (*self.reachability.mapped, *ways)]
+        return [Multiaddr(one) for one in (*self._dialable(), *ways)]
 
     def moved(self) -> None:
         """The addresses of this machine are others now."""
         self.reachability.ask_again()
+        self.mapper.moved()
 
     def _ports(self) -> list[int]:
         direct = [str(one) for one in self._listening() if not is_relayed(one)]
+        direct += filter(None, [self.mapper.address])
         return list(dict.fromkeys(int(one.split("/")[4]) for one in direct))
 
     def _dialable(self) -> list[str]:
-        return list(self.reachability.mapped)
+        return list(dict.fromkeys(filter(None, (*self.reachability.mapped, self.mapper.address))))
 
     def _serves(self) -> bool:
         return self._config.relay == "on" or self.reachability.reachable is True

@@ -70,6 +70,15 @@ def test_a_network_that_lives_on_private_addresses_tells_them() -> None:
     )
 
 
+def test_public_ipv6_addresses_beside_private_ipv4_ones_are_still_a_lan() -> None:
+    six = Multiaddr("/ip6/2001:db8::7/tcp/4001")
+    assert AddressFilter([], []).told([ROOM, six, SELF]) == [ROOM, six, SELF]
+    assert AddressFilter([], [NEAR, f"{six}/p2p/{NAME}"]).told([ROOM, six]) == [ROOM, six]
+    for bootstrap in ([f"{six}/p2p/{NAME}"], [NEAR, FAR], ["/dnsaddr/lab.example"]):
+        assert AddressFilter([], bootstrap).told([ROOM, six]) == [six]
+    assert AddressFilter([], []).told([six, HALL, SELF]) == [six]
+
+
 def test_without_a_bootstrap_one_public_address_of_anybody_ends_it() -> None:
     changes: list[bool] = []
     telling = AddressFilter([], [], lambda: changes.append(True))
