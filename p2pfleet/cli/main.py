@@ -27,6 +27,10 @@ _COMMANDS = {
     "config": ("node.config_check:config", "Check a node's configuration."),
     "network": ("network.commands:network", "Create, inspect, administer or join a network."),
     "run": ("node.run:run", "Run a node until SIGINT or SIGTERM."),
+    "service": (
+        "node.service:service",
+        "Run the node in the background and at boot, with systemd.",
+    ),
     "doctor": (
         "doctor.command:doctor",
         "Check that this machine can volunteer, and suggest a fix for each problem.",

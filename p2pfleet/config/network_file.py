@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any
@@ -18,6 +19,7 @@ from p2pfleet.config.toml_file import (
     read_toml,
     write_file,
 )
+from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.capability import Version
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import (
@@ -34,8 +36,10 @@ from p2pfleet.core.model.network import (
 NETWORK_FILE = "network.toml"
 MAX_BOOTSTRAP = 256
 
+_NAME = r"^[a-z0-9][a-z0-9.-]*\Z"
+_NAME_CHARS = 64
 _NETWORK_KEYS: dict[str, Any] = {
-    "name": Annotated[str, Meta(min_length=1, max_length=64, pattern=r"^[a-z0-9][a-z0-9.-]*\Z")],
+    "name": Annotated[str, Meta(min_length=1, max_length=_NAME_CHARS, pattern=_NAME)],
     "bootstrap": Annotated[tuple[str, ...], Meta(max_length=MAX_BOOTSTRAP)],
     "parameters": dict[str, Any],
     "requirement": dict[str, Any],
@@ -66,6 +70,16 @@ _PAGE_KEYS: dict[str, Any] = {
     ],
 }
 _REMOVED = "removed"
+
+
+def check_network_name(name: str) -> None:
+    """Raise :class:`P2pfleetError` if a network cannot be called ``name``."""
+    if len(name) > _NAME_CHARS or not re.match(_NAME, name):
+        raise P2pfleetError(
+            f"{name!r:.80} is not a network name.",
+            f"Use up to {_NAME_CHARS} lowercase letters, digits, dots and dashes, as in: our-lab",
+            ExitCode.USAGE,
+        )
 
 
 def load_network(path: Path) -> NetworkFile:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import functools
+import json
 import os
+import re
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -113,8 +115,12 @@ def join_network(folder: Path, network: NetworkFile) -> None:
     save_network(folder / NETWORK_FILE, network)
 
 
-def set_up(folder: Path, profile: str, network: NetworkFile) -> None:
+def set_up(
+    folder: Path, profile: str, network: NetworkFile, settings: Mapping[str, Any] | None = None
+) -> None:
     """Make ``folder`` a data folder of ``network`` that starts from ``profile``.
+
+    ``settings`` replace the profile's lines for those keys, commented out or not.
 
     The configuration is written last, so that what was cut off is begun again. Raises
     :class:`P2pfleetError` if there is a configuration already.
@@ -127,6 +133,10 @@ def set_up(folder: Path, profile: str, network: NetworkFile) -> None:
             f"Edit {folder / NODE_FILE}, or choose another --data-dir.",
         )
     text = resource_path("nodes", profile, NODE_FILE).read_text(encoding="utf-8")
+    for key, value in (settings or {}).items():
+        line = re.search(rf"^(# )?{key} = .*$", text, re.MULTILINE)
+        assert line is not None
+        text = f"{text[: line.start()]}{key} = {json.dumps(value)}{text[line.end() :]}"
     join_network(folder, network)
     write_file(folder / NODE_FILE, text)
 

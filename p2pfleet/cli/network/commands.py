@@ -9,10 +9,13 @@ from pathlib import Path
 import click
 import msgspec
 
-from p2pfleet.cli.network.members import invite, join, members, signer_of
+from p2pfleet.cli.network.entry_points import running_addresses
+from p2pfleet.cli.network.invitations import invite, join, new
+from p2pfleet.cli.network.members import members
+from p2pfleet.cli.network.owner import FILE, owners_folder, signer_of
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.config.addresses import check_bootstrap, on_loopback
+from p2pfleet.config.addresses import check_bootstrap
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, load_network, save_network
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.ids import peer_text
@@ -31,19 +34,13 @@ from p2pfleet.core.model.swarm_key import (
 )
 from p2pfleet.node.data_dir import DataDir
 
-FILE = click.Path(path_type=Path, dir_okay=False)
-owners_folder = click.option(
-    "--data-dir", type=click.Path(path_type=Path, file_okay=False), metavar="DIR",
-    help="The owner's data folder (default: P2PFLEET_DATA_DIR, or the platform's data folder).",
-)  # fmt: skip
-
 
 @click.group()
 def network() -> None:
     """Create, inspect, administer or join a network."""
 
 
-for command in (members, invite, join):
+for command in (new, members, invite, join):
     network.add_command(command)
 
 
@@ -177,21 +174,9 @@ def add_bootstrap(
     Any reachable node can serve as a bootstrap node without further configuration. The network id
     does not change; give the updated FILE to new participants.
     """
-    from p2pfleet.adapters.control.client import ControlClient
-
     found = load_network(file)
     if not addresses:
-        folder = DataDir(data_dir, file).folder
-        status = ControlClient(folder).call("status")
-        if status["network"]["id"] != found.id.hex():
-            raise P2pfleetError(
-                f"The node in {folder} is on a different network from {file}.",
-                "Use that node's network file, or select another node with --data-dir.",
-                ExitCode.USAGE,
-            )
-        addresses = tuple(one for one in status["told"] if check_bootstrap(one) is None)
-        if not all(map(on_loopback, status["addresses"])):  # else it is a network of one machine
-            addresses = tuple(one for one in addresses if not on_loopback(one))
+        addresses = running_addresses(DataDir(data_dir, file).folder, found)
         if not addresses:
             raise P2pfleetError(
                 "The node has no address that other machines can dial.",

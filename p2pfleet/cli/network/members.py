@@ -1,65 +1,41 @@
-"""Membership of a closed network: ``network members``, ``invite`` and ``join``."""
+"""The ``network members`` commands: list, add and remove the members of a closed network."""
 
 from __future__ import annotations
 
-import os
-import secrets
-import shlex
 import time
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
-from p2pfleet.cli.node.identity_setup import make_identity
+from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.cli.network.owner import (
+    FILE,
+    FOLDER,
+    Issued,
+    folder_of,
+    issued_file,
+    network_file,
+    owners_folder,
+    signer_of,
+)
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, duration, exit_codes
-from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
-from p2pfleet.config.node_file import default_data_dir
-from p2pfleet.config.toml_file import MAX_FILE_BYTES, write_file
+from p2pfleet.config.network_file import load_network, save_network
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
-from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
+from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile
-from p2pfleet.node.data_dir import folder_option, join_network, remembered_network
+from p2pfleet.node.data_dir import join_network, remembered_network
 
 if TYPE_CHECKING:
     from p2pfleet.core.wire.messages import MemberEntry
-    from p2pfleet.runtime.crypto.signing import Signer
 
-FILE = click.Path(path_type=Path, dir_okay=False)
-FOLDER = click.Path(path_type=Path, file_okay=False)
+Row = dict[str, Any]
 _RELOADED = "the running node is sending the updated list to the other members"
 _TELL = "start a node with this file to send the updated list to the other members"
-
-
-def signer_of(data_dir: Path | None, existing: bool = False) -> Signer:
-    """The key of a data folder; unless it has to exist, it is made if there is none yet."""
-    from p2pfleet.adapters.store import load_or_create_identity
-    from p2pfleet.runtime.crypto.signing import Signer
-
-    file = folder_of(data_dir) / "identity.key"
-    if existing and not os.path.lexists(file):
-        raise P2pfleetError(
-            f"There is no identity in {file.parent}.",
-            "Give the network owner's data folder with --data-dir.",
-            ExitCode.USAGE,
-        )
-    return Signer(load_or_create_identity(file))
-
-
-def folder_of(data_dir: Path | None) -> Path:
-    """The data folder that an option means."""
-    return (data_dir or default_data_dir()).expanduser().absolute()
-
-
-_owner = click.option(
-    "--data-dir", type=FOLDER, metavar="DIR",
-    help="The owner's data folder (default: P2PFLEET_DATA_DIR, or the platform's data folder).",
-)  # fmt: skip
-
-
-# ---- members ---------------------------------------------------------------------------------
 
 
 @click.group()
@@ -68,85 +44,168 @@ def members() -> None:
 
 
 @members.command(epilog=exit_codes(ExitCode.DAMAGED))
-@click.argument("file", type=FILE)
-@click.argument("peer", nargs=-1, required=True)
+@click.argument("file", metavar="[FILE]")
+@click.argument("peer", nargs=-1, metavar="PEER...")
 @click.option("--name", default="", help="A display name; only with a single PEER.")
-@_owner
+@owners_folder
 @common
 @click.pass_obj
-def add(
-    output: Output, file: Path, peer: tuple[str, ...], name: str, data_dir: Path | None
-) -> None:
-    """Add each PEER to the members of the network in FILE."""
-    if name and len(peer) > 1:
+def add(output: Output, file: str, peer: tuple[str, ...], name: str, data_dir: Path | None) -> None:
+    """Add each PEER to the members of the network in FILE (default: the data folder's)."""
+    path, peers = _file_and_rest(file, peer, data_dir)
+    if name and len(peers) > 1:
         raise P2pfleetError(
             "--name applies to a single peer.", "Add named peers one at a time.", ExitCode.USAGE
         )
-    _change(output, file, data_dir, lambda _, entries: [_entry(one, name) for one in peer])
+    _change(output, path, data_dir, lambda _: [_entry(one, name) for one in peers])
 
 
 @members.command(epilog=exit_codes(ExitCode.DAMAGED))
-@click.argument("file", type=FILE)
-@click.argument("who", nargs=-1, required=True)
-@_owner
+@click.argument("file", metavar="[FILE]")
+@click.argument("who", nargs=-1, metavar="WHO...")
+@owners_folder
 @common
 @click.pass_obj
-def remove(output: Output, file: Path, who: tuple[str, ...], data_dir: Path | None) -> None:
-    """Remove each WHO (a peer id, a member's name, or an invitation key) from the network.
+def remove(output: Output, file: str, who: tuple[str, ...], data_dir: Path | None) -> None:
+    """Remove each WHO from the network in FILE (default: the data folder's).
 
-    Members disconnect a removed peer as soon as they receive the updated list. Removing an
-    invitation also removes every peer that joined with it.
+    WHO is the name or peer id of a member, or the name or key of an invitation. Members disconnect
+    a removed peer as soon as they receive the updated list. Removing an invitation also removes
+    every peer that joined with it.
     """
+    path, texts = _file_and_rest(file, who, data_dir)
 
-    def removed(owner: PeerId, entries: dict[PeerId, MemberEntry]) -> list[MemberEntry]:
-        import msgspec
+    def removals(network: NetworkFile) -> list[MemberEntry]:
+        folder = folder_of(data_dir)
+        rows, invitations = _rows(network, folder), _invitations(network, folder)
+        return [_removal(text, rows, invitations) for text in texts]
 
-        found = []
-        for text in who:
-            named = [one for one in entries.values() if one.name == text and one.admitted]
-            if len(named) > 1:
-                raise P2pfleetError(
-                    f"{len(named)} members are named {text!r:.60}.",
-                    "Use the peer id instead; see: p2pfleet network members list",
-                    ExitCode.USAGE,
-                )
-            entry = named[0] if named else _entry(text, "")
-            if entry.peer == owner:
-                raise P2pfleetError(
-                    "The owner cannot be removed from the network.",
-                    "The owner's key signs the member list, so its holder can always rejoin.",
-                    ExitCode.USAGE,
-                )
-            known = entries.get(entry.peer, entry)
-            found.append(msgspec.structs.replace(known, admitted=False))
-        return found
-
-    _change(output, file, data_dir, removed)
+    _change(output, path, data_dir, removals)
 
 
 @members.command("list", epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("file", type=FILE, required=False)
 @click.option(
     "--data-dir", type=FOLDER, metavar="DIR",
-    help="Query the node running in this data folder; its list includes invited members.",
+    help="The data folder of a member, whose node knows who joined by invitation (default: "
+    "P2PFLEET_DATA_DIR, or the platform's data folder).",
 )  # fmt: skip
 @common
 @click.pass_obj
 def list_(output: Output, file: Path | None, data_dir: Path | None) -> None:
-    """List the members of the network in FILE, or those known to a running node."""
+    """List the members of the network in FILE (default: the data folder's).
+
+    The owner also sees the invitations that have not expired.
+    """
+    folder = folder_of(data_dir)
+    network = remembered_network(folder) if file is None else load_network(file)
+    if network is None:
+        _show(output, ControlClient(folder).call("members"), [])
+    else:
+        _show(output, _rows(network, folder), _invitations(network, folder))
+
+
+def _file_and_rest(
+    first: str, rest: tuple[str, ...], data_dir: Path | None
+) -> tuple[Path, tuple[str, ...]]:
+    """Split the arguments ``[FILE] WHO...``."""
+    if first.endswith(".toml") and not rest:
+        raise click.UsageError(f"name a member after {first}.")
+    if rest and (first.endswith(".toml") or "/" in first or Path(first).is_file()):
+        return Path(first), rest
+    return network_file(None, data_dir), (first, *rest)
+
+
+def _rows(network: NetworkFile, folder: Path) -> list[Row]:
+    """Return the owner, the listed keys, and the invited peers that the folder's node knows."""
     from p2pfleet.runtime.crypto.membership import listed, member_rows
 
-    if file is None:
-        from p2pfleet.adapters.control.client import ControlClient
+    owner, known = network.parameters.owner, remembered_network(folder)
+    rows = [] if owner is None else [_row(peer_text(owner), "", True, "owner")]
+    rows += [{**row, "how": "listed"} for row in member_rows(listed(network).values())]
+    if known is None or known.id != network.id:
+        return rows
+    client = ControlClient(folder)
+    heard: list[Row] = client.call("members") if client.alive() else _stored_rows(network, folder)
+    merged = {row["peer"]: row for row in rows}
+    for row in heard:
+        # The file may be newer or older than what the node has heard; a removal in either shows.
+        mine = merged.get(row["peer"], row)
+        admitted = row["admitted"] and mine["admitted"]
+        merged[row["peer"]] = {**mine, "name": mine["name"] or row["name"], "admitted": admitted}
+    return list(merged.values())
 
-        rows = ControlClient(folder_of(data_dir)).call("members")
-    else:
-        found = load_network(file)
-        rows = [{**row, "how": "listed"} for row in member_rows(listed(found).values())]
-        if found.parameters.owner is not None:
-            owner = peer_text(found.parameters.owner)
-            rows.insert(0, {"peer": owner, "name": "", "admitted": True, "how": "owner"})
-    _show_rows(output, rows)
+
+def _stored_rows(network: NetworkFile, folder: Path) -> list[Row]:
+    """Return the members that a stopped node knew, with the list in ``network`` applied."""
+    from p2pfleet.adapters.store import SqliteStore, lock_data_dir
+    from p2pfleet.core.rules.closed import belongs, invited
+    from p2pfleet.core.wire.verified import VerifiedAcceptance, VerifiedMembers
+    from p2pfleet.runtime.crypto.membership import member_rows, opened_pages
+    from p2pfleet.runtime.crypto.signing import open_sealed
+
+    if not (folder / "node.sqlite").exists():
+        return []
+    with lock_data_dir(folder), closing(SqliteStore.open(folder / "node.sqlite")) as store:
+        stored = [open_sealed(one) for one in (*store.members(), *store.acceptances())]
+    pages = [
+        one.members for one in (*stored, *opened_pages(network)) if isinstance(one, VerifiedMembers)
+    ]
+    newest = {page.page: page for page in sorted(pages, key=lambda page: page.sequence)}
+    entries = {entry.peer: entry for page in newest.values() for entry in page.entries}
+    owner = network.parameters.owner
+    named = invited([one for one in stored if isinstance(one, VerifiedAcceptance)], entries, owner)
+    return [{**row, "how": "listed"} for row in member_rows(entries.values())] + [
+        _row(peer_text(peer), by.invitation.name, belongs(peer, entries, named, owner), "invited")
+        for peer, by in named.items()
+        if peer not in entries
+    ]
+
+
+def _row(peer: str, name: str, admitted: bool, how: str) -> Row:
+    return {"peer": peer, "name": name, "admitted": admitted, "how": how}
+
+
+def _invitations(network: NetworkFile, folder: Path) -> list[Issued]:
+    """Return the invitations made in ``folder`` that were not withdrawn."""
+    from p2pfleet.runtime.crypto.membership import listed
+
+    withdrawn = {peer_text(key) for key, entry in listed(network).items() if not entry.admitted}
+    issued = issued_file(folder).load()
+    return [one for one in issued if one.network == network.id.hex() and one.key not in withdrawn]
+
+
+def _removal(text: str, rows: list[Row], invitations: list[Issued]) -> MemberEntry:
+    """Return the entry that removes whom ``text`` names.
+
+    A name that no known member has may be that of an invitation. Withdrawing it also removes a peer
+    that another member admitted without the owner's node hearing of it.
+    """
+    names = {one.key: one.name for one in invitations} | {one["peer"]: one["name"] for one in rows}
+    found = [one["peer"] for one in rows if text and one["name"] == text and one["admitted"]]
+    found = found or [one.key for one in invitations if text and one.name == text]
+    if len(found) > 1:
+        raise P2pfleetError(
+            f"{len(found)} members or invitations are named {text!r:.60}.",
+            f"Use the id instead: {', '.join(found[:8])}",
+            ExitCode.USAGE,
+        )
+    peer = found[0] if found else text
+    try:
+        parse_peer(peer)
+    except Malformed as error:
+        raise P2pfleetError(
+            f"No member or invitation is named {text!r:.60}, and it is not a peer id.",
+            "For the names, run: p2pfleet network members list",
+            ExitCode.USAGE,
+        ) from error
+    if any(one["peer"] == peer and one["how"] == "owner" for one in rows):
+        raise P2pfleetError(
+            "The owner cannot be removed from the network.",
+            "The owner's key signs the member list, so its holder can always rejoin.",
+            ExitCode.USAGE,
+        )
+    return msgspec.structs.replace(_entry(peer, names.get(peer, "")), admitted=False)
 
 
 def _entry(text: str, name: str) -> MemberEntry:
@@ -170,35 +229,33 @@ def _change(
     output: Output,
     file: Path,
     data_dir: Path | None,
-    change: Callable[[PeerId, dict[PeerId, MemberEntry]], Sequence[MemberEntry]],
+    change: Callable[[NetworkFile], Sequence[MemberEntry]],
 ) -> None:
     from p2pfleet.runtime.crypto.membership import (
         check_owner,
-        listed,
         member_rows,
         merged_pages,
         with_entries,
     )
 
-    signer = signer_of(data_dir, existing=True)
+    folder = folder_of(data_dir)
+    signer = signer_of(folder, existing=True)
     found = load_network(file)
     check_owner(found, signer)
-    known = remembered_network(folder_of(data_dir))
+    known = remembered_network(folder)
     if known is not None and known.id == found.id:  # FILE may be an older copy
         found = merged_pages(known, found)
-    changes = change(signer.peer, listed(found))
+    changes = change(found)
     after = with_entries(found, signer, changes, time.time_ns() // 10**6)
     save_network(file, after)
-    told = _hand_over(folder_of(data_dir), after)
+    told = _hand_over(folder, after)
     output.note(_RELOADED if told else _TELL)
-    rows = [{**row, "how": "listed"} for row in member_rows(listed(after).values())]
-    _show_rows(output, rows, changed=member_rows(changes), told=told)
+    rows = [row for row in _rows(after, folder) if row["how"] != "owner"]
+    _show(output, rows, _invitations(after, folder), changed=member_rows(changes), told=told)
 
 
 def _hand_over(folder: Path, network: NetworkFile) -> bool:
     """Keep the list in the owner's own data folder, too; whether a running node took it in."""
-    from p2pfleet.adapters.control.client import ControlClient
-
     known = remembered_network(folder)
     if known is None or known.id != network.id:
         return False
@@ -210,155 +267,16 @@ def _hand_over(folder: Path, network: NetworkFile) -> bool:
     return True
 
 
-def _show_rows(output: Output, rows: list[dict[str, Any]], **more: Any) -> None:
+def _show(output: Output, rows: list[Row], invitations: list[Issued], **more: Any) -> None:
+    now_ms = time.time_ns() // 10**6
+    valid = [one for one in invitations if one.expires_ms > now_ms]
     lines = [
-        f"{row['peer']}  {row['how'] if row['admitted'] else 'removed':<8}  {row['name']}".rstrip()
+        f"{row['peer']}  {row['how'] if row['admitted'] else 'removed':<10}  {row['name']}".rstrip()
         for row in rows
     ]
-    output.result({"members": rows, **more}, lines or ["no members except the owner"])
-
-
-# ---- invitations -----------------------------------------------------------------------------
-
-
-@click.command(epilog=exit_codes(ExitCode.DAMAGED))
-@click.argument("file", type=FILE)
-@click.option("--name", default="", help="A display name for the new member.")
-@click.option(
-    "--hours", type=click.FloatRange(0, 720, min_open=True), default=24, show_default=True,
-    help="Hours until the invitation expires.",
-)  # fmt: skip
-@click.option(
-    "--uses", type=click.IntRange(1, 256), default=1, show_default=True,
-    help="Number of machines that can join with it.",
-)  # fmt: skip
-@click.option("--output", "target", type=FILE, help="Write it to this file (mode 0600).")
-@_owner
-@common
-@click.pass_obj
-def invite(
-    output: Output,
-    file: Path,
-    name: str,
-    hours: float,
-    uses: int,
-    target: Path | None,
-    data_dir: Path | None,
-) -> None:
-    """Create an invitation to the closed network in FILE.
-
-    Anyone who has the invitation can join, so share it like a password. The new machine uses it
-    with 'p2pfleet network join'.
-    """
-    from p2pfleet.runtime.crypto.membership import write_invitation
-
-    signer = signer_of(data_dir, existing=True)
-    found = load_network(file)
-    if not found.bootstrap:
-        output.note(
-            "The network has no bootstrap address, so the new machine cannot find it: add one to "
-            f"{file} first, or join with --bootstrap."
-        )
-    body, text = write_invitation(
-        found,
-        signer,
-        secrets.token_bytes(32),
-        name=name,
-        uses=uses,
-        life_ms=round(hours * 3_600_000),
-        now_ms=time.time_ns() // 10**6,
-    )
-    document = {
-        "invitation": None if target else text,
-        "file": str(target.absolute()) if target else None,
-        "key": peer_text(body.key),
-        "name": name,
-        "uses": uses,
-        "expires_ms": body.expires_ms,
-    }
-    if target is not None:
-        write_file(target, text + "\n")
-    often = "once" if uses == 1 else f"{uses} times"
-    output.note(
-        f"can be used {often} within {duration(hours * 3600)}; to revoke it: p2pfleet network "
-        f"members remove {shlex.quote(str(file))} {peer_text(body.key)}"
-    )
-    output.result(document, [text if target is None else str(target.absolute())])
-
-
-@click.command(epilog=exit_codes(ExitCode.DAMAGED))
-@click.argument("invitation")
-@click.option("--data-dir", type=FOLDER, metavar="DIR", help="The new node's data folder.")
-@click.option(
-    "--bootstrap", multiple=True, metavar="ADDR", help="A bootstrap address; may be repeated."
-)
-@common
-@click.pass_obj
-def join(
-    output: Output, invitation: str, data_dir: Path | None, bootstrap: tuple[str, ...]
-) -> None:
-    """Join a closed network with INVITATION: its text, or a file containing it ("-" for stdin).
-
-    Creates the data folder's identity if needed. The first member that the node connects to admits
-    it.
-    """
-    import msgspec
-
-    from p2pfleet.adapters.store import peer_of
-    from p2pfleet.runtime.crypto.membership import read_invitation, use_invitation
-
-    opened = read_invitation(_text_of(invitation))
-    if opened.invitation.expires_ms < time.time_ns() // 10**6:
-        raise P2pfleetError(
-            "The invitation has expired.", "Ask the network's owner for another.", ExitCode.USAGE
-        )
-    network = msgspec.structs.replace(
-        opened.network, bootstrap=tuple(dict.fromkeys((*opened.network.bootstrap, *bootstrap)))
-    )
-    folder = folder_of(data_dir)
-    join_network(folder, network)
-    load_network(folder / NETWORK_FILE)  # what the invitation brought may hold mistakes
-    peer = peer_of(make_identity(output, folder, network))
-    _keep_admission(folder, use_invitation(opened, peer))
-    parameters = network.parameters
-    output.result(
-        {
-            "peer": peer_text(peer),
-            "network": {"name": parameters.name, "id": network.id.hex()},
-            "data_dir": str(folder),
-            "name": opened.invitation.name,
-            "expires_ms": opened.invitation.expires_ms,
-        },
-        [
-            f"peer id   {peer_text(peer)}",
-            f"network   {parameters.name} ({network.id.hex()[:8]})",
-            f"folder    {folder}",
-            f"next      p2pfleet run{folder_option(folder)}",
-        ],
-    )
-
-
-def _text_of(invitation: str) -> str:
-    """The text itself, or what a file of that name holds."""
-    if invitation.startswith("p2pfleet-invitation-"):
-        return invitation
-    try:
-        with click.open_file(invitation, "rb") as stream:
-            data: bytes = stream.read(MAX_FILE_BYTES + 1)
-            return data.decode("utf-8", "replace")
-    except OSError as error:
-        raise P2pfleetError(
-            f"{invitation!r:.80} is neither an invitation nor a readable file: "
-            f"{error.strerror or error}.",
-            "Give the text that 'p2pfleet network invite' printed, or a file containing it.",
-            ExitCode.USAGE,
-        ) from error
-
-
-def _keep_admission(folder: Path, sealed: Any) -> None:
-    """What the node shows wherever it comes to, until it is a member. Holds no secret."""
-    from p2pfleet.core.wire.codec import encode
-    from p2pfleet.durable_file import replace_file
-    from p2pfleet.runtime.crypto.membership import ADMISSION_FILE
-
-    replace_file(folder / ADMISSION_FILE, encode(sealed))
+    for one in valid:
+        left = duration((one.expires_ms - now_ms) / 1000)
+        terms = f"(for {one.uses} machine{'s' * (one.uses > 1)}, expires in {left})"
+        lines.append(f"{one.key}  invitation  {f'{one.name} {terms}'.lstrip()}")
+    document = {"members": rows, "invitations": msgspec.to_builtins(valid), **more}
+    output.result(document, lines or ["no members except the owner"])

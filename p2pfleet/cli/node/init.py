@@ -25,16 +25,19 @@ from p2pfleet.node.data_dir import (
     set_up,
 )
 
-
-@click.command(epilog=exit_codes(ExitCode.DAMAGED))
-@click.option(
+profile_option = click.option(
     "--profile", type=click.Choice(PROFILES), default="volunteer", show_default=True,
     help="The kind of node to set up.",
 )  # fmt: skip
-@click.option(
+agree_option = click.option(
     "--agree", is_flag=True,
     help="Accept the volunteer agreement without a prompt (read it with 'p2pfleet agreement').",
 )  # fmt: skip
+
+
+@click.command(epilog=exit_codes(ExitCode.DAMAGED))
+@profile_option
+@agree_option
 @located
 @common
 @click.pass_obj
@@ -45,12 +48,14 @@ def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
     the folder joins that network. The identity is created once and never replaced; back it up.
     """
     from p2pfleet.adapters.store import peer_of
-    from p2pfleet.resources import resource_path
 
     # Here --network says what the folder is to become, not which of several is meant.
     folder = replace(place, network=None).folder if place.data_dir else default_data_dir()
     given = load_network(place.network) if place.network else None
     network = given or remembered_network(folder) or DEFAULT_NETWORK
+    if _only_joined(folder):
+        join_network(folder, network)
+        (folder / NODE_FILE).unlink()
     if not (folder / NODE_FILE).exists():
         # Before the configuration: an init that was interrupted meanwhile can be begun again.
         join_network(folder, network)
@@ -65,7 +70,7 @@ def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
         f"folder    {folder}",
         f"next      {go_on}",
         f"then      p2pfleet doctor{folder_option(folder)}",
-        f"at boot   {resource_path('nodes', profile, 'README.md')}, 'As a service'",
+        f"at boot   p2pfleet service install{folder_option(folder)}",
     ]
     if not network.bootstrap and profile != "bootstrap":
         output.note(
@@ -73,12 +78,7 @@ def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
             "pass one with --bootstrap. Without one, only nodes that know this node's address can "
             "find it."
         )
-    if profile == "vehicle":
-        output.note(
-            f"First uncomment a [[telemetry]] section in {folder / NODE_FILE}: without data from "
-            "the car, the node stays paused. 'p2pfleet config check' lists what is missing."
-        )
-    offer_agreement(output, folder, agree)
+    finish_setup(output, folder, profile, agree)
     output.result(
         {
             "peer": peer,
@@ -90,6 +90,26 @@ def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
         },
         lines,
     )
+
+
+def _only_joined(folder: Path) -> bool:
+    """Whether ``node.toml`` is the unedited default of 'network join', which init may replace."""
+    from p2pfleet.resources import resource_path
+    from p2pfleet.runtime.crypto.membership import ADMISSION_FILE
+
+    file, default = folder / NODE_FILE, resource_path("nodes", "volunteer", NODE_FILE)
+    joined = (folder / ADMISSION_FILE).exists() and file.is_file()
+    return joined and file.read_bytes() == default.read_bytes()
+
+
+def finish_setup(output: Output, folder: Path, profile: str, agree: bool) -> None:
+    """Say what the profile still needs, and ask a volunteer for consent."""
+    if profile == "vehicle":
+        output.note(
+            f"First uncomment a [[telemetry]] section in {folder / NODE_FILE}: without data from "
+            "the car, the node stays paused. 'p2pfleet config check' lists what is missing."
+        )
+    offer_agreement(output, folder, agree)
 
 
 def next_command(profile: str, folder: Path) -> str:

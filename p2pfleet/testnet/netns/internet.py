@@ -86,6 +86,15 @@ class Traffic(msgspec.Struct, frozen=True):
     overflowed: int
 
 
+def _entering(internet: Internet, built: Built, arguments: Command) -> list[str]:
+    return [
+        sys.executable, "-I", "-S", enter.__file__,
+        f"/proc/{internet.guard.name.pid}/fd/{built.namespace}",
+        mark_of(internet.guard.name),
+        *(os.fspath(argument) for argument in arguments),
+    ]  # fmt: skip
+
+
 class Router:
     """A router with NAT. Its hosts share a LAN, in which multicast works."""
 
@@ -101,6 +110,13 @@ class Router:
         self.outside, self.inside = built.ports
         self._internet = internet
         self._built = built
+
+    def command(self, arguments: Command) -> list[str]:
+        """Return the command line that runs ``arguments`` on this router.
+
+        Its devices are ``wan`` and ``lan``.
+        """
+        return _entering(self._internet, self._built, arguments)
 
     def forward(self, host: Host, port: int, protocol: Literal["tcp", "udp"] = "tcp") -> None:
         """Let everybody reach ``port`` of a host behind this router at the router's own address,
@@ -137,12 +153,7 @@ class Host:
 
     def command(self, arguments: Command) -> list[str]:
         """The command line that runs ``arguments`` in this host, instead of this process's own."""
-        return [
-            sys.executable, "-I", "-S", enter.__file__,
-            f"/proc/{self._internet.guard.name.pid}/fd/{self._built.namespace}",
-            mark_of(self._internet.guard.name),
-            *(os.fspath(argument) for argument in arguments),
-        ]  # fmt: skip
+        return _entering(self._internet, self._built, arguments)
 
     def popen(self, arguments: Command, **options: Any) -> subprocess.Popen[Any]:
         """Start a process in this host; ``options`` are those of :class:`subprocess.Popen`."""
@@ -248,7 +259,7 @@ class Internet:
                 address=ip,
                 prefix=network.prefixlen,
                 segment=PUBLIC if behind is None else behind.segment,
-                lan=f"lan {lan}" if lan else "" if behind is None else f"behind {behind.name}",
+                lan=f"lan {lan}" if lan else "" if behind is None else f"behind {behind.segment}",
                 gateway="" if behind is None else str(behind.network[1]),
                 weather=weather,
             )

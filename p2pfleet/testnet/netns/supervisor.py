@@ -195,7 +195,13 @@ class Supervisor:
             self._plug(_Plug(namespace, _INSIDE, inside, order.inside_prefix)),
         )
         self._switch.add(ports[0], socket.inet_aton(order.outside), weather=order.weather)
-        self._switch.add(ports[1], socket.inet_aton(order.inside), order.segment, gateway=True)
+        self._switch.add(
+            ports[1],
+            socket.inet_aton(order.inside),
+            order.segment,
+            lan=f"behind {order.segment}",
+            gateway=True,
+        )
         return Built(namespace, ports)
 
     def _new_namespace(self) -> int:

@@ -140,7 +140,7 @@ def test_only_the_owner_changes_the_list_and_the_list_is_not_changed_by_hand(
         (("members", "add", "FILE", BOB, "--name", "n" * 41), "cannot be listed"),
         (("members", "add", "FILE", BOB, "--name", "a\nb"), "cannot be listed"),
         (("members", "add", "FILE", BOB, CAROL, "--name", "two"), "a single peer"),
-        (("members", "remove", "FILE", "nobody"), "cannot be listed"),
+        (("members", "remove", "FILE", "nobody"), "No member or invitation is named"),
         (("invite", "FILE", "--uses", "0"), "uses"),
         (("invite", "FILE", "--hours", "721"), "hours"),
         (("invite", "FILE", "--name", "n" * 41), "not a valid member name"),

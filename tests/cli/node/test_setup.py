@@ -46,8 +46,7 @@ def test_init_ends_with_what_to_do_next(invoke: Invoke, tmp_path: Path, profile:
     option = f" --data-dir '{Path('a folder').absolute()}'"
     assert rows["next"].endswith(option)
     assert rows["then"] == f"p2pfleet doctor{option}"
-    guide = Path(rows["at"].removeprefix("boot ").strip().partition(",")[0])
-    assert "## As a service" in guide.read_text()
+    assert rows["at"].removeprefix("boot ").strip() == f"p2pfleet service install{option}"
 
 
 def test_init_joins_the_network_that_it_is_given(

@@ -1,0 +1,96 @@
+"""Find the addresses at which other machines can reach a data folder's node."""
+
+from __future__ import annotations
+
+import socket
+from pathlib import Path
+
+from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.config.addresses import check_bootstrap, on_loopback
+from p2pfleet.config.node_file import NODE_FILE, load_config
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.network import NetworkFile
+from p2pfleet.node.data_dir import remembered_network
+
+FIRST_PORT = 4741
+_PORTS_TRIED = 100
+
+
+def running_addresses(folder: Path, network: NetworkFile) -> tuple[str, ...]:
+    """Return the bootstrap addresses of the node that runs in ``folder``.
+
+    Anybody may read an open network's file, so it gets only the addresses that strangers are told.
+
+    Raises:
+        P2pfleetError: No node is running there, or it is on another network.
+    """
+    status = ControlClient(folder).call("status")
+    if status["network"]["id"] != network.id.hex():
+        raise P2pfleetError(
+            f"The node in {folder} is on a different network from {network.parameters.name}.",
+            "Use that node's network file, or select another node with --data-dir.",
+            ExitCode.USAGE,
+        )
+    known = status["addresses" if network.parameters.closed else "told"]
+    found = tuple(one for one in known if check_bootstrap(one) is None)
+    if all(map(on_loopback, status["addresses"])):  # a network on one machine
+        return found
+    return tuple(one for one in found if not on_loopback(one))
+
+
+def own_addresses(folder: Path, network: NetworkFile, peer: str) -> tuple[str, ...]:
+    """Return where the node of ``folder`` listens, or will listen once it is started.
+
+    The result is empty if the folder is not on ``network``, or if its node is stopped and has no
+    fixed port.
+    """
+    known = remembered_network(folder)
+    if known is None or known.id != network.id:
+        return ()
+    if ControlClient(folder).alive():
+        return running_addresses(folder, network)
+    if not (folder / NODE_FILE).exists():
+        return ()
+    from p2pfleet.adapters.network.addresses import expand, parse_listen
+
+    config = load_config(None, data_dir=folder)
+    fixed = [one for one in config.listen if not one.endswith("/tcp/0")]
+    found = list(config.announce) or [str(one) for one in expand(map(parse_listen, fixed))]
+    if not all(map(on_loopback, fixed)):
+        found = [one for one in found if not on_loopback(one)]
+    if config.upnp_mode == "on" and not config.announce:
+        found += _forwarded(found, peer)
+    return tuple(f"{one}/p2p/{peer}" for one in dict.fromkeys(found))
+
+
+def _forwarded(listening: list[str], peer: str) -> list[str]:
+    """Return the public address that the node will ask its router for; nothing is mapped yet."""
+    from p2pfleet.adapters.network.nat.upnp import Gateway, NoMapping
+
+    ports = [int(one.rpartition("/")[2]) for one in listening if not on_loopback(one)]
+    if not ports:
+        return []
+    try:
+        gateway = Gateway(peer)
+        return [f"/ip4/{gateway.public_host()}/tcp/{gateway.free_port(ports[0])}"]
+    except NoMapping:
+        return []
+
+
+def free_port(wanted: int | None) -> int:
+    """Return ``wanted``, or without it the first free TCP port from ``FIRST_PORT`` on.
+
+    Raises:
+        P2pfleetError: The port cannot be listened on.
+    """
+    problem = ""
+    for port in [wanted] if wanted else range(FIRST_PORT, FIRST_PORT + _PORTS_TRIED):
+        with socket.socket() as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            try:
+                probe.bind(("", port))
+            except OSError as error:
+                problem = f"Cannot listen on port {port}: {error.strerror}."
+            else:
+                return port
+    raise P2pfleetError(problem, "Choose another one with --port.", ExitCode.USAGE)

@@ -1,0 +1,310 @@
+"""The commands that start and enlarge a closed network: ``new``, ``invite`` and ``join``."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shlex
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import click
+import msgspec
+
+from p2pfleet.cli.network.entry_points import FIRST_PORT, free_port, own_addresses
+from p2pfleet.cli.network.owner import (
+    FILE,
+    FOLDER,
+    Issued,
+    folder_of,
+    issued_file,
+    network_file,
+    owners_folder,
+    signer_of,
+)
+from p2pfleet.cli.node.identity_setup import make_identity
+from p2pfleet.cli.node.init import agree_option, finish_setup, next_command, profile_option
+from p2pfleet.cli.options import common
+from p2pfleet.cli.output import Output, duration, exit_codes
+from p2pfleet.config.addresses import check_bootstrap
+from p2pfleet.config.network_file import (
+    MAX_BOOTSTRAP,
+    NETWORK_FILE,
+    check_network_name,
+    load_network,
+)
+from p2pfleet.config.node_file import NODE_FILE
+from p2pfleet.config.toml_file import MAX_FILE_BYTES, write_file
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES
+from p2pfleet.node.data_dir import folder_option, join_network, remembered_network, set_up
+
+_ISSUED_KEPT = 2048
+_hours = click.option(
+    "--hours", type=click.FloatRange(0, 720, min_open=True), default=24, show_default=True,
+    help="Hours until the invitation expires.",
+)  # fmt: skip
+_target = click.option(
+    "--output", "target", type=FILE, help="Write the invitation to this file (mode 0600)."
+)
+
+
+def _uses(default: int) -> Callable[[Any], Any]:
+    return click.option(
+        "--uses", type=click.IntRange(1, 256), default=default, show_default=True,
+        help="Number of machines that can join with the invitation.",
+    )  # fmt: skip
+
+
+@click.command(epilog=exit_codes(ExitCode.DAMAGED))
+@click.argument("name")
+@profile_option
+@agree_option
+@click.option(
+    "--port", type=click.IntRange(1, 65535),
+    help=f"The TCP port that other machines dial (default: the first free one from {FIRST_PORT}).",
+)  # fmt: skip
+@click.option("--no-upnp", is_flag=True, help="Do not ask the router to forward the port.")
+@_uses(10)
+@_hours
+@_target
+@owners_folder
+@common
+@click.pass_obj
+def new(
+    output: Output,
+    name: str,
+    profile: str,
+    agree: bool,
+    port: int | None,
+    no_upnp: bool,
+    uses: int,
+    hours: float,
+    target: Path | None,
+    data_dir: Path | None,
+) -> None:
+    """Start a closed network called NAME, with this machine as its owner and first node.
+
+    Sets up the data folder and prints an invitation that holds this machine's addresses. Then start
+    the node with 'p2pfleet run', and use 'p2pfleet network join' on the other machines.
+    """
+    check_network_name(name)
+    folder = folder_of(data_dir)
+    if any(os.path.lexists(folder / one) for one in (NETWORK_FILE, NODE_FILE)):
+        raise P2pfleetError(
+            f"{folder} is already set up.",
+            "For another network, choose another --data-dir. For another invitation, run: "
+            f"p2pfleet network invite{folder_option(folder)}",
+            ExitCode.USAGE,
+        )
+    port = free_port(port)
+    owner = signer_of(folder).peer
+    network = NetworkFile(
+        NetworkParameters(name, owner=owner, puzzle_bits=0, votes_a_subnet=0, closed=True),
+        swarm_key=secrets.token_bytes(SWARM_KEY_BYTES),
+    )
+    listen = [f"/ip4/0.0.0.0/tcp/{port}", f"/ip6/::/tcp/{port}"]
+    set_up(folder, profile, network, {"listen": listen, "upnp": not no_upnp})
+    finish_setup(output, folder, profile, agree)
+    invitation = _invite(output, network, folder, "", hours, uses, target)
+    where = folder_option(folder)
+    output.note(f"next, on this machine:       p2pfleet run{where}")
+    paper = "INVITATION" if target is None else shlex.quote(target.name)
+    output.note(f"then, on each other machine: p2pfleet network join {paper}")
+    output.result(
+        {
+            **invitation,
+            "peer": peer_text(owner),
+            "network": {"name": name, "id": network.id.hex()},
+            "data_dir": str(folder),
+            "next": f"p2pfleet run{where}",
+        },
+        [invitation["invitation"] or invitation["file"]],
+    )
+
+
+@click.command(epilog=exit_codes(ExitCode.DAMAGED))
+@click.argument("file", type=FILE, required=False)
+@click.option("--name", default="", help="A display name for the new member.")
+@_hours
+@_uses(1)
+@_target
+@owners_folder
+@common
+@click.pass_obj
+def invite(
+    output: Output,
+    file: Path | None,
+    name: str,
+    hours: float,
+    uses: int,
+    target: Path | None,
+    data_dir: Path | None,
+) -> None:
+    """Create an invitation to the closed network in FILE (default: the data folder's).
+
+    It holds the addresses of the owner's node and the network's bootstrap addresses. Anyone who has
+    the invitation can join, so share it like a password. The new machine uses it with 'p2pfleet
+    network join'.
+    """
+    network = load_network(network_file(file, data_dir))
+    document = _invite(output, network, folder_of(data_dir), name, hours, uses, target)
+    output.note(
+        "to withdraw it: p2pfleet network members remove "
+        f"{'' if file is None else shlex.quote(str(file)) + ' '}{document['key']}"
+        f"{folder_option(folder_of(data_dir))}"
+    )
+    output.result(document, [document["invitation"] or document["file"]])
+
+
+def _invite(
+    output: Output,
+    network: NetworkFile,
+    folder: Path,
+    name: str,
+    hours: float,
+    uses: int,
+    target: Path | None,
+) -> dict[str, Any]:
+    """Sign and record an invitation, and return its JSON document."""
+    from p2pfleet.runtime.crypto.membership import check_owner, write_invitation
+
+    signer = signer_of(folder, existing=True)
+    check_owner(network, signer)
+    own = own_addresses(folder, network, peer_text(signer.peer))
+    addresses = tuple(dict.fromkeys((*network.bootstrap, *own)))[:MAX_BOOTSTRAP]
+    body, text = write_invitation(
+        msgspec.structs.replace(network, bootstrap=addresses),
+        signer,
+        secrets.token_bytes(32),
+        name=name,
+        uses=uses,
+        life_ms=round(hours * 3_600_000),
+        now_ms=time.time_ns() // 10**6,
+    )
+    record = issued_file(folder)
+    issued = Issued(network.id.hex(), peer_text(body.key), name, uses, body.expires_ms)
+    record.save((*record.load(), issued)[-_ISSUED_KEPT:])
+    if target is not None:
+        write_file(target, text + "\n")
+    _describe_addresses(output, addresses, folder)
+    often = "once" if uses == 1 else f"{uses} times"
+    output.note(f"it can be used {often} within {duration(hours * 3600)}; treat it like a password")
+    return {
+        "invitation": None if target else text,
+        "file": str(target.absolute()) if target else None,
+        "key": peer_text(body.key),
+        "name": name,
+        "uses": uses,
+        "expires_ms": body.expires_ms,
+        "addresses": list(addresses),
+    }
+
+
+def _describe_addresses(output: Output, addresses: tuple[str, ...], folder: Path) -> None:
+    from p2pfleet.adapters.network.addresses import at_home
+
+    if not addresses:
+        output.note(
+            "The invitation holds no address, so the new machine finds members only on its own "
+            f"LAN. Start this machine's node on the network (p2pfleet run{folder_option(folder)}) "
+            "and invite again, or join with --bootstrap."
+        )
+        return
+    shown = ", ".join(one.partition("/p2p/")[0] for one in addresses[:8])
+    output.note(f"the invitation leads to {shown}{', ...' * (len(addresses) > 8)}")
+    if all(at_home(one) or one.startswith("/ip6/") for one in addresses):
+        output.note(
+            "It has no public IPv4 address. For machines outside this LAN, forward the port on the "
+            f"router, set 'announce' in {folder / NODE_FILE}, and invite again."
+        )
+
+
+@click.command(epilog=exit_codes(ExitCode.DAMAGED))
+@click.argument("invitation")
+@profile_option
+@agree_option
+@click.option("--data-dir", type=FOLDER, metavar="DIR", help="The new node's data folder.")
+@click.option(
+    "--bootstrap", multiple=True, metavar="ADDR", help="A bootstrap address; may be repeated."
+)
+@common
+@click.pass_obj
+def join(
+    output: Output,
+    invitation: str,
+    profile: str,
+    agree: bool,
+    data_dir: Path | None,
+    bootstrap: tuple[str, ...],
+) -> None:
+    """Join a closed network with INVITATION: its text, or a file containing it ("-" for stdin).
+
+    Sets up the data folder as 'p2pfleet init' does; an existing identity and configuration are
+    kept. Then start the node with 'p2pfleet run'. The first member that it connects to admits it.
+    """
+    from p2pfleet.adapters.store import peer_of
+    from p2pfleet.core.wire.codec import encode
+    from p2pfleet.durable_file import os_errors_explained, replace_file
+    from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, read_invitation, use_invitation
+
+    opened = read_invitation(_text_of(invitation))
+    if opened.invitation.expires_ms < time.time_ns() // 10**6:
+        raise P2pfleetError(
+            "The invitation has expired.", "Ask the network's owner for another.", ExitCode.USAGE
+        )
+    addresses = tuple(dict.fromkeys((*opened.network.bootstrap, *bootstrap)))
+    for problem in filter(None, map(check_bootstrap, addresses)):
+        raise P2pfleetError(f"{problem}.", "Nothing was changed.", ExitCode.USAGE)
+    network = msgspec.structs.replace(opened.network, bootstrap=addresses)
+    folder = folder_of(data_dir)
+    parameters = network.parameters
+    if (known := remembered_network(folder)) is not None and known.id == network.id:
+        network = msgspec.structs.replace(network, requirement=known.requirement)
+    join_network(folder, network)
+    load_network(folder / NETWORK_FILE)  # what the invitation brought may hold mistakes
+    peer = peer_of(make_identity(output, folder, network))
+    with os_errors_explained(folder / ADMISSION_FILE):
+        replace_file(folder / ADMISSION_FILE, encode(use_invitation(opened, peer)))
+    if not (folder / NODE_FILE).exists():
+        set_up(folder, profile, network)
+    finish_setup(output, folder, profile, agree)
+    go_on = next_command(profile, folder)
+    output.result(
+        {
+            "peer": peer_text(peer),
+            "network": {"name": parameters.name, "id": network.id.hex()},
+            "data_dir": str(folder),
+            "name": opened.invitation.name,
+            "expires_ms": opened.invitation.expires_ms,
+            "next": go_on,
+        },
+        [
+            f"peer id   {peer_text(peer)}",
+            f"network   {parameters.name} ({network.id.hex()[:8]})",
+            f"folder    {folder}",
+            f"next      {go_on}",
+        ],
+    )
+
+
+def _text_of(invitation: str) -> str:
+    """Return the text itself, or the content of the file of that name."""
+    if invitation.lstrip().startswith("p2pfleet-invitation-"):
+        return invitation
+    try:
+        with click.open_file(invitation, "rb") as stream:
+            data: bytes = stream.read(MAX_FILE_BYTES + 1)
+            wide = data.startswith((b"\xff\xfe", b"\xfe\xff"))
+            return data.decode("utf-16" if wide else "utf-8-sig", "replace")
+    except OSError as error:
+        raise P2pfleetError(
+            f"{invitation!r:.80} is neither an invitation nor a readable file: "
+            f"{error.strerror or error}.",
+            "Give the text that 'p2pfleet network invite' printed, or a file containing it.",
+            ExitCode.USAGE,
+        ) from error

@@ -1,0 +1,226 @@
+"""The ``service`` commands: run a node under systemd, for a user or for the system."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+import click
+import platformdirs
+
+from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.cli.node.agreement import settle_agreement
+from p2pfleet.cli.node.init import agree_option
+from p2pfleet.cli.node.systemd_unit import HEADER, STATE_FOLDER, UNIT, folder_setting, unit_text
+from p2pfleet.cli.options import common, located
+from p2pfleet.cli.output import Output, exit_codes
+from p2pfleet.config.node_file import DATA_DIR_VARIABLE, load_config
+from p2pfleet.config.toml_file import write_file
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
+
+SYSTEM_UNITS: Final = Path("/etc/systemd/system")
+_TIMEOUT_S = 120
+_HOMES = ("/home", "/root")
+_PRIVATE = ("/tmp", "/var/tmp")  # noqa: S108  (a system unit has its own)
+
+_scope = click.option(
+    "--system/--user", default=None,
+    help="A system unit, which needs root, or a unit of this user (default: --system for root).",
+)  # fmt: skip
+
+
+@click.group()
+def service() -> None:
+    """Run the node in the background and at boot, with systemd."""
+
+
+@service.command(epilog=exit_codes(ExitCode.DAMAGED))
+@_scope
+@click.option("--print", "only_print", is_flag=True, help="Print the unit and change nothing.")
+@agree_option
+@located
+@common
+@click.pass_obj
+def install(
+    output: Output, place: DataDir, system: bool | None, only_print: bool, agree: bool
+) -> None:
+    """Write a systemd unit for the data folder's node, enable it and start it.
+
+    A user unit also enables lingering, so that the node runs without a login. A system unit is
+    hardened and runs as the folder's owner, or for /var/lib/p2pfleet under an account of its own.
+    Run the command again after changing slots or memory_mb.
+    """
+    from p2pfleet.node.telemetry_setup import read_sources
+
+    system = _is_system(system)
+    folder = _system_folder(place) if system else place.folder
+    config = load_config(None, data_dir=folder, read_sections=read_sources)
+    python = Path(sys.executable)
+    account = _account(folder) if system else None
+    if system:
+        _check_visible(python, folder, account)
+    text = unit_text(config, python, system=system, user=account)
+    file = _unit_file(system)
+    document = {"file": str(file), "system": system, "data_dir": str(folder), "unit": text}
+    if only_print:
+        output.result({**document, "installed": False}, text.splitlines())
+        return
+    _check_privileges(system)
+    _systemctl(system, "daemon-reload")  # fails before any change if systemd is not running
+    if file.exists() and f"Environment={folder_setting(folder)}\n" not in _own_unit(file):
+        raise P2pfleetError(
+            f"{file} runs the node of another data folder.",
+            f"Remove it first: p2pfleet service uninstall {_flag(system)}",
+            ExitCode.USAGE,
+        )
+    if ControlClient(folder).alive() and _run("systemctl", _flag(system), "is-active", UNIT):
+        raise P2pfleetError(
+            f"A node is already running in {folder}.",
+            "Stop it with Ctrl-C, then run this command again.",
+            ExitCode.USAGE,
+        )
+    settle_agreement(output, config, agree)
+    make_folder(file.parent)
+    write_file(file, text)
+    file.chmod(0o644)
+    for arguments in (("daemon-reload",), ("enable", UNIT), ("restart", UNIT)):
+        _systemctl(system, *arguments)
+    problem = "" if system else _run("loginctl", "enable-linger")
+    if problem:
+        output.note(
+            f"The node runs only while you are logged in ({problem}). To run it from boot: "
+            f"sudo loginctl enable-linger {os.getuid()}"
+        )
+    output.result(
+        {**document, "installed": True, "at_boot": not problem},
+        [
+            f"unit      {file}",
+            f"status    p2pfleet status{folder_option(folder)}",
+            f"log       journalctl {'--unit' if system else '--user-unit'} p2pfleet",
+            f"remove    p2pfleet service uninstall {_flag(system)}",
+        ],
+    )
+
+
+@service.command(epilog=exit_codes())
+@_scope
+@common
+@click.pass_obj
+def uninstall(output: Output, system: bool | None) -> None:
+    """Stop the service and remove its unit. The data folder is kept."""
+    system = _is_system(system)
+    file = _unit_file(system)
+    installed = file.exists()
+    if installed:
+        _check_privileges(system)
+        _own_unit(file)
+        _systemctl(system, "disable", "--now", UNIT)
+        file.unlink()
+        _systemctl(system, "daemon-reload")
+    output.result(
+        {"file": str(file), "system": system, "removed": installed},
+        [f"removed {file}" if installed else f"there is no {file}"],
+    )
+
+
+def _is_system(chosen: bool | None) -> bool:
+    if sys.platform != "linux":
+        raise P2pfleetError(
+            "A service needs Linux with systemd.", "Use 'p2pfleet run'.", ExitCode.USAGE
+        )
+    return os.geteuid() == 0 if chosen is None else chosen
+
+
+def _flag(system: bool) -> str:
+    return "--system" if system else "--user"
+
+
+def _unit_file(system: bool) -> Path:
+    return (SYSTEM_UNITS if system else platformdirs.user_config_path("systemd") / "user") / UNIT
+
+
+def _system_folder(place: DataDir) -> Path:
+    """Return the folder that was named, else the system's, else that of the user behind sudo."""
+    if place != DataDir(None, None) or os.environ.get(DATA_DIR_VARIABLE):
+        return place.folder
+    if STATE_FOLDER.exists():
+        return STATE_FOLDER
+    caller = os.environ.get("SUDO_USER")
+    return Path(f"~{caller}/.local/share/p2pfleet").expanduser() if caller else place.folder
+
+
+def _account(folder: Path) -> str | None:
+    """Return the user id that a system unit runs as; ``None`` for a dynamic account."""
+    if folder == STATE_FOLDER:
+        return None
+    owner = folder.stat().st_uid
+    if owner == 0:
+        raise P2pfleetError(
+            f"{folder} belongs to root, and the service does not run as root.",
+            f"Move it: mv -T {shlex.quote(str(folder))} {STATE_FOLDER}   The service then gets an "
+            "account of its own.",
+            ExitCode.USAGE,
+        )
+    return str(owner)
+
+
+def _check_visible(python: Path, folder: Path, account: str | None) -> None:
+    hidden = _PRIVATE if account else (*_PRIVATE, *_HOMES)
+    for path in (python, python.resolve(), Path(__file__), folder):
+        if any(path.is_relative_to(one) for one in hidden):
+            raise P2pfleetError(
+                f"A system service cannot see {path}.",
+                f"Keep the data folder and Python outside {', '.join(hidden)}, and install with: "
+                "sudo make install PREFIX=/opt/p2pfleet   Or use a user unit: --user",
+                ExitCode.USAGE,
+            )
+
+
+def _check_privileges(system: bool) -> None:
+    if system and os.geteuid() != 0:
+        raise P2pfleetError(
+            "A system unit needs root.", "Run the command with sudo, or use --user.", ExitCode.USAGE
+        )
+
+
+def _own_unit(file: Path) -> str:
+    text = file.read_text(encoding="utf-8", errors="replace")
+    if not text.startswith(HEADER):
+        raise P2pfleetError(
+            f"{file} was not written by this command, so it is left alone.",
+            "To replace it, disable it with systemctl and delete it first.",
+            ExitCode.USAGE,
+        )
+    return text
+
+
+def _systemctl(system: bool, *arguments: str) -> None:
+    if problem := _run("systemctl", _flag(system), *arguments):
+        raise P2pfleetError(
+            f"'systemctl {_flag(system)} {' '.join(arguments)}' failed: {problem}.",
+            "A service needs a running systemd, and a user unit also a login session (not su or "
+            "sudo). Without them, use 'p2pfleet run'.",
+        )
+
+
+def _run(program: str, *arguments: str) -> str:
+    """Run a systemd tool, and return why it failed; empty on success."""
+    path = shutil.which(program)
+    if path is None:
+        return f"{program} is not installed"
+    try:
+        done = subprocess.run(
+            [path, "--no-ask-password", *arguments],
+            capture_output=True, text=True, timeout=_TIMEOUT_S, check=False,
+        )  # fmt: skip
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return str(error)
+    if done.returncode == 0:
+        return ""
+    return " ".join(done.stderr.split()).rstrip(".")[:300] or f"exit code {done.returncode}"

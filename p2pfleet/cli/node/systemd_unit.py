@@ -1,0 +1,84 @@
+"""Derive a systemd unit for one installation and data folder from a profile's unit."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final
+
+from p2pfleet.config.node_file import DATA_DIR_VARIABLE, NodeConfig
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.resources import resource_path
+
+UNIT: Final = "p2pfleet.service"
+HEADER: Final = "# Written by 'p2pfleet service install'. Customise it with 'systemctl edit'."
+STATE_FOLDER: Final = Path("/var/lib/p2pfleet")
+
+_NODE_MB = 2048
+# A user's service manager lacks the privileges for the profile's other settings.
+_USER_KEYS = {
+    "Description", "Type", "Environment", "ExecStart", "Restart", "RestartSec",
+    "RestartPreventExitStatus", "KillMode", "TimeoutStopSec", "OOMPolicy", "Nice", "CPUWeight",
+    "IOSchedulingClass", "TasksMax", "MemoryMax", "UMask", "NoNewPrivileges", "WantedBy",
+}  # fmt: skip
+
+
+def unit_text(config: NodeConfig, python: Path, *, system: bool, user: str | None = None) -> str:
+    """Return the unit that runs the node of ``config``.
+
+    Args:
+        config: The node's configuration; its roles select the profile.
+        python: The interpreter that p2pfleet is installed for.
+        system: A system unit instead of a user unit.
+        user: The account of a system unit. Without one, systemd allocates an account, and the data
+            folder must be ``STATE_FOLDER``.
+
+    Raises:
+        P2pfleetError: A path cannot be written into a unit.
+    """
+    if re.search(r"""["'\\]""", str(python)):
+        raise P2pfleetError(
+            f"systemd cannot start {python}: the path contains a quote or a backslash.",
+            "Install p2pfleet in another folder.",
+            ExitCode.USAGE,
+        )
+    changes: dict[str, str | None] = {
+        "Environment": folder_setting(config.data_dir),
+        "ExecStart": f"{_quoted(str(python))} -P -m p2pfleet.cli.main run",
+    }
+    if config.slots:
+        changes["MemoryMax"] = f"{config.slots * config.memory_mb + _NODE_MB}M"
+        changes["TasksMax"] = str(448 + 64 * config.slots)
+    if not system:
+        changes["WantedBy"] = "default.target"
+    elif user is not None:
+        changes |= dict.fromkeys(("StateDirectory", "StateDirectoryMode", "RemoveIPC"))
+        changes["DynamicUser"] = f"no\nUser={user}"
+        # The installation, or a telemetry source's password file, may be in the home folder.
+        changes["ProtectHome"] = f"read-only\nReadWritePaths={_quoted(str(config.data_dir))}"
+    profile = next(one for one in ("volunteer", "publisher", "bootstrap") if one in config.roles)
+    lines = [HEADER]
+    for line in resource_path("nodes", profile, UNIT).read_text(encoding="utf-8").splitlines():
+        key, _, value = line.partition("=")
+        chosen = changes.get(key, value)
+        if line.startswith("["):
+            lines += ["", line]
+        elif key.isalpha() and chosen is not None and (system or key in _USER_KEYS):
+            lines.append(f"{key}={chosen}")
+    return "\n".join(lines) + "\n"
+
+
+def folder_setting(folder: Path) -> str:
+    """Return the value of ``Environment=`` that selects ``folder``."""
+    return _quoted(f"{DATA_DIR_VARIABLE}={folder}")
+
+
+def _quoted(text: str) -> str:
+    if not text.isprintable():
+        raise P2pfleetError(
+            f"{text!r} cannot be written into a systemd unit: it contains a control character.",
+            "Rename the folder.",
+            ExitCode.USAGE,
+        )
+    escaped = text.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
+    return f'"{escaped}"'

@@ -1,0 +1,154 @@
+"""``p2pfleet service``, with stand-ins for systemctl and loginctl: no unit is really installed."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from p2pfleet.cli.node import service
+from p2pfleet.cli.node.systemd_unit import STATE_FOLDER, unit_text
+from p2pfleet.config.node_file import load_config
+from p2pfleet.core.errors import P2pfleetError
+from tests.cli.conftest import Invoke, document
+from tests.cli.fake_node import serving
+
+ANALYZE = shutil.which("systemd-analyze")
+TOOL = """#!/bin/sh
+shift
+echo "${0##*/} $*" >> "$CALLS"
+case "$*" in *$FAILS*) echo "Access denied" >&2; exit 1;; esac
+"""
+
+
+@pytest.fixture(autouse=True)
+def calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, invoke: Invoke) -> Path:
+    """The file in which the stand-ins note their arguments; a volunteer's folder is set up."""
+    (tmp_path / "bin").mkdir()
+    for name in ("systemctl", "loginctl"):
+        (tmp_path / "bin" / name).write_text(TOOL)
+        (tmp_path / "bin" / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    monkeypatch.setenv("CALLS", str(tmp_path / "calls"))
+    monkeypatch.setenv("FAILS", "is-active")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.setattr(service, "SYSTEM_UNITS", tmp_path / "system")
+    assert invoke("init").exit_code == 0
+    return tmp_path / "calls"
+
+
+@pytest.fixture
+def unit(tmp_path: Path) -> Path:
+    return tmp_path / "config/systemd/user/p2pfleet.service"
+
+
+def test_a_user_unit_is_written_started_and_removed(
+    invoke: Invoke, calls: Path, unit: Path, home: Path
+) -> None:
+    done = document(invoke("service", "install", "--user", "--agree", "--json"))
+    assert (done["file"], done["unit"], done["at_boot"]) == (str(unit), unit.read_text(), True)
+    assert f'Environment="P2PFLEET_DATA_DIR={home}"' in done["unit"]
+    assert "WantedBy=default.target" in done["unit"]
+    assert calls.read_text().splitlines()[-4:] == [
+        "systemctl --user daemon-reload",
+        "systemctl --user enable p2pfleet.service",
+        "systemctl --user restart p2pfleet.service",
+        "loginctl enable-linger",
+    ]
+    config = home / "node.toml"
+    config.write_text(config.read_text().replace("slots = 1", "slots = 4"))
+    assert invoke("service", "install", "--user").exit_code == 0
+    assert "MemoryMax=10240M" in unit.read_text()
+    assert document(invoke("service", "uninstall", "--user", "--json"))["removed"]
+    assert "systemctl --user disable --now p2pfleet.service" in calls.read_text()
+    assert (unit.exists(), (home / "identity.key").exists()) == (False, True)
+
+
+def test_a_system_unit_runs_as_the_folders_owner_and_never_as_root(
+    invoke: Invoke, calls: Path, home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    install = "service", "install", "--system", "--agree"
+    if os.geteuid() == 0:
+        assert "belongs to root" in invoke(*install).stderr
+        os.chown(home, 1234, 1234)
+    monkeypatch.setattr(service, "_PRIVATE", (str(tmp_path),))
+    assert "cannot see" in invoke(*install).stderr
+    monkeypatch.setattr(service, "_PRIVATE", ())
+    monkeypatch.setattr(os, "geteuid", lambda: 1234)
+    assert "needs root" in invoke(*install).stderr
+    assert not calls.exists()
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    assert invoke(*install).exit_code == 0
+    lines = (tmp_path / "system/p2pfleet.service").read_text().splitlines()
+    assert {f"User={home.stat().st_uid}", f'ReadWritePaths="{home}"'} <= set(lines)
+    assert {"ProtectSystem=strict", "DynamicUser=no"} <= set(lines)
+    assert calls.read_text().splitlines()[-1] == "systemctl --system restart p2pfleet.service"
+
+
+def test_nothing_is_installed_without_consent_systemd_or_a_free_folder(
+    invoke: Invoke, unit: Path, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "has not been accepted" in invoke("service", "install", "--user").stderr
+    install = "service", "install", "--user", "--agree"
+    assert "[Service]" in invoke(*install, "--print").stdout
+    with serving(home):
+        assert "already running" in invoke(*install).stderr
+    monkeypatch.setenv("FAILS", "daemon-reload")
+    assert "Access denied" in invoke(*install).stderr
+    monkeypatch.setenv("PATH", "")
+    assert "systemctl is not installed" in invoke(*install).stderr
+    assert not unit.exists()
+
+
+def test_another_unit_is_left_alone(invoke: Invoke, unit: Path) -> None:
+    assert invoke("service", "install", "--user", "--agree").exit_code == 0
+    assert invoke("init", "--agree", "--data-dir", "other").exit_code == 0
+    refused = invoke("service", "install", "--user", "--data-dir", "other")
+    assert "another data folder" in refused.stderr
+    unit.write_text("[Service]\n")
+    for command in ("install", "uninstall"):
+        assert "left alone" in invoke("service", command, "--user").stderr
+    assert unit.read_text() == "[Service]\n"
+
+
+def test_a_refused_linger_is_reported(invoke: Invoke, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FAILS", "enable-linger")
+    done = invoke("service", "install", "--user", "--agree", "--json")
+    assert (document(done)["at_boot"], "sudo loginctl" in done.stderr) == (False, True)
+
+
+@pytest.mark.skipif(ANALYZE is None, reason="wants Debian's package systemd")
+@pytest.mark.parametrize("kind", ["user", "owner", "dynamic"])
+def test_systemd_accepts_the_unit_and_reads_an_odd_folder_name_as_it_is(
+    home: Path, tmp_path: Path, kind: str
+) -> None:
+    folder = STATE_FOLDER if kind == "dynamic" else Path('/srv/100%h "of" $HOME\\n; grün')
+    config = msgspec.structs.replace(load_config(None, data_dir=home), data_dir=folder)
+    account = "1234" if kind == "owner" else None
+    file = tmp_path / "p2pfleet.service"
+    file.write_text(unit_text(config, Path(sys.executable), system=kind != "user", user=account))
+
+    def verify(**more: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            [ANALYZE, "verify", "--user" if kind == "user" else "--system", file],
+            env={**os.environ, "XDG_RUNTIME_DIR": str(tmp_path), **more},
+            capture_output=True, text=True, timeout=120, check=False,
+        )  # fmt: skip
+
+    done = verify()
+    assert (done.returncode, done.stdout + done.stderr) == (0, "")
+    parsed = [line.strip() for line in verify(SYSTEMD_LOG_LEVEL="debug").stdout.splitlines()]
+    assert f"Environment: P2PFLEET_DATA_DIR={folder}" in parsed
+    assert (f"ReadWritePaths: {folder}" in parsed) == (kind == "owner")
+
+
+def test_a_line_break_in_a_path_cannot_add_a_setting(home: Path) -> None:
+    config = load_config(None, data_dir=home)
+    config = msgspec.structs.replace(config, data_dir=Path("/srv/a\nExecStartPre=/bin/false"))
+    with pytest.raises(P2pfleetError, match="control character"):
+        unit_text(config, Path(sys.executable), system=False)
