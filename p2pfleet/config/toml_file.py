@@ -11,6 +11,7 @@ import stat
 import tomllib
 import typing
 from collections.abc import Container, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
 
@@ -93,7 +94,7 @@ def read_toml(path: Path) -> tuple[str, dict[str, Any]]:
     if "\0" in text[:4]:
         raise ConfigError(str(path), ["line 1: the file is UTF-16 or not text"], _SAVE_AS_UTF8)
     try:
-        table = tomllib.loads(text)
+        text, table = _parsed(text)
     except (ValueError, RecursionError) as error:
         reason = _explained(str(error), text) if isinstance(error, ValueError) else _TOO_DEEP
         raise ConfigError(str(path), [reason], "Correct the file and try again.") from error
@@ -103,6 +104,17 @@ def read_toml(path: Path) -> tuple[str, dict[str, Any]]:
         line = next((n for n, one in lines if not one.split("#")[0].isascii()), foreign_line)
         raise ConfigError(str(path), [f"line {line}: invalid UTF-8"], _SAVE_AS_UTF8)
     return text, table
+
+
+def _parsed(text: str) -> tuple[str, dict[str, Any]]:
+    """Parse the text, or else the text without what pasting from a page or a chat adds to it."""
+    with suppress(tomllib.TOMLDecodeError):
+        return text, tomllib.loads(text)
+    text = re.sub(r"\r(?!\n)", "\n", text)
+    text = re.sub(r"(?m)^```[a-z]*(?=\r?$)", "", text)
+    # No-break spaces become spaces, except inside quotes.
+    text = re.sub(r"""("[^"\n]*"|'[^'\n]*')|\u00a0""", lambda found: found[1] or " ", text)
+    return text, tomllib.loads(text)
 
 
 def _decoded(data: bytes) -> tuple[str, int]:

@@ -20,6 +20,12 @@ def test_a_file_is_read_as_editors_save_it(tmp_path, encoding, newline):
     )
 
 
+def test_a_pasted_file_is_read_and_its_values_stay_as_they_are(tmp_path):
+    pasted = '```toml\rslots\u00a0= 2\rname = "a\u00a0b"\r```\r'
+    (tmp_path / "node.toml").write_bytes(pasted.encode())
+    assert read_toml(tmp_path / "node.toml")[1] == {"slots": 2, "name": "a\u00a0b"}
+
+
 @pytest.mark.parametrize("end", ["", "\n", "\r\nlast = 1\r\n"])
 @pytest.mark.parametrize(
     ("line", "remedy"),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import socket
 import tempfile
@@ -47,7 +46,7 @@ async def obstacles(context: CheckContext) -> list[Finding]:
             partial(check_network_signatures, config),
             partial(_identity, config),
             *([partial(own_admission, config)] if config.network.terms.closed else []),
-            *(partial(_listen, address) for address in config.listen),
+            *(partial(_listen, address) for address in _required(config.listen)),
         ]
     tries: list[Callable[[], Awaitable[object]]] = [
         partial(trio.to_thread.run_sync, step) for step in steps
@@ -76,13 +75,16 @@ def _identity(config: NodeConfig) -> None:
         load_or_create_identity(key, config.network.terms)
 
 
+def _required(addresses: tuple[str, ...]) -> tuple[str, ...]:
+    """A node does without "every IPv6 address" if it has another one to listen on."""
+    return tuple(one for one in addresses if not one.startswith("/ip6/::/")) or addresses
+
+
 def _listen(address: str) -> None:
     _, kind, host, _, port = address.split("/")[:5]
     try:
         socket.create_server((host, int(port)), family=_FAMILIES[kind]).close()
     except OSError as error:
-        if host == "::" and error.errno in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):
-            return  # a machine without IPv6
         raise P2pfleetError(
             f"cannot listen on {address}: {os.strerror(error.errno or 0)}.",
             "Stop the program that uses the port, or change listen in node.toml.",

@@ -1,0 +1,101 @@
+"""The API on Pythons that lack what macOS and Windows lack. Both are imitated on Linux."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import numpy as np
+import onnxruntime
+import pytest
+
+from tests.e2e.local import affine_model, running_testnet
+
+pytestmark = pytest.mark.e2e
+
+# Libraries are imported first: on the real system they would choose their own implementation.
+PRELUDE = """
+import os, signal, socket, sys, time, select
+import ctypes.util, subprocess, uuid, numpy, psutil, trio, platformdirs, click, httpx
+
+def remove(module, *prefixes):
+    for name in [name for name in vars(module) if name.startswith(prefixes)]:
+        delattr(module, name)
+
+def not_linux():
+    remove(os, "sched_", "pidfd", "memfd", "MFD_", "posix_fa", "fdatasync", "O_PATH",
+           "copy_file_range", "splice", "eventfd", "pipe2", "getrandom", "P_PIDFD", "SCHED_")
+    remove(signal, "pidfd")
+    remove(time, "CLOCK_BOOTTIME")
+    remove(socket, "AF_NETLINK", "SO_PEERCRED", "TCP_KEEPIDLE", "TCP_USER_TIMEOUT", "TCP_CORK",
+           "TCP_QUICKACK", "MSG_CMSG_CLOEXEC", "MSG_MORE", "SOCK_CLOEXEC")
+
+def refusal(start):
+    from p2pfleet import P2pfleetError
+    try:
+        with start() as client:
+            client.map("model.onnx", [{"x": numpy.zeros((1, 16), "float32")}])
+    except P2pfleetError as error:
+        print(error)
+"""
+WINDOWS = """
+not_linux()
+sys.modules.update(dict.fromkeys(("fcntl", "resource", "pwd", "grp", "termios")))
+remove(os, "pread", "pwrite", "fork", "geteuid", "getuid", "O_CLOEXEC", "O_DIRECTORY", "O_NONBLOCK")
+remove(signal, "SIGKILL", "SIGSTOP", "SIGCONT", "SIGALRM", "SIGCHLD", "SIGXCPU", "SIGHUP")
+remove(time, "clock_gettime", "CLOCK_")
+from p2pfleet import Client
+import p2pfleet.system, types
+p2pfleet.system.sys = types.SimpleNamespace(platform="win32")  # trio would believe the real one
+refusal(lambda: Client(data_dir="data"))
+refusal(lambda: Client.local(1))
+"""
+MACOS = """
+import libp2p, sysconfig, zeroconf
+sysconfig.get_config_vars()
+not_linux()
+sys.platform = "darwin"
+
+def no_proc(event, arguments):
+    if event in ("open", "os.listdir", "os.scandir"):
+        if str(arguments[0]).startswith(("/proc", "/sys")):
+            frame = sys._getframe(1)
+            while frame and not frame.f_globals["__name__"].startswith(("p2pfleet", "psutil")):
+                frame = frame.f_back
+            if frame and frame.f_globals["__name__"].startswith("p2pfleet"):
+                raise FileNotFoundError(2, "No such file or directory", arguments[0])
+
+sys.addaudithook(no_proc)
+stat = os.stat
+os.stat = lambda path, **how: no_proc("open", [path]) or stat(path, **how)
+from p2pfleet import Client
+refusal(lambda: Client.local(1))
+with Client(network=sys.argv[1], data_dir="data") as client:
+    rows = [{"x": numpy.full((1, 16), n / 8, "float32")} for n in range(3)]
+    for output in client.map("model.onnx", rows, quorum=1):
+        print(output.result()["y"].tobytes().hex())
+"""
+
+
+def python(code, folder, *arguments):
+    done = subprocess.run(
+        [sys.executable, "-c", PRELUDE + code, *arguments],
+        cwd=folder, capture_output=True, text=True, timeout=300, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stderr
+    return done.stdout.splitlines()
+
+
+def test_on_windows_the_api_imports_and_says_what_it_needs(tmp_path):
+    affine_model(tmp_path / "model.onnx")
+    lines = python(WINDOWS, tmp_path)
+    assert ["WSL 2" in line for line in lines] == [True, True], lines
+
+
+def test_publishing_needs_no_linux_call_and_a_local_network_says_that_it_does(tmp_path):
+    session = onnxruntime.InferenceSession(affine_model(tmp_path / "model.onnx"))
+    with running_testnet(tmp_path / "net", nodes=1) as net:
+        refusal, *outputs = python(MACOS, tmp_path, net.network)
+    assert "needs Linux" in refusal
+    rows = [{"x": np.full((1, 16), n / 8, "float32")} for n in range(3)]
+    assert outputs == [session.run(["y"], row)[0].tobytes().hex() for row in rows]
