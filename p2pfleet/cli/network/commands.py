@@ -12,7 +12,7 @@ import msgspec
 from p2pfleet.cli.network.entry_points import running_addresses
 from p2pfleet.cli.network.invitations import invite, join, new
 from p2pfleet.cli.network.members import members
-from p2pfleet.cli.network.owner import FILE, owners_folder, signer_of
+from p2pfleet.cli.network.owner import FILE, FOLDER, network_file, owners_folder, signer_of
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.addresses import check_bootstrap
@@ -126,16 +126,18 @@ def create(
 
 
 @network.command(epilog=exit_codes())
-@click.argument("file", type=FILE)
+@click.argument("file", type=FILE, required=False)
+@click.option("--data-dir", type=FOLDER, metavar="DIR", help="Without FILE: the data folder.")
 @common
 @click.pass_obj
-def show(output: Output, file: Path) -> None:
-    """Show the parameters of the network in FILE and verify its owner's signature."""
+def show(output: Output, file: Path | None, data_dir: Path | None) -> None:
+    """Show the network in FILE (default: the data folder's) and verify its owner's signature."""
+    file = network_file(file, data_dir)
     _show(output, file, load_network(file))
 
 
 @network.command(epilog=exit_codes(ExitCode.DAMAGED))
-@click.argument("file", type=FILE)
+@click.argument("file", type=FILE, required=False)
 @click.option(
     "--onnxruntime", required=True, metavar="VERSION",
     help="The minimum onnxruntime version for running untrusted jobs.",
@@ -143,13 +145,15 @@ def show(output: Output, file: Path) -> None:
 @owners_folder
 @common
 @click.pass_obj
-def require(output: Output, file: Path, onnxruntime: str, data_dir: Path | None) -> None:
+def require(output: Output, file: Path | None, onnxruntime: str, data_dir: Path | None) -> None:
     """Add an owner-signed requirement for all nodes to the network in FILE.
 
-    A node that starts with the updated FILE spreads the requirement to the other nodes.
+    A node that starts with the updated FILE spreads the requirement to the other nodes. The default
+    is the data folder's network file.
     """
     from p2pfleet.runtime.crypto.requirements import with_requirement
 
+    file = network_file(file, data_dir)
     signer = signer_of(data_dir, existing=True)
     after = with_requirement(load_network(file), signer, onnxruntime, time.time_ns() // 10**6)
     save_network(file, after)

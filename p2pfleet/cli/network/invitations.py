@@ -111,6 +111,11 @@ def new(
     set_up(folder, profile, network, {"listen": listen, "upnp": not no_upnp})
     finish_setup(output, folder, profile, agree)
     invitation = _invite(output, network, folder, "", hours, uses, target)
+    if not no_upnp:
+        output.note(
+            f"While it runs, the node asks the router to forward port {port} (UPnP); set "
+            "'upnp = false' in node.toml to prevent that."
+        )
     where = folder_option(folder)
     output.note(f"next, on this machine:       p2pfleet run{where}")
     paper = "INVITATION" if target is None else shlex.quote(target.name)

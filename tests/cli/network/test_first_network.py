@@ -90,6 +90,8 @@ def test_a_new_network_is_ready_to_run_and_its_invitation_leads_to_it(
     )
     assert (may_start(second), second.file) == (True, tmp_path / "second" / "node.toml")
     assert done("invite")["addresses"] == made["addresses"]
+    done("require", "--onnxruntime", "1.20.0")
+    assert done("show")["requirement"]["onnxruntime"] == "1.20.0"
 
 
 def test_without_upnp_no_router_is_searched_for_and_the_limit_is_named(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 import logging
+import socket
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -21,6 +22,7 @@ from p2pfleet.core.rules.backoff import backoff
 logger = logging.getLogger(__name__)
 
 LEASE_S = 3600
+_SSDP = "239.255.255.250", 1900
 _SEARCH_MS = 2000
 _PORTS_TRIED = 8
 _RETRY_FIRST_S = 10.0
@@ -38,6 +40,15 @@ def _call(method: Callable[..., Any], *arguments: Any) -> Any:
         raise NoMapping(str(error)) from error
 
 
+def _check_route() -> None:
+    """Fail if a search cannot be sent, which miniupnpc would report on stderr. Sends nothing."""
+    try:
+        with socket.socket(type=socket.SOCK_DGRAM) as probe:
+            probe.connect(_SSDP)
+    except OSError as error:
+        raise NoMapping("this machine has no router") from error
+
+
 def _ports_from(first: int) -> range:
     return range(first, min(first + _PORTS_TRIED, 65536))
 
@@ -49,6 +60,7 @@ class Gateway:
     """
 
     def __init__(self, owner: str) -> None:
+        _check_route()
         self._label = f"p2pfleet {owner[-8:]}"
         self._client = miniupnpc.UPnP(discoverdelay=_SEARCH_MS)
         try:

@@ -50,6 +50,7 @@ class Router:
 def router(monkeypatch: pytest.MonkeyPatch) -> Router:
     found = Router()
     monkeypatch.setattr(upnp, "miniupnpc", SimpleNamespace(UPnP=lambda **_: found))
+    monkeypatch.setattr(upnp, "_check_route", lambda: None)
     return found
 
 
