@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-import msgspec
-
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.wire.messages import Manifest
@@ -26,7 +24,7 @@ def item_basis(
     manifest: Manifest, batching: Batching, tally: AuditTally, settled: int
 ) -> dict[str, Any]:
     """Return the ``basis_view`` of ``settled`` items that have an output."""
-    return basis_view(msgspec.structs.replace(manifest, units=batching.items), tally, settled)
+    return basis_view(manifest, tally, settled, batching.items)
 
 
 def checked_basis(
@@ -55,11 +53,13 @@ def checked_basis(
             raise Malformed(f"{name!r} is not a number from 0 to {batching.items}")
     if claimed.get("settled") != settled:
         raise Malformed(f"it does not refer to the {settled} settled units")
-    # The items drawn from a batch leave no entry in its certificate.
-    if not batching.size and tally.executed > audited:
+    # The items that were drawn from a batch leave no entry in its certificate.
+    if tally.checked > (tally.executed if batching.size else 0):
+        raise Malformed(f"it cannot have checked {tally.checked} single items of batches")
+    if tally.executed - tally.checked > audited:
         raise Malformed(
-            f"it claims {tally.executed} executions by the publisher, but {audited} settled units "
-            "have a certificate with an audit"
+            f"it claims {tally.executed - tally.checked} executions by the publisher, but "
+            f"{audited} settled units have a certificate with an audit"
         )
     if tally.executed + tally.covered > settled:
         raise Malformed(f"it covers more than the {settled} settled units")

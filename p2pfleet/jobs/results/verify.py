@@ -236,7 +236,8 @@ def _basis(
     settled = found.counts["settled"]
     if signed is None:
         return item_basis(manifest, found.batching, AuditTally(), settled)
-    audited = sum(line.state == "settled" and line.audit is not None for line in found.lines)
+    words = (line for line in found.lines if line.state == "settled" and line.audit is not None)
+    audited = sum(found.answered(line.unit) for line in words)
     try:
         return checked_basis(signed.fields.get("basis"), manifest, found.batching, settled, audited)
     except Malformed as error:

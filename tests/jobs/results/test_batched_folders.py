@@ -152,6 +152,27 @@ def test_a_forgery_fails(folder, name):
     assert problem in "\n".join(verify_results(folder).problems)
 
 
+@pytest.mark.parametrize(
+    ("counts", "problem"),
+    [
+        ({"executed": 2, "checked": 2}, None),
+        ({"executed": 3, "checked": 2}, "claims 1 executions"),
+        ({"executed": 2, "checked": 3}, "cannot have checked"),
+        ({"executed": 8, "checked": 8}, "more than the 7 settled"),
+    ],
+)
+def test_the_audit_tally_is_held_against_the_items(tmp_path, counts, problem):
+    problems = verify_results(write(batched(), tmp_path, view={"basis": counts})).problems
+    assert problem in problems[0] if problem else problems == ()
+
+
+def test_a_job_without_batches_cannot_claim_checks_of_single_items(tmp_path):
+    made = Folder()
+    made.settle(0)
+    made.write(tmp_path, view={"basis": {"executed": 1, "checked": 1}})
+    assert "cannot have checked" in verify_results(tmp_path).problems[0]
+
+
 def test_writing_again_repairs_a_file_that_was_cut_off(tmp_path):
     folder = write(batched(), tmp_path / "results")
     outputs_path(folder, 2).write_bytes(b"")
