@@ -46,6 +46,7 @@ from p2pfleet.node.timeline import Timeline
 from p2pfleet.node.work_filter import FilterChange, WorkFilter
 from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.ports.sandbox import ModelSignature, SandboxReport
+from p2pfleet.ports.store import StoredJob
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.jobs_records import opened_record
 from p2pfleet.runtime.crypto.membership import opened_pages
@@ -246,11 +247,7 @@ class RunningNode:
 
     def _ended_long_ago(self, job: JobId) -> Ended:
         """What the store still has of a job that the core has forgotten."""
-        stored = self._store.job(job)
-        if stored is None:
-            raise self._unknown(job.hex())
-        manifest = open_sealed(stored.manifest)
-        assert isinstance(manifest, VerifiedManifest)
+        stored, manifest = self._stored(job)
         units = self._store.units(job)
         counts = Counter(state for _, state, _ in units if state != "open")
         failed = [
@@ -260,7 +257,7 @@ class RunningNode:
         ]
         return Ended(
             id=job,
-            manifest=manifest.manifest,
+            manifest=manifest,
             own=stored.own,
             state=stored.state,
             reason="",
@@ -275,8 +272,16 @@ class RunningNode:
 
     def _manifest(self, job: JobId) -> Manifest:
         node = self._driver.node
-        found = node.jobs.get(job) or node.ended.get(job) or self._ended_long_ago(job)
-        return found.manifest
+        found = node.jobs.get(job) or node.ended.get(job)
+        return self._stored(job)[1] if found is None else found.manifest
+
+    def _stored(self, job: JobId) -> tuple[StoredJob, Manifest]:
+        stored = self._store.job(job)
+        if stored is None:
+            raise self._unknown(job.hex())
+        opened = open_sealed(stored.manifest)
+        assert isinstance(opened, VerifiedManifest)
+        return stored, opened.manifest
 
     async def recall(self) -> None:
         """Take up again whatever jobs of this node's own others still know: its folder may be new.
