@@ -1,19 +1,19 @@
-"""The same work without p2pfleet: in plain processes, or by what people would use instead.
+"""One contestant of ``contest.py``: p2pfleet, plain processes, or a system used instead of it.
 
-    python -m tests.bench.contestants NAME
+    python -m tests.bench.contestants NAME TERMS
 
-Started by ``contest.py``, in an environment that has the peers. Each line that comes names a file
-of inputs and how many rows a unit has; the answer is ``ready``. The next line starts the clock; the
-answer is the seconds that it took until the results of all units were here.
+A line on standard input names a file of items, and is answered with ``ready``. The next line starts
+the clock, and is answered with the seconds until all results are here. Workers load the model
+within that time.
 
-Every unit is computed twice, by two halves of the workers, so never twice by the same one; and the
-two results are compared, since that is the least that a quorum of two takes. Otherwise all are as
-they come: one call a unit, nothing tuned.
+The other systems compute every item twice, on two halves of their workers, and compare the results,
+which is the least that a quorum of two takes. They are not tuned, and make one call for each item.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import multiprocessing
 import os
 import pickle
@@ -22,20 +22,21 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable
+from concurrent.futures import ProcessPoolExecutor
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any, Protocol
 
 import numpy as np
-from numpy.typing import NDArray
 
 from tests import debian
-from tests.bench.working import Arrays, compute
+from tests.bench.working import Arrays, Item, compute
 
-WORKERS = 4
+CORES, WORKERS = 2, 4
 IN_FLIGHT_UNITS, IN_FLIGHT_BYTES = 256, 2**24
 """What NATS is given at a time: it disconnects who does not keep up."""
 
-Values = list[NDArray[Any]]
+Values = list[tuple[str, Item]]
 
 
 class Contestant(Protocol):
@@ -43,7 +44,7 @@ class Contestant(Protocol):
         """Take the inputs of the next run; nobody looks at the clock."""
 
     def run(self) -> None:
-        """Compute every unit twice, and hold the results against each other."""
+        """Compute every item."""
 
 
 def compare(pairs: Iterable[tuple[Arrays, Arrays]]) -> None:
@@ -52,7 +53,7 @@ def compare(pairs: Iterable[tuple[Arrays, Arrays]]) -> None:
             raise SystemExit("two workers gave different answers")
 
 
-# ---- the limit -----------------------------------------------------------------------------------
+# ---- plain processes -----------------------------------------------------------------------------
 
 
 def _compute_alone(pipe: Connection) -> None:
@@ -65,21 +66,20 @@ def _compute_alone(pipe: Connection) -> None:
         pipe.send(None)
 
 
-class Plain:
-    """Processes that have their inputs, and keep their results: what the machine can do at all."""
+class Bare:
+    """Two processes that have their inputs and keep their results. Each item is computed once."""
 
-    def __init__(self, processes: int) -> None:
+    def __init__(self) -> None:
         self._pipes = []
         spawn = multiprocessing.get_context("spawn")
-        for _ in range(processes):
+        for _ in range(CORES):
             ours, theirs = spawn.Pipe()
             spawn.Process(target=_compute_alone, args=(theirs,), daemon=True).start()
             self._pipes.append(ours)
 
     def prepare(self, values: Values) -> None:
-        half = len(self._pipes) // 2
         for number, pipe in enumerate(self._pipes):
-            pipe.send(values[number % half :: half])
+            pipe.send(values[number::CORES])
         for pipe in self._pipes:
             pipe.recv()
 
@@ -90,10 +90,50 @@ class Plain:
             pipe.recv()
 
 
-def _sandboxes() -> Contestant:
-    from tests.bench.bare_sandboxes import Sandboxes
+class Pool:
+    """The standard library's pool of two processes. Each item is computed once."""
 
-    return Sandboxes(WORKERS)
+    def __init__(self) -> None:
+        self._pool = ProcessPoolExecutor(CORES, multiprocessing.get_context("spawn"))
+        self._values: Values = []
+
+    def prepare(self, values: Values) -> None:
+        self._values = values
+
+    def run(self) -> None:
+        for _ in self._pool.map(compute, self._values):
+            pass
+
+
+# ---- p2pfleet ------------------------------------------------------------------------------------
+
+
+class Fleet:
+    """``client.map`` on four local volunteers, with the ``Terms`` given."""
+
+    def __init__(self, **terms: Any) -> None:
+        from p2pfleet import Client
+
+        self._client = Client.local(WORKERS, **terms).start()
+        self._values: Values = []
+        self.last: Arrays = []
+
+    def prepare(self, values: Values) -> None:
+        self._values = values
+
+    def run(self) -> None:
+        model = self._values[0][0]
+        for future in self._client.map(model, (item for _, item in self._values)):
+            outputs = future.result()
+        self.last = list(outputs.values())
+
+    def check(self) -> None:
+        """Compare the last result with plain onnxruntime's."""
+        for ours, plain in zip(self.last, compute(self._values[-1]), strict=True):
+            np.testing.assert_allclose(ours, plain, rtol=1e-3, atol=1e-3)
+
+    def close(self) -> None:
+        self._client.close()
 
 
 # ---- the peers -----------------------------------------------------------------------------------
@@ -195,7 +235,9 @@ class Nats:
         answers: list[list[Arrays]] = [[] for _ in self._values]
         left, over = len(answers), asyncio.Event()
         room = asyncio.Semaphore(
-            min(IN_FLIGHT_UNITS, max(WORKERS, IN_FLIGHT_BYTES // self._values[0].nbytes))
+            min(
+                IN_FLIGHT_UNITS, max(WORKERS, IN_FLIGHT_BYTES // len(pickle.dumps(self._values[0])))
+            )
         )
 
         async def take(message: Any) -> None:
@@ -286,10 +328,10 @@ class Hivemind:
         compare((one, other) for one, other in answers)
 
 
-CONTESTANTS: dict[str, Callable[[], Contestant]] = {
-    "2 plain processes": lambda: Plain(2),
-    "4 plain processes": lambda: Plain(4),
-    "4 sandboxes without nodes": _sandboxes,
+CONTESTANTS: dict[str, Callable[..., Contestant]] = {
+    "2 bare processes": Bare,
+    "process pool": Pool,
+    "p2pfleet": Fleet,
     "NATS": Nats,
     "loky": Loky,
     "Dask": Dask,
@@ -297,27 +339,26 @@ CONTESTANTS: dict[str, Callable[[], Contestant]] = {
 }
 
 
-def main(name: str) -> None:
+def main(name: str, terms: str) -> None:
     answers = os.fdopen(os.dup(1), "w", buffering=1)
     os.dup2(2, 1)  # whatever else is printed is no answer
-    contestant = CONTESTANTS[name]()
+    contestant = CONTESTANTS[name](**json.loads(terms))
     print("ready", file=answers)
-    while line := sys.stdin.readline():
-        file, rows = line.rsplit(maxsplit=1)
-        with np.load(file) as arrays:
-            (values,) = arrays.values()
-        contestant.prepare([np.ascontiguousarray(part) for part in split(values, int(rows))])
+    while file := sys.stdin.readline().strip():
+        model, items = pickle.loads(Path(file).read_bytes())
+        contestant.prepare([(model, item) for item in items])
         print("ready", file=answers)
         sys.stdin.readline()
         began = time.monotonic()
         contestant.run()
         print(time.monotonic() - began, file=answers)
-
-
-def split(values: NDArray[Any], rows: int) -> Values:
-    """The inputs of the units: so many rows each."""
-    return [values[first : first + rows] for first in range(0, len(values), rows)]
+        sys.stdin.readline()  # its processor time has been read
+        if isinstance(contestant, Fleet):
+            contestant.check()
+        print("checked", file=answers)
+    if isinstance(contestant, Fleet):
+        contestant.close()
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(*sys.argv[1:])

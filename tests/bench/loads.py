@@ -1,115 +1,103 @@
-"""Work to measure with: a tiny unit, and two of real models that look at pictures.
-
-==========  ===========================  ==============  ==================================
-load        a unit                       in, out         limited by
-==========  ===========================  ==============  ==================================
-tiny        a MatMul of 16 x 16          1 KB, 1 KB      everything but the model
-classifier  140 to 240 ms of one core    93 KB, 12 B     the model
-features    35 to 65 ms of one core      860 KB, 295 KB  the model, and moving the tensors
-==========  ===========================  ==============  ==================================
-
-The real ones are ResNet-50 and the first three stages of ResNet-18, with published weights that are
-fetched by name from the model hub: twice the work of, and as many bytes as, the recogniser and the
-detector of PP-OCRv4, which the hub that this was written with does not serve. Who has those
-measures with them instead (``ocr.py``).
-"""
+"""The benchmark's models and items. Published models are fetched by name from the model hub."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable
+import pickle
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import numpy as np
-import ocr
 import onnx
-from numpy.typing import NDArray
 from onnx import TensorProto, helper, numpy_helper
 
+from tests.bench import resnet
+from tests.bench.working import Item
+
+CACHE = Path(__file__).parents[2] / ".cache" / "bench"
 _IR_VERSION = 8
 
 
 @dataclass(frozen=True)
 class Load:
-    """A model, and the one input of a unit: its name, and random values of a shape."""
+    """A model, and how to draw one item for it."""
 
     name: str
-    model: Callable[[], onnx.ModelProto]
-    input: str
-    shape: tuple[int, ...]
-    dtype: str
-    output_bytes: int
     title: str
-
-    def __str__(self) -> str:
-        return f"{self.title}, {self.input_bytes:,} B in, {self.output_bytes:,} B out"
+    make: Callable[[], bytes]
+    draw: Callable[[np.random.Generator], Item]
 
     @property
-    def input_bytes(self) -> int:
-        return self.values(1, 0).nbytes
+    def model(self) -> Path:
+        """The model's file, which is made on first use."""
+        path = CACHE / f"{self.name}.onnx"
+        if not path.exists():
+            CACHE.mkdir(parents=True, exist_ok=True)
+            path.with_suffix(".part").write_bytes(self.make())
+            path.with_suffix(".part").rename(path)
+        return path
 
-    def write(self, folder: Path, units: int, seed: int = 1) -> tuple[Path, Path]:
-        """The files of the model and of inputs for so many units, to be split along axis 0."""
-        folder.mkdir(parents=True, exist_ok=True)
-        model = folder / f"{self.name}.onnx"
-        if not model.exists():
-            onnx.save(self.model(), model)
-        inputs = folder / f"{self.name}-{units}-{seed}.npz"
-        arrays: dict[str, Any] = {self.input: self.values(units, seed)}
-        with inputs.open("wb") as file:
-            np.savez(file, **arrays)
-            os.fsync(file)  # not while somebody is being timed
-        return model, inputs
-
-    def values(self, units: int, seed: int) -> NDArray[np.generic]:
-        """Inputs of so many units, one after the other along axis 0; of no two units the same."""
+    def items(self, count: int, seed: int) -> Iterator[Item]:
+        """Yield ``count`` different items."""
         random = np.random.default_rng(seed)
-        shape = (units * self.shape[0], *self.shape[1:])
-        if self.dtype == "uint8":
-            return random.integers(0, 256, shape, dtype=np.uint8)
-        return random.standard_normal(shape, dtype=np.float32)
+        return (self.draw(random) for _ in range(count))
+
+    def write(self, folder: Path, count: int, seed: int) -> Path:
+        """Write the model's path and the items into a file for a contestant."""
+        path = folder / f"{self.name}-{count}-{seed}.pickle"
+        if not path.exists():
+            path.write_bytes(pickle.dumps((str(self.model), list(self.items(count, seed)))))
+        return path
 
 
-def _tiny() -> onnx.ModelProto:
+def _matmul(name: str) -> bytes:
     weights = np.random.default_rng(7).standard_normal((16, 16)).astype(np.float32)
     value = helper.make_tensor_value_info
     graph = helper.make_graph(
         [helper.make_node("MatMul", ["x", "w"], ["y"])],
-        "tiny",
+        name,
         [value("x", TensorProto.FLOAT, [16, 16])],
         [value("y", TensorProto.FLOAT, [16, 16])],
         [numpy_helper.from_array(weights, "w")],
     )
     opset = helper.make_opsetid("", 17)
-    return helper.make_model(graph, opset_imports=[opset], ir_version=_IR_VERSION)
+    return _bytes(helper.make_model(graph, opset_imports=[opset], ir_version=_IR_VERSION))
 
 
-def _classifier() -> onnx.ModelProto:
-    from resnet import classifier
-
-    return classifier("timm/resnet50.a1_in1k", 176, 288)
+def _bytes(model: onnx.ModelProto) -> bytes:
+    return model.SerializeToString()
 
 
-def _features() -> onnx.ModelProto:
-    from resnet import features
-
-    return features("timm/resnet18.a1_in1k", 256, 280, 3)
+def _minilm() -> bytes:
+    return Path(resnet.fetch_from_hub("Xenova/all-MiniLM-L6-v2", "onnx/model.onnx")).read_bytes()
 
 
-_RESNETS = (
-    Load("classifier", _classifier, "picture", (1, 176, 176, 3), "uint8", 12, "ResNet-50"),
-    Load("features", _features, "x", (1, 3, 256, 280), "float32", 294_912, "ResNet-18"),
+def _floats(*shape: int) -> Callable[[np.random.Generator], Item]:
+    return lambda random: {"x": random.standard_normal(shape, dtype=np.float32)}
+
+
+def _tokens(random: np.random.Generator) -> Item:
+    ids = random.integers(1_000, 30_000, (8, 64))
+    return {
+        "input_ids": ids,
+        "attention_mask": np.ones_like(ids),
+        "token_type_ids": np.zeros_like(ids),
+    }
+
+
+TINY = Load("tiny", "a 16 x 16 MatMul", lambda: _matmul("tiny"), _floats(16, 16))
+WARM_UP = Load("warm-up", "another MatMul", lambda: _matmul("warm-up"), _floats(16, 16))
+MINILM = Load("minilm", "MiniLM, 8 x 64 tokens", _minilm, _tokens)
+RESNET = Load(
+    "resnet",
+    "ResNet-50",
+    lambda: _bytes(resnet.classifier("timm/resnet50.a1_in1k", 176, 224)),
+    lambda random: {"picture": random.integers(0, 256, (1, 176, 176, 3), dtype=np.uint8)},
 )
-_OCR = (
-    Load("classifier", ocr.recogniser, "lines", ocr.LINES, "uint8", 640, "the OCR recogniser"),
-    Load("features", ocr.detector, "x", ocr.PAGE, "float32", 286_720, "the OCR detector"),
+FEATURES = Load(
+    "features",
+    "three stages of ResNet-18, 860 KB in and 295 KB out",
+    lambda: _bytes(resnet.features("timm/resnet18.a1_in1k", 256, 280, 3)),
+    _floats(1, 3, 256, 280),
 )
-LOADS = {
-    load.name: load
-    for load in (
-        Load("tiny", _tiny, "x", (16, 16), "float32", 1024, "a MatMul"),
-        *(_OCR if ocr.FOLDER else _RESNETS),
-    )
-}
+LOADS = {load.name: load for load in (TINY, MINILM, RESNET, FEATURES)}

@@ -1,28 +1,25 @@
-"""The README's picture: ours beside the peers, from the rows that are kept."""
+"""The picture of p2pfleet beside the other systems, from the rows that are kept."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from contest import OURS, PEERS, PLAIN_2, middle
+from contest import OURS, PEERS
+from parts import DATA_EFFICIENCY, MINILM_COST, TINY_RATE
 from rows import Row, Series, number
 
 from p2pfleet.jobs.report.markup import svg_text
 
 PANELS = {
-    f"compute-bound unit, mid-job, speed to that of {PLAIN_2}": (
-        "Compute-bound units", f"speed, {PLAIN_2} = 1", middle(OURS),
-    ),
-    f"data-heavy unit, whole job, speed to that of {PLAIN_2}": (
-        "Data-heavy units", f"speed, {PLAIN_2} = 1", OURS,
-    ),
-    "tiny unit, certified a second": ("Tiny units", "units a second", OURS),
-}  # fmt: skip
-"""By row: a title, the unit, and which figure of ours the row's own is."""
-NAMES = (middle(OURS), OURS, *PEERS)
-LEFT, PANEL, BAR, TOP, STEP = 130, 250, 185, 58, 26
+    TINY_RATE: ("Tiny items", "items a second; more is better"),
+    MINILM_COST: ("MiniLM", "cost of a result; less is better"),
+    DATA_EFFICIENCY: ("Data-heavy items", "CPU efficiency; more is better"),
+}
+"""By row: a title and the unit."""
+NAMES = (OURS, *PEERS)
+LEFT, PANEL, BAR, TOP, STEP = 90, 250, 185, 58, 26
 CAPTION = (
-    "Every unit on two workers; only ours are signed, sandboxed and certified. "
+    "Each item runs on two workers; only p2pfleet signs and sandboxes. "
     "Medians, and the range of the rounds."
 )
 
@@ -43,8 +40,8 @@ def picture(rows: Sequence[Row]) -> str:
 
 
 def _panel(row: Row, left: int) -> Iterator[str]:
-    title, unit, own = PANELS[row.what]
-    bars = [each for each in (Series(own, row.rounds), *row.peers) if each.name in NAMES]
+    title, unit = PANELS[row.what]
+    bars = [each for each in (Series(OURS, row.rounds), *row.peers) if each.name in NAMES]
     scale = BAR / max(max(each.rounds) for each in bars)
     yield svg_text(left, 24, title, bold=True)
     yield svg_text(left, 43, unit, colour="#666")

@@ -1,6 +1,6 @@
 """Where the time goes: a volunteer and the publisher under each load, as py-spy sees them.
 
-    python tests/bench/profiles.py [--write]
+    python tests/bench/profiles.py [--write] [--only LOAD]
 
 ``--write`` keeps the page as ``results/profiles.md``. py-spy comes with ``make peers``, and needs
 the right to look into other processes (root, or ``kernel.yama.ptrace_scope=0``).
@@ -12,23 +12,25 @@ import argparse
 import signal
 import subprocess
 import sys
+import tempfile
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).parents[2]))
 sys.path.insert(0, str(Path(__file__).parent))
-from contest import NATS, PEERS
+from contest import NATS, OURS, PEERS, WARM_ITEMS, contestant
 from kept import place
-from loads import LOADS
+from loads import LOADS, WARM_UP, Load
 from machine import described
-from own_load import OwnNetwork, own_network
 from steady_load import clean_up_when_ended
+
+from tests.bench.accounting import volunteers
 
 PAGE = Path(__file__).parent / "results" / "profiles.md"
 PY_SPY = PEERS[NATS].with_name("py-spy")
-UNITS = {"tiny": 30_000, "features": 400, "classifier": 400}
-NODES = {"a volunteer": "volunteer 1", "the publisher": "publisher"}
+ITEMS = {"tiny": 100_000, "features": 400, "minilm": 400}
 TOP = 10
 LOOP = "trio's loop, waking threads, other libraries"
 AREAS = {
@@ -43,7 +45,7 @@ AREAS = {
     "p2pfleet/adapters/sandbox/": "calls of the sandbox",
     "p2pfleet/adapters/network/": "libp2p",
     "p2pfleet/runtime/": "the rest of the runtime",
-    "p2pfleet/adapters/control/": "answering the benchmark",
+    "p2pfleet/api/": "the client",
 }
 """A stack belongs to the first of these that is in it."""
 
@@ -76,18 +78,22 @@ def sampled(pid: int, file: Path) -> Iterator[None]:
         raise SystemExit("py-spy saw nothing: it needs the right to look into other processes.")
 
 
-def section(network: OwnNetwork, load: str, units: int) -> Iterator[str]:
-    network.run(LOADS[load], 16, seed=0)
-    files = {title: network.folder / f"{load} {node}" for title, node in NODES.items()}
-    with ExitStack() as stack:
-        for title, node in NODES.items():
-            stack.enter_context(sampled(network.pids()[node], files[title]))
-        run = network.run(LOADS[load], units)
-    costs = ", ".join(f"{kind} {1000 * s / units:.3g}" for kind, s in run.cpu_s.items())
-    yield f"\n## {load}: {units:,} units of {LOADS[load]}"
-    yield f"\nProcessor time a unit, ms: {costs}."
-    for title, file in files.items():
-        areas, functions = tally(file.read_text())
+def section(load: Load, items: int) -> Iterator[str]:
+    with tempfile.TemporaryDirectory() as name, contestant(OURS) as ours, ExitStack() as stack:
+        folder = Path(name)
+        ours.run(WARM_UP.write(folder, WARM_ITEMS, 0), WARM_ITEMS)
+        pids = {"the publisher": ours.pid, "a volunteer": volunteers(ours.pid)[0].pid}
+        work = load.write(folder, items, 0)
+        for title, pid in pids.items():
+            stack.enter_context(sampled(pid, folder / title))
+        run = ours.run(work, items)
+        stack.close()
+        stacks = {title: (folder / title).read_text() for title in pids}
+    costs = ", ".join(f"{kind} {ms:.3g}" for kind, ms in run.cpu_ms.items())
+    yield f"\n## {items:,} items of {load.title}"
+    yield f"\nProcessor time an item, ms: {costs}."
+    for title, text in stacks.items():
+        areas, functions = tally(text)
         total = areas.total()
         yield f"\n| {title}, {total:,} samples | share | in this function of ours | share |"
         yield "|---|---|---|---|"
@@ -98,6 +104,7 @@ def section(network: OwnNetwork, load: str, units: int) -> Iterator[str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--write", action="store_true", help=f"keep the page as {PAGE.name}")
+    parser.add_argument("--only", choices=ITEMS, help="profile one load")
     given = parser.parse_args()
     if not PY_SPY.exists():
         parser.error("py-spy is not installed; run: make peers")
@@ -107,10 +114,10 @@ def main() -> None:
         "py-spy counts threads that run or wait for a processor, so whatever is woken often weighs",
         "more here than in processor time. Each table is two lists of the largest entries.",
     ]
-    with own_network() as network:
-        for load, units in UNITS.items():
-            print(f"{units:,} units of {load}", file=sys.stderr)
-            lines += section(network, load, units)
+    for load, items in ITEMS.items():
+        if given.only in (None, load):
+            print(f"{items:,} items of {load}", file=sys.stderr)
+            lines += section(LOADS[load], items)
     page = "\n".join(lines) + "\n"
     print(page)
     if given.write:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from xml.etree import ElementTree
 
+from parts import TINY_RATE
 from picture import BAR, picture
 from profiles import AREAS, LOOP, tally
 from rows import Row, Series
@@ -11,7 +12,7 @@ from rows import Row, Series
 
 def test_bars_are_as_long_as_the_medians() -> None:
     peers = (Series("NATS", (500.0,)), Series("no peer", (9e9,)))
-    row = Row("tiny unit, certified a second", (50.0, 100.0, 400.0), peers=peers)
+    row = Row(TINY_RATE, (50.0, 100.0, 400.0), peers=peers)
     _, *bars = ElementTree.fromstring(picture([row, Row("other", (1.0,))])).findall("{*}rect")
     assert [int(bar.attrib["width"]) for bar in bars] == [BAR // 5, BAR]
 

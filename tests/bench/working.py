@@ -1,30 +1,30 @@
-"""What every worker of every contestant does: one unit, in a session like a volunteer's."""
+"""What every worker but p2pfleet's does: one call of onnxruntime, as it comes, on one thread."""
 
 from __future__ import annotations
 
 import os
-from functools import lru_cache
-from pathlib import Path
+from functools import cache
 from typing import Any
 
 from numpy.typing import NDArray
 
-from p2pfleet.adapters.sandbox.inside.model import open_session
-
-MODEL = "P2PFLEET_BENCH_MODEL"
-"""The environment variable that names the model's file."""
-
+Item = dict[str, NDArray[Any]]
 Arrays = list[NDArray[Any]]
 
 
-@lru_cache(maxsize=1)
-def _session() -> tuple[Any, str]:
-    session = open_session(Path(os.environ[MODEL]).read_bytes())
-    return session, session.get_inputs()[0].name
+@cache
+def session(model: str) -> Any:
+    """Load the model in the file ``model``, once in each process."""
+    os.environ["ORT_DISABLE_TELEMETRY"] = "1"
+    import onnxruntime
+
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads = 1
+    return onnxruntime.InferenceSession(model, options, providers=["CPUExecutionProvider"])
 
 
-def compute(value: NDArray[Any]) -> Arrays:
-    """The outputs for one input."""
-    session, name = _session()
-    outputs: Arrays = session.run(None, {name: value})
+def compute(task: tuple[str, Item]) -> Arrays:
+    """Return the outputs of a model for an item."""
+    model, item = task
+    outputs: Arrays = session(model).run(None, item)
     return outputs
