@@ -153,6 +153,18 @@ def offers(case: dict[str, Any]) -> Iterator[Any]:
     yield any(need not in accepts for need in case["needs"]), case["skips"]
 
 
+def batches(case: dict[str, Any]) -> Iterator[Any]:
+    rest, items, valid = bytes.fromhex(case["batch"]), [], True
+    while rest and valid:
+        failed, length = divmod(int.from_bytes(rest[:4], "big"), 2**31)
+        valid = len(rest) >= 4 + length
+        record, rest = rest[4 : 4 + length], rest[4 + length :]
+        if failed:
+            valid = valid and 1 <= length <= 256 and all(32 <= byte <= 126 for byte in record)
+        items.append({"failure": record.decode("latin-1")} if failed else {"bundle": record.hex()})
+    yield items if valid and len(items) == case["count"] else None, case["items"]
+
+
 def jobs(case: dict[str, Any]) -> Iterator[Any]:
     job, manifest = rules.verified(case["manifest"])
     yield job, case["job"]
@@ -479,7 +491,7 @@ FILES: dict[str, Callable[[dict[str, Any]], Iterator[Any]]] = {
     "evidence": evidence, "reputation": reputation,
     "credit": credit, "spending": spending, "closed": closed, "swarm_keys": swarm_keys,
     "speaking": speaking, "custody": custody, "shards": shards, "private": private,
-    "offers": offers,
+    "offers": offers, "batches": batches,
 }  # fmt: skip
 
 

@@ -240,6 +240,7 @@ MESSAGE = tagged(
             age_s=whole(0, 3600)), 1, 128)))),
     ("wanted", "Wanted", record(job=HASH, units=many(UNIT, 1, 1024))),
     ("excluded", "Excluded", record(job=HASH, peers=ascending(None, many(HASH, 1, 1024)))),
+    ("leaving", "Leaving", record(job=HASH)),
     ("ask", "OfferWanted", record()),
     ("offer", "Offer", record(limits=LIMITS, accepts=many(text(1, 32), 0, 16), available=boolean)),
     ("spent", "Spent", record(job=HASH, step=whole(0, 95), measured=boolean)),

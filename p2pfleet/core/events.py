@@ -219,6 +219,13 @@ class ExcludedReceived(_Event, frozen=True, tag="ExcludedReceived"):
     peers: tuple[PeerId, ...]
 
 
+class PublisherLeaving(_Event, frozen=True, tag="PublisherLeaving"):
+    """``peer``, which may be this node, published the job and is about to go offline."""
+
+    job: JobId
+    peer: PeerId
+
+
 class OffersWanted(_Event, frozen=True, tag="OffersWanted"):
     """Ask the connected volunteers for their offers."""
 
@@ -592,6 +599,7 @@ Event = (
     | ShardsSummaryReceived
     | WantedReceived
     | ExcludedReceived
+    | PublisherLeaving
     | OffersWanted
     | OfferRequested
     | OfferReceived

@@ -75,6 +75,8 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
 
     async def job(params: Mapping[str, Any]) -> Any:
         found = node.find_job(_text(params, "job"))
+        if params.get("leaving") is True:
+            await node.announce_leaving(found)
         await node.refresh_jobs(found)
         view = node.job(found)
         await node.durable()

@@ -315,6 +315,10 @@ class RunningNode:
             )
         await self._driver.carry_out(ev.CancelRequested(job))
 
+    async def announce_leaving(self, job: JobId) -> None:
+        """Ask the volunteers of an own job to copy its inputs now."""
+        await self._driver.submit(ev.PublisherLeaving(job, self._driver.node.me))
+
     async def remove(self, jobs: Sequence[JobId], *, unfetched: bool) -> dict[str, Any]:
         """Delete own jobs that are over, with their results; see :func:`removal`. Without
         ``unfetched`` all of them stay if there are results that nobody has fetched.

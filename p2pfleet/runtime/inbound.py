@@ -42,6 +42,7 @@ from p2pfleet.core.events import (
     PeerDisconnected,
     PeerRefused,
     ProofReceived,
+    PublisherLeaving,
     ReceiptReceived,
     RecordReceived,
     RequirementReceived,
@@ -95,6 +96,7 @@ BATCH = 64
 
 Interpreted = Event | tuple[PeerId, Verdict]
 _TALK = (
+    PublisherLeaving,
     DelegateAnswered,
     ExcludedReceived,
     FramesSummaryReceived,

@@ -63,6 +63,7 @@ def main(arguments: list[str]) -> None:
         ("custody", "custody.md", keeping.custody()),
         ("shards", "shards.md", parting.shards()),
         ("offers", "offers.md", offering.offers()),
+        ("batches", "batches.md", offering.batches()),
         ("private", "private-jobs.md", sealing.private()),
     ):
         # A line a case: a change of the protocol shows as the lines that it changes.

@@ -1,4 +1,4 @@
-"""Vectors for ``offers.md``: which jobs a volunteer skips."""
+"""Vectors for ``offers.md`` and ``batches.md``: which jobs a volunteer skips, and batches."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ from collections.abc import Iterable
 from itertools import product
 from typing import Any
 
+from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.needs import accepted_needs
 from p2pfleet.core.rules.consent import unaccepted
+from p2pfleet.core.wire.batches import decode_batch, encode_batch
 
 NEEDS = (
     (),
@@ -29,3 +31,25 @@ def offers() -> Iterable[dict[str, Any]]:
             "needs": needs,
             "skips": bool(unaccepted(needs, accepts)),
         }
+
+
+def batches() -> Iterable[dict[str, Any]]:
+    for about, data, count in (
+        ("two bundles", encode_batch([b"\x90", b"\x90"]), 2),
+        ("a failure between two", encode_batch([b"\x90", "cpu: too long", b""]), 3),
+        ("a record too many", encode_batch([b"\x90", b"\x90"]), 1),
+        ("a record too few", encode_batch([b"\x90"]), 2),
+        ("a truncated length", b"\0\0\0", 1),
+        ("a truncated record", b"\0\0\0\2\x90", 1),
+        ("an empty failure", b"\x80\0\0\0", 1),
+        ("a failure with a line feed", b"\x80\0\0\2a\n", 1),
+        ("a failure of 257 characters", b"\x80\0\1\1" + b"a" * 257, 1),
+    ):
+        try:
+            items = [
+                {"failure": item} if isinstance(item, str) else {"bundle": item.hex()}
+                for item in decode_batch(data, count)
+            ]
+        except Malformed:
+            items = None
+        yield {"about": about, "batch": data.hex(), "count": count, "items": items}

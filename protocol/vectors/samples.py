@@ -72,6 +72,7 @@ from p2pfleet.core.wire.messages import (
     JobsSummary,
     Keep,
     KeysWanted,
+    Leaving,
     Manifest,
     MemberEntry,
     Members,
@@ -372,6 +373,7 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
     ("message", "one peer excluded", Excluded(JOB, (ALICE.peer,))),
     ("message", "1024 peers excluded", Excluded(
         JOB, tuple(PeerId(number.to_bytes(32, "big")) for number in range(1024)))),
+    ("message", "a publisher is leaving", Leaving(JOB)),
     ("message", "an offer is wanted", OfferWanted()),
     ("message", "an offer", Offer(
         Limits(2**31, 3_600_000, 2**31), ("contrib_ops", "many_tensors"), True)),

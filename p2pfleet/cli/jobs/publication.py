@@ -125,7 +125,7 @@ def publish(
 
         async def until_stored() -> dict[str, Any]:
             custody = CustodyWait(output, None if timeout_s is None else CUSTODY_TIMEOUT_S, stay())
-            return dict(await poll(link, custody.done, "job", job=job))
+            return dict(await poll(link, custody.done, "job", job=job, leaving=True))
 
         found = None
         cancel = partial(link.call, "cancel", job=job)

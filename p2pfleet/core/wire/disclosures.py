@@ -365,6 +365,15 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         fields={"OfferWanted": ""},
     ),
     Disclosure(
+        key="leaving",
+        what="that you are about to go offline while a job runs",
+        to="connected",
+        why="Volunteers then copy the job's inputs without delay.",
+        off="Keep the command or your node running until the job is over.",
+        publishing=True,
+        fields={"Leaving": "job"},
+    ),
+    Disclosure(
         key="inputs",
         what="every input, with the names of its arrays, but not your file and folder names",
         to="everybody",

@@ -650,6 +650,12 @@ class Excluded(_Message, frozen=True, tag="excluded"):
                 raise ValueError("peers must be in ascending order, each once")
 
 
+class Leaving(_Message, frozen=True, tag="leaving"):
+    """From a job's publisher: copy its inputs now, so that it can go offline. Since version 1.3."""
+
+    job: JobIdField
+
+
 class OfferWanted(_Message, frozen=True, tag="ask"):
     """From a publisher: answer with an :class:`Offer`. Since version 1.2."""
 
@@ -749,6 +755,7 @@ Message = (
     | FramesSummary
     | Wanted
     | Excluded
+    | Leaving
     | OfferWanted
     | Offer
     | Spent

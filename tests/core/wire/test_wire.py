@@ -113,6 +113,7 @@ SAMPLES: tuple[Any, ...] = (
     ms.ShardsSummary(SAMPLE.job, (ms.ShardRow(7, 3, 20, 5),)),
     ms.Wanted(SAMPLE.job, (0, 7)),
     ms.Excluded(SAMPLE.job, (ALICE,)),
+    ms.Leaving(SAMPLE.job),
     ms.OfferWanted(),
     ms.Offer(Limits(2**31, 1000, 2**31), ("contrib_ops",), True),
     ms.Spent(SAMPLE.job, 17, True),

@@ -12,6 +12,7 @@ import msgspec
 from p2pfleet.core.effects import Effect, PeerTarget, Send, ShutJob, Sign, UnitRow
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, JobId, Millis, PeerId
+from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.rules.admission import named_units
 from p2pfleet.core.rules.shards import size_of
 from p2pfleet.core.state.job.anti_entropy import FrameSync
@@ -113,6 +114,7 @@ class Job(msgspec.Struct):
     shared_with: tuple[PeerId, ...] | None = None
     shared: int = 0
     needs: tuple[str, ...] = ()
+    options: RunOptions = PLAIN
 
     @property
     def manifest(self) -> Manifest:

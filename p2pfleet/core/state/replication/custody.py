@@ -1,10 +1,10 @@
 """Replication of one job's blobs: track their keepers and replace missing copies.
 
-Inputs (model, unit table, packs) are replicated from the start. A certified output is held by its
-voters; other peers take custody of it only while the publisher is away and fewer than ``COPIES``
-holders remain. Keepers announce their blobs in frames, so the state survives a restart, and each
-node decides which announcements to believe. The check runs periodically on the local monotonic
-clock, not on every frame.
+Inputs (model, unit table, packs) are replicated from the start, as ``pacing`` allows. A certified
+output is held by its voters; other peers take custody of it only while the publisher is away and
+fewer than ``COPIES`` holders remain. Keepers announce their blobs in frames, so the state survives
+a restart, and each node decides which announcements to believe. The check runs periodically on the
+local monotonic clock, not on every frame.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.rules.backoff import backoff
 from p2pfleet.core.rules.custody import COPIES, meant, place, wait_ms
 from p2pfleet.core.state.replication.challenges import GOOD, LOST, Challenges
+from p2pfleet.core.state.replication.pacing import Pacing
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.messages import CUSTODY_ITEMS_MAX, Drop, Entry, Frame, Keep, Manifest
 
@@ -114,6 +115,7 @@ class Custody(msgspec.Struct):
     ordered: tuple[tuple[PeerId, ...], tuple[PeerId, ...]] | None = None
     trial_until: dict[Digest, Millis] = {}
     uncheckable: dict[Digest, bool] = {}
+    pacing: Pacing = msgspec.field(default_factory=Pacing)
 
     @classmethod
     def create(cls, me: PeerId, coin: bytes, visits: bool = False) -> Custody:
@@ -123,10 +125,14 @@ class Custody(msgspec.Struct):
 
     # ---- what is known -----------------------------------------------------------------------
 
-    def inputs_known(self, manifest: Manifest, packs: KnownPacks, now: Millis) -> None:
-        """The unit table is here: which packs there are, how long each is, and whom it concerns."""
+    def inputs_known(
+        self, manifest: Manifest, packs: KnownPacks, now: Millis, paced: bool = False
+    ) -> None:
+        """Note the packs of the unit table. ``paced``: the publisher will say when it leaves."""
         if self.known:
             return
+        if paced:
+            self.pacing.defer(now)
         self.known = True
         self.inputs[Digest(cid_sha256(manifest.model))] = manifest.model_bytes
         self.inputs[Digest(cid_sha256(manifest.table))] = manifest.table_bytes
@@ -334,6 +340,8 @@ class Custody(msgspec.Struct):
         if settlement.judge:
             return
         self.todo.clear()
+        if self._away(now):
+            self.pacing.hurry()
         for digest in self.unsure:
             if digest not in self.fetching:
                 self.todo.append(digest)
@@ -438,6 +446,10 @@ class Custody(msgspec.Struct):
         missing = COPIES - len(holders)
         if missing <= 0:
             self.short.pop(digest, None)
+        if digest in self.shards and self.pacing.waits(length, now):
+            # Later ranks must not all become due while the first ones wait.
+            self.short.pop(digest, None)
+            return
         since = self.short.setdefault(digest, now) if missing > 0 else now
         if output and self.me in holders:
             voters = self._voters(settlement, digest)
@@ -453,6 +465,8 @@ class Custody(msgspec.Struct):
         others = set(near.volunteers).difference(holders, self.claimed.get(digest, ()))
         before = place(settlement.job, digest, self.me, others)
         if now - since >= wait_ms(before, missing, length) and near.room(length):
+            if digest in self.shards:
+                self.pacing.started(length, now)
             self.todo.append(digest)
 
     def _fetch(self, settlement: Settlement, digest: Digest, near: Neighbours) -> list[Effect]:

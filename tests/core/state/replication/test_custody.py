@@ -8,9 +8,11 @@ from typing import Any
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256, cid_sha256
+from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.rules import custody as rule
 from p2pfleet.core.state.replication.challenges import CHALLENGE_MS
 from p2pfleet.core.state.replication.custody import GRACE_MS, PARTED_MS, ROUND_MS
+from p2pfleet.core.state.replication.pacing import DEFER_MS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedManifest
 from tests.core.bench import Bench, entries, execute, only, restarted, working
@@ -38,7 +40,7 @@ OTHERS = (BOB, CAROL, DAVE, MALLORY)
 
 
 def keeping(
-    me: PeerId = ALICE, custody_bytes: int = 2**31, shards: int = 1
+    me: PeerId = ALICE, custody_bytes: int = 2**31, shards: int = 1, options: RunOptions = PLAIN
 ) -> tuple[Bench, VerifiedManifest]:
     """A volunteer among four others, with its publisher; the job has one pack, which is not meant
     for Alice."""
@@ -54,7 +56,7 @@ def keeping(
     bench.tell(ev.ManifestReceived(PAULA, job))
     for other in others:
         bench.node.jobs[job.job].join(other)
-    bench.tell(ev.InputsKnown(job.job, ((PACK, 500, (0,)),)))
+    bench.tell(ev.InputsKnown(job.job, ((PACK, 500, (0,)),), options=options))
     bench.tell(ev.JobOpened(job.job))
     return bench, job
 
@@ -418,3 +420,33 @@ def test_volunteers_keep_the_newest_record_for_the_publisher_and_nobody_elses() 
     assert [one for one in only(ef.Send, told) if one.message == ms.Deliver(record)]
     again = restarted(bench)
     assert again.node.directory.records[PAULA].sealed == record
+
+
+LARGE = 8 * 2**20
+
+
+def deferring() -> tuple[Bench, JobId, Digest]:
+    """Alice ranks first for a large pack of a job whose publisher says when it leaves."""
+    bench, job = keeping(options=RunOptions(full_optimization=True))
+    blob = meant_for(0, job.job)
+    with_pack(bench, job, blob, LARGE)
+    bench.node.jobs[job.job].custody.shards[blob] = (0,)
+    return bench, job.job, blob
+
+
+def test_large_packs_are_copied_only_once_the_job_has_lasted_and_then_one_by_one() -> None:
+    bench, job, blob = deferring()
+    custody = bench.node.jobs[job].custody
+    custody.inputs[digest("another pack")], custody.shards[digest("another pack")] = LARGE, (0,)
+    assert wanted(bench.wait(DEFER_MS - 1_000)) == []
+    assert wanted(told := bench.wait(2_100)) == [blob]
+    assert kept(arrive(bench, job, told) + bench.wait(100)) == [blob]
+    assert wanted(bench.wait(5_000)) == []
+    assert wanted(bench.wait(200_000))[:1] == [digest("another pack")]
+
+
+def test_large_packs_are_copied_at_once_when_the_publisher_says_that_it_leaves() -> None:
+    bench, job, blob = deferring()
+    bench.tell(ev.PublisherLeaving(job, BOB))
+    assert wanted(bench.wait(2_100)) == []
+    assert wanted(bench.tell(ev.PublisherLeaving(job, PAULA)) + bench.wait(1_100)) == [blob]

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from p2pfleet.core import events as ev
-from p2pfleet.core.effects import Effect
+from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Digest, Millis
+from p2pfleet.core.model.job import PLAIN
 from p2pfleet.core.state.job.private import Private
 from p2pfleet.core.state.node.handlers import Table, models
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.handlers.jobs import end
 from p2pfleet.core.state.node.state import NodeState
+from p2pfleet.core.wire.messages import Leaving
 
 
 def _opened(node: NodeState, event: ev.JobOpened, now: Millis) -> list[Effect]:
@@ -58,14 +60,27 @@ def _inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list[E
     job = node.jobs.get(event.job)
     if job is None:
         return []
-    job.needs = event.needs
+    job.needs, job.options = event.needs, event.options
     if job.publisher is not None:
         job.publisher.judge.learn(job.settlement, event.options)
     if event.chosen is not None:
         job.private = job.private or Private()
         job.private.opened(event.chosen, event.delegate, own=job.publisher is not None)
-    job.custody.inputs_known(job.manifest, event.packs, now)
+    # Only a publisher that writes options sends Leaving, and it cannot reach several shards.
+    paced = event.options != PLAIN and job.manifest.shards == 1
+    job.custody.inputs_known(job.manifest, event.packs, now, paced)
     return advance(node, job, now)
+
+
+def _leaving(node: NodeState, event: ev.PublisherLeaving, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is None or event.peer != job.manifest.publisher:
+        return []
+    job.custody.pacing.hurry()
+    peers = tuple(node.membership.candidates())
+    if job.own and job.options != PLAIN and peers and job.custody.pacing.announces(now):
+        return [Send(peers, Leaving(job.id))]
+    return []
 
 
 def _ringers_known(node: NodeState, event: ev.RingersKnown, now: Millis) -> list[Effect]:
@@ -98,5 +113,6 @@ HANDLERS: Table = {
     ev.InputsKnown: _inputs_known,
     ev.JobOpened: _opened,
     ev.JobUnavailable: _unavailable,
+    ev.PublisherLeaving: _leaving,
     ev.RingersKnown: _ringers_known,
 }

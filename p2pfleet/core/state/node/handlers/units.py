@@ -5,6 +5,7 @@ from __future__ import annotations
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect
 from p2pfleet.core.model.ids import Digest, Millis
+from p2pfleet.core.model.job import PLAIN
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.handlers import Table
 from p2pfleet.core.state.node.handlers.advance import advance
@@ -17,7 +18,8 @@ def _several(node: NodeState, event: ev.EventBatch | ev.UnitNews, now: Millis) -
     news = event.events if isinstance(event, ev.EventBatch) else (event,)
     job = node.jobs.get(event.job)
     if job is None or job.publisher is None:
-        node.executed += sum([type(each) is ev.UnitExecuted for each in news])
+        items_of = (PLAIN if job is None else job.options).items_of
+        node.executed += sum([len(items_of(n.unit)) for n in news if type(n) is ev.UnitExecuted])
     if job is None:
         return []
     effects: list[Effect] = []
