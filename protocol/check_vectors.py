@@ -21,6 +21,7 @@ import independent as rules
 import independent_closed as closing
 import independent_credit as crediting
 import independent_custody as keeping
+import independent_generation as decoding
 import independent_private as sealing
 import independent_shards as parting
 import independent_trust as trust
@@ -144,11 +145,23 @@ def versions(case: dict[str, Any]) -> Iterator[Any]:
     yield rules.version_fits(case["version"], case["minimum"]), case["fits"]
 
 
+def generation(case: dict[str, Any]) -> Iterator[Any]:
+    if "noise" in case:
+        place = case["seed"], case["stream"], case["position"]
+        yield [round(decoding.noise(*place, token), 9) for token in case["tokens"]], case["noise"]
+    elif "table" in case:
+        yield decoding.answer(case["table"].__getitem__, case["prompt"][-1], case), case["answer"]
+    else:
+        row = decoding.Row(case["logits"], case["position"], case)
+        yield row.choose(), case["chosen"]
+        yield [t for t in range(-1, 9) if row.accepts(t, case["gap"])], case["accepted"]
+        yield row.evidence(row.choose()), case["evidence"]
+
+
 def offers(case: dict[str, Any]) -> Iterator[Any]:
     operators = {False: [], None: ["contrib_ops"], True: ["all_contrib_ops", "contrib_ops"]}
-    accepts = sorted(
-        [*operators[case["contrib_ops"]], "batches", "full_optimization", "many_tensors"]
-    )
+    always = ["batches", "drafts", "full_optimization", "generation", "many_tensors"]
+    accepts = sorted([*operators[case["contrib_ops"]], *always])
     yield accepts, case["accepts"]
     yield any(need not in accepts for need in case["needs"]), case["skips"]
 
@@ -492,6 +505,7 @@ FILES: dict[str, Callable[[dict[str, Any]], Iterator[Any]]] = {
     "credit": credit, "spending": spending, "closed": closed, "swarm_keys": swarm_keys,
     "speaking": speaking, "custody": custody, "shards": shards, "private": private,
     "offers": offers, "batches": batches,
+    "generation": generation,
 }  # fmt: skip
 
 

@@ -177,6 +177,7 @@ ENTRY = tagged(
         secret=HASH, ringers=many(record(unit=UNIT, digest=HASH), 1, 128))),
     (9, "Keep", record(digests=ascending(None, many(HASH, 1, 256)))),
     (10, "Drop", record(digests=ascending(None, many(HASH, 1, 256)))),
+    (11, "Draft", record(unit=UNIT, tokens=octets(1, 20 * 1024))),
 )  # fmt: skip
 SHARD = whole(0, 4095)
 SEALED = record(body=octets(1, 32 * 1024), signer=HASH, signature=KEY_SIGNATURE)
@@ -306,7 +307,15 @@ NEEDS_TABLE = tagged(
     ("needs", "NeedsTable", record(**INPUTS, needs=NEEDS)),
     ("private needs", "PrivateNeedsTable", record(**PRIVATE, needs=NEEDS)),
 )
-OPTIONS = record(batch=whole(0, 65_536), items=whole(0, 1_000_000), full_optimization=boolean)
+DECODING = record(
+    max_tokens=whole(1, 32_768), end_tokens=many(whole(0, 2**31 - 1), 0, 16),
+    temperature_ppm=whole(0, 10**7), top_p_ppm=whole(1, 10**6), seed=whole(0, 2**63 - 1),
+    gap_ppm=whole(0, 100_000), numeric_class=octets(0, 32),
+)  # fmt: skip
+OPTIONS = record(
+    batch=whole(0, 65_536), items=whole(0, 1_000_000), full_optimization=boolean,
+    decoding=nullable(DECODING),
+)  # fmt: skip
 OPTIONS_TABLE = tagged(
     ("options", "OptionsTable", record(**INPUTS, needs=NEEDS, options=OPTIONS)),
     ("private options", "PrivateOptionsTable", record(**PRIVATE, needs=NEEDS, options=OPTIONS)),

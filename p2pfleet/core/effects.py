@@ -382,12 +382,13 @@ class Execute(_Effect, frozen=True, tag="Execute"):
     """Get the input of a unit and run it.
 
     The runtime answers with exactly one of UnitExecuted, UnitFaulted, UnitUnavailable, unless the
-    unit is withdrawn first.
+    unit is withdrawn first. ``draft`` is another peer's answer to check instead of generating one.
     """
 
     job: JobId
     unit: int
     sources: tuple[PeerId, ...]
+    draft: bytes = b""
 
 
 class Withdraw(_Effect, frozen=True, tag="Withdraw"):

@@ -461,13 +461,17 @@ class JobUnavailable(_Event, frozen=True, tag="JobUnavailable"):
 
 
 class UnitExecuted(_Event, frozen=True, tag="UnitExecuted"):
-    """The output of a unit is durably here: its digest, its size, and what it took."""
+    """The output of a unit is durably here: its digest, its size, and what it took.
+
+    ``draft`` is what to offer others to check, in a job with drafts.
+    """
 
     job: JobId
     unit: int
     digest: Digest
     length: int
     wall_ms: int
+    draft: bytes = b""
 
 
 class UnitFaulted(_Event, frozen=True, tag="UnitFaulted"):

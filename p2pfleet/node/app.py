@@ -280,6 +280,8 @@ async def _running(
             around=around,
             disk=disk,
         )
+        report = executors.strangers.report
+        accepts = accepted_needs(config.contrib_ops, report.capability.numeric_class)
         executor = Executor(
             me=signer.peer,
             network=config.network.id,
@@ -299,16 +301,15 @@ async def _running(
             metering=metering,
             turns=turns,
             is_quantised=is_quantised,
-            accepts=accepted_needs(config.contrib_ops),
+            accepts=accepts,
         )
-        report = executors.strangers.report
         consent = Consent(
             report.capability,
             most,
             config.trusted_publishers,
             config.network.parameters.owner,
             choice=choice,
-            accepts=accepted_needs(config.contrib_ops),
+            accepts=accepts,
         )
 
         async def run_one(*what: Any, own: bool, **how: Any) -> dict[str, Any]:

@@ -52,6 +52,13 @@ _WORDS: dict[Cause, tuple[str, str, str, str]] = {
         "Use an export of the model without the other operators, or ask the owners to set "
         "'contrib_ops = true' in node.toml.",
     ),
+    "numeric_class": (
+        "has",
+        "have",
+        "another numeric class than this node",
+        "This model's answers depend on the processor. Use its float32 export, publish from a "
+        "machine like the volunteers', or give up audits with --audit 0.",
+    ),
     "version": (
         "runs",
         "run",

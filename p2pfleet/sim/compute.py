@@ -105,6 +105,14 @@ class Host(Protocol):
         """The packs of a job: of which shard each is, and which units' inputs lie in it."""
         ...
 
+    def tokens(self, job: JobId, unit: int) -> bytes:
+        """The draft that running a unit gives here."""
+        ...
+
+    def effort(self, job: JobId, unit: int, draft: bytes) -> float:
+        """The share of :meth:`unit_ms` that an execution with this draft takes."""
+        ...
+
     def keeps(self, digest: Digest) -> bool:
         """Whether what it fetches to keep is really kept; honestly: yes."""
         ...
@@ -150,12 +158,13 @@ class Compute:
     def __init__(self, kernel: Kernel, host: Host, batches: Batches | None = None) -> None:
         self.kernel, self.host = kernel, host
         self.batches = batches or Batches()
-        self.executed = self.audited = 0
+        self.executed = self.audited = self.busy_ms = 0
         self.clear()
 
     def clear(self) -> None:
         """The machine went off."""
         self.paused = False
+        self.drafts: dict[Task, bytes] = {}
         self._tokens = self._checks_until = 0
         self._open: dict[JobId, bool] = {}
         self._own: dict[JobId, bool] = {}
@@ -191,6 +200,8 @@ class Compute:
                 task = (job, unit)
                 if job in self._open and task not in self._under_way:
                     self._queues[self._is_own(task)].setdefault(task, effect.sources)
+                    if effect.draft:
+                        self.drafts[task] = effect.draft
                     self._work()
             case ef.Withdraw(job=job, units=units, kill=kill):
                 for unit in units:
@@ -248,9 +259,9 @@ class Compute:
             self._own[job] = effect.manifest.publisher == self.host.peer
             packs = self.host.packs(job)
             if packs:
-                self.host.tell(
-                    ev.InputsKnown(job, told_of(packs), options=self.batches.options(job))
-                )
+                options = self.batches.options(job)
+                needs = options.needs
+                self.host.tell(ev.InputsKnown(job, told_of(packs), needs=needs, options=options))
             self.host.tell(ev.JobOpened(job))
         else:
             self.host.tell(ev.JobUnavailable(job, "nobody here has the model", final=False))
@@ -412,7 +423,8 @@ class Compute:
             self.host.tell(ev.UnitUnavailable(*task, "nobody here has the input"))
             self._work()
             return
-        wall_ms = self.host.unit_ms() * self.batches.size(*task)
+        effort = self.host.effort(*task, self.drafts.get(task, b""))
+        wall_ms = max(1, round(self.host.unit_ms() * effort)) * self.batches.size(*task)
         self._later((wall_ms, wall_ms), self._finish, task, token, wall_ms)
 
     def _finish(self, task: Task, token: int, wall_ms: int = 1) -> None:
@@ -421,6 +433,7 @@ class Compute:
         if self.paused and not self._is_own(task):
             self._frozen.append((task, token))
             return
+        self.busy_ms += wall_ms
         self.executed += self.batches.size(*task)
         self.audited += self.batches.size(*task) * self._is_own(task)
         if self.kernel.chance(self.host.kind.fails):
@@ -434,5 +447,6 @@ class Compute:
                 digest, kept = answer
                 if kept:
                     self.host.disk.outputs.setdefault(task[0], {})[digest] = OUTPUT_BYTES
-                self.host.tell(ev.UnitExecuted(*task, digest, OUTPUT_BYTES, wall_ms))
+                draft = self.host.tokens(*task)
+                self.host.tell(ev.UnitExecuted(*task, digest, OUTPUT_BYTES, wall_ms, draft))
         self._work()

@@ -274,7 +274,8 @@ class Disk:
 
     def inputs_known(self, job: JobId) -> ev.InputsKnown:
         """What the table of an own job says."""
-        return ev.InputsKnown(job, self.pack_sizes[job], options=self.options.get(job, PLAIN))
+        options = self.options.get(job, PLAIN)
+        return ev.InputsKnown(job, self.pack_sizes[job], needs=options.needs, options=options)
 
     def frame_range(self, effect: ef.SendFrames) -> list[Sealed]:
         """The frames that an answer to a summary sends, by number."""

@@ -22,6 +22,7 @@ from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedFrame
+from p2pfleet.sim import generation
 from p2pfleet.sim.batches import Batches
 from p2pfleet.sim.clocks import Clock
 from p2pfleet.sim.compute import NETWORK, Answer, Compute, packs_of, right_digest, right_digests
@@ -380,6 +381,14 @@ class Machine:
             return {}
         return packs_of(manifest.salt, manifest.units, manifest.shards)
 
+    def tokens(self, job: JobId, unit: int) -> bytes:
+        """The draft that running a unit gives here."""
+        return self.behaviour.tokens(job, unit)
+
+    def effort(self, job: JobId, unit: int, draft: bytes) -> float:
+        """The share of :meth:`unit_ms` that an execution with this draft takes."""
+        return self.behaviour.effort(job, unit, draft)
+
     def keeps(self, digest: Digest) -> bool:
         """Whether what it fetches to keep is really kept."""
         return self.behaviour.keeps(digest)
@@ -454,6 +463,16 @@ class Behaviour:
     def answer(self, job: JobId, unit: int) -> Answer | None:
         """The digest voted for, and whether its output is here; ``None``: no answer, ever."""
         return self.right(job, unit), True
+
+    def tokens(self, job: JobId, unit: int) -> bytes:
+        """The draft of its answer; empty in a job without drafts."""
+        world = self.machine.world
+        drafting = world.batches.options(job).decoding is not None
+        return generation.right_tokens(world.salts[job], unit) if drafting else b""
+
+    def effort(self, job: JobId, unit: int, draft: bytes) -> float:
+        """The share of the usual time that an execution with this draft takes."""
+        return generation.effort(draft, Behaviour.tokens(self, job, unit))
 
     def committed_bytes(self, digest: Digest) -> bytes | None:
         """What an adversary commits to where it has not the output; ``None``: it cannot."""

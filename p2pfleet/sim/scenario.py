@@ -15,8 +15,10 @@ import msgspec
 from msgspec import Meta
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import RunOptions, Trust
 from p2pfleet.core.rules import terms
+from p2pfleet.sim.generation import ANSWER_TOKENS
 
 MAX_FILE_BYTES = 64 * 1024
 MACHINES_MAX = 512
@@ -51,6 +53,10 @@ Adversary = Literal[
     "boaster",
     "false-keeper",
     "job-flooder",
+    "token-changer",
+    "early-stopper",
+    "quantiser",
+    "rubber-stamp",
 ]
 FaultKind = Literal["crash", "restart", "pause", "leave", "partition", "backup", "die"]
 
@@ -139,6 +145,7 @@ class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     With ``batch``, so many of the ``units`` are the items of one protocol unit, and the share
     ``failing`` of them fails everywhere. Everything that is counted in units then counts items.
+    With ``generation`` its answers are checked by draft.
     """
 
     publisher: Annotated[str, Meta(max_length=40)]
@@ -162,10 +169,13 @@ class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     custodians: Annotated[int, Meta(ge=0, le=MACHINES_MAX)] = 0
     batch: Annotated[int, Meta(ge=0, le=4_096)] = 0
     failing: Share = 0.0
+    generation: bool = False
 
     @property
     def options(self) -> RunOptions:
         """What the job's unit table says."""
+        if self.generation:
+            return RunOptions(decoding=Decoding(ANSWER_TOKENS))
         return RunOptions(self.batch, self.units if self.batch else 0)
 
     @property
@@ -360,6 +370,8 @@ def _contradictions(scenario: Scenario) -> list[str]:
             mistakes.append(f"jobs[{number}].publisher: no machine is called {job.publisher!r}")
         if job.replicas_max is not None and job.replicas_max < job.quorum:
             mistakes.append(f"jobs[{number}].replicas_max: is less than the quorum")
+        if job.generation and job.batch:
+            mistakes.append(f"jobs[{number}].batch: a generation job has no batches")
     for number, fault in enumerate(scenario.faults):
         if fault.machines != "all" and fault.machines not in kinds:
             mistakes.append(f"faults[{number}].machines: no kind is called {fault.machines!r}")

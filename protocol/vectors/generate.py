@@ -15,6 +15,7 @@ from pathlib import Path
 import canonical
 import closing
 import crediting
+import decoding
 import framing
 import keeping
 import offering
@@ -64,6 +65,7 @@ def main(arguments: list[str]) -> None:
         ("shards", "shards.md", parting.shards()),
         ("offers", "offers.md", offering.offers()),
         ("batches", "batches.md", offering.batches()),
+        ("generation", "generation.md", decoding.generation()),
         ("private", "private-jobs.md", sealing.private()),
     ):
         # A line a case: a change of the protocol shows as the lines that it changes.

@@ -10,6 +10,7 @@ import msgspec
 
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
+from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import Digest, PeerId, cid_of, sha256
 from p2pfleet.core.model.job import (
     Confidence,
@@ -54,6 +55,7 @@ from p2pfleet.core.wire.messages import (
     Commit,
     CommitItem,
     Deliver,
+    Draft,
     Drop,
     Endorse,
     Entrust,
@@ -337,6 +339,7 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
     ("entry", "a blob kept", Keep(BLOBS[:1])),
     ("entry", "256 blobs kept", Keep(BLOBS)),
     ("entry", "two blobs dropped", Drop(BLOBS[:2])),
+    ("entry", "a draft of two tokens", Draft(5, bytes.fromhex("0700000000010000"))),
     ("entry", "a failure without words", Failure(5, 0, "")),
     ("entry", "a text of 31 bytes", Failure(5, 0, "r" * 31)),
     ("entry", "a text of 32 bytes", Failure(5, 0, "r" * 32)),
@@ -435,6 +438,9 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
         TABLE.packs, TABLE.units, (ALICE.peer,), None, ("a later need", "many_tensors"))),
     ("options table", "a table of batches", OptionsTable(
         TABLE.packs, TABLE.units, ("batches",), RunOptions(100, 100 * len(TABLE.units) - 1))),
+    ("options table", "a table of prompts", OptionsTable(
+        TABLE.packs, TABLE.units, ("drafts", "generation"),
+        RunOptions(decoding=Decoding(64, (2,), 700_000, 900_000, 2**63 - 1)))),
     ("options table", "a private table at the full optimisation level", PrivateOptionsTable(
         TABLE.packs, TABLE.units, (), None, ("full_optimization",), RunOptions(0, 0, True))),
 )  # fmt: skip

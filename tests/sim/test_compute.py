@@ -103,6 +103,12 @@ class Machine:
     def unit_ms(self) -> int:
         return UNIT_MS
 
+    def tokens(self, job: JobId, unit: int) -> bytes:
+        return b""
+
+    def effort(self, job: JobId, unit: int, draft: bytes) -> float:
+        return 1.0
+
     def reach(self, sources: Sequence[PeerId], output: Digest | None = None) -> list[Disk]:
         allowed = [one for one in sources if output is None or one not in self.closed]
         return [self.near[one] for one in allowed if one in self.near]

@@ -17,7 +17,16 @@ PROTOCOL = Path(__file__).parents[2] / "protocol"
 VECTORS = PROTOCOL / "vectors"
 NAMES = sorted(path.stem for path in VECTORS.glob("*.json"))
 # Their cases are numbers and letters; test_every_changed_verdict_is_noticed changes those.
-WITHOUT_BYTES = {"decisions", "frames", "offers", "rankings", "reputation", "spending", "versions"}
+WITHOUT_BYTES = {
+    "decisions",
+    "frames",
+    "generation",
+    "offers",
+    "rankings",
+    "reputation",
+    "spending",
+    "versions",
+}
 TIMEOUT_S = 120
 
 Check = Callable[[str, dict[str, Any]], list[str]]

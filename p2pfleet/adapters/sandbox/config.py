@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pfleet.adapters.sandbox.inside.terms import Terms
+from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.ports.sandbox import ExecutionFault
 
@@ -86,8 +87,14 @@ class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             idle=self.idle,
             contrib_ops=self.contrib_ops,
             full_optimization=options.full_optimization,
+            decoding=None if options.decoding is None else _loop_terms(options.decoding),
         )
 
     def wall_ms(self, cpu_ms: int) -> int:
         """The wall limit of a unit that may use ``cpu_ms`` of CPU time."""
         return min(self.wall_factor * cpu_ms + self.wall_grace_ms, self.max_wall_ms)
+
+
+def _loop_terms(decoding: Decoding) -> tuple[int, tuple[int, ...], float, float, int]:
+    temperature, top_p = decoding.temperature_ppm / 10**6, decoding.top_p_ppm / 10**6
+    return decoding.max_tokens, decoding.end_tokens, temperature, top_p, decoding.seed

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pfleet.core.model.comparison import Tolerance
+from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import Cid, CidField, DigestField, PeerIdField
 from p2pfleet.core.model.needs import BATCHES, FULL_OPTIMIZATION, NEEDS_MAX, Need
 
@@ -167,17 +168,20 @@ class RunOptions(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
         batch: The items in each unit but the last; 0 if units are not batches.
         items: The items of the whole job; 0 if units are not batches.
         full_optimization: Use onnxruntime's highest optimisation level instead of *extended*.
+        decoding: How answers are decoded, if units are prompts (``protocol/generation.md``).
     """
 
     batch: Annotated[int, Meta(ge=0, le=MAX_BATCH)] = 0
     items: Annotated[int, Meta(ge=0, le=MAX_UNITS)] = 0
     full_optimization: bool = False
+    decoding: Decoding | None = None
 
     @property
     def needs(self) -> tuple[str, ...]:
         """What a volunteer must accept to run such a job."""
         used = {BATCHES: self.batch, FULL_OPTIMIZATION: self.full_optimization}
-        return tuple(need for need, value in used.items() if value)
+        generating = () if self.decoding is None else self.decoding.needs
+        return (*(need for need, value in used.items() if value), *generating)
 
     def items_of(self, unit: int) -> range:
         """Return the numbers of a unit's items. A plain unit is one item with its own number."""

@@ -16,21 +16,33 @@ BATCHES = "batches"
 """Each unit is a batch of items."""
 FULL_OPTIMIZATION = "full_optimization"
 """The model runs at onnxruntime's highest optimisation level."""
+GENERATION = "generation"
+"""Each unit is a prompt for the decoding loop."""
+DRAFTS = "drafts"
+"""One volunteer generates an answer, and the others check it."""
+CLASS = "class "
+"""The start of a need that only volunteers of one numeric class accept."""
 
 NEEDS_MAX = 16
-_ALWAYS = (BATCHES, FULL_OPTIMIZATION, MANY_TENSORS)
+_ALWAYS = (BATCHES, DRAFTS, FULL_OPTIMIZATION, GENERATION, MANY_TENSORS)
 DEFAULT_ACCEPTS = tuple(sorted((CONTRIB_OPS, *_ALWAYS)))
 
 Need = Annotated[str, Meta(min_length=1, max_length=32)]
 
 
-def accepted_needs(contrib_ops: bool | None) -> tuple[str, ...]:
+def class_need(numeric_class: bytes) -> str:
+    """Return the need that only volunteers of this numeric class accept."""
+    return CLASS + numeric_class[:12].hex()
+
+
+def accepted_needs(contrib_ops: bool | None, numeric_class: bytes = b"") -> tuple[str, ...]:
     """Return the needs that a node accepts, sorted.
 
     Args:
         contrib_ops: The owner's setting: all ``com.microsoft`` operators, none of them, or with
             ``None`` the reviewed list.
+        numeric_class: The node's own, if it is known.
     """
-    if contrib_ops is None:
-        return DEFAULT_ACCEPTS
-    return (ALL_CONTRIB_OPS, *DEFAULT_ACCEPTS) if contrib_ops else _ALWAYS
+    contrib = {None: (CONTRIB_OPS,), True: (ALL_CONTRIB_OPS, CONTRIB_OPS), False: ()}[contrib_ops]
+    own = (class_need(numeric_class),) if numeric_class else ()
+    return tuple(sorted((*contrib, *own, *_ALWAYS)))

@@ -24,6 +24,7 @@ from p2pfleet.core.wire.messages import (
     Claim,
     Closure,
     Commit,
+    Draft,
     Drop,
     Endorse,
     Entry,
@@ -41,6 +42,7 @@ from p2pfleet.core.wire.names import MAX_TABLE_BYTES
 from p2pfleet.core.wire.tables import needs_of, options_of
 
 RECORD_LIFE_MS = 24 * 3600 * 1000
+DRAFT_WEIGHT_BYTES = 2048
 
 _RINGERS = b"p2pfleet-ringers-1:"
 _BY_PUBLISHER = frozenset(get_args(PUBLISHER_ENTRIES))
@@ -137,6 +139,8 @@ def weight(entry: Entry) -> int:
         return len(entry.items)
     if type(entry) is Keep or type(entry) is Drop:
         return len(entry.digests)
+    if type(entry) is Draft:
+        return 1 + len(entry.tokens) // DRAFT_WEIGHT_BYTES
     return len(named_units(entry))
 
 
@@ -150,7 +154,7 @@ def named_units(entry: Entry) -> tuple[int, ...]:
         return tuple([ringer.unit for ringer in entry.ringers])
     if type(entry) is Keep or type(entry) is Drop:
         return ()
-    assert isinstance(entry, (Failure, Endorse, Audit))
+    assert isinstance(entry, (Failure, Endorse, Audit, Draft))
     return (entry.unit,)
 
 
@@ -216,6 +220,8 @@ def table_fault(table: UnitTable, manifest: Manifest) -> str | None:
     options = options_of(table)
     if not set(options.needs) <= set(needs_of(table)):
         return "it does not declare the needs of its options"
+    if options.batch and options.decoding is not None:
+        return "the units of a generation job cannot be batches"
     if (-(-options.items // options.batch) != manifest.units) if options.batch else options.items:
         return f"{options.items} items in batches of {options.batch} are not {manifest.units} units"
     for number, unit in enumerate(table.units):

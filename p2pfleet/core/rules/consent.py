@@ -9,7 +9,7 @@ from p2pfleet.core.errors import ACCEPT, Ignore, Reject, Verdict
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import NetworkId, PeerId
-from p2pfleet.core.model.needs import ALL_CONTRIB_OPS, CONTRIB_OPS
+from p2pfleet.core.model.needs import ALL_CONTRIB_OPS, CLASS, CONTRIB_OPS
 from p2pfleet.core.wire.messages import Requirement
 
 TRUSTED_GRADES = ("A", "B", "C")
@@ -81,6 +81,8 @@ def unwanted(choice: Choice, publisher: PeerId, subject: str, trusted: bool) -> 
 def unaccepted(needs: Collection[str], accepts: Collection[str]) -> str:
     """Return why a node that ``accepts`` these needs skips a job; empty if it does not."""
     missing = set(needs).difference(accepts)
+    if any(need.startswith(CLASS) for need in missing):
+        return "it runs only on processors of its publisher's numeric class"
     if missing - {CONTRIB_OPS, ALL_CONTRIB_OPS}:
         return "it needs a newer version of p2pfleet"
     if CONTRIB_OPS in missing:

@@ -226,6 +226,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
             "Reveal": "commit index seed items seen",
             "RevealItem": "unit attempt digest length",
             "Endorse": "unit attempt own digest",
+            "Draft": "unit tokens",
             "VoteRef": "frame index item",
             "Certificate": "job unit digest snapshot votes against audit",
         },

@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pfleet.core.model.capability import Capability, Version
+from p2pfleet.core.model.decoding import DRAFT_BYTES_MAX
 from p2pfleet.core.model.ids import (
     CidField,
     DigestField,
@@ -371,7 +372,27 @@ class Drop(_Blobs, frozen=True, tag=10):
     """The author holds these blobs no more."""
 
 
-Entry = Claim | Release | Reveal | Failure | Commit | Endorse | Audit | OpenRingers | Keep | Drop
+class Draft(_Entry, frozen=True, tag=11):
+    """The tokens of the author's answer to ``unit``, for others to check. Since version 1.3, and
+    only in jobs that need ``drafts`` (``protocol/generation.md``)."""
+
+    unit: UnitIndex
+    tokens: Annotated[bytes, Meta(min_length=1, max_length=DRAFT_BYTES_MAX)]
+
+
+Entry = (
+    Claim
+    | Release
+    | Reveal
+    | Failure
+    | Commit
+    | Endorse
+    | Audit
+    | OpenRingers
+    | Keep
+    | Drop
+    | Draft
+)
 PUBLISHER_ENTRIES = Audit | OpenRingers
 
 

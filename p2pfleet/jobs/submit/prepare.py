@@ -38,6 +38,7 @@ from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest, Ringer
 from p2pfleet.core.wire.names import MAX_TABLE_BYTES
 from p2pfleet.core.wire.tables import options_of, with_needs, with_options
+from p2pfleet.jobs.generation import trial as generation
 from p2pfleet.jobs.submit.batching import (
     FULL_OPTIMIZATION_GAIN,
     ITEM_OVERHEAD_US,
@@ -172,6 +173,7 @@ async def prepare(
         P2pfleetError: The request, the model or an input is invalid.
         SameJob: The request has the fingerprint of an ``unfinished`` job.
     """
+    request = generation.checked(request)
     limits, stop = limits_of(request), stop_of(request)
     expires_ms = wall_ms + round(request.expires_h * 3600 * 1000)
     effort = effort_of(
@@ -206,7 +208,8 @@ async def prepare(
     lock = JobCipher(secret_of(salt), salt) if request.private else None
     audience = Audience() if survey is None else await survey(stop, chosen)
     full = not request.exact and audience.gains(FULL_OPTIMIZATION_GAIN, stop)
-    bench = FittingBench(model, request, sandbox, most, RunOptions(full_optimization=full))
+    options = generation.trial_options(request) or RunOptions(full_optimization=full)
+    bench = FittingBench(model, request, sandbox, most, options)
     if stored is not None:
         bench.allow_time(max(RETRY_CPU_MS, stored.retried.manifest.limits.cpu_ms))
     with ExitStack() as cleanup:
@@ -222,11 +225,14 @@ async def prepare(
             await trio.to_thread.run_sync(_find_same, reading(), request, model_cid, unfinished)
         files = reading()
         source = files.read() if stored is None else stored.read(packs, secret_of)
-        samples = Samples(1 if stored is None else RETRY_SAMPLES)
+        samples, trial = Samples(1 if stored is None else RETRY_SAMPLES), Trial(bench, request)
+        if request.decoding is not None:
+            own_class = sandbox.report.capability.numeric_class
+            trial = generation.GenerationTrial(bench, request, bool(quantised), own_class)
+            samples, quantised = trial.prompts, ()
         items = Items(source, samples, bench.most_memory, request.private)
         cleanup.callback(items.close)
         await trio.to_thread.run_sync(items.read_ahead)
-        trial = Trial(bench, request)
         await trial.begin(samples)
 
         def choose() -> tuple[int, str]:
@@ -248,7 +254,7 @@ async def prepare(
         table = await trio.to_thread.run_sync(parted, table, salt, shards, packs, keep)
         if request.private:
             table = PrivateTable(table.packs, table.units, chosen, delegate_of(request))
-        options, execution = bench.options, trial.first
+        options, execution = trial.options, trial.first
         if size > 1:
             options = msgspec.structs.replace(options, batch=size, items=count)
             execution = msgspec.structs.replace(execution, cpu_us=trial.first_us + ITEM_OVERHEAD_US)
@@ -263,7 +269,11 @@ async def prepare(
             await trial.check_rows(bool(quantised))
         fingerprint = files.marks.of(request, model_cid)
         request, chosen_limits = fitted(request, bench.usage)
-        small = small_units(request, count, execution.cpu_ms) if size == 1 else ()
+        small = (
+            small_units(request, count, execution.cpu_ms)
+            if size == 1 and not options.decoding
+            else ()
+        )
         notes += (*files.notes, *small, *filter(None, [note]), *chosen_limits)
         ringers = await trial.ringers(request, packs, table, names, keep, lock)
     if effort.budget is not None:

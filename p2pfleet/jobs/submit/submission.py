@@ -11,6 +11,7 @@ import msgspec
 
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.comparison import MAX_OUTPUTS, OutputTolerance, Tolerance
+from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.model.job import (
     MAX_CHOSEN,
@@ -76,6 +77,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ``lease_s`` are fitted from the trial where they are ``None``. ``rows`` is the path of a row
     index that the client made; the node copies it. ``columns`` chooses the columns of input tables.
     ``batch`` is how many units travel as one; by default it is chosen from the trial.
+    With ``decoding`` the inputs are prompts, and the job generates text.
     """
 
     model: str
@@ -114,6 +116,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rows: str | None = None
     columns: str | None = None
     batch: int | None = None
+    decoding: Decoding | None = None
 
     @property
     def exact(self) -> bool:
@@ -145,11 +148,11 @@ def comparable(request: SubmitRequest) -> dict[str, Any]:
     """Return a request's fields as release 0.1.0 stored them, to compare two requests.
 
     A limit that is not given has its old default. The path of the row index is left out, and so are
-    ``columns`` and ``batch`` unless they are used.
+    ``columns``, ``batch`` and ``decoding`` unless they are used.
     """
     fields: dict[str, Any] = msgspec.to_builtins(request)
     del fields["rows"]
-    for newer in ("columns", "batch"):
+    for newer in ("columns", "batch", "decoding"):
         if fields[newer] is None:
             del fields[newer]
     return fields | {name: least for name, least in LEAST_LIMITS.items() if fields[name] is None}
@@ -429,7 +432,7 @@ def told(manifest: Manifest, ringers: int, table: UnitTable | None = None) -> di
     }
 
 
-def check_bounds(value: Limits | StopRule | Trust | Manifest) -> None:
+def check_bounds(value: Limits | StopRule | Trust | Manifest | Decoding) -> None:
     """Hold a value of our own making against the bounds that its receivers will enforce.
 
     Raises :class:`P2pfleetError`.

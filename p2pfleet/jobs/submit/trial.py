@@ -14,7 +14,7 @@ import trio
 from p2pfleet.adapters.inputs import parse_split
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import Cid
-from p2pfleet.core.model.job import Comparison, Exact, UnitTable
+from p2pfleet.core.model.job import Comparison, Exact, RunOptions, UnitTable
 from p2pfleet.core.rules.comparison import FLOATS
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.core.wire.tables import options_of
@@ -73,6 +73,11 @@ class Trial:
         self._bench = bench
         self._request = request
         self._failed = False
+
+    @property
+    def options(self) -> RunOptions:
+        """How volunteers are to execute the job's items."""
+        return self._bench.options
 
     async def begin(self, samples: Samples) -> None:
         """Test the first item, and measure the other samples so far."""
@@ -152,7 +157,7 @@ def cannot_load(
         fault.kind, "Volunteers would refuse it too; protocol/volunteers.md has the rules."
     )
     if bench is not None and fault.kind == "memory":
-        problem, _ = _explained(fault, bench)
+        problem, _ = explained(fault, bench)
         advice = "Use a smaller model, or raise --memory-mb and memory_mb in this node's node.toml."
     return P2pfleetError(f"{path} cannot be used as a model: {problem}.", advice)
 
@@ -214,7 +219,7 @@ async def run_others(
                 continue
             problem, remedy = shortfall(bench.exceeded, limits_of(request), bench.usage)
         except ExecutionFault as fault:
-            problem, remedy = _explained(fault, bench)
+            problem, remedy = explained(fault, bench)
             if fault.kind == "killed":
                 raise P2pfleetError(f"The trial run did not finish: {problem}.", remedy) from fault
             if (limit := BY_FAULT.get(fault.kind)) is not None:
@@ -268,11 +273,11 @@ def cannot_run(
     name: str, fault: ExecutionFault, bench: FittingBench | None = None
 ) -> P2pfleetError:
     """Return the error for a job whose first unit cannot be run."""
-    problem, remedy = _explained(fault, bench)
+    problem, remedy = explained(fault, bench)
     return P2pfleetError(f"The first unit ({name}) cannot be run: {problem}.", remedy)
 
 
-def _explained(fault: ExecutionFault, bench: FittingBench | None) -> tuple[str, str]:
+def explained(fault: ExecutionFault, bench: FittingBench | None) -> tuple[str, str]:
     found = None if bench is None else bench.explain(fault)
     return found or (_plain(fault.reason).rstrip("."), _LIMIT_ADVICE.get(fault.kind, _UNIT_ADVICE))
 

@@ -34,9 +34,10 @@ _CIPHER: Final = b"p2pfleet-private-cipher-1:"
 _PURPOSES: Final = {
     "input": b"p2pfleet-private-input-1:",
     "output": b"p2pfleet-private-output-1:",
+    "draft": b"p2pfleet-private-draft-1:",
 }
 
-Purpose = Literal["input", "output"]
+Purpose = Literal["input", "output", "draft"]
 
 
 class UnitCipher:

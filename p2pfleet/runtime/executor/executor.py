@@ -71,6 +71,7 @@ from p2pfleet.runtime.executor.output_writer import OutputWriter, Submit, keep_t
 from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs, unchecked
 from p2pfleet.runtime.executor.pipeline import GONE, JobPipeline, PipelineContext, Twist
 from p2pfleet.runtime.executor.storage_challenges import UNASKED, StorageChallenges
+from p2pfleet.runtime.executor.ties import judge_tie
 from p2pfleet.runtime.executor.unit_keys import SecretOf, UnitCiphers, may_read, own_lock
 from p2pfleet.runtime.executor.worker_pool import KEEP_WARM_S, WorkerPool
 from p2pfleet.runtime.power.metering import Metering
@@ -218,7 +219,7 @@ class Executor:
         match effect:
             case Execute():
                 if effect.job in self._pipelines:
-                    self._pipelines[effect.job].add(effect.unit, effect.sources)
+                    self._pipelines[effect.job].add(effect.unit, effect.sources, effect.draft)
             case CheckCommitments():
                 self._checks.add(effect.job, effect)
             case Fetch():
@@ -341,7 +342,11 @@ class Executor:
         tools = self._tools
         if own:
             tools = replace(
-                tools, children=self._own_children, governor=self._own_governor, twist=None
+                tools,
+                children=self._own_children,
+                governor=self._own_governor,
+                twist=None,
+                own=True,
             )
         locks = None
         if isinstance(units, PrivateTable):
@@ -446,6 +451,8 @@ class Executor:
                 batched = effect.batched or bool(pipeline is not None and pipeline.options.batch)
                 rule = manifest.comparison
                 verdict = await self._kept.compare(effect, rule, lock, model, batched)
+                if verdict == "different" and pipeline is not None:
+                    verdict = await judge_tie(effect, pipeline, self._packs, self._bulk)
         await self._submit(compared(effect, verdict))
 
     async def _locks(self, job: JobId, manifest: Manifest) -> UnitCiphers | None:

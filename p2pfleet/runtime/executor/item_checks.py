@@ -87,12 +87,7 @@ class _Check:
         return decode_batch(output, self._count)
 
     async def _inputs(self) -> list[bytes]:
-        inputs, unit, sources = self._pipeline.inputs, self._effect.unit, self._effect.sources
-        batch = (await inputs.at_hand([unit], sources)).get(unit)
-        if batch is None:
-            batch = await inputs.fetch(unit, sources)
-        if self._lock is not None:
-            batch = await trio.to_thread.run_sync(self._lock.open, "input", batch)
+        batch = await self._pipeline.input_of(self._effect.unit, self._effect.sources)
         return decode_inputs(batch, self._count)
 
     async def _compare(self, bundles: Sequence[bytes], claimed: Sequence[Item]) -> str:

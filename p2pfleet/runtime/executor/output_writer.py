@@ -37,11 +37,12 @@ def keep_together(packs: Packs, job: JobId, outputs: Sequence[bytes]) -> None:
 
 
 class Finished(NamedTuple):
-    """A unit that was run: its output bundle, and the milliseconds that it took."""
+    """A unit that was run: its output bundle, the milliseconds that it took, and its draft."""
 
     unit: int
     output: bytes
     wall_ms: int
+    draft: bytes = b""
 
 
 class OutputWriter:
@@ -110,7 +111,7 @@ class OutputWriter:
             why = f"{type(error).__name__}: {error}"
         else:
             return [
-                UnitExecuted(job, item.unit, digest, len(item.output), item.wall_ms)
+                UnitExecuted(job, item.unit, digest, len(item.output), item.wall_ms, item.draft)
                 for item, digest in zip(ready, digests, strict=True)
             ]
         return [UnitUnavailable(job, item.unit, why[:300]) for item in ready]

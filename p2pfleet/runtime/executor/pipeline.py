@@ -28,6 +28,7 @@ from p2pfleet.ports.bulk import BlobNotFound, Packs
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.runtime.executor.batcher import Start
 from p2pfleet.runtime.executor.batches import fault_reason, run_batch
+from p2pfleet.runtime.executor.drafts import Drafts
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs
 from p2pfleet.runtime.executor.output_writer import Finished, OutputWriter, Submit
@@ -63,6 +64,7 @@ class PipelineContext:
     metering: Metering | None
     twist: Twist | None
     slow_s: float
+    own: bool = False
 
 
 class _Step:
@@ -92,6 +94,8 @@ class JobPipeline:
         self.inputs = inputs
         self.options = inputs.options
         self.locks = locks
+        gap_ppm = 0 if self.options.decoding is None else self.options.decoding.gap_ppm
+        self.drafts = Drafts(gap_ppm, tools.own) if gap_ppm else None
         self._job = job
         self._tools = tools
         self._wanted: dict[int, tuple[PeerId, ...]] = {}
@@ -118,8 +122,10 @@ class JobPipeline:
         """How many outputs wait for others."""
         return len(self._done)
 
-    def add(self, unit: int, sources: tuple[PeerId, ...]) -> None:
+    def add(self, unit: int, sources: tuple[PeerId, ...], draft: bytes = b"") -> None:
         """Have a unit run, unless it is under way."""
+        if self.drafts is not None:
+            self.drafts.put(unit, draft)
         if unit in self._steps:
             self._steps[unit].units[unit] = True
         elif unit not in self:
@@ -165,6 +171,8 @@ class JobPipeline:
         self._need_new_child.discard(unit)
         if self.locks is not None:
             self.locks.drop(unit)
+        if self.drafts is not None:
+            self.drafts.drop(unit)
 
     def _leave_step(self, unit: int) -> None:
         step = self._steps.pop(unit, None)
@@ -318,7 +326,12 @@ class JobPipeline:
                 units, step.executing = list(step.units), True
                 if not units:
                     return
-                done = await self._metered(child, units, opened or [self._ahead[u] for u in units])
+                bundles = opened or [self._ahead[u] for u in units]
+                if (drafts := self.drafts) is not None:
+                    bundles = [
+                        drafts.attach(*each, lock) for each in zip(units, bundles, strict=True)
+                    ]
+                done = await self._metered(child, units, bundles)
                 if tools.slow_s:
                     await trio.sleep(tools.slow_s * len(done))
         slow_ms = round(1000 * tools.slow_s * len(self.options.items_of(first)))
@@ -326,7 +339,7 @@ class JobPipeline:
         took_ms = done[0].wall_ms if len(done) == 1 else sum(e.cpu_us for e in done) / 1000
         self._unit_ms = max(took_ms / len(done) + slow_ms, CALL_MS / CALL_UNITS)
         for unit, execution in zip(units, done, strict=False):
-            output = self._twisted(execution.outputs)
+            output = plain = self._twisted(execution.outputs)
             if lock is not None:
                 output = await trio.to_thread.run_sync(sealed_within, lock, output, manifest)
             if unit in step.units:
@@ -334,7 +347,8 @@ class JobPipeline:
                 # How long a unit takes here decides how many are claimed at a time, and the time
                 # in which the owner's share had the child frozen is part of it.
                 wall_ms = execution.wall_ms * 100 // percent + slow_ms
-                self._done.append(Finished(unit, output, wall_ms))
+                draft = b"" if self.drafts is None else self.drafts.extract(plain, output, lock)
+                self._done.append(Finished(unit, output, wall_ms, draft))
                 self._done_bytes += len(output)
 
     def child(self, new: bool = False) -> AbstractAsyncContextManager[SandboxJob]:
@@ -350,6 +364,13 @@ class JobPipeline:
             # A private job's inputs must not stay in memory after it has ended.
             shared=manifest.model if self.locks is None else None,
         )
+
+    async def input_of(self, unit: int, sources: Sequence[PeerId]) -> bytes:
+        """Return a unit's input, decrypted if its key is here. Raises as :meth:`Inputs.fetch`."""
+        found = await self.inputs.at_hand([unit], sources)
+        data = found.get(unit) or await self.inputs.fetch(unit, sources)
+        lock = None if self.locks is None else self.locks.here(unit)
+        return data if lock is None else await trio.to_thread.run_sync(lock.open, "input", data)
 
     async def _run_batch(self, step: _Step, unit: int, batch: bytes) -> Execution:
         metering, count = self._tools.metering, len(self.options.items_of(unit))

@@ -11,6 +11,7 @@ from p2pfleet.sim.adversaries.equivocator import Equivocator
 from p2pfleet.sim.adversaries.false_keeper import FalseKeeper
 from p2pfleet.sim.adversaries.forger import Failer, Forger, Intruder, Squatter, Staller
 from p2pfleet.sim.adversaries.free_rider import FreeRider
+from p2pfleet.sim.adversaries.generation import EarlyStopper, Quantiser, RubberStamp, TokenChanger
 from p2pfleet.sim.adversaries.hoarder import Hoarder
 from p2pfleet.sim.adversaries.job_flooder import JobFlooder
 from p2pfleet.sim.adversaries.leaver import Leaver
@@ -46,4 +47,8 @@ ADVERSARIES: dict[str, type[Behaviour]] = {
     "boaster": Boaster,
     "false-keeper": FalseKeeper,
     "job-flooder": JobFlooder,
+    "token-changer": TokenChanger,
+    "early-stopper": EarlyStopper,
+    "quantiser": Quantiser,
+    "rubber-stamp": RubberStamp,
 }

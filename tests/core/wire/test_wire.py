@@ -82,6 +82,7 @@ SAMPLES: tuple[Any, ...] = (
     ms.Release((0, 5)),
     ms.Keep((GOOD,)),
     ms.Drop((GOOD,)),
+    ms.Draft(5, bytes(8)),
     ms.OwnJob(SAMPLE.job, WALL_MS),
     ms.JobsRecord(NETWORK, ALICE, 5, WALL_MS, WALL_MS + 1, (ms.OwnJob(SAMPLE.job, 7),)),
     REVEAL,

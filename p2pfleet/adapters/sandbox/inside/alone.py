@@ -139,7 +139,8 @@ def _work(channel: _Channel, raw_terms: list[Any], model_bytes: bytearray) -> No
     import msgpack
 
     from .cpu_time import CpuWatch
-    from .model import Model, ModelError
+    from .generation.decoder import load
+    from .model import ModelError
     from .terms import INLINE_BYTES, MAX_REASON_CHARS, Terms
     from .warm import warm_up
     from .work import count_for
@@ -158,11 +159,7 @@ def _work(channel: _Channel, raw_terms: list[Any], model_bytes: bytearray) -> No
     limits.grant(2 * len(model_bytes))
     limits.start_cpu(terms.load_cpu_ms)
     try:
-        model = Model(
-            lambda: bytes(model_bytes),
-            contrib_ops=terms.contrib_ops,
-            full_optimization=terms.full_optimization,
-        )
+        model = load(lambda: bytes(model_bytes), terms)
         limits.stop_cpu()
         channel.send(["ready", 0, model.inputs, model.outputs, model.needs])
     except ModelError as fault:
@@ -175,7 +172,7 @@ def _work(channel: _Channel, raw_terms: list[Any], model_bytes: bytearray) -> No
             # How much work a unit is: before the first one, while the model's bytes are there.
             limits.start_cpu(terms.load_cpu_ms)
             try:
-                work = count_for(bytes(model_bytes), msgpack.unpackb(bundle))
+                work = count_for(bytes(model_bytes), model.call_shapes(msgpack.unpackb(bundle)))
             except ModelError as fault:
                 fail(number, fault)
                 return

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from .cpu_time import CpuWatch
+from .generation.decoder import load
 from .kernel import SharedMapping
 from .lockdown import CpuBudget, Locks, lock_down
 from .model import Model, ModelError
@@ -57,11 +58,7 @@ def live(terms: Terms, origin: Origin, fds: tuple[int, int, int, int]) -> None:
     budget = CpuBudget()
     budget.start(terms.load_cpu_ms)
     try:
-        model = Model(
-            lambda: bytes(model_bytes.view),
-            contrib_ops=terms.contrib_ops,
-            full_optimization=terms.full_optimization,
-        )
+        model = load(lambda: bytes(model_bytes.view), terms)
         budget.stop()
         _send(["ready", 0, model.inputs, model.outputs, model.needs])
     except ModelError as fault:
@@ -75,7 +72,7 @@ def live(terms: Terms, origin: Origin, fds: tuple[int, int, int, int]) -> None:
             # How much work a unit is: before the first one, while the model's bytes are there.
             budget.start(terms.load_cpu_ms)
             try:
-                _send(["counted", number, count_for(model_bytes.view, payload)])
+                _send(["counted", number, count_for(model_bytes.view, model.call_shapes(payload))])
             except ModelError as fault:
                 _send_fault(number, fault)
                 return

@@ -132,11 +132,9 @@ class Model:
     def run(self, bundle: memoryview, limit: int) -> Result:
         """The outputs for the input ``bundle``; they must fit ``limit`` bytes once written."""
         try:
-            values = self._session.run(
-                [spec.name for spec in self.outputs],
-                _feeds(self.inputs, self._unranked, bundle, self._reader),
-            )
-            result = Result(self.outputs, values)
+            entries = _entries(bundle, self._reader)
+            feeds = _feeds(self._expected(entries), self._unranked, bundle, entries)
+            result = Result(self.outputs, self._call(feeds))
         except ModelError:
             raise
         except Exception as error:
@@ -146,6 +144,17 @@ class Model:
                 "output", f"the outputs take {result.size} bytes; the limit is {limit}"
             )
         return result
+
+    def call_shapes(self, unit: list[Any]) -> list[Any]:
+        """Return ``[name, dims]`` of the graph's inputs, given those of a unit's tensors."""
+        return unit
+
+    def _expected(self, entries: list[Entry]) -> tuple[Spec, ...]:
+        return self.inputs
+
+    def _call(self, feeds: dict[str, Any]) -> list[Any]:
+        values: list[Any] = self._session.run([spec.name for spec in self.outputs], feeds)
+        return values
 
 
 def _admitted_session(
@@ -261,13 +270,16 @@ def _specs(role: str, nodes: list[Any]) -> tuple[Spec, ...]:
     return tuple(specs)
 
 
-def _feeds(
-    specs: tuple[Spec, ...], unranked: frozenset[str], bundle: memoryview, reader: BundleReader
-) -> dict[str, Any]:
+def _entries(bundle: memoryview, reader: BundleReader) -> list[Entry]:
     try:
-        entries = reader.read(bundle)
+        return reader.read(bundle)
     except BadBundle as error:
         raise ModelError("input", f"not a canonical bundle: {error}") from None
+
+
+def _feeds(
+    specs: tuple[Spec, ...], unranked: frozenset[str], bundle: memoryview, entries: list[Entry]
+) -> dict[str, Any]:
     if len(entries) != len(specs):
         raise ModelError(
             "input",

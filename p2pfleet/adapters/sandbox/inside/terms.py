@@ -61,3 +61,6 @@ class Terms(NamedTuple):
 
     full_optimization: bool = False
     """Whether to use onnxruntime's highest optimisation level, whose layouts depend on the CPU."""
+
+    decoding: tuple[int, tuple[int, ...], float, float, int] | None = None
+    """For text generation: the token limit, end tokens, temperature, top-p and seed."""

@@ -11,7 +11,7 @@ from operator import attrgetter
 from p2pfleet.core.model.ids import FrameHash, Millis, PeerId
 from p2pfleet.core.rules import certificate as rule
 from p2pfleet.core.rules.admission import named_units
-from p2pfleet.core.state.voting import budget, decision
+from p2pfleet.core.state.voting import budget, decision, drafts
 from p2pfleet.core.state.voting.grants import Grants
 from p2pfleet.core.state.voting.settlement import (
     Corner,
@@ -35,6 +35,7 @@ from p2pfleet.core.wire.messages import (
     Audit,
     Claim,
     Commit,
+    Draft,
     Endorse,
     Failure,
     Release,
@@ -114,6 +115,8 @@ def apply(
         elif type(entry) is Failure:
             if not _failed(settlement, author, entry, now, changed, own):
                 _park(settlement, author, frame.hash, index, Parked(place, entry))
+        elif type(entry) is Draft:
+            drafts.note(settlement, author, entry)
         elif type(entry) is Audit:
             unit = settlement.unit(entry.unit)
             if unit.audit is None:

@@ -29,6 +29,7 @@ from p2pfleet.core.wire.messages import (
     EXCLUDED_MAX,
     Certificate,
     Claim,
+    Draft,
     Entry,
     Excluded,
     Frame,
@@ -130,6 +131,10 @@ class Job(msgspec.Struct):
     ) -> str | None:
         """Why a frame is not taken, or ``None``: then it is counted as here."""
         terms, shard = self.sealed.manifest, frame.frame.shard
+        # Handed on to an older node, which cannot decode it, a draft would get this one banned.
+        unexpected = not self.settlement.drafting and (self.custody.known or not self.own)
+        if bounded and unexpected and Draft in map(type, frame.frame.entries):
+            return "it holds a draft, and the job is not known to have any"
         leases = max(0, wall_ms - terms.issued_ms) // terms.lease_ms
         units, publisher = size_of(terms.units, terms.shards, shard), terms.publisher
         return self.log(shard).admit(

@@ -20,7 +20,7 @@ from p2pfleet.core.state.job.private import PATIENCE_MS
 from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.state.publisher.judge import Context
 from p2pfleet.core.state.replication.custody import Neighbours
-from p2pfleet.core.state.voting import decision
+from p2pfleet.core.state.voting import decision, drafts
 from p2pfleet.core.state.voting.settlement import Counts, Outcome
 
 ROUNDS_MAX = 64
@@ -85,7 +85,7 @@ def publisher_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
             settlement.touched[number] = True
         effects.extend(_move(job, around, now))
         if not settlement.touched:
-            effects.extend(judge.advance(settlement, context))
+            effects.extend(drafts.attach(settlement, judge.advance(settlement, context), counting))
             effects.extend(_move(job, around, now))
         if not settlement.touched:
             break
@@ -239,7 +239,7 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
     if entries:
         job.write(entries, now)
     if more:
-        effects.extend(more)
+        effects.extend(drafts.attach(settlement, more, counting))
     if job.private is not None and not around.paused:
         job.private.begun(more)
         effects.extend(job.private.ask(settlement, volunteer.held, now))

@@ -12,7 +12,7 @@ from typing import Literal, get_args
 import msgspec
 
 from p2pfleet.core.model.ids import Millis, PeerId
-from p2pfleet.core.model.needs import ALL_CONTRIB_OPS, CONTRIB_OPS
+from p2pfleet.core.model.needs import ALL_CONTRIB_OPS, CLASS, CONTRIB_OPS
 from p2pfleet.core.rules.consent import STRANGERS_GRADES, refused
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.state import NodeState
@@ -27,6 +27,7 @@ Cause = Literal[
     "output",
     "contrib_ops",
     "all_contrib_ops",
+    "numeric_class",
     "version",
     "sandbox",
     "runtime",
@@ -136,6 +137,8 @@ def _obstacle(terms: Terms, offer: Offer) -> tuple[Cause, int] | None:
     missing = set(terms.needs).difference(offer.accepts)
     if CONTRIB_OPS in missing:
         return "contrib_ops", 0
+    if missing and all(need.startswith(CLASS) for need in missing):
+        return "numeric_class", 0
     if missing:
         return "all_contrib_ops" if ALL_CONTRIB_OPS in missing else "version", 0
     asked, most = terms.manifest.limits, offer.limits

@@ -102,6 +102,7 @@ class Settlement(msgspec.Struct):
     ``grants`` are the units that each author may answer, ``parked`` its entries that wait for a
     claim, ``failed_by`` the units whose failure it reported. ``excluded`` peers count for nothing
     in this job. ``active_at`` is when a volunteer that counts was last seen at work.
+    ``drafting`` is true once the table is known to need drafts; ``drafts`` are by unit and author.
     """
 
     job: JobId
@@ -143,6 +144,8 @@ class Settlement(msgspec.Struct):
     failed_by: dict[PeerId, dict[int, bool]] = {}
     excluded: dict[PeerId, bool] = {}
     active_at: Millis = Millis(0)
+    drafting: bool = False
+    drafts: dict[int, dict[PeerId, bytes]] = {}
 
     @classmethod
     def create(cls, job: JobId, manifest: Manifest, since: Millis, judge: bool) -> Settlement:
@@ -271,6 +274,8 @@ class Settlement(msgspec.Struct):
     def missing(self, number: int, flying: Sequence[PeerId], now: Millis) -> int:
         """How many more replicas the unit wants beside those of ``flying``."""
         unit = self.units.get(number)
+        if self._awaits_draft(unit):
+            return 0 if flying else 1
         if unit is None and not flying:
             return self.at_first
         checks = [self.weights.get(peer, 0) for peer in flying]
@@ -292,12 +297,18 @@ class Settlement(msgspec.Struct):
         )
         return max(asked, min(room, wanted))
 
+    def _awaits_draft(self, unit: Unit | None) -> bool:
+        """Whether one volunteer generates the unit alone, so that the others need only check."""
+        if not self.drafting or self.judge:
+            return False
+        return unit is None or not (unit.commits or unit.failures or unit.state != "open")
+
     def crowded_out(self, number: int, peer: PeerId, now: Millis, counts: Counts) -> bool:
         """Whether a peer that holds a claim on a unit should give it up: others will do."""
         unit = self.units.get(number)
         if not self.trusting and (unit is None or (unit.state == "open" and not unit.failures)):
             ever = {peer, *self.leases.units.get(number, ()), *(unit.commits if unit else ())}
-            if len(ever) <= self.at_first:  # as nearly always
+            if len(ever) <= (1 if self._awaits_draft(unit) else self.at_first):  # as nearly always
                 return False
         others = [each for each in self.flying(number, now, counts) if each != peer]
         if self.missing(number, others, now) > 0:
@@ -381,6 +392,7 @@ class Settlement(msgspec.Struct):
             shard = self.shard(number)
             self.decided[shard] = self.decided.get(shard, 0) + (1 if state in DECIDED else -1)
         if (unit.state in FINAL) != (state in FINAL):
+            self.drafts.pop(number, None)
             shard = self.shard(number)
             self.finals[shard] = self.finals.get(shard, 0) + (1 if state in FINAL else -1)
         if unit.state != "open":

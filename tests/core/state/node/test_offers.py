@@ -82,7 +82,9 @@ def test_a_volunteer_offers_its_limits_and_what_it_accepts() -> None:
     assert answer(volunteer()) == offer()
     assert answer(volunteer(accepts=accepted_needs(False))).accepts == (
         "batches",
+        "drafts",
         "full_optimization",
+        "generation",
         "many_tensors",
     )
 
@@ -157,6 +159,7 @@ def test_the_reason_counts_volunteers_by_cause() -> None:
         (offer(accepts=()), ("many_tensors",), "version", "upgrade"),
         (None, ("contrib_ops",), "version", "upgrade"),
         (None, ("many_tensors",), "version", "upgrade"),
+        (offer(), ("class 00ff", "generation"), "numeric_class", "--audit 0"),
         (None, (), "unknown", "0.1.0"),
         (offer(memory_bytes=ASKED.memory_bytes), ("contrib_ops",), "willing", "--quorum"),
     ],

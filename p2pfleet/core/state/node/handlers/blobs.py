@@ -6,6 +6,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Digest, Millis
 from p2pfleet.core.model.job import PLAIN
+from p2pfleet.core.model.needs import DRAFTS
 from p2pfleet.core.state.job.private import Private
 from p2pfleet.core.state.node.handlers import Table, models
 from p2pfleet.core.state.node.handlers.advance import advance
@@ -61,6 +62,7 @@ def _inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list[E
     if job is None:
         return []
     job.needs, job.options = event.needs, event.options
+    job.settlement.drafting = DRAFTS in event.needs
     if job.publisher is not None:
         job.publisher.judge.learn(job.settlement, event.options)
     if event.chosen is not None:

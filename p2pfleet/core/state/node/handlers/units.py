@@ -11,7 +11,7 @@ from p2pfleet.core.state.node.handlers import Table
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.rounds import counts, rows
 from p2pfleet.core.state.node.state import NodeState
-from p2pfleet.core.state.voting import decision
+from p2pfleet.core.state.voting import decision, drafts
 
 
 def _several(node: NodeState, event: ev.EventBatch | ev.UnitNews, now: Millis) -> list[Effect]:
@@ -27,19 +27,22 @@ def _several(node: NodeState, event: ev.EventBatch | ev.UnitNews, now: Millis) -
         if isinstance(each, ev.CommitmentsChecked):
             effects += _checked(node, job, each, now)
         elif isinstance(each, ev.UnitExecuted):
-            _executed(job, each)
+            _executed(node, job, each, now)
         else:
             _arrived(job, each)
     return effects + advance(node, job, now)
 
 
-def _executed(job: Job, event: ev.UnitExecuted) -> None:
+def _executed(node: NodeState, job: Job, event: ev.UnitExecuted, now: Millis) -> None:
     if job.publisher is not None:
         job.publisher.judge.executed(event.unit, event.digest)
     elif job.volunteer is not None:
         job.volunteer.executed_unit(
             job.settlement, event.unit, event.digest, event.length, event.wall_ms
         )
+        if event.draft:
+            counting = counts(job, node.standing)
+            job.write(drafts.offer(job.settlement, event.unit, event.draft, counting), now)
 
 
 def _arrived(job: Job, event: ev.BlobArrived) -> None:

@@ -1,0 +1,1 @@
+"""Text generation in the child (``protocol/generation.md``)."""

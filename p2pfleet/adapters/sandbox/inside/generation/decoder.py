@@ -1,0 +1,78 @@
+"""A decoder as a model whose units are prompts and whose outputs are answers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from ..bundle import Entry
+from ..model import Model, ModelError, Spec
+from ..terms import Terms
+from .layout import Layout
+from .loop import Answer
+from .sampling import EVIDENCE_COLUMNS, Sampling
+
+INPUTS = (
+    Spec("prompt", "int32", (None,)),
+    Spec("max_tokens", "int32", ()),
+    Spec("stream", "int64", ()),
+)
+CHECK_INPUTS = (Spec("draft", "int32", (None,)), Spec("gap", "float64", ()))
+"""What the node appends to a unit's input to have a draft checked."""
+OUTPUTS = (Spec("tokens", "int32", (None,)), Spec("evidence", "float32", (None, EVIDENCE_COLUMNS)))
+
+
+def load(read: Callable[[], bytes], terms: Terms) -> Model:
+    """Load a child's model as its terms say. Raises :class:`ModelError`."""
+    if terms.decoding is not None:
+        return Decoder(read, terms)
+    return Model(read, contrib_ops=terms.contrib_ops, full_optimization=terms.full_optimization)
+
+
+class Decoder(Model):
+    """Runs the decoding loop. The KV cache and the logits never leave it."""
+
+    def __init__(self, read: Callable[[], bytes], terms: Terms) -> None:
+        super().__init__(
+            read, contrib_ops=terms.contrib_ops, full_optimization=terms.full_optimization
+        )
+        assert terms.decoding is not None
+        self._max_tokens, self._ends, self._temperature, self._top_p, self._seed = terms.decoding
+        self._layout = Layout(self.inputs, self.outputs)
+        self.inputs, self.outputs = INPUTS, OUTPUTS
+        self._unranked = frozenset()
+
+    def call_shapes(self, unit: list[Any]) -> list[Any]:
+        """Return the shapes of one pass over the whole prompt."""
+        (length,) = dict(unit).get("prompt", (1,))
+        feeds = self._layout.feeds([0] * length, [one.empty for one in self._layout.caches], 0)
+        return [(name, array.shape) for name, array in feeds.items()]
+
+    def _expected(self, entries: list[Entry]) -> tuple[Spec, ...]:
+        checking = INPUTS + CHECK_INPUTS
+        return checking if len(entries) == len(checking) else INPUTS
+
+    def _call(self, feeds: dict[str, Any]) -> list[Any]:
+        prompt, limit = feeds["prompt"].tolist(), min(int(feeds["max_tokens"]), self._max_tokens)
+        if not prompt or min(prompt) < 0 or limit < 1:
+            raise ModelError(
+                "input", "a prompt needs at least one token, none negative, and max_tokens >= 1"
+            )
+        sampling = Sampling(self._temperature, self._top_p, self._seed, int(feeds["stream"]))
+
+        def answer(draft: list[int], gap: float) -> list[Any]:
+            found = Answer(self._session.run, self._layout, sampling, self._ends, limit)
+            found.write(prompt, draft, gap)
+            return [np.array(found.tokens, np.int32), np.array(found.evidence, np.float32)]
+
+        if "draft" in feeds:
+            try:
+                return answer(feeds["draft"].tolist(), float(feeds["gap"]))
+            except ModelError:
+                raise
+            except Exception:  # noqa: S110
+                # A stranger's draft, such as one with unknown token ids, must not fail the unit.
+                pass
+        return answer([], 0)

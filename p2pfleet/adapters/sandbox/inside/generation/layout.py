@@ -1,0 +1,83 @@
+"""Recognise a decoder with a KV cache by its inputs and outputs, and build its feeds.
+
+Optimum and onnxruntime-genai's builder use the same names. They differ in which of the optional
+inputs exist.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from ..model import ModelError, Spec
+
+Array = np.ndarray[Any, Any]
+
+_PAST, _PRESENT = "past_key_values.", "present."
+_STEP_INPUTS = ("input_ids", "attention_mask", "position_ids", "use_cache_branch")
+_REMEDY = (
+    "Export it with `optimum-cli export onnx --task text-generation-with-past`, or with "
+    "onnxruntime-genai's builder for the CPU."
+)
+
+
+class Cache(NamedTuple):
+    """One tensor of the KV cache; ``axis`` of ``empty`` grows with the text."""
+
+    name: str
+    empty: Array
+    axis: int
+
+
+class Layout:
+    """A decoder's tensors. Raises :class:`ModelError` for any other model.
+
+    Attributes:
+        outputs: The logits, then the new value of each of ``caches``.
+    """
+
+    def __init__(self, inputs: Sequence[Spec], outputs: Sequence[Spec]) -> None:
+        self._dtypes = {spec.name: spec.dtype for spec in inputs if spec.name in _STEP_INPUTS}
+        self.caches = [_cache(spec) for spec in inputs if spec.name.startswith(_PAST)]
+        self.outputs = ["logits", *(_PRESENT + one.name[len(_PAST) :] for one in self.caches)]
+        if "input_ids" not in self._dtypes:
+            raise _refusal("it has no input 'input_ids'")
+        if not self.caches:
+            raise _refusal("it has no KV cache (inputs named past_key_values.*)")
+        for spec in inputs:
+            if spec.name not in _STEP_INPUTS and not spec.name.startswith(_PAST):
+                raise _refusal(f"it takes the input {spec.name!r}")
+        for name in sorted(set(self.outputs) - {spec.name for spec in outputs}):
+            raise _refusal(f"it has no output {name!r}")
+
+    def feeds(self, tokens: Sequence[int], past: Sequence[Array], length: int) -> dict[str, Array]:
+        """Return the inputs that append ``tokens`` to a cache of ``length`` positions."""
+        total = length + len(tokens)
+        values = {
+            "input_ids": np.array([tokens]),
+            "attention_mask": np.ones((1, total), np.int64),
+            "position_ids": np.arange(length, total)[None],
+            "use_cache_branch": np.array([length > 0]),
+        }
+        feeds = {name: values[name].astype(dtype) for name, dtype in self._dtypes.items()}
+        feeds.update(zip((one.name for one in self.caches), past, strict=True))
+        return feeds
+
+    def truncated(self, past: Sequence[Array], length: int) -> list[Array]:
+        """Return the first ``length`` positions of a cache."""
+        kept = np.arange(length)
+        return [array.take(kept, one.axis) for one, array in zip(self.caches, past, strict=True)]
+
+
+def _cache(spec: Spec) -> Cache:
+    free = [axis for axis, size in enumerate(spec.shape) if axis and size is None]
+    if len(free) != 1:
+        raise _refusal(f"input {spec.name!r} must have one free axis besides the batch")
+    shape = [1, *(size or 0 for size in spec.shape[1:])]
+    return Cache(spec.name, np.empty(shape, spec.dtype), free[0])
+
+
+def _refusal(reason: str) -> ModelError:
+    return ModelError("model", f"it is not a text decoder: {reason}. {_REMEDY}")

@@ -1,0 +1,51 @@
+"""How a generation job decodes (``protocol/generation.md``)."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from p2pfleet.core.model.capability import NumericClass
+from p2pfleet.core.model.needs import DRAFTS, GENERATION, class_need
+
+TOKENS_MAX = 32_768
+END_TOKENS_MAX = 16
+TEMPERATURE_MAX = 10
+DRAFT_TOKENS_MAX = 4_096
+"""A draft has to fit a frame. A checker generates what follows this many tokens."""
+DRAFT_BYTES_MAX = 20 * 1024
+"""Four bytes a token, and room for a private job's padding and encryption."""
+
+TokenId = Annotated[int, Meta(ge=0, lt=2**31)]
+
+
+class Decoding(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The fields that describe the decoding loop. Those in ``_ppm`` are in millionths.
+
+    Attributes:
+        max_tokens: The longest answer. A unit may set a lower limit.
+        end_tokens: Tokens that end an answer and are part of it.
+        temperature_ppm: 0 is greedy decoding.
+        top_p_ppm: The probability that the nucleus covers.
+        seed: The seed of the sampling noise.
+        gap_ppm: How far below the best score a draft's token may be, in logits. With 0 there are
+            no drafts, and every volunteer generates.
+        numeric_class: If not empty, only volunteers of this numeric class take part.
+    """
+
+    max_tokens: Annotated[int, Meta(ge=1, le=TOKENS_MAX)]
+    end_tokens: Annotated[tuple[TokenId, ...], Meta(max_length=END_TOKENS_MAX)] = ()
+    temperature_ppm: Annotated[int, Meta(ge=0, le=TEMPERATURE_MAX * 10**6)] = 0
+    top_p_ppm: Annotated[int, Meta(ge=1, le=10**6)] = 10**6
+    seed: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
+    gap_ppm: Annotated[int, Meta(ge=0, le=100_000)] = 2_000
+    numeric_class: NumericClass = b""
+
+    @property
+    def needs(self) -> tuple[str, ...]:
+        """What a volunteer must accept to run such a job."""
+        drafts = (DRAFTS,) if self.gap_ppm else ()
+        pinned = (class_need(self.numeric_class),) if self.numeric_class else ()
+        return (*pinned, *drafts, GENERATION)

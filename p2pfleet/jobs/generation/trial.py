@@ -1,0 +1,220 @@
+"""The trial of a generation job: test that the model passes its own check, and measure it.
+
+It generates a few tokens and checks them, then makes one pass over the longest text that the job
+can reach. It never generates a whole answer, which may take minutes.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import numpy as np
+from msgspec.structs import replace
+
+from p2pfleet.adapters.inputs import arrays_from_bundle
+from p2pfleet.adapters.sandbox.inside.generation.sampling import EVIDENCE_COLUMNS
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
+from p2pfleet.core.model.decoding import DRAFT_TOKENS_MAX, Decoding
+from p2pfleet.core.model.job import Exact, RunOptions
+from p2pfleet.core.wire.generation import TOKEN_BYTES, draft_of, prompt_bundle, with_draft
+from p2pfleet.jobs.submit.fitting_bench import FittingBench
+from p2pfleet.jobs.submit.limits import CPU, Usage, shortfall
+from p2pfleet.jobs.submit.ringers import Ringers
+from p2pfleet.jobs.submit.samples import Sample, Samples
+from p2pfleet.jobs.submit.submission import SubmitRequest, check_bounds, limits_of
+from p2pfleet.jobs.submit.trial import Trial, explained
+from p2pfleet.ports.sandbox import Execution, ExecutionFault
+
+TRIAL_TOKENS: Final = 32
+GAP_MARGIN: Final = 4
+"""A model's own check must be this many times more exact than the gap, for other processors."""
+DOUBLING_TOKENS: Final = 1024
+"""A step takes about twice as long at this position as at the start."""
+EVIDENCE: Final = Tolerance((OutputTolerance("evidence", 10**9, 100_000),))
+"""An absolute tolerance of 1e-3 and a relative one of 1e-4."""
+
+
+class Prompts(Samples):
+    """Keeps the prompt that can reach the longest text, while the inputs stream past."""
+
+    def __init__(self, decoding: Decoding) -> None:
+        super().__init__()
+        self._max_tokens = decoding.max_tokens
+        self.count = self.total = self.total_answers = self.longest_text = self.longest_answer = 0
+        self.name = ""
+        self.tokens: list[int] = []
+
+    def add(self, sample: Sample) -> None:
+        """Consider the next unit. Raises :class:`P2pfleetError` if it is not a valid prompt."""
+        try:
+            arrays = arrays_from_bundle(sample.inputs, len(sample.inputs))
+            prompt, limit = arrays["prompt"].ravel(), int(arrays["max_tokens"].item())
+        except (Malformed, KeyError, ValueError):
+            prompt, limit = np.empty(0), 0
+        limit = min(limit, self._max_tokens)
+        if not len(prompt) or prompt.min() < 0 or limit < 1:
+            raise P2pfleetError(
+                f"The prompt {sample.name} is empty, has a negative token id, or allows no answer.",
+                "Give each prompt at least one token, and a max_tokens of at least 1.",
+                ExitCode.USAGE,
+            )
+        self.count += 1
+        self.total += len(prompt) + limit
+        self.total_answers += limit
+        self.longest_answer = max(self.longest_answer, limit)
+        if len(prompt) + limit > self.longest_text:
+            self.longest_text = len(prompt) + limit
+            self.name, self.tokens = sample.name, prompt.tolist()
+
+
+def checked(request: SubmitRequest) -> SubmitRequest:
+    """Return a generation request without batches and ringers, and any other one as it is.
+
+    Raises:
+        P2pfleetError: It has a term that does not apply to generation, or one out of bounds.
+    """
+    if request.decoding is None:
+        return request
+    check_bounds(request.decoding)
+    foreign = {
+        "--batch": (request.batch or 1) > 1,
+        "--ringers": request.ringers,
+        "--split": request.split,
+        "--tolerance": request.tolerances,
+        "--unit-seconds": request.unit_seconds,
+    }
+    for option, value in foreign.items():
+        if value:
+            raise P2pfleetError(
+                f"{option} does not apply to text generation.", "Leave it out.", ExitCode.USAGE
+            )
+    return replace(request, batch=1, ringers=0)
+
+
+def trial_options(request: SubmitRequest) -> RunOptions | None:
+    """Return the options of the trial's child, which ignores end tokens, if it generates."""
+    if request.decoding is None:
+        return None
+    return RunOptions(decoding=replace(request.decoding, max_tokens=TRIAL_TOKENS, end_tokens=()))
+
+
+class GenerationTrial(Trial):
+    """The trial of a job with ``decoding``. ``work`` and ``first`` describe a mean prompt.
+
+    Args:
+        quantised: Whether the model rounds its activations.
+        own_class: This node's numeric class.
+
+    Attributes:
+        prompts: Must see every input before :meth:`measure`.
+    """
+
+    def __init__(
+        self, bench: FittingBench, request: SubmitRequest, quantised: bool, own_class: bytes
+    ) -> None:
+        super().__init__(bench, request)
+        assert request.decoding is not None
+        self.prompts = Prompts(request.decoding)
+        self.comparison = Exact() if request.exact else EVIDENCE
+        self.first_us = self.slowest_us = 0
+        self._decoding = request.decoding
+        self._quantised = quantised
+        self._own_class = own_class
+
+    @property
+    def options(self) -> RunOptions:
+        """The job's decoding, as the trial decided it."""
+        return RunOptions(decoding=self._decoding)
+
+    async def begin(self, samples: Samples) -> None:
+        """Do nothing: the longest prompt is not known yet."""
+
+    async def check_rows(self, quantised: bool) -> None:
+        """Do nothing: a unit is one prompt."""
+
+    async def ringers(self, *_: object) -> Ringers:
+        """Return none: a ringer costs a whole answer, and an audit one pass."""
+        return Ringers()
+
+    async def measure(self, samples: Samples) -> None:
+        """Measure the job, and decide whether its answers are checked or generated again."""
+        bench, prompts = self._bench, self.prompts
+        # Never longer than the job's own texts, which may fill the model's context.
+        count = min(TRIAL_TOKENS, max(1, prompts.longest_text // 2))
+        short = prompt_bundle(prompts.tokens[:count], count)
+        bench.allow_time(CPU.usual * CPU.scale)
+        try:
+            self.work = await bench.count(prompt_bundle([0] * (prompts.total // prompts.count)))
+            text = np.resize(prompts.tokens, prompts.longest_text - 1).tolist()
+            whole = await bench.measure(prompt_bundle(text, 1))
+            generated = await bench.measure(short)
+        except ExecutionFault as fault:
+            problem, remedy = explained(fault, bench)
+            if fault.kind == "model":
+                remedy = "If that is more than the model's context, lower the token limit."
+            raise self._error(problem, remedy) from fault
+        self._estimate(whole.cpu_us, generated.cpu_us // count)
+        self.first = Execution(generated.outputs, self.first_us, self.first_us // 1000)
+        if why := await self._cannot_check(short, generated.outputs):
+            pinned = b"" if self._request.audit == 0 else self._own_class
+            self._decoding = replace(self._decoding, gap_ppm=0, numeric_class=pinned)
+            self.notes = (_regenerating(why, bool(pinned)),)
+        elif prompts.longest_answer > DRAFT_TOKENS_MAX:
+            self.notes = (f"tokens after the first {DRAFT_TOKENS_MAX:,} are generated twice",)
+
+    def _estimate(self, pass_us: int, step_us: int) -> None:
+        """Record the most that a unit can use, given one pass over the longest text and a step."""
+        bench, prompts, limits = self._bench, self.prompts, limits_of(self._request)
+        steps_us = prompts.longest_answer * step_us * (1 + prompts.longest_text / DOUBLING_TOKENS)
+        self.first_us = prompts.total_answers // prompts.count * step_us
+        # At worst a checker makes the pass in vain, reads the prompt again and generates it all.
+        self.slowest_us = round(2 * pass_us + steps_us)
+        output_bytes = 128 + prompts.longest_answer * TOKEN_BYTES * (1 + EVIDENCE_COLUMNS)
+        bench.usage |= Usage(0, self.slowest_us // 1000, output_bytes)
+        late = CPU.given(self._request) and bench.usage.cpu_ms > limits.cpu_ms
+        if bench.exceeded or late:
+            raise self._error(*shortfall(bench.exceeded or [CPU], limits, bench.usage))
+
+    def _error(self, problem: str, remedy: str) -> P2pfleetError:
+        prompts = self.prompts
+        return P2pfleetError(
+            f"The prompt {prompts.name} ({len(prompts.tokens):,} tokens, {prompts.longest_text:,} "
+            f"with its answer) cannot be run: {problem}.",
+            remedy.replace("smaller units with --split AXIS:SIZE", "the token limit lower"),
+        )
+
+    async def _cannot_check(self, inputs: bytes, output: bytes) -> str:
+        """Return why one pass cannot confirm the model's own answer; empty if it can."""
+        gap_ppm = self._decoding.gap_ppm
+        if self._request.exact or not gap_ppm:
+            return "answers must be equal byte for byte"
+        if self._quantised:
+            # It may pass here by luck, but not on another processor.
+            return "the model rounds its activations to 8 bits, so it fails its own check"
+        try:
+            again = await self._bench.measure(with_draft(inputs, draft_of(output), gap_ppm))
+        except ExecutionFault as fault:
+            problem, remedy = explained(fault, self._bench)
+            if fault.kind != "model":
+                raise self._error(problem, remedy) from fault
+            return f"the model cannot check an answer in one pass ({problem})"
+        one, two = (arrays_from_bundle(each, len(each)) for each in (output, again.outputs))
+        if not np.array_equal(one["tokens"], two["tokens"]):
+            return "the model fails its own check: one pass over its answer gives other tokens"
+        distance = float(np.abs(one["evidence"] - two["evidence"]).max())
+        if distance > gap_ppm / 10**6 / GAP_MARGIN:
+            return f"the model fails its own check: its logits differ by {distance:.2g}"
+        return ""
+
+
+def _regenerating(why: str, pinned: bool) -> str:
+    who = (
+        "only volunteers with this machine's numeric class take part (--audit 0 admits all)"
+        if pinned
+        else "only volunteers of one numeric class can agree on an answer"
+    )
+    return (
+        f"{why}. Every vote therefore generates the answer again, which doubles the cost, and "
+        f"{who}. A float32 model with the default comparison has neither limit"
+    )

@@ -1,0 +1,77 @@
+"""Text generation, written from ``generation.md`` alone, in plain Python and by definition."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+MASK = 2**64 - 1
+
+
+def splitmix(key: int, counter: int) -> int:
+    z = (key + (counter + 1) * 0x9E3779B97F4A7C15) & MASK
+    z = ((z ^ z >> 30) * 0xBF58476D1CE4E5B9) & MASK
+    z = ((z ^ z >> 27) * 0x94D049BB133111EB) & MASK
+    return z ^ z >> 31
+
+
+def noise(seed: int, stream: int, position: int, token: int) -> float:
+    bits = splitmix(splitmix(splitmix(seed, stream & MASK), position), token)
+    return -math.log(-math.log(((bits >> 12) + 0.5) / 2**52))
+
+
+class Row:
+    """One row of logits under the fields ``temperature``, ``top_p``, ``seed`` and ``stream``."""
+
+    def __init__(self, logits: Sequence[float], position: int, fields: dict[str, Any]) -> None:
+        self.logits, self.tokens = logits, range(len(logits))
+        self.temperature, self.top_p = fields["temperature"], fields["top_p"]
+        self.scores = [
+            logit + self.temperature * noise(fields["seed"], fields["stream"], position, token)
+            for token, logit in enumerate(logits)
+        ]
+
+    def above(self, token: int, by: float) -> float:
+        """The probability of other tokens whose logit exceeds this one's by over ``by``."""
+        weights = [math.exp((x - max(self.logits)) / self.temperature) for x in self.logits]
+        higher = [j for j in self.tokens if j != token and self.logits[j] > self.logits[token] + by]
+        return sum(weights[j] for j in higher) / sum(weights)
+
+    def within(self, token: int, by: float) -> bool:
+        if not self.temperature or self.top_p == 1:
+            return True
+        factor = math.exp(max(-64, min(64, by / self.temperature)))
+        return bool(self.above(token, by) < self.top_p * factor)
+
+    def choose(self) -> int:
+        nucleus = [token for token in self.tokens if self.within(token, 0)]
+        return max(nucleus, key=lambda token: (self.scores[token], -token))
+
+    def accepts(self, token: int, gap: float) -> bool:
+        if token not in self.tokens or not self.within(token, gap):
+            return False
+        leaders = [self.scores[j] for j in self.tokens if self.logits[j] >= max(self.logits) - gap]
+        certain = [self.scores[j] for j in self.tokens if self.within(j, -gap)]
+        return bool(self.scores[token] >= max([min(leaders), *certain]) - gap)
+
+    def evidence(self, token: int) -> list[float]:
+        size = len(self.logits)
+        quarters = (self.logits[k * size // 4 : (k + 1) * size // 4] for k in range(4))
+        return [max(-64, min(64, max(part) - self.logits[token])) for part in quarters]
+
+
+def answer(
+    logits_after: Callable[[int], Sequence[float]], last: int, fields: dict[str, Any]
+) -> list[int]:
+    """The answer of a model whose logits depend on the ``last`` token alone."""
+    tokens: list[int] = []
+    draft = list(fields["draft"])
+    while len(tokens) < fields["max_tokens"] and not (tokens and last in fields["end_tokens"]):
+        row = Row(logits_after(last), len(tokens), fields)
+        if draft and row.accepts(draft[0], fields["gap"]):
+            last = draft.pop(0)
+        else:
+            last, draft = row.choose(), []
+        tokens.append(last)
+    return tokens

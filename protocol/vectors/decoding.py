@@ -1,0 +1,74 @@
+"""Vectors for ``generation.md``: noise, the choice of a token, the gap rule, and whole answers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import product
+from typing import Any
+
+import numpy as np
+
+from p2pfleet.adapters.sandbox.inside.generation.layout import Layout
+from p2pfleet.adapters.sandbox.inside.generation.loop import Answer
+from p2pfleet.adapters.sandbox.inside.generation.sampling import Sampling, evidence, noise
+from p2pfleet.adapters.sandbox.inside.model import Spec
+
+GAP = 2**-9
+ROWS = {
+    "spread logits": [1, -2, 0.5, 3, 2.5, -100, 2, 0],
+    "a tie": [0, 3, 1, 3, -1, 0.5, 0, 2],
+    "one token inside the gap and one outside": [0, 3 - GAP / 2, 3, 3 - 2 * GAP, 1, 0, 0, -1],
+    "two tokens at the edge of a nucleus of 0.6": [2, 1 - GAP / 2, 1, 0, 0, -1, -1, -2],
+}
+SAMPLINGS = [(0, 1), (1, 1), (0.75, 0.9), (1, 0.6), (2, 0.01), (0.000001, 0.5)]
+TABLE = [[(row * row * 5 + column * 3) % 8 / 2 for column in range(8)] for row in range(8)]
+"""The logits after each token, of a model that looks at nothing else."""
+
+
+def generation() -> Iterable[dict[str, Any]]:
+    for seed, stream, position in ((0, 0, 0), (7, 1, 63), (2**63 - 1, -1, 32_767)):
+        tokens = [0, 1, 49_151, 2**31 - 1]
+        values = noise(Sampling(1, 1, seed, stream), position, np.array(tokens))
+        yield {
+            "about": f"the noise of seed {seed}",
+            **{"seed": seed, "stream": stream, "position": position, "tokens": tokens},
+            "noise": [round(float(value), 9) for value in values],
+        }
+    for (about, row), (temperature, top_p), position in product(ROWS.items(), SAMPLINGS, range(4)):
+        sampling, logits = Sampling(temperature, top_p, 7, 1), np.array(row, np.float32)
+        chosen = sampling.choose(logits, position)
+        yield {
+            "about": f"{about}, temperature {temperature}, top-p {top_p}, position {position}",
+            **sampling._asdict(),
+            **{"logits": row, "position": position, "gap": GAP, "chosen": chosen},
+            "accepted": [t for t in range(-1, 9) if sampling.accepts(logits, position, t, GAP)],
+            "evidence": evidence(logits, chosen).tolist(),
+        }
+    for sampling in (Sampling(0, 1, 0, 0), Sampling(1, 0.9, 7, 1)):
+        right = _answer(sampling, [], [])
+        for about, draft, ends in (
+            ("no draft", [], []),
+            ("the right draft", right, []),
+            ("a changed token", [*right[:3], right[3] ^ 1, *right[4:]], []),
+            ("a draft that stops early", right[:2], []),
+            ("a draft beyond the limit", [*right, 1, 2], []),
+            ("a draft beyond an end token", right, [right[1]]),
+        ):
+            yield {
+                "about": f"{about}, temperature {sampling.temperature}",
+                **sampling._asdict(),
+                **{"table": TABLE, "prompt": [5, 1], "max_tokens": 8, "end_tokens": ends},
+                **{"draft": draft, "gap": GAP, "answer": _answer(sampling, draft, ends)},
+            }
+
+
+def _answer(sampling: Sampling, draft: list[int], ends: list[int]) -> list[int]:
+    def run(names: list[str], feeds: dict[str, Any]) -> list[Any]:
+        ids = feeds["input_ids"]
+        return [np.array(TABLE)[ids], np.append(feeds["past_key_values.0"], ids, axis=1)]
+
+    ids, cache = Spec("input_ids", "int64", ()), Spec("past_key_values.0", "int64", (1, None))
+    layout = Layout([ids, cache], [ids._replace(name=name) for name in ("logits", "present.0")])
+    found = Answer(run, layout, sampling, ends, 8)
+    found.write([5, 1], draft, GAP)
+    return found.tokens

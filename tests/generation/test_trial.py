@@ -1,0 +1,98 @@
+"""The publisher's trial of a generation job, in a real sandbox."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from msgspec.structs import replace
+
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.core.model.job import Exact
+from p2pfleet.core.model.needs import accepted_needs
+from p2pfleet.core.rules.admission import table_fault
+from p2pfleet.core.rules.consent import unaccepted
+from p2pfleet.jobs.generation.trial import EVIDENCE
+from tests.adapters.sandbox import models
+from tests.generation.tiny import VOCABULARY, decoder, prompt_files
+from tests.jobs.submit.test_trial import publisher, running  # noqa: F401
+
+DECODING = Decoding(40, (2,), 700_000, 900_000, 5)
+PROMPTS = [[5, 6, 7], list(range(10, 40)), [9] * 12]
+
+
+@pytest.fixture
+def draft(publisher):  # noqa: F811
+    def make(model=None, prompts=PROMPTS, decoding=DECODING, **terms):
+        request = publisher.request(model or decoder(), decoding=decoding, **terms)
+        request = replace(request, inputs=prompt_files(publisher.files, prompts))
+        return publisher.run(publisher.submitter.draft, request)
+
+    return make
+
+
+def test_a_model_that_passes_its_own_check_is_checked_by_draft(draft):
+    found = draft(decoder("genai"), confidence=0.9)
+    assert (found.options.decoding, found.options.batch) == (DECODING, 0)
+    assert sorted(found.needs) == ["contrib_ops", "drafts", "generation"]
+    assert (found.manifest.units, found.manifest.comparison) == (3, EVIDENCE)
+    assert (found.notes, found.warnings, found.ringers) == ((), (), ())
+    assert table_fault(found.table, found.manifest) is None
+    products = (15 + 40) * 2 * 32 * (12 * 32 + VOCABULARY)
+    assert products < found.manifest.work < 1.5 * products
+
+
+@pytest.mark.parametrize(
+    ("dynamic", "hidden", "terms", "reason"),
+    [
+        (True, False, {}, "rounds its activations"),
+        (True, True, {}, "fails its own check: "),
+        (False, False, {"tolerance": False}, "byte for byte"),
+    ],
+)
+def test_other_jobs_regenerate_within_the_publishers_class(
+    draft, running, monkeypatch, dynamic, hidden, terms, reason  # noqa: F811
+):  # fmt: skip
+    if hidden:
+        monkeypatch.setattr("p2pfleet.jobs.submit.quantisation.is_quantised", lambda model: False)
+    found, own = (
+        draft(decoder(dynamic=dynamic), **terms),
+        running[0].report.capability.numeric_class,
+    )
+    assert found.options.decoding == replace(DECODING, gap_ppm=0, numeric_class=own)
+    assert found.manifest.comparison == (Exact() if terms else EVIDENCE)
+    (note,) = found.notes
+    assert reason in note
+    assert "numeric class" in note
+    assert "drafts" not in found.needs
+    assert not unaccepted(found.needs, accepted_needs(None, own))
+    assert "numeric class" in unaccepted(found.needs, accepted_needs(None, bytes(32)))
+
+
+def test_without_audits_every_class_may_regenerate(draft):
+    found = draft(decoder(dynamic=True), audit=0.0)
+    assert found.needs == ("generation",)
+
+
+def test_a_text_may_fill_the_context_exactly(draft):
+    assert draft(prompts=[[1] * 985]).manifest.units == 1
+    assert draft(prompts=[[1]], decoding=Decoding(1)).options.decoding.gap_ppm
+
+
+@pytest.mark.parametrize(
+    ("how", "words"),
+    [
+        ({"prompts": [[1], [1] * 986]}, r"1.npz.*986 tokens, 1,026 with.*lower the token limit"),
+        ({"prompts": [[1], []]}, r"1.npz.*is empty"),
+        ({"prompts": [[1, -4]]}, "negative token id"),
+        ({"decoding": Decoding(0)}, "cannot be published"),
+        ({"ringers": 2}, "--ringers does not apply"),
+        ({"batch": 2}, "--batch does not apply"),
+        ({"model": models.model([], [("x", 1, [1])], [("x", 1, [1])], {})}, "not a text decoder"),
+    ],
+)
+def test_what_cannot_run_is_refused_with_the_reason(draft, how, words):
+    with pytest.raises(P2pfleetError) as raised:
+        draft(**how)
+    assert re.search(words, f"{raised.value.message} {raised.value.advice}")

@@ -1,0 +1,168 @@
+"""A tiny decoder with random weights, real attention and a KV cache, in both exporters' layouts.
+
+The layouts compute the same function: ``optimum`` with standard operators and ``position_ids``,
+``genai`` with GroupQueryAttention and rotary embeddings of com.microsoft.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import onnxruntime as ort
+from onnx import TensorProto, helper, numpy_helper
+
+from p2pfleet.adapters.sandbox.inside.model import session_options
+
+VOCABULARY, LAYERS, HEADS, HEAD, POSITIONS = 320, 2, 2, 16, 1024
+WIDTH = HEADS * HEAD
+LAYOUTS = ("optimum", "genai")
+
+
+class _Graph:
+    def __init__(self, seed, bits):
+        self.nodes, self.constants = [], []
+        self.random, self.bits = np.random.default_rng(seed), bits
+
+    def constant(self, value, dtype=np.int64):
+        name = f"c{len(self.constants)}"
+        self.constants.append(numpy_helper.from_array(np.asarray(value, dtype), name))
+        return name
+
+    def weights(self, rows, columns, scale):
+        values = self.random.normal(0, scale, (rows, columns))
+        if self.bits:
+            step = np.abs(values).max() / (2 ** (self.bits - 1) - 1)
+            values = np.round(values / step) * step
+        return self.constant(values, np.float32)
+
+    def op(self, kind, *inputs, to_names=None, **attributes):
+        outputs = to_names or [f"v{len(self.nodes)}"]
+        self.nodes.append(helper.make_node(kind, inputs, outputs, **attributes))
+        return outputs[0]
+
+    def linear(self, x, columns=WIDTH, gain=1.0, dynamic=False):
+        weights = self.weights(WIDTH, columns, gain / WIDTH**0.5)
+        if dynamic:  # one scale for all tokens of a pass, as dynamic quantisation has
+            parts = [f"q{len(self.nodes)}.{part}" for part in range(3)]
+            self.op("DynamicQuantizeLinear", x, to_names=parts)
+            x = self.op("DequantizeLinear", *parts)
+        return self.op("MatMul", x, weights)
+
+    def norm(self, x):
+        return self.op("LayerNormalization", x, self.constant(np.ones(WIDTH), np.float32))
+
+
+def _standard_attention(g, q, k, v, past, present, cos, sin):
+    def heads(x):
+        return g.op(
+            "Transpose", g.op("Reshape", x, g.constant([0, 0, HEADS, HEAD])), perm=[0, 2, 1, 3]
+        )
+
+    def rotated(x):
+        turn = np.kron([[0, 1], [-1, 0]], np.eye(HEAD // 2))
+        tables = (g.constant(np.tile(table, 2), np.float32) for table in (cos, sin))
+        c, s = (g.op("Gather", table, "position_ids") for table in tables)
+        turned = g.op("MatMul", x, g.constant(turn, np.float32))
+        return g.op("Add", g.op("Mul", x, c), g.op("Mul", turned, s))
+
+    keys = g.op("Concat", past[0], rotated(heads(k)), axis=2, to_names=present[:1])
+    values = g.op("Concat", past[1], heads(v), axis=2, to_names=present[1:])
+    scores = g.op("MatMul", rotated(heads(q)), g.op("Transpose", keys, perm=[0, 1, 3, 2]))
+    scores = g.op("Mul", scores, g.constant(HEAD**-0.5, np.float32))
+    counted = g.op("CumSum", "attention_mask", g.constant(1))
+    places = g.op("Sub", counted, g.constant(1))
+    future = g.op("Greater", places, g.op("Unsqueeze", "position_ids", g.constant([2])))
+    scores = g.op("Where", future, g.constant(-1e30, np.float32), scores)
+    mixed = g.op("Transpose", g.op("MatMul", g.op("Softmax", scores), values), perm=[0, 2, 1, 3])
+    return g.op("Reshape", mixed, g.constant([0, 0, WIDTH]))
+
+
+def _fused_attention(g, q, k, v, past, present, cos, sin):
+    total = g.op("ReduceSum", "attention_mask", g.constant([1]), keepdims=0)
+    total = g.op("Cast", total, to=TensorProto.INT32)
+    return g.op(
+        "GroupQueryAttention", q, k, v, *past,
+        g.op("Sub", total, g.constant(1, np.int32)), g.op("Squeeze", total),
+        g.constant(cos, np.float32), g.constant(sin, np.float32),
+        to_names=[f"attended{len(g.nodes)}", *present],
+        domain="com.microsoft", num_heads=HEADS, kv_num_heads=HEADS, do_rotary=1,
+    )  # fmt: skip
+
+
+def decoder(layout="optimum", *, seed=0, bits=0, dynamic=False, vocabulary=VOCABULARY):
+    """Return the ONNX file.
+
+    Args:
+        bits: Round the weights to this many bits: a quantised copy of the same model.
+        dynamic: Quantise activations as dynamic 8-bit models do, which fail their own check.
+    """
+    g = _Graph(seed, bits)
+    angles = np.outer(np.arange(POSITIONS), 100.0 ** -np.linspace(0, 1, HEAD // 2))
+    attention = _standard_attention if layout == "optimum" else _fused_attention
+    tensor = helper.make_tensor_value_info
+    inputs = [
+        tensor("input_ids", TensorProto.INT64, ["batch", "new"]),
+        tensor("attention_mask", TensorProto.INT64, ["batch", "total"]),
+    ]
+    if layout == "optimum":
+        inputs.append(tensor("position_ids", TensorProto.INT64, ["batch", "new"]))
+    outputs = [tensor("logits", TensorProto.FLOAT, ["batch", "new", vocabulary])]
+    x = g.op("Gather", g.weights(vocabulary, WIDTH, 1), "input_ids")
+    for layer in range(LAYERS):
+        past = [f"past_key_values.{layer}.{kind}" for kind in ("key", "value")]
+        present = [f"present.{layer}.{kind}" for kind in ("key", "value")]
+        inputs += [tensor(n, TensorProto.FLOAT, ["batch", HEADS, "past", HEAD]) for n in past]
+        outputs += [tensor(n, TensorProto.FLOAT, ["batch", HEADS, "total", HEAD]) for n in present]
+        normed = g.norm(x)
+        q, k, v = (g.linear(normed, gain=1.5, dynamic=dynamic) for _ in range(3))
+        attended = attention(g, q, k, v, past, present, np.cos(angles), np.sin(angles))
+        x = g.op("Add", x, g.linear(attended))
+        x = g.op("Add", x, g.linear(g.op("Tanh", g.linear(g.norm(x)))))
+    g.op("Identity", g.linear(g.norm(x), vocabulary, gain=3), to_names=["logits"])
+    opsets = [helper.make_opsetid("", 17)]
+    if layout == "genai":
+        opsets.append(helper.make_opsetid("com.microsoft", 1))
+    graph = helper.make_graph(g.nodes, "tiny", inputs, outputs, g.constants)
+    return helper.make_model(graph, opset_imports=opsets, ir_version=8).SerializeToString()
+
+
+class Plain:
+    """Plain onnxruntime on any decoder, written independently of the child's loop."""
+
+    def __init__(self, model, options=None):
+        self.session = ort.InferenceSession(model, options or session_options())
+        self.inputs = self.session.get_inputs()
+        self.past = [one for one in self.inputs if one.name.startswith("past")]
+        self.outputs = [
+            "logits",
+            *(p.name.replace("past_key_values", "present") for p in self.past),
+        ]
+
+    def step(self, tokens, past=None):
+        """Return the logits after each of ``tokens``, and the cache."""
+        past = past or [np.zeros((1, p.shape[1], 0, p.shape[3]), np.float32) for p in self.past]
+        before = past[0].shape[2]
+        feeds = {
+            "input_ids": np.array([tokens]),
+            "attention_mask": np.ones((1, before + len(tokens)), np.int64),
+            "position_ids": np.arange(before, before + len(tokens))[None],
+            **{one.name: value for one, value in zip(self.past, past, strict=True)},
+        }
+        logits, *past = self.session.run(self.outputs, {i.name: feeds[i.name] for i in self.inputs})
+        return logits[0], past
+
+    def greedy(self, prompt, max_tokens, ends=()):
+        """Return the tokens of the greedy answer."""
+        tokens, past = [], None
+        while len(tokens) < max_tokens and not set(tokens[-1:]) & set(ends):
+            logits, past = self.step(tokens[-1:] or list(prompt), past)
+            tokens.append(int(logits[-1].argmax()))
+        return tokens
+
+
+def prompt_files(folder, prompts, max_tokens=32_768):
+    """Write each prompt as the input file of a unit, and return the paths."""
+    paths = [folder / f"prompt-{number}.npz" for number in range(len(prompts))]
+    for number, (path, prompt) in enumerate(zip(paths, prompts, strict=True)):
+        tokens = np.array(prompt, np.int32)
+        np.savez(path, prompt=tokens, max_tokens=np.int32(max_tokens), stream=np.int64(number))
+    return tuple(map(str, paths))
