@@ -254,9 +254,13 @@ class Client:
         self._background.start()  # which says so if the client is closed
         answer: Future[dict[str, Array]] = Future()
         self._owed.add(answer)
-        answer.add_done_callback(partial(_answered, self))
+        answer.add_done_callback(self._answered)
         known.batcher.put(bundle, answer)
         return answer
+
+    def _answered(self, answer: Future[dict[str, Array]]) -> None:
+        # This callback also makes a future keep its client alive until it is answered.
+        self._owed.discard(answer)
 
     # ---- whole jobs --------------------------------------------------------------------------
 
@@ -638,9 +642,3 @@ def _output_bytes(signature: ModelSignature, arrays: Arrays) -> int:
         np.dtype(spec.dtype).itemsize * math.prod(axis or longest for axis in spec.shape)
         for spec in signature.outputs
     )
-
-
-def _answered(client: Client, answer: Future[dict[str, Array]]) -> None:
-    """Through this callback whoever holds a future holds its client: else it might be forgotten
-    and end before it has answered."""
-    client._owed.discard(answer)

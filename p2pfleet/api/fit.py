@@ -50,7 +50,8 @@ def fit_here(
 ) -> Fitted:
     """Train like :meth:`Client.fit`, but in this process and without a network.
 
-    It runs the same model as volunteers do, so processors that round alike give identical results.
+    It runs the same model as volunteers do, so processors that round alike give identical results,
+    unless ``exact=True`` or older volunteers make the job use a lower optimisation level.
 
     Args:
         train_step: The result of ``export.train_step``, or an equivalent ONNX model.
@@ -67,7 +68,7 @@ def fit_here(
     from p2pfleet.jobs.submit.local_model import LocalModel  # imports onnxruntime
 
     def compute(model: bytes, units: Mapping[int, Arrays], number: int) -> list[Arrays]:
-        own = LocalModel(model)
+        own = LocalModel(model, full_optimization=True)
         try:
             return [own.run(arrays) for arrays in units.values()]
         except ExecutionFault as fault:

@@ -45,6 +45,7 @@ from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tensors import decode_bundle, encode_bundle
 from p2pfleet.core.wire.verified import VerifiedAdmission, VerifiedManifest
+from p2pfleet.jobs.submit.fitting_bench import SpareBench
 from p2pfleet.jobs.submit.prepare import SubmitRequest, prepare, read_signature
 from p2pfleet.jobs.submit.quantisation import is_quantised
 from p2pfleet.jobs.submit.submitter import SUBMITTED
@@ -376,7 +377,7 @@ async def _running(
         finished_jobs = FinishedJobs(store, packs, config.data_dir / SUBMITTED)
         await trio.to_thread.run_sync(finished_jobs.tidy)
         timeline = Timeline(config, driver.node, controller, sources.clock, disk)
-        body = trio.CancelScope()
+        body, spare = trio.CancelScope(), SpareBench(nursery)
         running = RunningNode(
             config=config,
             driver=driver,
@@ -386,9 +387,15 @@ async def _running(
             sandbox=report,
             executor=executor,
             prepare_job=partial(
-                prepare, packs=packs, sandbox=executors.own, secret_of=signer.job_secret
+                prepare,
+                packs=packs,
+                sandbox=executors.own,
+                secret_of=signer.job_secret,
+                spare=spare,
             ),
-            read_signature=partial(read_signature, sandbox=executors.own),
+            read_signature=partial(
+                read_signature, sandbox=executors.own, most=config.unit_limits, spare=spare
+            ),
             run_unit=run_one,
             secret_of=signer.job_secret,
             signer=signer,

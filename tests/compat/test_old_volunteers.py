@@ -15,7 +15,7 @@ from tests.e2e.local import finished, inputs, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
-UNITS = 12
+UNITS, MANY = 12, 200
 
 
 def model(path: Path, operator: str, domain: str = "", outputs: int = 1) -> Path:
@@ -80,8 +80,34 @@ def test_volunteers_that_cannot_run_a_model_skip_its_job(
 
     for one in (strict, default):
         one.node.stop()
-    plain = net.submit(model(tmp_path / "plain.onnx", "Relu"), files)
-    assert finished(owner, plain)["settled"] == UNITS
-    assert released.status()["executed"] >= UNITS
+    wait_until("only the release is left", lambda: len(owner.call("peers")) == 1)
+    many = inputs(tmp_path / "many", 1, rows=MANY)
+    plain = net.submit(model(tmp_path / "plain.onnx", "Relu"), many, split="0", batch=None)
+    over = finished(owner, plain)
+    assert (over["settled"], over["batch"]) == (MANY, 1)
+    assert released.status()["executed"] >= MANY
     assert all(contradicted == 0 for _, contradicted in net.records().values())
     assert owner.call("bans") == released.client.call("bans") == []
+
+
+def test_a_mixed_network_gets_batches_once_the_current_volunteers_can_do_the_job(
+    net: small.SmallNetwork, old: Path, tmp_path: Path
+) -> None:
+    owner, files = net.owner.client, inputs(tmp_path / "in", 1, rows=MANY)
+    relu = model(tmp_path / "relu.onnx", "Relu")
+
+    def run(connected: int) -> dict[str, Any]:
+        wait_until("all are connected", lambda: len(owner.call("peers")) == connected)
+        over = finished(owner, net.submit(relu, files, split="0", quorum=2, batch=None))
+        assert over["settled"] == MANY
+        return over
+
+    released = released_volunteer(net, old)
+    net.volunteer()
+    assert run(2)["batch"] == 1
+    executed = released.status()["executed"]
+    assert executed >= MANY
+    net.volunteer()
+    assert run(3)["batch"] > 1
+    assert released.status()["executed"] == executed
+    assert all(contradicted == 0 for _, contradicted in net.records().values())

@@ -106,10 +106,13 @@ class SmallNetwork:
     def submit(
         self, model: Path, inputs: list[Path], by: NodeProcess | None = None, **terms: Any
     ) -> str:
-        """Publish with the owner's node, or ``by`` another one; returns the job's id."""
+        """Publish with the owner's node, or ``by`` another one; returns the job's id.
+
+        Units are plain unless ``batch`` says otherwise: these tests count them on the volunteers.
+        """
         answer = (by or self.owner).client.call(
             "submit", model=str(model), inputs=[str(path) for path in inputs],
-            **{"name": model.stem, "quorum": 1, **terms},
+            **{"name": model.stem, "quorum": 1, "batch": 1, **terms},
         )  # fmt: skip
         return str(answer["job"])
 

@@ -82,7 +82,7 @@ def main() -> int:
             publisher = ControlClient(network.folder(network.add_publisher(interruptions)))
             job = publisher.call(
                 "submit", model=str(affine_model(folder / "model.onnx")), name="many",
-                inputs=[str(folder / "x.npy")], split="0",
+                inputs=[str(folder / "x.npy")], split="0", batch=1,
             )["job"]  # fmt: skip
             time.sleep(options.seconds)
             for number in (0, 1):

@@ -13,6 +13,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.job import MAX_BATCH, FixedQuorum, StopRule
 from p2pfleet.core.rules.credibility import replicas_missing
 from p2pfleet.core.rules.shards import CROWD
+from p2pfleet.core.rules.terms import batch_for_records
 from p2pfleet.jobs.submit.submission import SubmitRequest, lease_ms, limits_of, stop_of, window_ms
 
 BATCH_US: Final = 2_000_000
@@ -29,6 +30,8 @@ MIN_BATCHES: Final = 16
 ITEM_OVERHEAD_US: Final = 50
 UNIT_OVERHEAD_US: Final = 3_000
 FULL_OPTIMIZATION_GAIN: Final = 1.2
+SMALL_JOB: Final = 100
+"""Fewer items are not batched: it would save next to nothing, and exclude older volunteers."""
 LARGE_JOB: Final = 10_000
 """From this many items on, a job is batched even if no volunteer is known yet."""
 BUDGET_STEPS: Final = 1_000
@@ -36,10 +39,14 @@ BUDGET_STEPS: Final = 1_000
 
 
 class Audience(NamedTuple):
-    """The connected volunteers that accept run options, and those that do not."""
+    """The connected volunteers that accept run options, and those that do not.
+
+    ``checks`` has each one's number of checks in the publisher's trust snapshot.
+    """
 
     current: int = 0
     older: int = 0
+    checks: tuple[int, ...] = ()
 
     def known(self, stop: StopRule) -> bool:
         """Whether enough volunteers are connected to judge the network by them."""
@@ -95,7 +102,8 @@ def batch_size(request: SubmitRequest, load: Load, audience: Audience) -> tuple[
         size = max(1, min(asked, _fitting(request, load)))
         note = f"batches have {size:,} units instead of {asked:,}, to stay within the size limits"
         return size, note if size < asked else ""
-    if request.unit_seconds is not None:
+    small = load.items < SMALL_JOB and load.input_bytes < MAX_BATCH_BYTES
+    if small or request.unit_seconds is not None:
         return 1, ""
     stop, item_us = stop_of(request), load.cpu_us + ITEM_OVERHEAD_US
     size = _within_budget(request, load.items, _preferred(request, load, audience), stop)
@@ -113,6 +121,8 @@ def _preferred(request: SubmitRequest, load: Load, audience: Audience) -> int:
     batch_us = min(BATCH_US, 1000 * window_ms(request) // 2, 1000 * lease_ms(request) // 4)
     item_bytes = max(1, load.input_bytes // load.items, load.output_bytes)
     most = min(batch_us // item_us, BATCH_BYTES // item_bytes, _fitting(request, load), MAX_BATCH)
+    earning = batch_for_records(stop_of(request), load.items, audience.checks)
+    most = min(most, max(earning, SHORT_BATCH_US // 2 // item_us))
     volunteers = max(4, audience.current, (request.shards or 0) * CROWD)
     short_tail = load.items // (BATCHES_PER_VOLUNTEER * volunteers)
     spread = load.items // max(MIN_BATCHES, 2 * volunteers)

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 import msgspec
+import trio
 
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.jobs.submit.limits import BY_FAULT, CPU, MEMORY, MIB, OUTPUT, Resource, Usage
@@ -30,6 +31,7 @@ LOAD_FACTOR: Final = 3
 """Loading a model takes about this many times its size."""
 CPU_OVERRUN: Final = 3
 """A unit that exceeds a given time limit is measured for at most this many times as long."""
+KEEP_SPARE_S: Final = 15.0
 
 
 def spare_memory() -> int:
@@ -87,9 +89,21 @@ class FittingBench(Bench):
             return limits_of(self._request).memory_bytes
         return max(self._ceiling, self.limits.memory_bytes)
 
-    async def start(self) -> None:
-        """Load the model. Raises :class:`ExecutionFault`."""
+    async def start(self, spare: SpareBench | None = None) -> None:
+        """Load the model, or take over the child of ``spare``. Raises :class:`ExecutionFault`."""
+        other = None if spare is None else spare.take()
+        if other is not None and other._loaded_with() == self._loaded_with():
+            self.child, self.limits, self._running = other.child, other.limits, other.limits
+            self._ceiling, self.exceeded = other._ceiling, other.exceeded
+            return
+        if other is not None:
+            other.kill()
         self.child = await self._loaded()
+
+    def _loaded_with(self) -> tuple[object, ...]:
+        request = self._request
+        given = request.memory_mb, request.output_mb, request.unit_seconds
+        return given, self.limits.cpu_ms, self.options, self._model
 
     def allow_time(self, cpu_ms: int) -> None:
         """Give the following units this much CPU time, unless the request limits it."""
@@ -198,3 +212,37 @@ class FittingBench(Bench):
         if one.given(self._request) and one not in self.exceeded:
             self.exceeded.append(one)
         return True
+
+
+class SpareBench:
+    """Keeps the child that gave a client its model's signature, for the trial that follows."""
+
+    def __init__(self, nursery: trio.Nursery) -> None:
+        self._nursery = nursery
+        self._bench: FittingBench | None = None
+        self._waiting = trio.CancelScope()
+
+    def keep(self, bench: FittingBench) -> None:
+        """Keep ``bench``, which has run nothing, for ``KEEP_SPARE_S``, in place of any other."""
+        if (other := self.take()) is not None:
+            other.kill()
+        bench.child.freeze()
+        self._bench, self._waiting = bench, trio.CancelScope()
+        self._nursery.start_soon(self._expire, bench, self._waiting)
+
+    def take(self) -> FittingBench | None:
+        """Return the bench that is kept, if any; the caller must kill it in the end."""
+        bench, self._bench = self._bench, None
+        self._waiting.cancel()
+        if bench is not None:
+            bench.child.thaw()
+        return bench
+
+    async def _expire(self, bench: FittingBench, waiting: trio.CancelScope) -> None:
+        try:
+            with waiting:
+                await trio.sleep(KEEP_SPARE_S)
+        finally:
+            if self._bench is bench:
+                self._bench = None
+                bench.kill()

@@ -17,11 +17,12 @@ class LocalModel:
     """What the ONNX file ``data`` takes and gives (``signature``).
 
     Raises :class:`ExecutionFault` if volunteers would refuse it, with the rule that it breaks.
+    ``full_optimization`` is as in the terms of the job to be compared with.
     """
 
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, data: bytes, *, full_optimization: bool = False) -> None:
         try:
-            self._model = Model(lambda: data)
+            self._model = Model(lambda: data, full_optimization=full_optimization)
         except ModelError as fault:
             raise ExecutionFault(fault.kind, fault.reason) from None
         self.signature = ModelSignature(

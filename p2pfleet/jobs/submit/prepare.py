@@ -49,9 +49,9 @@ from p2pfleet.jobs.submit.batching import (
 )
 from p2pfleet.jobs.submit.effort import effort_of, too_little
 from p2pfleet.jobs.submit.fingerprint import SameJob
-from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, FittingBench, spare_memory
+from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, FittingBench, SpareBench
 from p2pfleet.jobs.submit.items import InputFiles, Items, all_stored_items, pack_items
-from p2pfleet.jobs.submit.limits import MEMORY, fitted
+from p2pfleet.jobs.submit.limits import MEMORY, OUTPUT, fitted
 from p2pfleet.jobs.submit.packing import parted
 from p2pfleet.jobs.submit.quantisation import quantisation_notes
 from p2pfleet.jobs.submit.request import check_seconds
@@ -152,6 +152,7 @@ async def prepare(
     rows: Path | None = None,
     stored: StoredUnits | None = None,
     survey: Survey | None = None,
+    spare: SpareBench | None = None,
 ) -> Draft:
     """Read, check and store a job's model and inputs, and fit its limits.
 
@@ -165,6 +166,7 @@ async def prepare(
         rows: Where to write the row index of input tables, unless the request brings its own.
         stored: For a retry, the model and inputs to use instead of the request's files.
         survey: Tells who is connected, of the chosen volunteers if there are any.
+        spare: May have a child with the model loaded.
 
     Returns:
         The draft, with the trial's warnings and notes.
@@ -213,7 +215,7 @@ async def prepare(
     if stored is not None:
         bench.allow_time(max(RETRY_CPU_MS, stored.retried.manifest.limits.cpu_ms))
     with ExitStack() as cleanup:
-        quantised = await _load(bench, request, model, cleanup)
+        quantised = await _load(bench, request, model, spare, cleanup)
         signature = bench.child.signature
         if measures(request):
             found = await sized(request, bench, signature)
@@ -326,7 +328,11 @@ async def prepare(
 
 
 async def _load(
-    bench: FittingBench, request: SubmitRequest, model: bytes, cleanup: ExitStack
+    bench: FittingBench,
+    request: SubmitRequest,
+    model: bytes,
+    spare: SpareBench | None,
+    cleanup: ExitStack,
 ) -> tuple[str, ...]:
     """Load the model as volunteers will, and return the note on its quantisation, if any.
 
@@ -334,7 +340,7 @@ async def _load(
     absorbs that. Only an admitted model can be examined for it.
     """
     try:
-        await bench.start()
+        await bench.start(spare)
         cleanup.callback(bench.kill)
         quantised = await trio.to_thread.run_sync(quantisation_notes, model)
         floats = any(spec.dtype in FLOATS for spec in bench.child.signature.outputs)
@@ -363,24 +369,37 @@ def _recut(request: SubmitRequest, size: int, better: int) -> bool:
     return not size / 2 < better < size * 8
 
 
-async def read_signature(model: str, limits: Limits, sandbox: Sandbox) -> ModelSignature:
-    """Load the model in the file ``model`` as a volunteer would, and return its signature.
+async def read_signature(
+    model: str,
+    limits: Limits,
+    sandbox: Sandbox,
+    most: Limits = DEFAULT_NODE,
+    spare: SpareBench | None = None,
+) -> ModelSignature:
+    """Load the model in the file ``model`` as the trial would, and return its signature.
 
-    The lowest fitted memory limit counts as none given: the model may take what can be spared.
+    The lowest fitted limits count as not given. The child goes to ``spare``, if there is one.
 
     Raises:
         P2pfleetError: Volunteers would refuse the model, or it does not load within ``limits``.
     """
     data, _ = await trio.to_thread.run_sync(read_model, Path(model))
-    if limits.memory_bytes == LEAST_LIMITS["memory_mb"] * MEMORY.scale:
-        limits = msgspec.structs.replace(limits, memory_bytes=spare_memory())
-    _check_model_size(data, limits)
+    request = SubmitRequest(model, (), "", cpu_s=limits.cpu_ms / 1000)
+    for one in (MEMORY, OUTPUT):
+        if (value := one.of(limits) // one.scale) != LEAST_LIMITS[one.term]:
+            request = msgspec.structs.replace(request, **{one.term: value})
+    if MEMORY.given(request):
+        _check_model_size(data, limits)
+    bench = FittingBench(data, request, sandbox, most, RunOptions(full_optimization=True))
     try:
-        child = await sandbox.load(data, limits)
+        await bench.start()
     except ExecutionFault as fault:
-        raise cannot_load(model, fault) from fault
-    child.kill()
-    return child.signature
+        raise cannot_load(model, fault, bench) from fault
+    if spare is None:
+        bench.kill()
+    else:
+        spare.keep(bench)
+    return bench.child.signature
 
 
 def _check_model_size(model: bytes, limits: Limits) -> None:

@@ -192,11 +192,11 @@ class Submitter:
             most=self._most,
             rows=rows.path,
             stored=stored,
-            survey=self._survey if (request.batch or 1) > 1 else None,
+            survey=partial(self._survey, request.model_class),
         )
         return draft
 
-    async def _survey(self, stop: StopRule, chosen: Sequence[PeerId]) -> Audience:
+    async def _survey(self, model_class: str, stop: StopRule, chosen: Sequence[PeerId]) -> Audience:
         """Count the connected volunteers by whether their offers accept run options."""
         members = self._driver.node.membership
 
@@ -216,7 +216,10 @@ class Submitter:
         offers = [members.offers[peer][1] for peer in connected() if peer in members.offers]
         current = sum(BATCHES in offer.accepts for offer in offers)
         older = len(offers) - current + sum(peer in members.older for peer in connected())
-        return Audience(current, older)
+        snapshot = self._driver.node.snapshot_for(model_class)
+        records = () if snapshot is None else snapshot.snapshot.records
+        checks = {record.peer: record.checks for record in records}
+        return Audience(current, older, tuple(checks.get(peer, 0) for peer in sorted(connected())))
 
     async def retry(
         self,

@@ -141,7 +141,7 @@ class Network:
         """Publish a job, wait for its end, fetch its results."""
         client = self.owner.client
         terms = {"name": "layers", "split": "0:1", **terms}
-        answer = client.call("submit", model=str(model), inputs=[str(inputs)], **terms)
+        answer = client.call("submit", model=str(model), inputs=[str(inputs)], batch=1, **terms)
         found = finished(client, answer["job"], JOB_S)
         client.call("results", job=answer["job"], output=str(results))
         return found

@@ -19,7 +19,11 @@ def chosen(items, cpu_us=50, size=1024, largest=0, output=1024, audience=(4, 0),
 @pytest.mark.parametrize(
     ("items", "how", "size"),
     [
-        (31, {}, 1),
+        (99, {}, 1),
+        (78, {"size": MIB}, 4),
+        (600, {"cpu_us": 80_000, "confidence": 0.99, "audience": (4, 0, (0,) * 4)}, 1),
+        (600, {"cpu_us": 80_000, "confidence": 0.99, "audience": (4, 0, (99,) * 4)}, 9),
+        (10_000, {"confidence": 0.99, "audience": (4, 0, (0,) * 4)}, 500),
         (10_000, {}, 625),
         (10_000, {"audience": (100, 0)}, 50),
         (10_000, {"shards": 10}, 31),

@@ -21,20 +21,21 @@ from p2pfleet.adapters.sandbox import open_executors
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import JobId, sha256
-from p2pfleet.core.model.job import Limits, PrivateTable
+from p2pfleet.core.model.job import Limits, PrivateTable, UnitTable
 from p2pfleet.core.model.needs import DEFAULT_ACCEPTS
 from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.audit import default_ppm
 from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest, Offer
+from p2pfleet.core.wire.tables import decode_table
 from p2pfleet.jobs.submit import batching, fitting_bench, items
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate
-from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE
+from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, SpareBench
 from p2pfleet.jobs.submit.limits import MIB
 from p2pfleet.jobs.submit.packing import read_input
-from p2pfleet.jobs.submit.prepare import Draft, prepare
-from p2pfleet.jobs.submit.submission import SubmitRequest
+from p2pfleet.jobs.submit.prepare import Draft, prepare, read_signature
+from p2pfleet.jobs.submit.submission import SubmitRequest, limits_of
 from p2pfleet.jobs.submit.submitter import Submitter
 from p2pfleet.ports.sandbox import Sandbox
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
@@ -360,3 +361,61 @@ def test_resuming_packs_nothing_again(publisher):
     used = publisher.packs.used_bytes
     again = publisher.submit(models.matmul(16), ROWS, split="0", batch=5, private=True, resume=True)
     assert (again, publisher.packs.used_bytes) == (job, used)
+
+
+class Counting:
+    """A sandbox that records the options of each load."""
+
+    def __init__(self, sandbox):
+        self.report, self._sandbox, self.full = sandbox.report, sandbox, []
+
+    async def load(self, model, limits, options):
+        self.full.append(options.full_optimization)
+        return await self._sandbox.load(model, limits, options)
+
+
+def test_options_are_used_where_the_comparison_and_the_volunteers_allow(running, tmp_path):
+    sandbox = Counting(running[0])
+    publisher = Publisher(tmp_path, sandbox, running[1], DEFAULT_NODE)
+    ranks = models.model(
+        [node("ArgMax", ["x"], ["y"])], [("x", FLOAT, ["n"])], [("y", TensorProto.INT64, [1])]
+    )
+    quantised = models.model(
+        [node("QuantizeLinear", ["x", "s"], ["q"]), node("DequantizeLinear", ["q", "s"], ["y"])],
+        [("x", FLOAT, ["n"])],
+        [("y", FLOAT, ["n"])],
+        {"s": np.array(0.1, np.float32)},
+    )
+
+    def options(model, **terms):
+        draft = publisher.draft(model, np.ones(320, np.float32), split="0", **terms)
+        assert draft.options.full_optimization == sandbox.full[-1], "as in the trial"
+        old = type(decode_table(publisher.packs.read(draft.manifest.table))) is UnitTable
+        return draft.options.batch > 1, draft.options.full_optimization, old
+
+    assert options(models.doubling()) == (True, True, False)
+    assert options(models.doubling(), batch=1) == (False, True, False)
+    assert options(models.doubling(), tolerance=False) == (True, False, False)
+    assert options(ranks) == options(quantised) == (True, False, False)
+    publisher.connect(current=1, older=3)
+    assert options(models.doubling()) == (False, False, True)
+
+
+def test_the_trial_takes_over_the_child_that_gave_the_signature(running, tmp_path):
+    sandbox = Counting(running[0])
+    publisher = Publisher(tmp_path, sandbox, running[1], DEFAULT_NODE)
+
+    async def loads(model, **terms):
+        sandbox.full.clear()
+        async with trio.open_nursery() as nursery:
+            spare = SpareBench(nursery)
+            first = publisher.request(models.doubling())
+            await read_signature(first.model, limits_of(first), sandbox, spare=spare)
+            publisher.submitter.prepare = partial(publisher.submitter.prepare, spare=spare)
+            await publisher.submitter.draft(publisher.request(model, ROWS[0], **terms))
+        return len(sandbox.full)
+
+    assert publisher.run(loads, models.doubling()) == 1
+    assert publisher.run(loads, models.doubling(shape=[16])) == 2
+    assert publisher.run(partial(loads, tolerance=False), models.doubling()) == 2
+    assert publisher.run(partial(loads, memory_mb=512), models.doubling()) == 2
