@@ -143,7 +143,8 @@ class NetworkScenario(msgspec.Struct, frozen=True):
         """The job as a node is asked to publish it."""
         from p2pfleet.jobs.submit.submission import SubmitRequest
 
-        return msgspec.convert(msgspec.to_builtins(self.job), SubmitRequest)
+        # Expectations count executions and votes by unit.
+        return msgspec.convert({**msgspec.to_builtins(self.job), "batch": 1}, SubmitRequest)
 
 
 def find_scenario(named: str) -> Path:

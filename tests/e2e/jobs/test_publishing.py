@@ -617,6 +617,7 @@ class FakeDriver:
         self._folder = folder
         self.node = SimpleNamespace(
             me=PeerId(bytes(32)),
+            clock_fault="",
             membership=SimpleNamespace(volunteers=lambda: [b"a", b"b", b"c"]),
             snapshot_for=lambda name: (
                 SimpleNamespace(hash=bytes(31) + b"s") if name == "faces" else None

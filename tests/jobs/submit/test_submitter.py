@@ -39,7 +39,7 @@ class Desk:
         self.inputs = "as they were"
         self.model = cid_of(b"model")
         self.node = SimpleNamespace(
-            me=bytes(32), jobs={}, snapshot_for=lambda _: None,
+            me=bytes(32), jobs={}, clock_fault="", snapshot_for=lambda _: None,
             book=SimpleNamespace(knows=lambda _: True),
         )  # fmt: skip
         config = SimpleNamespace(
