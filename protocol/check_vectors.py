@@ -176,6 +176,10 @@ def batches(case: dict[str, Any]) -> Iterator[Any]:
             valid = valid and 1 <= length <= 256 and all(32 <= byte <= 126 for byte in record)
         items.append({"failure": record.decode("latin-1")} if failed else {"bundle": record.hex()})
     yield items if valid and len(items) == case["count"] else None, case["items"]
+    if "own" in case:
+        yield from batches(case["own"])
+        theirs, own = ([item.get("bundle") for item in it] for it in (items, case["own"]["items"]))
+        yield theirs == own, case["same"]
 
 
 def jobs(case: dict[str, Any]) -> Iterator[Any]:

@@ -7,9 +7,11 @@ from itertools import product
 from typing import Any
 
 from p2pfleet.core.errors import Malformed
+from p2pfleet.core.model.job import Exact
 from p2pfleet.core.model.needs import accepted_needs
 from p2pfleet.core.rules.consent import unaccepted
 from p2pfleet.core.wire.batches import decode_batch, encode_batch
+from p2pfleet.runtime.executor.comparison import batch_verdict
 
 NEEDS = (
     (),
@@ -45,11 +47,24 @@ def batches() -> Iterable[dict[str, Any]]:
         ("a failure with a line feed", b"\x80\0\0\2a\n", 1),
         ("a failure of 257 characters", b"\x80\0\1\1" + b"a" * 257, 1),
     ):
-        try:
-            items = [
-                {"failure": item} if isinstance(item, str) else {"bundle": item.hex()}
-                for item in decode_batch(data, count)
-            ]
-        except Malformed:
-            items = None
-        yield {"about": about, "batch": data.hex(), "count": count, "items": items}
+        yield {"about": about, **_batch(data, count)}
+    own = encode_batch([b"\x90", "cpu: too long"])
+    for about, items in (
+        ("compared: any two failures are the same", [b"\x90", "memory: too much"]),
+        ("compared: a result is not a failure", [b"\x90", b"\x90"]),
+        ("compared: items are matched by position", ["cpu: too long", b"\x90"]),
+    ):
+        data = encode_batch(items)
+        same = batch_verdict(data, own, Exact()) == "same"
+        yield {"about": about, **_batch(data, 2), "own": _batch(own, 2), "same": same}
+
+
+def _batch(data: bytes, count: int) -> dict[str, Any]:
+    try:
+        items = [
+            {"failure": item} if isinstance(item, str) else {"bundle": item.hex()}
+            for item in decode_batch(data, count)
+        ]
+    except Malformed:
+        items = None
+    return {"batch": data.hex(), "count": count, "items": items}

@@ -2,6 +2,7 @@
 
     python -m tests.sim.attacks --units 200 --seeds 100
     python -m tests.sim.attacks --units 2000 --seeds 100 --only keys-20@0.02
+    python -m tests.sim.attacks --units 2000 --batch 50 --items 1 --only two-thirds@1
 
 Exits with 1 if a target is missed.
 """
@@ -13,7 +14,7 @@ import fnmatch
 import json
 import sys
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from statistics import fmean
 
 from p2pfleet.sim.run import Outcome, simulate
@@ -104,9 +105,15 @@ class Row:
         return self.wrong <= WRONG_MAX[self.units] and cheap and not self.broken
 
 
-def measure(attack: str, rate: float, terms: str, units: int, seeds: range, each=map) -> Row:
-    """Run one attack under ``seeds``; ``each`` is ``map`` or that of a process pool."""
-    made = scenario(ATTACKS[attack], rate, units, **TERMS[terms])
+def measure(
+    attack: str, rate: float, terms: str, units: int, seeds: range, each=map, batch=0, **lies
+) -> Row:
+    """Run one attack under ``seeds``; ``each`` is ``map`` or that of a process pool.
+
+    With ``batch``, ``rate`` is a share of the batches, and ``lies`` say what is wrong in each.
+    """
+    chosen = replace(ATTACKS[attack], faulty=ATTACKS[attack].faulty | lies)
+    made = scenario(chosen, rate, units, batch=batch, **TERMS[terms])
     runs: list[Outcome] = list(each(simulate, [made] * len(seeds), seeds))
     wrong, own = [run.wrong / units for run in runs], [run.audits / units for run in runs]
     broken = [run.seed for run in runs if not run.held or run.settled != units]
@@ -122,6 +129,9 @@ def main() -> int:
     parser.add_argument("--first-seed", type=int, default=0)
     parser.add_argument("--terms", choices=TERMS, action="append")
     parser.add_argument("--only", action="append", help="ATTACK@RATE, with shell wildcards")
+    parser.add_argument("--batch", type=int, default=0, help="items in a batch")
+    parser.add_argument("--items", type=int, default=0, help="wrong items in a wrong batch; 0: all")
+    parser.add_argument("--as-failures", action="store_true", help="mark those items as failed")
     parser.add_argument("--processes", type=int)
     parser.add_argument("--json", action="store_true", help="one object a line")
     asked = parser.parse_args()
@@ -135,10 +145,11 @@ def main() -> int:
     ]
     if not cells:
         parser.error(f"--only matches nothing; the attacks are {', '.join(ATTACKS)}")
+    lies = {"items": asked.items, "as_failures": asked.as_failures}
     met = True
     with ProcessPoolExecutor(asked.processes) as pool:
         for cell in cells:
-            row = measure(*cell, asked.units, seeds, pool.map)
+            row = measure(*cell, asked.units, seeds, pool.map, asked.batch, **lies)
             met &= row.met
             text = (
                 f"{row.terms:10} {row.attack}@{row.rate:g}".ljust(38)

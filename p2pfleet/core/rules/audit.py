@@ -22,6 +22,7 @@ LOT_BLOCKS_MAX = 56
 OPTIONAL_MIN = 16
 OPTIONAL_PERCENT = 8
 OPTIONAL_BATCHES_MIN = 2
+QUALIFYING_PERCENT = 6
 
 
 def default_ppm(units: int) -> int:
@@ -56,6 +57,16 @@ def lot_units(audit_ppm: int, units: int, level: int = 0) -> int:
 def optional_checks(units: int, batch: int = 0) -> int:
     """Return how many executions a job spends at most on doubts that fresh keys can raise."""
     return max(OPTIONAL_MIN, units * OPTIONAL_PERCENT // 100, OPTIONAL_BATCHES_MIN * batch)
+
+
+def qualifying_checks(units: int, trusted: int, crowd: int) -> int:
+    """Return how many of the optional executions may serve to give voters ``trusted`` checks.
+
+    None unless they suffice for the whole ``crowd``, at three voters each. Half a record only
+    turns three votes into two, and so loses the spare votes that earn checks without the publisher.
+    """
+    checks = units * QUALIFYING_PERCENT // 100
+    return checks if trusted and 3 * checks >= trusted * max(3, crowd) else 0
 
 
 def _ceil(count: int, size: int) -> int:

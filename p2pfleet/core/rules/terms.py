@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 
 from p2pfleet.core.model.job import Confidence, StopRule
-from p2pfleet.core.rules.credibility import replicas_missing
+from p2pfleet.core.rules.credibility import reaches, replicas_missing
 
 QUORUM = 2
 ASSUME_FAULTY = 0.1
@@ -33,14 +33,12 @@ def replicas_for_confidence(faulty_ppm: int, error_ppb: int) -> int:
 
 @lru_cache(maxsize=16)
 def trusted_checks(stop: StopRule) -> int:
-    """Return the record from which on further checks save no vote soon; 0 for a quorum."""
-    if not isinstance(stop, Confidence):
-        return 0
-    votes = [
-        replicas_missing({}, 0, stop.faulty_ppm, stop.error_ppb, checks=checks) or REPLICAS_MAX
-        for checks in range(TRUSTED_CHECKS_MAX + 1)
-    ]
-    return votes.index(min(votes))
+    """Return the record with which one vote certifies; 0 if no job can earn it soon."""
+    if isinstance(stop, Confidence):
+        for checks in range(TRUSTED_CHECKS_MAX + 1):
+            if reaches({0: (checks,)}, 0, stop.faulty_ppm, stop.error_ppb):
+                return checks
+    return 0
 
 
 def batch_for_records(stop: StopRule, items: int, checks: Iterable[int]) -> int:

@@ -111,7 +111,11 @@ def last_lot(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
 
 def _context(job: Job, around: RoundContext, now: Millis) -> Context:
     counting = counts(job, around.standing)
-    return Context(now, counting, around.present, around.numeric_class, around.sources)
+
+    def checks(peer: PeerId) -> int:
+        return around.standing.record(peer, job.manifest.trust.model_class).checks
+
+    return Context(now, counting, around.present, around.numeric_class, around.sources, checks)
 
 
 def _ended_early(job: Job, around: RoundContext, now: Millis, counting: Counts) -> Outcome:

@@ -28,9 +28,10 @@ from p2pfleet.core.effects import (
 from p2pfleet.core.events import ItemsChecked
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, Millis, PeerId, cid_from_sha256
-from p2pfleet.core.model.job import BlobRef, RunOptions
+from p2pfleet.core.model.job import BlobRef, Confidence, RunOptions
 from p2pfleet.core.rules import audit as plan
 from p2pfleet.core.rules import certificate as rule
+from p2pfleet.core.rules import terms
 from p2pfleet.core.rules.reputation import DIFFERED
 from p2pfleet.core.state.publisher.conduct import Conduct
 from p2pfleet.core.state.publisher.items import ItemChecks
@@ -45,6 +46,7 @@ AUDITS_AT_ONCE = 2
 COMPARED_AT_ONCE = 8
 MISHAPS = ("wall", "killed", "crash", "unavailable")
 MISHAPS_MAX = 3
+EARLY_MAX = 128
 DISSENT = "dissent"
 AGREES = ("same", "near")
 UNEXPLAINED = "unexplained"
@@ -52,13 +54,18 @@ UNEXPLAINED = "unexplained"
 
 
 class Context(msgspec.Struct, frozen=True):
-    """What the judge needs to know of the node's peers; ``sources`` may have the job's inputs."""
+    """What the judge needs to know of the node's peers.
+
+    ``sources`` may have the job's inputs. ``checks`` is a peer's current record, which the trust
+    snapshot follows only after a while.
+    """
 
     now: Millis
     counts: Counts
     present: Callable[[PeerId], bool]
     numeric_class: Callable[[PeerId], bytes]
     sources: Callable[[], tuple[PeerId, ...]]
+    checks: Callable[[PeerId], int]
 
 
 class Trial(msgspec.Struct):
@@ -98,6 +105,7 @@ class Judge(msgspec.Struct):
         answers: Own answers that have not been compared with the votes yet.
         audited: Units whose ``Audit`` entry is written.
         unable: Units that cannot be executed here.
+        early: The votes of units in the last lot that may become spare as records grow.
         moves: Moves that the next round applies.
     """
 
@@ -129,6 +137,7 @@ class Judge(msgspec.Struct):
     trials: dict[int, Trial] = {}
     audited: dict[int, bool] = {}
     unable: dict[int, bool] = {}
+    early: dict[int, rule.Candidate] = {}
     moves: list[Move] = []
 
     @classmethod
@@ -204,13 +213,13 @@ class Judge(msgspec.Struct):
         if checks or any((number, a, p) in self.checking for p, a in self._voted(unit, digest)):
             return checks
         if unit.audit is not None:
-            if not self._screened(settlement, number, digest):
+            if not self._screened(settlement, number, digest, context):
                 return []
             self._count(executed=self._outputs(number))
             return [self._settle(settlement, (number,))]
         if number in self.audited or self._under_way(number):
             return []
-        if not self._screened(settlement, number, digest):
+        if not self._screened(settlement, number, digest, context):
             return []
         if self.items.refuted(number, digest):
             self.doubted[number] = True
@@ -324,8 +333,19 @@ class Judge(msgspec.Struct):
         alarmed = self.lots.audit_ppm and (settlement.excluded or self.tally.wrong)
         untested = alarmed and not any(map(self.conduct.established, unit.voters_for))
         if not disputing:  # a quarter is kept for disputes, each of which exposes somebody
-            limit = limit * 3 // 4 if untested else 0
+            qualifies = not self.options.batch and self._qualifies(settlement, unit, context)
+            limit = limit * 3 // 4 if untested or qualifies else 0
         return "optional" if self.optional < limit else ""
+
+    def _qualifies(self, settlement: Settlement, unit: Unit, context: Context) -> bool:
+        """Whether to check a result now, so that its voters are trusted early in the job."""
+        trusted = terms.trusted_checks(settlement.manifest.stop)
+        crowd = settlement.manifest.trust.crowd
+        return (
+            bool(self.lots.audit_ppm)
+            and self.optional < plan.qualifying_checks(self.lots.units, trusted, crowd)
+            and any(context.checks(peer) < trusted for peer in unit.voters_for)
+        )
 
     def _foreign(self, peer: PeerId, context: Context) -> bool:
         """Whether a peer says that it has another numeric class than this node."""
@@ -464,7 +484,9 @@ class Judge(msgspec.Struct):
 
     # ---- items of batches --------------------------------------------------------------------
 
-    def _screened(self, settlement: Settlement, number: int, digest: Digest) -> bool:
+    def _screened(
+        self, settlement: Settlement, number: int, digest: Digest, context: Context
+    ) -> bool:
         """Whether a certified output needs no screening any more; otherwise see to it."""
         if not self.options.batch or self.items.batch(number, digest).screened:
             return True
@@ -472,8 +494,12 @@ class Judge(msgspec.Struct):
             return False
         if self.items.room:
             # The failures of a batch that was executed here only have to be counted.
-            failures = settlement.units[number].audit is None
-            self.items.start(CheckItems(settlement.job, number, digest, (), failures))
+            unit, items = settlement.units[number], []
+            failures = unit.audit is None
+            if failures and self._qualifies(settlement, unit, context) and not self.lots.draws_all:
+                self.optional += 1
+                items.append(self.lots.chance(self.coin + settlement.job, self.lots.size(number)))
+            self.items.start(CheckItems(settlement.job, number, digest, tuple(items), failures))
         else:
             self.items.unscreened[number] = True
         return False
@@ -674,6 +700,10 @@ class Judge(msgspec.Struct):
         lot = self.lots.take(last)
         for number in sorted({n for n, _, _ in self.checking if n in lot}) if lot else ():
             self.lots.passed[number] = lot.pop(number)  # a late commitment is being opened
+        if lot:
+            early, self.early = self.early, {}
+            for number, votes in early.items():
+                self._confirm(settlement, number, votes, context, again=True)
         checked = covered = 0
         for number in lot:
             digest = self.reviewed.pop(number)
@@ -684,16 +714,32 @@ class Judge(msgspec.Struct):
             if batch is not None and batch.credited:
                 continue  # another move would replace the check that its voters have earned
             counted = ballots.counted(settlement, number, context.now, context.counts)
-            mine = rule.candidate(digest, counted)
-            for ballot in mine.votes:
-                others = [each.checks for each in mine.votes if each.peer != ballot.peer]
-                stop, trusting = settlement.manifest.stop, settlement.trusting
-                spare = rule.holds(stop, others, mine.others, trusting)
-                self.moves.append(Move(number, ballot.peer, "confirmed" if spare else "matched"))
+            self._confirm(settlement, number, rule.candidate(digest, counted), context)
         if not lot:
             return []
         self._count(executed=checked, checked=checked, covered=covered)
         return [self._settle(settlement, lot)]
+
+    def _confirm(
+        self,
+        settlement: Settlement,
+        number: int,
+        winner: rule.Candidate,
+        context: Context,
+        again: bool = False,
+    ) -> None:
+        """Give a check to each voter for a settled result that the others certify without it."""
+        stop, trusting = settlement.manifest.stop, settlement.trusting
+        moves = []
+        for ballot in winner.votes:
+            others = [context.checks(each.peer) for each in winner.votes if each is not ballot]
+            spare = rule.holds(stop, others, winner.others, trusting)
+            moves.append(Move(number, ballot.peer, "confirmed" if spare else "matched"))
+        self.moves += [move for move in moves if move.kind == "confirmed" or not again]
+        # The first lot settles before there are records, so its votes get a second look.
+        needed = isinstance(stop, Confidence) and any(move.kind == "matched" for move in moves)
+        if needed and not again and len(moves) > 2 and len(self.early) < EARLY_MAX:
+            self.early[number] = winner
 
     def _settle(self, settlement: Settlement, numbers: Iterable[int]) -> Effect:
         rows = []

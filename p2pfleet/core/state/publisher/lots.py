@@ -165,6 +165,11 @@ class Lots(msgspec.Struct):
         return lot
 
     @property
+    def draws_all(self) -> bool:
+        """Whether every batch is large enough to have an item drawn."""
+        return self.options.batch >= plan.block_units(self.audit_ppm, self.level)
+
+    @property
     def sampled(self) -> bool:
         """Whether every result is in a block whose audit is over."""
         return not (self.waiting or self.drawn or self.redraw)
