@@ -164,7 +164,9 @@ class WorkerPool:
 
     def close(self) -> None:
         """Kill everything."""
-        for _, child, *_ in [*self._busy.values(), *self._idle]:
+        for _, child in self._busy.values():
             child.kill()
+        for idle in self._idle:
+            idle.child.kill()
         self._busy.clear()
         self._idle.clear()
