@@ -14,7 +14,8 @@ from p2pfleet.core.model.job import Exact, FixedQuorum, Limits
 from p2pfleet.core.model.network import NetworkParameters, network_terms
 from p2pfleet.core.rules import credit as rule
 from p2pfleet.core.state.publisher.credit import Answer, Dues
-from p2pfleet.core.state.publisher.judge import Judge, Trial
+from p2pfleet.core.state.publisher.judge import Judge
+from p2pfleet.core.state.publisher.trials import Trial
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.state.voting.units import Endorsement, EntryPosition, Vote
 from p2pfleet.core.wire import messages as ms

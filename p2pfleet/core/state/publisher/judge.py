@@ -28,15 +28,17 @@ from p2pfleet.core.effects import (
 from p2pfleet.core.events import ItemsChecked
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, Millis, PeerId, cid_from_sha256
-from p2pfleet.core.model.job import BlobRef, Confidence, RunOptions
+from p2pfleet.core.model.job import BlobRef, RunOptions
 from p2pfleet.core.rules import audit as plan
 from p2pfleet.core.rules import certificate as rule
 from p2pfleet.core.rules import terms
-from p2pfleet.core.rules.reputation import DIFFERED
+from p2pfleet.core.rules.reputation import DIFFERED, PROVED
 from p2pfleet.core.state.publisher.conduct import Conduct
 from p2pfleet.core.state.publisher.items import ItemChecks
 from p2pfleet.core.state.publisher.lots import Lots
+from p2pfleet.core.state.publisher.spare_votes import SpareVotes
 from p2pfleet.core.state.publisher.stalls import Stalls
+from p2pfleet.core.state.publisher.trials import AGREES, DISSENT, Trial, is_foreign
 from p2pfleet.core.state.voting import ballots
 from p2pfleet.core.state.voting.settlement import Counts, Outcome, Settlement
 from p2pfleet.core.state.voting.units import Unit
@@ -46,11 +48,6 @@ AUDITS_AT_ONCE = 2
 COMPARED_AT_ONCE = 8
 MISHAPS = ("wall", "killed", "crash", "unavailable")
 MISHAPS_MAX = 3
-EARLY_MAX = 128
-DISSENT = "dissent"
-AGREES = ("same", "near")
-UNEXPLAINED = "unexplained"
-"""Near, but from the publisher's own numeric class, where no processor accounts for it."""
 
 
 class Context(msgspec.Struct, frozen=True):
@@ -68,28 +65,6 @@ class Context(msgspec.Struct, frozen=True):
     checks: Callable[[PeerId], int]
 
 
-class Trial(msgspec.Struct):
-    """A comparison of the answers to a unit with the output ``digest``.
-
-    Attributes:
-        kind: ``audited`` or ``ringer`` where ``digest`` is the publisher's own answer, ``dissent``
-            where it is the certified one.
-        waiting: Digests under comparison.
-        verdicts: The results of the finished comparisons.
-        certified: The digest that was certified when the trial began.
-    """
-
-    digest: Digest
-    kind: str
-    waiting: dict[Digest, bool] = {}
-    verdicts: dict[Digest, str] = {}
-    certified: Digest | None = None
-
-    def verdict(self, digest: Digest) -> str:
-        """Return how an answer compares: same, near, different or unavailable."""
-        return "same" if digest == self.digest else self.verdicts.get(digest, "unavailable")
-
-
 class Judge(msgspec.Struct):
     """The judge of one job. After a restart it is rebuilt from frames, moves and ``tally``.
 
@@ -105,7 +80,6 @@ class Judge(msgspec.Struct):
         answers: Own answers that have not been compared with the votes yet.
         audited: Units whose ``Audit`` entry is written.
         unable: Units that cannot be executed here.
-        early: The votes of units in the last lot that may become spare as records grow.
         moves: Moves that the next round applies.
     """
 
@@ -137,7 +111,7 @@ class Judge(msgspec.Struct):
     trials: dict[int, Trial] = {}
     audited: dict[int, bool] = {}
     unable: dict[int, bool] = {}
-    early: dict[int, rule.Candidate] = {}
+    spare: SpareVotes = msgspec.field(default_factory=SpareVotes)
     moves: list[Move] = []
 
     @classmethod
@@ -324,7 +298,9 @@ class Judge(msgspec.Struct):
             now, counts = context.now, context.counts
             others = ballots.dissenters(settlement, number, trial.digest, now, counts)
             for peer, other in others.items():
-                left = self._foreign(peer, context) and not context.present(peer)
+                left = is_foreign(peer, self.me, context.numeric_class) and not context.present(
+                    peer
+                )
                 verdict = trial.verdict(other)
                 if verdict == "different" or (verdict == "unavailable" and not left):
                     disputing.append(peer)
@@ -346,10 +322,6 @@ class Judge(msgspec.Struct):
             and self.optional < plan.qualifying_checks(self.lots.units, trusted, crowd)
             and any(context.checks(peer) < trusted for peer in unit.voters_for)
         )
-
-    def _foreign(self, peer: PeerId, context: Context) -> bool:
-        """Whether a peer says that it has another numeric class than this node."""
-        return context.numeric_class(peer) not in (b"", context.numeric_class(self.me))
 
     def _checks_pending(self) -> bool:
         return bool(self.doubted) or self._checking_one()
@@ -530,14 +502,14 @@ class Judge(msgspec.Struct):
                 self.lots.skip(number)
             return
         trial = Trial(check.digest, "audited", verdicts={check.digest: verdict})
-        _explain(unit, trial, around, self.me)
+        trial.explain(unit, self.me, around.numeric_class)
         verdict = trial.verdicts[check.digest]
         voters = sorted(p for p, votes in unit.votes.items() if votes[0].digest == check.digest)
         if verdict not in AGREES:
             batch.refuted = True
             if verdict == "different":  # the others are judged when the whole batch is executed
                 for peer in voters:
-                    if not self._foreign(peer, around):
+                    if not is_foreign(peer, self.me, around.numeric_class):
                         self._catch(number, peer, "failed audit")
             self._sampled(settlement, number, wrong=True)
             return
@@ -626,7 +598,7 @@ class Judge(msgspec.Struct):
             self.dissent[number] = trial
             return []
         self.audited[number] = True
-        _explain(unit, trial, context, self.me)
+        trial.explain(unit, self.me, context.numeric_class)
         self._judge_voters(unit, number, trial, context)
         verdict = "same" if trial.certified is None else trial.verdict(trial.certified)
         # The output of a drawn unit is here, so only one outside the sample can be unavailable.
@@ -657,33 +629,13 @@ class Judge(msgspec.Struct):
             settlement.touched.update(dict.fromkeys(self.reviewed, True))
 
     def _judge_voters(self, unit: Unit, number: int, trial: Trial, context: Context) -> None:
-        """Move the record of everybody who answered a unit that was executed here.
-
-        A mismatch proves a fault only within the publisher's own numeric class, where the bytes
-        have to be equal. Elsewhere it may be the processor's doing, and a failure report may be
-        the machine's.
-        """
-        for peer, votes in sorted(unit.votes.items()):
-            if any(unit.opened.get((peer, vote.attempt)) is False for vote in votes):
-                continue  # caught already: it had not committed to these bytes
-            digest = votes[0].digest
-            verdict = trial.verdict(digest)
-            if verdict == "same":
-                self.moves.append(Move(number, peer, trial.kind))
-            elif verdict == "near":
+        for peer, kind in trial.outcomes(unit, self.me, context.numeric_class):
+            if kind == "near":
                 self.conduct.note(peer, trial.kind)
-            elif digest not in trial.verdicts:
-                continue  # it came too late, or counts for nothing and was not fetched
-            elif (
-                self._foreign(peer, context)
-                or verdict in (UNEXPLAINED, "incomplete")
-                or (verdict == "unavailable" and not context.numeric_class(peer))
-            ):
-                self.moves.append(Move(number, peer, DIFFERED))
-            else:
-                kind = "failed ringer" if trial.kind == "ringer" else "failed audit"
+            elif kind in PROVED:
                 self._catch(number, peer, kind)
-        self.moves += [Move(number, peer, DIFFERED) for peer in sorted(unit.failures)]
+            else:
+                self.moves.append(Move(number, peer, kind))
 
     def _catch(self, number: int, peer: PeerId, kind: str) -> None:
         # In the place of a check that the same batch has earned, it would spare the later ones.
@@ -700,11 +652,10 @@ class Judge(msgspec.Struct):
         lot = self.lots.take(last)
         for number in sorted({n for n, _, _ in self.checking if n in lot}) if lot else ():
             self.lots.passed[number] = lot.pop(number)  # a late commitment is being opened
-        if lot:
-            early, self.early = self.early, {}
-            for number, votes in early.items():
-                self._confirm(settlement, number, votes, context, again=True)
+        if not lot:
+            return []
         checked = covered = 0
+        winners = {}
         for number in lot:
             digest = self.reviewed.pop(number)
             batch = self.items.batches.get(number)
@@ -714,32 +665,10 @@ class Judge(msgspec.Struct):
             if batch is not None and batch.credited:
                 continue  # another move would replace the check that its voters have earned
             counted = ballots.counted(settlement, number, context.now, context.counts)
-            self._confirm(settlement, number, rule.candidate(digest, counted), context)
-        if not lot:
-            return []
+            winners[number] = rule.candidate(digest, counted)
+        self.moves += self.spare.weigh(settlement, winners, context.checks)
         self._count(executed=checked, checked=checked, covered=covered)
         return [self._settle(settlement, lot)]
-
-    def _confirm(
-        self,
-        settlement: Settlement,
-        number: int,
-        winner: rule.Candidate,
-        context: Context,
-        again: bool = False,
-    ) -> None:
-        """Give a check to each voter for a settled result that the others certify without it."""
-        stop, trusting = settlement.manifest.stop, settlement.trusting
-        moves = []
-        for ballot in winner.votes:
-            others = [context.checks(each.peer) for each in winner.votes if each is not ballot]
-            spare = rule.holds(stop, others, winner.others, trusting)
-            moves.append(Move(number, ballot.peer, "confirmed" if spare else "matched"))
-        self.moves += [move for move in moves if move.kind == "confirmed" or not again]
-        # The first lot settles before there are records, so its votes get a second look.
-        needed = isinstance(stop, Confidence) and any(move.kind == "matched" for move in moves)
-        if needed and not again and len(moves) > 2 and len(self.early) < EARLY_MAX:
-            self.early[number] = winner
 
     def _settle(self, settlement: Settlement, numbers: Iterable[int]) -> Effect:
         rows = []
@@ -776,15 +705,6 @@ class Judge(msgspec.Struct):
 def ringer_list(ringers: dict[int, Digest]) -> tuple[Ringer, ...]:
     """Ringers as they are told: by unit."""
     return tuple(Ringer(number, ringers[number]) for number in sorted(ringers))
-
-
-def _explain(unit: Unit, trial: Trial, context: Context, me: PeerId) -> None:
-    """Mark the near verdicts for which no difference of numeric class accounts."""
-    own = context.numeric_class(me)
-    for digest, verdict in trial.verdicts.items():
-        classes = {context.numeric_class(peer) for peer, _ in unit.holders(digest)}
-        if verdict == "near" and own and classes == {own}:
-            trial.verdicts[digest] = UNEXPLAINED
 
 
 def _fail(settlement: Settlement, number: int, reason: str) -> list[Effect]:

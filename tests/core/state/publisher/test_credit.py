@@ -41,7 +41,8 @@ from p2pfleet.core.state.publisher.credit import (
     CreditAccounts,
     Dues,
 )
-from p2pfleet.core.state.publisher.judge import Judge, Trial
+from p2pfleet.core.state.publisher.judge import Judge
+from p2pfleet.core.state.publisher.trials import Trial
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.state.voting.units import EntryPosition, Vote
 from p2pfleet.core.wire import messages as ms

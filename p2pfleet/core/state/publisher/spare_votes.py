@@ -1,0 +1,58 @@
+"""Checks for votes that a settled result did not need (``protocol/reputation.md``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from p2pfleet.core.effects import Move
+from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.model.job import Confidence
+from p2pfleet.core.rules import certificate as rule
+from p2pfleet.core.state.voting.settlement import Settlement
+
+PENDING_MAX = 128
+
+Checks = Callable[[PeerId], int]
+
+
+class SpareVotes(msgspec.Struct):
+    """The first lot settles before there are records, so its votes are weighed once more.
+
+    Attributes:
+        pending: By unit of the last lot, votes that may become spare as records grow.
+    """
+
+    pending: dict[int, rule.Candidate] = {}
+
+    def weigh(
+        self, settlement: Settlement, lot: dict[int, rule.Candidate], checks: Checks
+    ) -> list[Move]:
+        """Return the moves that follow when ``lot`` is settled, by the current ``checks``."""
+        moves = [
+            move
+            for number, winner in self.pending.items()
+            for move in _moves(settlement, number, winner, checks)
+            if move.kind == "confirmed"
+        ]
+        self.pending = {}
+        room = PENDING_MAX if isinstance(settlement.manifest.stop, Confidence) else 0
+        for number, winner in lot.items():
+            more = _moves(settlement, number, winner, checks)
+            moves += more
+            needed = any(move.kind == "matched" for move in more)
+            if needed and len(more) > 2 and len(self.pending) < room:
+                self.pending[number] = winner
+        return moves
+
+
+def _moves(
+    settlement: Settlement, number: int, winner: rule.Candidate, checks: Checks
+) -> list[Move]:
+    moves = []
+    for ballot in winner.votes:
+        others = [checks(each.peer) for each in winner.votes if each is not ballot]
+        spare = rule.holds(settlement.manifest.stop, others, winner.others, settlement.trusting)
+        moves.append(Move(number, ballot.peer, "confirmed" if spare else "matched"))
+    return moves
