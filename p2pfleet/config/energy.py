@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, Literal
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -13,6 +12,7 @@ from p2pfleet.config.sections import read_section
 from p2pfleet.config.toml_file import Mistakes, checked
 from p2pfleet.core.model.energy import (
     BOUNDS,
+    DAY_MINUTES,
     EVERY_DAY,
     HOME,
     VEHICLE,
@@ -21,27 +21,26 @@ from p2pfleet.core.model.energy import (
     Preferences,
     Window,
 )
+from p2pfleet.core.model.times import days_of_week, minute_of_day
 
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 MAX_WINDOWS = 64
 MAX_DEPARTURES = 32
 _BASES = {"none": Preferences(), "vehicle": VEHICLE, "home": HOME}
-_TIME = re.compile(r"([01][0-9]|2[0-4]):([0-5][0-9])\Z")
 
-_Days = Annotated[tuple[Literal[DAYS], ...], Meta(min_length=1, max_length=7)]  # type: ignore[valid-type]
-_Time = Annotated[str, Meta(max_length=5)]
+_Parsed = TypeVar("_Parsed")
 
 
 class _WindowRow(msgspec.Struct, forbid_unknown_fields=True):
-    days: _Days = DAYS
-    start: _Time = "00:00"
-    end: _Time = "24:00"
+    days: Any = DAYS
+    start: Any = "00:00"
+    end: Any = "24:00"
     share_pct: Annotated[int, Meta(ge=1, le=100)] = 100
 
 
 class _DepartureRow(msgspec.Struct, forbid_unknown_fields=True):
-    at: _Time
-    days: _Days = DAYS
+    at: Any
+    days: Any = DAYS
     trip_km: Annotated[float, Meta(ge=0, le=3_000)] = 0.0
 
 
@@ -78,30 +77,8 @@ def checked_energy(
     """
     values = checked(table, _KEYS, mistakes, "energy.")
     base = _BASES[values.pop("based_on", "none")]
-    rows = {
-        name: [
-            read_section(row, kind, f"energy.{name}.{number}", mistakes)
-            for number, row in enumerate(values.pop(name, ()), 1)
-        ]
-        for name, kind in (("windows", _WindowRow), ("departures", _DepartureRow))
-    }
-    windows = tuple(
-        Window(
-            _days(row.days),
-            _minute(row.start, "energy.windows", mistakes),
-            _minute(row.end, "energy.windows", mistakes),
-            row.share_pct,
-        )
-        for row in rows["windows"]
-        if row is not None
-    )
-    departures = tuple(
-        Departure(
-            _minute(row.at, "energy.departures", mistakes) % (24 * 60), _days(row.days), row.trip_km
-        )
-        for row in rows["departures"]
-        if row is not None
-    )
+    windows = tuple(_windows(values.pop("windows", ()), mistakes))
+    departures = tuple(_departures(values.pop("departures", ()), mistakes))
     off = {key: None for key, value in values.items() if value is False and key in BOUNDS}
     chosen = values | off
     if "min_soc_pct" in chosen:  # who moves the one moves the other with it
@@ -148,14 +125,32 @@ def _clock(minute: int) -> str:
     return f"{minute // 60:02}:{minute % 60:02}"
 
 
-def _days(names: tuple[str, ...]) -> tuple[int, ...]:
-    found = tuple(sorted({DAYS.index(name) for name in names}))
-    return EVERY_DAY if len(found) == len(DAYS) else found
+def _windows(tables: Sequence[Mapping[str, Any]], mistakes: Mistakes) -> Iterator[Window]:
+    for number, table in enumerate(tables, 1):
+        key = f"energy.windows.{number}"
+        row = read_section(table, _WindowRow, key, mistakes)
+        if row is not None:
+            days = _parsed(days_of_week, row.days, f"{key}.days", mistakes) or EVERY_DAY
+            start = _parsed(minute_of_day, row.start, f"{key}.start", mistakes) or 0
+            end = _parsed(minute_of_day, row.end, f"{key}.end", mistakes) or 0
+            yield Window(days, start % DAY_MINUTES, end, row.share_pct)
 
 
-def _minute(text: str, key: str, mistakes: Mistakes) -> int:
-    match = _TIME.match(text)
-    if match is None or (match[1] == "24" and match[2] != "00"):
-        mistakes.add(key, f"{text!r} is not a time of day like 06:30")
-        return 0
-    return int(match[1]) * 60 + int(match[2])
+def _departures(tables: Sequence[Mapping[str, Any]], mistakes: Mistakes) -> Iterator[Departure]:
+    for number, table in enumerate(tables, 1):
+        key = f"energy.departures.{number}"
+        row = read_section(table, _DepartureRow, key, mistakes)
+        if row is not None:
+            days = _parsed(days_of_week, row.days, f"{key}.days", mistakes) or EVERY_DAY
+            at = _parsed(minute_of_day, row.at, f"{key}.at", mistakes) or 0
+            yield Departure(at % DAY_MINUTES, days, row.trip_km)
+
+
+def _parsed(
+    parse: Callable[[object], _Parsed], written: object, key: str, mistakes: Mistakes
+) -> _Parsed | None:
+    try:
+        return parse(written)
+    except ValueError as error:
+        mistakes.add(key, str(error))
+        return None

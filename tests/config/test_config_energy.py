@@ -91,6 +91,32 @@ def test_a_floor_that_is_switched_off_takes_its_hysteresis_with_it(folder: Path)
 
 
 @pytest.mark.parametrize(
+    ("written", "minute"),
+    [
+        ('"6:00"', 360), ('" 06:05 "', 365), ('"6.30"', 390), ('"22:00:00"', 1320),
+        ("22:15:00", 1335), ('"10 pm"', 1320), ('"6:30AM"', 390), ('"12 a.m."', 0),
+        ('"12:30 PM"', 750), ('"24:00"', 0),
+    ],
+)  # fmt: skip
+def test_times_are_read_as_people_write_them(folder: Path, written: str, minute: int) -> None:
+    text = f"[[energy.windows]]\nstart = {written}\n[[energy.departures]]\nat = {written}\n"
+    found = configured(folder, f'[energy]\nbased_on = "none"\n{text}')
+    assert found.energy.windows[0].start_minute == found.departures[0].minute == minute
+
+
+@pytest.mark.parametrize(
+    ("written", "days"),
+    [
+        ('["Mon", "TUESDAY", "Thurs."]', (0, 1, 3)), ('"Mon-Wed, sat"', (0, 1, 2, 5)),
+        ('["fri - mon"]', (0, 4, 5, 6)), ('["weekend"]', (5, 6)),
+    ],
+)  # fmt: skip
+def test_days_are_read_as_people_write_them(folder: Path, written: str, days: object) -> None:
+    text = f'[energy]\nbased_on = "none"\n[[energy.windows]]\ndays = {written}\n'
+    assert configured(folder, text).energy.windows[0].days == days
+
+
+@pytest.mark.parametrize(
     ("text", "place", "why"),
     [
         ('based_on = "car"', "energy.based_on", "car"),
@@ -100,10 +126,13 @@ def test_a_floor_that_is_switched_off_takes_its_hysteresis_with_it(folder: Path)
         ("dwell_s = false", "energy.dwell_s", "false"),
         ("min_soc_pct = 60\nresume_soc_pct = 50", "energy", "at least min_soc_pct"),
         ("max_power_w = 50", "energy", "full_power_w"),
-        ('[[energy.windows]]\nstart = "25:00"', "energy.windows", "not a time of day"),
-        ('[[energy.windows]]\nend = "24:01"', "energy.windows", "not a time of day"),
-        ('[[energy.windows]]\ndays = ["Monday"]', "energy.windows.1.days", "Monday"),
-        ("[[energy.windows]]\ndays = []", "energy.windows.1.days", ">= 1"),
+        ('[[energy.windows]]\nstart = "25:00"', "energy.windows.1.start", "not a time of day"),
+        ('[[energy.windows]]\nend = "24:01"', "energy.windows.1.end", "not a time of day"),
+        ('[[energy.windows]]\ndays = ["Montag"]', "energy.windows.1.days", "Montag"),
+        ("[[energy.windows]]\nstart = 22", "energy.windows.1.start", '"22:00"'),
+        ('[[energy.windows]]\nstart = "13 pm"', "energy.windows.1.start", "not a time of day"),
+        ('[[energy.windows]]\ndays = ["s"]', "energy.windows.1.days", "not a day"),
+        ("[[energy.windows]]\ndays = []", "energy.windows.1.days", "at least one day"),
         ('[[energy.departures]]\ndays = ["mon"]', "energy.departures.1", "at is missing"),
         ("share_location = true", "energy.share_location", "no such key"),
     ],

@@ -13,6 +13,7 @@ Nothing else is allowed: no topics, names or locations.
 
 from __future__ import annotations
 
+import codecs
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -41,11 +42,11 @@ class Moment(msgspec.Struct, frozen=True, kw_only=True):
     plan: Plan | msgspec.UnsetType | None = msgspec.UNSET
 
 
-def decoded(line: bytes) -> Moment:
+def decoded(line: bytes | str) -> Moment:
     """The moment that a line tells. Raises ValueError with a sentence for people."""
     try:
         whole = msgspec.json.decode(line)
-    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
+    except (msgspec.DecodeError, RecursionError, UnicodeError) as error:
         raise ValueError(f"it is not JSON: {error}") from None
     if not isinstance(whole, dict):
         raise ValueError("it is not an object")
@@ -125,7 +126,7 @@ def moments(paths: Iterable[Path]) -> Iterator[Moment]:
                 if moment.utc_ms < before:
                     raise ValueError("it is earlier than the line before")
             except ValueError as error:
-                if not line.endswith(b"\n"):
+                if before and not line.endswith("\n"):
                     break
                 raise P2pfleetError(
                     f"{path}, line {number}: {error}.",
@@ -136,14 +137,17 @@ def moments(paths: Iterable[Path]) -> Iterator[Moment]:
             yield moment
 
 
-def _lines(path: Path) -> Iterator[tuple[int, bytes]]:
+def _lines(path: Path) -> Iterator[tuple[int, str]]:
     advice = "Name a recorded day; see docs/volunteering/telemetry.md for their location."
     try:
         if not path.is_file():
             raise P2pfleetError(f"There is no file {path}.", advice)
         if path.stat().st_size > MAX_FILE_BYTES:
             raise P2pfleetError(f"{path} has more than 64 MiB.", advice)
-        with path.open("rb") as file:
+        with path.open("rb") as head:
+            is_utf16 = head.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+        # An invalid byte is replaced, and then reported with its line.
+        with path.open(encoding="utf-16" if is_utf16 else "utf-8-sig", errors="replace") as file:
             number = 0
             while line := file.readline(MAX_LINE_BYTES + 1):
                 number += 1

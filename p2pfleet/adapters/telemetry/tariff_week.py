@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta, tzinfo
-from typing import Annotated
+from typing import Annotated, Any
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -11,6 +11,7 @@ from msgspec import Meta
 
 from p2pfleet.adapters.telemetry.intervals import merged
 from p2pfleet.core.model.energy import DAY_MINUTES, EVERY_DAY, Stretch, Tariff
+from p2pfleet.core.model.times import WEEKDAYS, days_of_week, minute_of_day
 
 DAYS_AHEAD = 8
 _WEEK_MINUTES = 7 * DAY_MINUTES
@@ -18,14 +19,38 @@ _MINUTE_MS = 60_000
 
 
 class WeekHours(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What holds on some days from ``start_minute`` until just before ``end_minute``, local time;
-    an end that is not after the start is one of the next day. Of several, the last one counts."""
+    """One row: values for ``days`` from ``start`` until just before ``end``, in local time.
 
-    days: Annotated[tuple[Annotated[int, Meta(ge=0, le=6)], ...], Meta(min_length=1)] = EVERY_DAY
-    start_minute: Annotated[int, Meta(ge=0, lt=DAY_MINUTES)] = 0
-    end_minute: Annotated[int, Meta(ge=0, le=DAY_MINUTES)] = DAY_MINUTES
+    An end that is not after the start is on the next day. Days may also be numbers (Monday 0), and
+    times may be given as ``start_minute`` and ``end_minute``.
+    """
+
+    days: str | tuple[Annotated[int, Meta(ge=0, le=6)] | str, ...] = EVERY_DAY
+    start: Any = None
+    end: Any = None
+    start_minute: Annotated[int, Meta(ge=0, lt=DAY_MINUTES)] | None = None
+    end_minute: Annotated[int, Meta(ge=0, le=DAY_MINUTES)] | None = None
     price_per_kwh: Annotated[float, Meta(ge=-10_000, le=10_000)] | None = None
     carbon_g_per_kwh: Annotated[float, Meta(ge=0, le=5_000)] | None = None
+
+    def __post_init__(self) -> None:
+        self.span()
+
+    def span(self) -> tuple[tuple[int, ...], int, int]:
+        """Return the days, the first minute and the length in minutes. Raises ValueError."""
+        listed = [self.days] if isinstance(self.days, str) else self.days
+        days = days_of_week([WEEKDAYS[day] if isinstance(day, int) else day for day in listed])
+        start = _minute("start", self.start, self.start_minute, 0) % DAY_MINUTES
+        end = _minute("end", self.end, self.end_minute, DAY_MINUTES)
+        return days, start, end - start if end > start else end - start + DAY_MINUTES
+
+
+def _minute(key: str, written: object, minute: int | None, default: int) -> int:
+    if written is None:
+        return default if minute is None else minute
+    if minute is not None:
+        raise ValueError(f"set either {key} or {key}_minute, not both")
+    return minute_of_day(written)
 
 
 def zone_of(name: str) -> tzinfo | None:
@@ -42,10 +67,9 @@ def week_tariff(hours: tuple[WeekHours, ...], zone: tzinfo | None, now: datetime
     """The tariff from the hour of ``now`` (UTC) for eight days, changes of the clock included."""
     week: list[tuple[float | None, float | None]] = [(None, None)] * _WEEK_MINUTES
     for one in hours:
-        length = one.end_minute - one.start_minute
-        length += DAY_MINUTES if length <= 0 else 0
-        for day in one.days:
-            for minute in range(one.start_minute, one.start_minute + length):
+        days, start, length = one.span()
+        for day in days:
+            for minute in range(start, start + length):
                 at = (day * DAY_MINUTES + minute) % _WEEK_MINUTES
                 price, carbon = week[at]
                 week[at] = (
