@@ -35,15 +35,36 @@ class Listener(Protocol):
         ...
 
 
+class SourceValue(msgspec.Struct, frozen=True):
+    """What one source last reported for a sensor, and how the policy uses it.
+
+    ``age_s`` counts from the last message or heartbeat. It is ``None`` for a retained message that
+    no heartbeat has confirmed, and for a price from a tariff. ``use`` is ``ok``, ``unused``,
+    ``unknown``, ``stale``, ``unconfirmed``, ``overridden`` (by another source) or the code of the
+    limit that the value violates.
+    """
+
+    sensor: str
+    value: float | bool | None
+    age_s: float | None
+    use: str
+
+
 class SourceState(msgspec.Struct, frozen=True):
     """How a source is doing: ``trouble`` is empty or a sentence on what happened, ``advice`` on
-    what to do; ``sensors`` are the names of those that it has told of, ascending."""
+    what to do; ``sensors`` are the names of those that it has told of, ascending.
+
+    ``hints`` says what to do if the policy lacks a sensor. The controller keeps those that apply,
+    and fills in ``values``.
+    """
 
     name: str
     connected: bool
     trouble: str = ""
     advice: str = ""
     sensors: tuple[str, ...] = ()
+    hints: dict[str, str] = {}
+    values: tuple[SourceValue, ...] = ()
 
 
 class Telemetry(Protocol):

@@ -1,12 +1,13 @@
 """An MQTT connection, bridged from paho's thread into trio.
 
-Only the newest message per topic is queued, so a fast broker cannot exhaust memory. Packets that no
-sensor needs are not read.
+Only the newest message per topic is queued (the newest few of a topic of events), so a fast broker
+cannot exhaust memory. Packets that no sensor needs are not read.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import secrets
 import ssl
@@ -30,6 +31,7 @@ _log = logging.getLogger(__name__)
 MAX_PACKET_BYTES = 16 * 1024
 CONNECT_S = 5.0
 ANSWER_S = 10.0
+MAX_EVENTS = 16
 _REFUSED_FROM = 128
 
 Short = Annotated[str, Meta(max_length=200)]
@@ -88,11 +90,20 @@ class Ended(msgspec.Struct, frozen=True):
 
 
 class BrokerLink:
-    """Connects to a broker, listens to some topics, and says what arrives, in trio's thread."""
+    """Connects to a broker, listens to some topics, and says what arrives, in trio's thread.
+
+    On the topics in ``events`` a message does not replace the one before it.
+    """
 
     def __init__(
-        self, broker: Broker, handlers: dict[str, Handler], *, will: Message | None = None
+        self,
+        broker: Broker,
+        handlers: dict[str, Handler],
+        *,
+        will: Message | None = None,
+        events: tuple[str, ...] = (),
     ) -> None:
+        self._events = events
         self._broker = broker
         self._handlers = handlers
         self._will = will
@@ -180,7 +191,8 @@ class _Session:
         self._link = link
         self._broker = broker
         self._handlers = handlers
-        self._newest: dict[str, tuple[bytes, bool]] = {}
+        self._newest: dict[tuple[str, int], tuple[bytes, bool]] = {}
+        self._slots = itertools.cycle(range(MAX_EVENTS))
         self._lock = threading.Lock()
         self._given_up = threading.Event()
         self._token = trio.lowlevel.current_trio_token()
@@ -282,9 +294,10 @@ class _Session:
         topic = message.topic
         if topic not in self._handlers:
             return
+        key = topic, next(self._slots) if topic in self._link._events else 0
         with self._lock:
-            self._newest.pop(topic, None)
-            self._newest[topic] = (bytes(message.payload), bool(message.retain))
+            self._newest.pop(key, None)
+            self._newest[key] = (bytes(message.payload), bool(message.retain))
         self._tell(self._flush, once=True)
 
     def _on_disconnect(self, client: Any, data: Any, flags: Any, code: Any, extra: Any) -> None:
@@ -304,7 +317,7 @@ class _Session:
             return
         with self._lock:
             newest, self._newest = self._newest, {}
-        for topic, (payload, kept) in newest.items():
+        for (topic, _), (payload, kept) in newest.items():
             try:
                 self._handlers[topic](payload, kept)
             except Exception:

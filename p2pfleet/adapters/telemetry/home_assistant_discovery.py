@@ -59,7 +59,6 @@ class NodeFigures(msgspec.Struct, frozen=True, kw_only=True):
     power_w: float | None = None
     energy_kwh: float | None = None
     units: int = 0
-    credit: float | None = None
 
 
 class HomeAssistantDevice:
@@ -157,7 +156,6 @@ class HomeAssistantDevice:
             "units": {
                 "platform": "sensor", "name": "Units computed", "state_class": "total_increasing",
             },
-            "credit": {"platform": "sensor", "name": "Credit", "state_class": "total"},
         }  # fmt: skip
         for name, part in parts.items():
             part["unique_id"] = f"{self._device}_{name}"
@@ -184,7 +182,6 @@ def _state(figures: NodeFigures) -> bytes:
             "power": None if figures.power_w is None else round(figures.power_w, 1),
             "energy": None if figures.energy_kwh is None else round(figures.energy_kwh, 3),
             "units": figures.units,
-            "credit": None if figures.credit is None else round(figures.credit, 2),
         },
         ensure_ascii=False,
     ).encode()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, Annotated, TypeVar
 from urllib.parse import urlsplit
 
@@ -16,22 +18,28 @@ if TYPE_CHECKING:
 
 MAX_ANSWER_BYTES = 1 << 20
 ANSWER_S = 20.0
+MAX_RETRY_AFTER_S = 86_400.0
 
 Answer = TypeVar("Answer")
 Url = Annotated[str, Meta(max_length=500)]
 
 
 class NoAnswer(Exception):
-    """A service could not be asked, or what it said cannot be used: a sentence, and advice."""
+    """A request failed. ``retry_after_s`` is how long the service asked the client to wait."""
 
-    def __init__(self, trouble: str, advice: str) -> None:
+    def __init__(self, trouble: str, advice: str, retry_after_s: float = 0.0) -> None:
         super().__init__(trouble)
         self.trouble = trouble
         self.advice = advice
+        self.retry_after_s = retry_after_s
 
 
 class NotThere(NoAnswer):
     """The service answers, but has nothing at this address."""
+
+
+class Refused(NoAnswer):
+    """The service does not accept the token for this request."""
 
 
 def check_url(url: str) -> str:
@@ -85,16 +93,8 @@ async def ask(
             async with asking.stream(
                 method, url, params=params, headers=headers, content=body
             ) as answer:
-                if answer.status_code in (401, 403):
-                    raise NoAnswer(
-                        f"{host} does not accept the token.", "Put a valid token in the token file."
-                    )
                 if answer.status_code != 200:
-                    kind = NotThere if answer.status_code == 404 else NoAnswer
-                    raise kind(
-                        f"{host} answered {answer.status_code}.",
-                        "Check the address; the node will retry.",
-                    )
+                    raise _failure(host, answer.status_code, answer.headers.get("Retry-After", ""))
                 content = bytearray()
                 async for part in answer.aiter_bytes(65536):
                     content += part
@@ -113,3 +113,28 @@ async def ask(
         raise NoAnswer(
             f"{host} sent an unexpected response: {error}.", "Check the address and version."
         ) from None
+
+
+def _failure(host: str, status: int, retry_after: str) -> NoAnswer:
+    if status in (401, 403):
+        return Refused(f"{host} does not accept the token.", "Put a valid token in the token file.")
+    if status == 429 or status >= 500:
+        wait_s = retry_after_s(retry_after, datetime.now(UTC))
+        what = "too many requests" if status == 429 else "a server error"
+        when = f"in {wait_s:.0f} s, as the service asks" if wait_s else "later"
+        return NoAnswer(f"{host} answered {status}: {what}.", f"The node retries {when}.", wait_s)
+    kind = NotThere if status == 404 else NoAnswer
+    return kind(f"{host} answered {status}.", "Check the address; the node will retry.")
+
+
+def retry_after_s(header: str, now: datetime) -> float:
+    """Parse ``Retry-After`` (seconds or a date); at most a day, and 0 if it is unreadable."""
+    try:
+        if header.isdecimal():
+            seconds = float(header)
+        else:
+            moment = parsedate_to_datetime(header)
+            seconds = (moment.replace(tzinfo=moment.tzinfo or UTC) - now).total_seconds()
+    except (ValueError, OverflowError):
+        return 0.0
+    return min(max(seconds, 0.0), MAX_RETRY_AFTER_S)

@@ -40,7 +40,9 @@ from p2pfleet.ports.telemetry import Listener, SourceState
 _log = logging.getLogger(__name__)
 
 PRESENCE_S = 5.0
-"""How often a source that is connected to the broker is said to live."""
+"""Seconds between checks of whether a silent source's car is still asleep."""
+
+MAX_LINKS = 8
 
 QUIET_S = 120.0
 """After so long without a sign of life the state says so."""
@@ -165,10 +167,16 @@ class MqttTelemetry:
         told = tuple(sorted(self._told))
         name = self._source.name or self._source.profile
         if self._connected:
+            hints = self._profile.hints
+            hints = {
+                field.sensor: hint
+                for field in self._profile.fields
+                if (hint := hints.get(field.sensor, hints.get("")))
+            }
             trouble, advice = self._hearing.silence(time.monotonic())
             if not trouble:
                 trouble, advice = self._link.secret.warning, self._link.secret.advice
-            return SourceState(name, True, trouble, advice, told)
+            return SourceState(name, True, trouble, advice, told, hints)
         return SourceState(name, False, self._ended.trouble, self._ended.advice, told)
 
     async def run(self, listener: Listener) -> NoReturn:
@@ -176,7 +184,9 @@ class MqttTelemetry:
         back_off = BackOff(self._source.retry_min_s)
         while True:
             hearing = self._hearing = _Hearing(self._profile, listener, self._told)
-            self._link = BrokerLink(self._source, hearing.handlers())
+            presence = self._profile.presence
+            events = (presence.topic,) if presence is not None and presence.link_pointer else ()
+            self._link = BrokerLink(self._source, hearing.handlers(), events=events)
             began = time.monotonic()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._vouch, hearing)
@@ -191,7 +201,7 @@ class MqttTelemetry:
         self._connected = True
 
     async def _vouch(self, hearing: _Hearing) -> NoReturn:
-        """While the source is connected to a broker that answers, say so."""
+        """Tell ``hearing`` whenever the broker has answered."""
         heard_at = 0.0
         while True:
             await trio.sleep(PRESENCE_S)
@@ -201,55 +211,66 @@ class MqttTelemetry:
 
 
 class _Hearing:
-    """What was heard in one connection: a broker that begins anew may know things of long ago."""
+    """Turn the messages of one broker connection into readings.
+
+    ``told`` collects the sensors that had a value, over all connections.
+    """
 
     def __init__(self, profile: Profile, listener: Listener, told: set[str]) -> None:
         self._signed_at = time.monotonic()
         self._profile = profile
         self._listener = listener
         self._told = told
+        self._parts: dict[str, dict[str, float | bool | None]] = {}
         self._latest: dict[str, float | bool | None] = {}
+        self._links: list[str] = []
         self._is_present: bool | None = None
-        self._was_fresh = False
+        self._was_alive = False
 
     def handlers(self) -> dict[str, Handler]:
-        """What is to be done with a message, by its topic."""
-        jobs: dict[str, list[Handler]] = {topic: [] for topic in self._profile.topics}
-        presence = self._profile.presence
+        """Return the handler of each topic."""
+        profile, presence = self._profile, self._profile.presence
+        jobs: dict[str, list[Handler]] = {topic: [] for topic in profile.topics}
         if presence is not None:
-            # First, for what the same message says of a source that left is not a sign of life.
+            # First, so that the message of a source that left is not a heartbeat.
             jobs[presence.topic].append(functools.partial(self._presence, presence))
-        for field in self._profile.fields:
+        for field in profile.fields:
             jobs[field.topic].append(functools.partial(self._field, field))
-        for beat in self._profile.beats:
+        for beat in profile.beats:
             jobs[beat.topic].append(functools.partial(self._beat, beat))
-        if not self._profile.beats:
+        if not profile.beats:
             for job in jobs.values():
                 job.append(self._any)
+        if presence is not None and presence.link_pointer:
+            jobs[presence.topic] = [functools.partial(self._connectivity, presence)]
         return {topic: _each(job) for topic, job in jobs.items()}
 
     def present(self) -> None:
-        """Time has passed in which the broker was heard; it would have told of a source's loss."""
-        presence = self._profile.presence
-        lasts = presence is not None and presence.is_will and not self._profile.beats
-        if lasts and self._is_present and self._was_fresh:
-            self._alive()
+        """Keep "asleep" as the reason for a pause while the source is expected to be silent."""
+        if self._sleeps(time.monotonic()):
+            self._listener.say("is_awake", False)
+
+    def _sleeps(self, now: float) -> bool:
+        is_asleep = self._latest.get("is_awake") is False
+        return is_asleep and now - self._signed_at < self._profile.sleeps_s
 
     def silence(self, now: float) -> tuple[str, str]:
-        """A sentence, and advice, if the source itself is not there; ``now``: time.monotonic."""
+        """Return trouble and advice if the source itself is missing; ``now``: time.monotonic."""
+        if self._sleeps(now):
+            return "", ""
         advice = (
             "Check that it is running and publishes to this broker. Check base, car and announce."
         )
         if self._is_present is False:
             return (
                 "The broker is reachable, but the source reports that it is not connected.",
-                advice,
+                "Check that it is running and can reach the car.",
             )
         quiet_s = now - self._signed_at
         if quiet_s > QUIET_S:
             return (
                 f"The broker is reachable, but the source has been silent for {quiet_s:.0f} s.",
-                advice,
+                f"{advice} {self._profile.hints.get('', '')}".rstrip(),
             )
         return "", ""
 
@@ -258,44 +279,80 @@ class _Hearing:
             self._listener.plan(departure(payloads.scalar(payload, field.pointer)))
             return
         value = payloads.said(field, payload)
-        self._latest[field.sensor] = value
+        if field.while_yes:
+            is_current = self._latest.get(field.while_yes) or not field.is_cached
+            if kept or value is None or not is_current:
+                # Not reported as unknown: another source may read the car itself.
+                self._latest.pop(field.sensor, None)
+                return
+        if field.sensor in self._profile.merges:
+            parts = self._parts.setdefault(field.sensor, {})
+            parts[field.topic] = value
+            known = [part for part in parts.values() if part is not None]
+            value = (max if field.sensor.startswith("is_") else min)(known, default=None)
+        self._say(field.sensor, value, kept)
+
+    def _say(self, sensor: str, value: float | bool | None, kept: bool) -> None:
+        self._latest[sensor] = value
         if value is not None:
-            self._told.add(field.sensor)
-        self._listener.say(field.sensor, value, fresh=not kept)
+            self._told.add(sensor)
+        self._listener.say(sensor, value, fresh=not kept)
 
     def _presence(self, presence: Presence, payload: bytes, kept: bool) -> None:
         word = (payloads.scalar(payload, presence.pointer) or "").lower()
         self._is_present = word in presence.words
 
+    def _connectivity(self, presence: Presence, payload: bytes, kept: bool) -> None:
+        """Track the car's connections; it is awake while one is open."""
+        self._presence(presence, payload, kept)
+        opened, link = self._is_present, payloads.scalar(payload, presence.link_pointer) or ""
+        if time.monotonic() - self._signed_at > QUIET_S:
+            self._links.clear()  # their end was never reported
+        self._links = [other for other in self._links[-MAX_LINKS:] if other != link]
+        self._links += [link] if opened else []
+        self._is_present = bool(self._links)
+        if opened or not self._links:
+            self._say("is_awake", self._is_present, kept)
+        if opened and not kept:
+            self._alive()
+
     def _beat(self, beat: Beat, payload: bytes, kept: bool) -> None:
         word = (payloads.scalar(payload, beat.pointer) or "").lower()
         if not kept and word and (not beat.words or word in beat.words):
-            self._sign()
-
-    def _any(self, payload: bytes, kept: bool) -> None:
-        if not kept and payload:
-            self._sign()
-
-    def _sign(self) -> None:
-        self._was_fresh = True
-        presence = self._profile.presence
-        if presence is None or self._is_present is not False:
             self._alive()
 
+    def _any(self, payload: bytes, kept: bool) -> None:
+        if kept or not payload:
+            return
+        presence = self._profile.presence
+        if presence is not None and presence.link_pointer and not self._latest.get("is_awake"):
+            self._is_present = True
+            self._say("is_awake", True, kept)
+        self._alive()
+
     def _alive(self) -> None:
+        if self._is_present is False:
+            return
+        profile = self._profile
         self._signed_at = time.monotonic()
-        for source in self._profile.vouches_for:
-            if not (self._profile.restates and source == "car"):
-                self._listener.alive(source)
-        if self._profile.restates:
-            for field in self._profile.fields:
+        if not self._was_alive and not profile.retains:
+            # These may have changed while there was no connection.
+            for sensor in sorted(self._told - self._latest.keys()):
+                if KINDS[sensor].source in profile.vouches_for:
+                    self._listener.say(sensor, None)
+        self._was_alive = True
+        for source in profile.vouches_for:
+            self._listener.alive(source)
+        if profile.restates:
+            for field in {field.sensor: field for field in profile.fields}.values():
                 self._restate(field)
 
     def _restate(self, field: Field) -> None:
         if field.sensor not in KINDS or KINDS[field.sensor].source != "car":
             return
-        value = self._latest.get(field.sensor)
-        if value is not None and (not field.while_yes or self._latest.get(field.while_yes)):
+        if field.while_yes and not self._latest.get(field.while_yes):
+            self._latest.pop(field.sensor, None)  # the car may be driven before it charges again
+        elif (value := self._latest.get(field.sensor)) is not None:
             self._listener.say(field.sensor, value)
 
 

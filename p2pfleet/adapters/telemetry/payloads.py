@@ -22,7 +22,10 @@ class Field(msgspec.Struct, frozen=True, kw_only=True):
     by ``no`` (any case), or by ``yes_from`` <= number <= ``yes_to``; any other is unknown.
     ``invert`` turns either round. ``pointer`` (RFC 6901) picks a part of JSON. The sensor
     ``"plan"`` is the time of the next departure, in seconds since 1970 or as ISO 8601.
-    ``while_yes``: the source's sign of life says this again only while that other sensor is yes.
+
+    ``zero_is_unknown``: the source sends 0 when it has no value. ``while_yes`` names a flag: the
+    value is current only while that flag is yes, so only then does a heartbeat refresh it.
+    ``is_cached``: at other times the source repeats an old value, which is ignored.
     """
 
     topic: str
@@ -35,7 +38,9 @@ class Field(msgspec.Struct, frozen=True, kw_only=True):
     yes_from: float | None = None
     yes_to: float = float("inf")
     pointer: str = ""
+    zero_is_unknown: bool = False
     while_yes: str = ""
+    is_cached: bool = False
 
 
 def check_pointer(pointer: str) -> None:
@@ -104,7 +109,7 @@ def meant(field: Field, text: str | None) -> float | bool | None:
         return None
     if not field.sensor.startswith("is_"):
         value = number(text)
-        if value is None:
+        if value is None or (value == 0 and field.zero_is_unknown):
             return None
         value = value * field.scale + field.offset
         return -value if field.invert else value

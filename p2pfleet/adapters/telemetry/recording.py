@@ -113,16 +113,17 @@ class Recording:
 
     def _moment(self, name: str = "", value: Value = None, fresh: bool = True) -> Moment:
         """The line that is being gathered, or a new one."""
-        now_ms, moment = self._wall_ms(), self._open
+        now_ms, moment, changed = self._wall_ms(), self._open, False
         if moment is not None:
             held = moment.said if fresh else moment.kept
             changed = name in held and held[name] != value
-            if not changed and 0 <= now_ms - moment.utc_ms < TOGETHER_MS:
+            if not changed and abs(now_ms - moment.utc_ms) < TOGETHER_MS:
                 return moment
             if len(self._waiting) < MAX_WAITING:
                 self._waiting.append(moment)
         # A clock that was set back must not put the file out of order.
-        before_ms, self._last_ms = self._last_ms, max(self._last_ms, now_ms)
+        # A changed value gets a later time, or a preview would keep the more cautious of the two.
+        before_ms, self._last_ms = self._last_ms, max(self._last_ms + changed, now_ms)
         self._open = Moment(utc_ms=self._last_ms, said={}, kept={})
         if self._latest and before_ms // _DAY_MS != self._last_ms // _DAY_MS:
             # Many sources speak only of changes; each day's file has to stand alone.

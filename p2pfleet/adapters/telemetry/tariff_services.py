@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from p2pfleet.adapters.telemetry.departures import moment_ms
-from p2pfleet.adapters.telemetry.http_client import NoAnswer, ask
+from p2pfleet.adapters.telemetry.http_client import NoAnswer, NotThere, ask
 from p2pfleet.adapters.telemetry.intervals import merged
 from p2pfleet.core.model.energy import Stretch, Tariff
 
@@ -48,19 +48,6 @@ class _Rates(msgspec.Struct):
     rates: list[_Rate] = []
 
 
-class EvccNow(msgspec.Struct, rename="camel"):
-    """Of ``GET /api/state``, what the house is told now; W, currency/kWh, g/kWh."""
-
-    tariff_grid: float | None = None
-    tariff_co2: float | None = None
-
-
-class _EvccWrapped(msgspec.Struct, rename="camel"):
-    result: EvccNow | None = None
-    tariff_grid: float | None = None
-    tariff_co2: float | None = None
-
-
 class _RatesWrapped(msgspec.Struct):
     result: _Rates | None = None
     rates: list[_Rate] = []
@@ -70,14 +57,14 @@ async def evcc(asking: httpx.AsyncClient, base: str) -> Tariff:
     """``/api/tariff/{grid,co2}``; one that is not configured there is empty.
 
     Older releases put an answer into ``result``, and call a value ``price``. Raises NoAnswer if
-    neither can be had.
+    a request fails or neither exists.
     """
     found: dict[str, tuple[Stretch, ...]] = {}
     trouble: NoAnswer | None = None
     for kind, sensor in (("grid", "price_per_kwh"), ("co2", "carbon_g_per_kwh")):
         try:
             answer = await ask(asking, f"{base}/api/tariff/{kind}", _RatesWrapped)
-        except NoAnswer as error:
+        except NotThere as error:
             trouble = error
             continue
         rates = answer.result.rates if answer.result is not None else answer.rates
@@ -88,12 +75,6 @@ async def evcc(asking: httpx.AsyncClient, base: str) -> Tariff:
     if not found and trouble is not None:
         raise trouble
     return Tariff(found.get("grid", ()), found.get("co2", ()))
-
-
-async def evcc_now(asking: httpx.AsyncClient, base: str) -> EvccNow:
-    """``/api/state``: price and carbon intensity of now."""
-    answer = await ask(asking, f"{base}/api/state", _EvccWrapped)
-    return answer.result or EvccNow(answer.tariff_grid, answer.tariff_co2)
 
 
 # ---- UK Carbon Intensity ---------------------------------------------------------------------

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 import re
+import time
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, ClassVar, NoReturn, TypeAlias
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     import httpx
 
 WANTED_S = 30.0
-"""How often it is asked whether somebody wants to know by now."""
+"""Seconds between checks of the preferences, the clock and the time zone."""
 _PART = re.compile(r"[A-Za-z0-9._-]{1,64}")
 Every = Annotated[float, Meta(ge=0.05, le=86_400)]
 
@@ -43,7 +44,7 @@ class _Service(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class EvccTariffSource(_Service, frozen=True, kw_only=True, tag_field="kind", tag="evcc"):
-    """``kind = "evcc"``: tariffs by REST, and price and carbon of now every ``now_s``."""
+    """``kind = "evcc"``: tariffs by REST, every ``now_s`` because it is in the same home."""
 
     url: Url
     now_s: Every = 60.0
@@ -125,31 +126,37 @@ class TariffTelemetry:
 
     async def run(self, listener: Listener) -> NoReturn:
         """Tell the tariff, and again when it may have changed, until cancelled."""
-        async with trio.open_nursery() as nursery:
-            if isinstance(self._source, EvccTariffSource):
-                nursery.start_soon(self._tell_now, self._source, listener)
-            await self._tell_tariffs(listener)
-        raise AssertionError("tariffs are told until cancelled")
-
-    async def _tell_tariffs(self, listener: Listener) -> NoReturn:
-        back_off = BackOff(min(60.0, self._source.refresh_s), self._source.refresh_s)
+        every_s = self._source.refresh_s
+        if isinstance(self._source, EvccTariffSource):
+            every_s = min(every_s, self._source.now_s)
+        back_off = BackOff(min(60.0, every_s), self._source.refresh_s)
         while True:
             await self._until_wanted()
+            local_hour = self._local_hour()
             try:
                 tariff = await self._asked()
             except NoAnswer as error:
                 self._failed(error.trouble, error.advice)
+                await trio.sleep(max(back_off.wait_s(), error.retry_after_s))
             except P2pfleetError as error:
                 self._failed(error.message, error.advice)
+                await trio.sleep(back_off.wait_s())
             else:
                 self._connected = True
                 self._heard(tariff)
                 listener.tariff(tariff)
                 back_off.lasted(float("inf"))
                 # Not all nodes of the world at the full hour.
-                await trio.sleep(self._source.refresh_s * random.uniform(0.9, 1.1))  # noqa: S311
-                continue
-            await trio.sleep(back_off.wait_s())
+                with trio.move_on_after(every_s * random.uniform(0.9, 1.1)):  # noqa: S311
+                    while self._local_hour() == local_hour:  # noqa: ASYNC110 (there is no event)
+                        await trio.sleep(WANTED_S)
+
+    def _local_hour(self) -> str:
+        """Name the hour and the time zone that the owner's table was computed for."""
+        if not isinstance(self._source, WeekSource):
+            return ""
+        time.tzset()
+        return f"{self._now().astimezone():%F %H %z %Z}"
 
     def _heard(self, tariff: Tariff) -> None:
         self._told |= {"price_per_kwh"} if tariff.price else set()
@@ -191,24 +198,3 @@ class TariffTelemetry:
                 secret = await trio.to_thread.run_sync(read_secret, path, "Tibber's token")
                 self._trouble, self._advice = secret.warning, secret.advice
                 return await tariff_services.tibber(asking, base, secret.value, home)
-
-    async def _tell_now(self, source: EvccTariffSource, listener: Listener) -> NoReturn:
-        back_off = BackOff(source.now_s, max(300.0, source.now_s))
-        base = check_url(source.url)
-        async with client() as asking:
-            while True:
-                await self._until_wanted()
-                try:
-                    now = await tariff_services.evcc_now(asking, base)
-                except NoAnswer:
-                    # The other request tells of it; what is not said goes stale by itself.
-                    await trio.sleep(back_off.wait_s())
-                    continue
-                back_off.lasted(float("inf"))
-                for name, value in (
-                    ("price_per_kwh", now.tariff_grid),
-                    ("carbon_g_per_kwh", now.tariff_co2),
-                ):
-                    if value is not None:
-                        listener.say(name, value)
-                await trio.sleep(source.now_s)

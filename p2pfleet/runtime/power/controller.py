@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Protocol
@@ -36,23 +37,29 @@ from p2pfleet.core.model.energy import (
     hear,
     recall,
 )
+from p2pfleet.core.model.energy import Clock as LocalClock
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.metering import Circumstances
 from p2pfleet.core.model.permission import FREE, Permission
 from p2pfleet.core.rules.energy.battery import PLAN_LAPSES_MS
-from p2pfleet.core.rules.energy.policy import open_until, permission
-from p2pfleet.core.rules.energy.readings import Readings
+from p2pfleet.core.rules.energy.messages import because
+from p2pfleet.core.rules.energy.policy import judge, open_until, permission
+from p2pfleet.core.rules.energy.readings import AHEAD_MS, Readings
+from p2pfleet.core.rules.energy.situation import Past, Situation, Verdict
 from p2pfleet.core.rules.energy.week import first_trip, next_departure
 from p2pfleet.core.state.energy.metering import circumstances
 from p2pfleet.core.state.energy.policy import Energy
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.telemetry import Listener, PolicyStateStore, SourceState, Telemetry
 from p2pfleet.runtime.clock import local_clock
+from p2pfleet.runtime.power.source_report import Report, source_report
 
 log = logging.getLogger(__name__)
 
 FINISHING_S = 0.5
 SAVE_EVERY_MS = 60_000
+LOCAL_TIME_S = 30.0
+"""Seconds between decisions while the policy depends on local time, which can be changed."""
 RECENT = 64
 RESTART_S = 60.0
 """How long a source that failed in a way that nobody foresaw is left alone."""
@@ -147,8 +154,39 @@ class PowerController:
     @property
     def sources(self) -> list[SourceState]:
         """How each source is doing, and the one to whom the node itself is told."""
-        house = [] if self.house is None else [self.house.state]
-        return [*(source.state for source in self._sources), *house]
+        situation, verdicts = self._judged()
+        lacking = verdicts if self.decision.reason.code in ("stale", "unheard") else ()
+        found = [
+            source_report(source.state, ear.reports, ear.told, situation, verdicts, lacking)
+            for source, ear in zip(self._sources, self._ears, strict=True)
+        ]
+        return found if self.house is None else [*found, self.house.state]
+
+    def limits(self) -> list[dict[str, Any]]:
+        """List every limit that is against computing now, the strongest first."""
+        return [
+            {
+                "code": verdict.reason.code,
+                "preference": verdict.reason.preference,
+                "sensors": list(verdict.way.sensors),
+                "text": because(verdict.reason),
+            }
+            for verdict in self._judged()[1]
+        ]
+
+    def _judged(self) -> tuple[Situation, tuple[Verdict, ...]]:
+        """Evaluate the limits without changing the policy's state."""
+        clock, energy = local_clock(self._clock), self._energy
+        readings = Readings(self.sensors, round(self.preferences.stale_after_s * 1000), clock.now)
+        past = Past(energy.latched, energy.solar, energy.used, self._units())
+        situation = Situation(
+            readings, self.preferences, clock, past, self._plan(clock), self._tariff(), self.order
+        )
+        return situation, judge(situation).verdicts
+
+    def _plan(self, clock: LocalClock) -> Plan | None:
+        weekly = next_departure(self._departures, clock, PLAN_LAPSES_MS)
+        return first_trip(weekly, *(ear.plan_told for ear in self._ears))
 
     def heard_s(self) -> dict[str, float]:
         """Each sensor that has said something, and how many seconds ago that was confirmed last."""
@@ -267,14 +305,17 @@ class PowerController:
             seconds = max(0, deadline - self.now()) / 1000 / self._rate
         if self.decision.reason.code == "finishing":  # what runs ends without a word to us
             seconds = min(seconds, FINISHING_S)
+        if self.preferences.windows or self._departures:
+            seconds = min(seconds, LOCAL_TIME_S)
         with trio.move_on_after(seconds):
             await self._stirred.wait()
         self._stirred = trio.Event()
 
     async def _decide(self) -> None:
+        if hasattr(time, "tzset"):
+            time.tzset()  # the C library reads /etc/localtime again only when asked
         clock = local_clock(self._clock)
-        weekly = next_departure(self._departures, clock, PLAN_LAPSES_MS)
-        plan = first_trip(weekly, *(ear.plan_told for ear in self._ears))
+        plan = self._plan(clock)
         self.decision = self._energy.decide(
             self.sensors,
             self.preferences,
@@ -326,24 +367,28 @@ class PowerController:
 
 
 class _SensorListener:
-    """What one source says goes through one of these. ``known`` is its last word on each sensor of
-    which it knows something."""
+    """What one source says goes through one of these. ``reports`` has its last word on each
+    sensor."""
 
     def __init__(self, controller: PowerController, heard: Listener | None) -> None:
         self._controller = controller
         self._heard = heard
-        self.known: dict[str, float | bool] = {}
+        self.reports: dict[str, Report] = {}
         self.told = Tariff()
         self.plan_told: Plan | None = None
 
     def say(self, name: str, value: float | bool | None, *, fresh: bool = True) -> None:
         """One sensor."""
-        if value is None:
-            self.known.pop(name, None)
-        else:
-            self.known[name] = value
         controller = self._controller
         before, now = controller.sensors, controller.now()
+        last = self.reports.get(name)
+        held = getattr(before, name)
+        if fresh and held is not None and held.at > now:
+            now = held.at
+        if fresh and last is not None and last.at == now and last.value != value:
+            # One source's messages are ordered, so its later value wins within a millisecond too.
+            now = Millis(min(now + 1, controller.now() + AHEAD_MS))
+        self.reports[name] = Report(value, now if fresh else None)
         controller.sensors = (hear if fresh else recall)(before, name, value, now)
         if controller.sensors is not before:
             controller.stir()
@@ -358,6 +403,8 @@ class _SensorListener:
                 self.say(name, value)
             return
         controller, now = self._controller, self._controller.now()
+        for name, value in self.of(source).items():
+            self.reports[name] = Report(value, max(now, self.reports[name].at or now))
         if source == "car":
             controller.sensors = msgspec.structs.replace(controller.sensors, car_alive_at=now)
         elif source == "house":
@@ -368,7 +415,11 @@ class _SensorListener:
 
     def of(self, source: Source) -> dict[str, float | bool]:
         """What it knows of the car, the house or the machine."""
-        return {name: said for name, said in self.known.items() if KINDS[name].source == source}
+        return {
+            name: report.value
+            for name, report in self.reports.items()
+            if report.value is not None and KINDS[name].source == source
+        }
 
     def tariff(self, tariff: Tariff) -> None:
         """Prices to come."""

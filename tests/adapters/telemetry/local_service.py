@@ -21,7 +21,7 @@ class Service:
 
 
 @contextmanager
-def serving(answerer: Answerer) -> Iterator[Service]:
+def serving(answerer: Answerer, extra_headers: dict[str, str] | None = None) -> Iterator[Service]:
     """Answer requests until the block ends."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -36,6 +36,8 @@ def serving(answerer: Answerer) -> Iterator[Service]:
             status, content = answerer(self.path, headers, body)
             self.send_response(status)
             self.send_header("content-length", str(len(content)))
+            for name, value in (extra_headers or {}).items():
+                self.send_header(name, value)
             if status == 302:
                 self.send_header("location", "/elsewhere")
             self.end_headers()

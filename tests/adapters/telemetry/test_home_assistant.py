@@ -66,7 +66,6 @@ def test_entities_become_sensors_by_their_own_unit(token: Path) -> None:
         "binary_sensor.awake": entity("unavailable"),
         "sensor.range": entity("unknown", "km"),
         "sensor.price": entity("28", "ct/kWh"),
-        "sensor.outside": entity("4", "°C", age_s=3600),
     }
 
     def answer(path: str, headers: dict[str, str], body: bytes) -> tuple[int, bytes]:
@@ -79,7 +78,7 @@ def test_entities_become_sensors_by_their_own_unit(token: Path) -> None:
         "sensor.soc": "state_of_charge_pct", "sensor.grid": "grid_power_w",
         "sensor.cabin": "cabin_celsius", "binary_sensor.plug": "is_cable_connected",
         "binary_sensor.awake": "is_awake", "sensor.range": "range_km",
-        "sensor.price": "price_per_kwh", "sensor.outside": "outside_celsius",
+        "sensor.price": "price_per_kwh",
     }  # fmt: skip
     entities = [{"entity": name, "sensor": sensor} for name, sensor in sensors.items()]
 
@@ -119,6 +118,44 @@ def test_entities_become_sensors_by_their_own_unit(token: Path) -> None:
                 "price_per_kwh": 0.28,
             }
         )  # fmt: skip
+
+    main()
+
+
+@pytest.mark.parametrize(
+    ("template", "trouble", "advice"),
+    [
+        ((200, b"29.5"), "", ""),
+        ((200, b"3600.2"), "sensor.soc was last reported 1 h ago", "max_age_s"),
+        ((401, b""), "sensor.soc last changed 18 h ago", "administrator"),
+    ],
+    ids=["reported again", "really old", "no administrator"],
+)
+def test_a_steady_value_counts_by_its_true_age_and_an_old_one_is_named(
+    token: Path, template: tuple[int, bytes], trouble: str, advice: str
+) -> None:
+    """``/api/states`` serves a cached ``last_reported``; a template reads the live one."""
+
+    def answer(path: str, headers: dict[str, str], body: bytes) -> tuple[int, bytes]:
+        if path == "/api/template":
+            assert "states['sensor.soc'].last_reported" in json.loads(body)["template"]
+            return template
+        return 200, entity("80", "%", age_s=18 * 3600)
+
+    @guarded()
+    async def main() -> None:
+        heard = Heard()
+        entities = [{"entity": "sensor.soc", "sensor": "state_of_charge_pct"}]
+        with serving(answer) as service:
+            telemetry = HomeAssistantTelemetry(source(service.url, token, entities))
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(telemetry.run, heard)
+                await until(lambda: service.asked.count("/api/states/sensor.soc") >= 3)
+                assert trouble in telemetry.state.trouble
+                assert advice in telemetry.state.advice
+                nursery.cancel_scope.cancel()
+        assert heard.values == ({} if trouble else {"state_of_charge_pct": 80})
+        assert (service.asked.count("/api/template") == 1) == (template[0] == 401)
 
     main()
 
@@ -172,7 +209,7 @@ def test_a_node_appears_as_a_device_with_a_switch_that_comes_back(
     )
     figures = NodeFigures(
         allows_compute=True, action="pause", reason="paused: battery 58 %", power_w=12.34,
-        energy_kwh=1.23456, units=7, credit=None,
+        energy_kwh=1.23456, units=7,
     )  # fmt: skip
     root = f"p2pfleet/{device_id}"
 
@@ -185,11 +222,11 @@ def test_a_node_appears_as_a_device_with_a_switch_that_comes_back(
             await until(lambda: house.messages.get(f"{root}/available") == "online")
             assert json.loads(house.messages[f"{root}/state"]) == {
                 "allow": "ON", "action": "pause", "reason": "paused: battery 58 %", "power": 12.3,
-                "energy": 1.235, "units": 7, "credit": None,
+                "energy": 1.235, "units": 7,
             }  # fmt: skip
             described = json.loads(house.messages[f"homeassistant/device/{device_id}/config"])
             parts = described["components"]
-            assert set(parts) == {"allow", "action", "reason", "power", "energy", "units", "credit"}
+            assert set(parts) == {"allow", "action", "reason", "power", "energy", "units"}
             assert parts["allow"]["command_topic"] == f"{root}/allow/set"
             assert described["availability_topic"] == f"{root}/available"
             assert described["state_topic"] == f"{root}/state"

@@ -102,26 +102,25 @@ def test_a_last_will_ends_the_signs_of_life(
             assert heard.alive_count["car"] == 0
 
             await send(device, OVMS + "v/e/parktime", "60")
-            await heard.until(lambda: heard.alive_count["car"] >= 3, within_s=8)
+            await heard.until(lambda: heard.alive_count["car"], within_s=8)
 
             device.vanish()
-            before = -1
-            while heard.alive_count["car"] != before:  # The broker answers every second.
-                before = heard.alive_count["car"]
-                await trio.sleep(2.5)
+            await trouble(telemetry, "not connected")
             assert telemetry.state.connected
-            assert "not connected" in telemetry.state.trouble
+            await send(await trio.to_thread.run_sync(publisher), OVMS + "v/b/soc", "71")
+            await heard.until(lambda: heard.values["state_of_charge_pct"] == 71, within_s=8)
+            assert heard.alive_count["car"] == 1
 
     listens()
 
 
-def test_evcc_vouches_for_the_house_and_only_for_its_own_word_on_the_car(
+def test_evcc_refreshes_only_its_own_values_and_only_while_it_is_online(
     broker: Mosquitto, publisher: Make
 ) -> None:
     device = publisher()
     for topic, payload in (
-        ("status", "online"), ("site/grid/power", "-900"), ("loadpoints/1/connected", "true"),
-        ("loadpoints/1/vehicleSoc", "66"),
+        ("status", "online"), ("site/grid/power", "-900"), ("loadpoints/1/charging", "true"),
+        ("loadpoints/1/vehicleSoc", "66"), ("loadpoints/1/connected", "true"),
     ):  # fmt: skip
         device.publish(f"evcc/{topic}", payload, retain=True)
 
@@ -131,25 +130,18 @@ def test_evcc_vouches_for_the_house_and_only_for_its_own_word_on_the_car(
             await heard.until(lambda: len(heard.values) == 3)
             assert not any(heard.fresh.values())
 
-            await send(device, "evcc/updated", "1767210000", retain=True)
-            await heard.until(lambda: heard.alive_count["house"])
-            assert heard.alive_count["car"] == 0
-            assert heard.fresh["is_cable_connected"]
-            assert heard.fresh["state_of_charge_pct"]
-            assert not heard.fresh["grid_power_w"]
+            await send(device, "evcc/loadpoints/1/connected", "true", retain=True)
+            await heard.until(lambda: heard.fresh["is_charging"])
+            assert heard.fresh == {
+                "is_cable_connected": True, "is_charging": True, "grid_power_w": False
+            }  # fmt: skip
 
+            heard.said.clear()
+            await send(device, "evcc/status", "offline", retain=True)
             await send(device, "evcc/loadpoints/1/connected", "false")
             await heard.until(lambda: heard.values["is_cable_connected"] is False)
-            heard.said.clear()
-            await send(device, "evcc/updated", "1767210001", retain=True)
-            await heard.until(lambda: heard.alive_count["house"] == 2)
             assert heard.said == [("is_cable_connected", False, True)]
-
-            await send(device, "evcc/status", "offline", retain=True)
-            await send(device, "evcc/updated", "1767210002", retain=True)
-            await send(device, "evcc/site/grid/power", "100")
-            await heard.until(lambda: heard.values["grid_power_w"] == 100)
-            assert heard.alive_count["house"] == 2
+            assert not any(heard.alive_count.values())
 
     listens()
 

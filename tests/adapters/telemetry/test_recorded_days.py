@@ -197,6 +197,7 @@ def test_what_was_heard_is_written_and_read_again(tmp_path: Path) -> None:
     assert first.kept == {"cabin_celsius": 20}
     assert first.alive == ("car",)
     assert second.said == {"is_in_park": False}
+    assert second.utc_ms == first.utc_ms + 1
     assert second.plan == Plan(T0 + 1)
     assert third.utc_ms == T0 + 5000
     assert third.said == {"range_km": None}
@@ -325,3 +326,12 @@ def test_a_folder_that_cannot_be_written_stops_nobody(tmp_path: Path) -> None:
 
     main()
     assert os.listdir(tmp_path) == ["file"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_a_day_is_read_however_an_editor_saved_it(tmp_path: Path, encoding: str, end: str) -> None:
+    path = tmp_path / "day.jsonl"
+    lines = ['{"utc_ms": 1000, "range_km": 1.5}', "", '{"utc_ms": 2000, "range_km": 2.5}']
+    path.write_bytes(end.join(lines).encode(encoding))
+    assert [one.said["range_km"] for one in moments([path])] == [1.5, 2.5]

@@ -27,6 +27,7 @@ from p2pfleet.core.model.energy import KINDS
 
 CHECKOUT = Path(__file__).parents[3]
 PAGE = (CHECKOUT / "docs" / "volunteering" / "telemetry.md").read_text()
+FIELDS = (CHECKOUT / "docs" / "volunteering" / "sources.md").read_text()
 SOURCES = (
     MqttSource
     | HomeAssistantSource
@@ -68,7 +69,7 @@ def test_the_page_for_owners_names_every_topic() -> None:
             source = msgspec.convert(config, MqttSource)
             for topic in profile_of(source).topics:
                 name = topic.rsplit("/", 1)[-1]
-                assert f"`{name}`" in PAGE or f"{name}`" in PAGE, topic
+                assert f"{name}`" in FIELDS, topic
 
 
 @pytest.mark.parametrize("sensor", sorted(KINDS))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
@@ -15,6 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfleet.adapters.telemetry import tariffs
+from p2pfleet.adapters.telemetry.http_client import retry_after_s
 from p2pfleet.adapters.telemetry.intervals import merged
 from p2pfleet.adapters.telemetry.tariff_week import WeekHours, week_tariff, zone_of
 from p2pfleet.adapters.telemetry.tariffs import TariffSource, TariffTelemetry
@@ -69,7 +71,7 @@ def answers(known: dict[str, Any]) -> Answerer:
 
 
 @pytest.mark.parametrize("wrapped", [False, True])
-def test_evcc_tells_prices_carbon_and_what_holds_now(wrapped: bool) -> None:
+def test_evcc_tells_prices_and_carbon_every_now_s(wrapped: bool) -> None:
     key = "price" if wrapped else "value"
 
     def form(content: dict[str, Any]) -> dict[str, Any]:
@@ -87,19 +89,17 @@ def test_evcc_tells_prices_carbon_and_what_holds_now(wrapped: bool) -> None:
             {
                 "/api/tariff/grid": form({"rates": grid}),
                 "/api/tariff/co2": form({"rates": [{"start": at(0), "end": at(1), key: 200}]}),
-                "/api/state": form({"tariffGrid": 0.31, "tariffCo2": 250, "siteTitle": "x"}),
             }
         ),
-        {"kind": "evcc", "now_s": 0.05},
+        {"kind": "evcc", "now_s": 0.05, "refresh_s": 3600},
+        count=2,
     )
 
     assert heard.tariffs[0] == Tariff(
         (Stretch(T0, T0 + 2 * HOUR, 0.2), Stretch(T0 + 2 * HOUR, T0 + 3 * HOUR, -0.05)),
         (Stretch(T0, T0 + HOUR, 200),),
     )
-    assert {path.split("?")[0] for path in service.asked} <= {
-        "/api/tariff/grid", "/api/tariff/co2", "/api/state",
-    }  # fmt: skip
+    assert set(service.asked) == {"/api/tariff/grid", "/api/tariff/co2"}
 
 
 def test_uk_carbon_intensity_prefers_what_was_measured() -> None:
@@ -171,6 +171,7 @@ def test_tibber_is_asked_with_the_token_of_a_file(tmp_path: Path) -> None:
 
 HOSTILE: list[tuple[Callable[..., tuple[int, bytes]], str]] = [
     (lambda *_: (500, b""), "answered 500"),
+    (lambda *_: (429, b""), "too many requests"),
     (lambda *_: (302, b""), "answered 302"),
     (lambda *_: (403, b""), "does not accept the token"),
     (lambda *_: (200, b"<html>"), "unexpected response"),
@@ -226,7 +227,7 @@ def test_nobody_is_asked_while_nobody_wants_to_know(monkeypatch: pytest.MonkeyPa
         return wanted
 
     rates = {"rates": [{"start": at(0), "end": at(1), "value": 0.2}]}
-    known = {"/api/tariff/grid": rates, "/api/tariff/co2": {"rates": []}, "/api/state": {}}
+    known = {"/api/tariff/grid": rates, "/api/tariff/co2": {"rates": []}}
     with serving(answers(known)) as service:
 
         @guarded()
@@ -256,6 +257,9 @@ def test_nobody_is_asked_while_nobody_wants_to_know(monkeypatch: pytest.MonkeyPa
         ({"kind": "octopus", "product": "../x", "tariff": "a/b"}, "only letters"),
         ({"kind": "week", "hours": []}, "length >= 1"),
         ({"kind": "week", "hours": [{}], "zone": "../../etc/passwd"}, "not a known time zone"),
+        ({"kind": "week", "hours": [{"start": "22"}]}, "not a time of day"),
+        ({"kind": "week", "hours": [{"start": "1:00", "start_minute": 60}]}, "not both"),
+        ({"kind": "week", "hours": [{"days": ["mars"]}]}, "not a day"),
         ({"kind": "tibber", "token": "abc"}, "unknown field"),
     ],
 )
@@ -294,6 +298,76 @@ def test_a_week_of_ones_own_is_told_without_anybody_to_ask() -> None:
         assert telemetry.state.sensors == ("price_per_kwh",)
 
     main()
+
+
+def test_a_week_takes_days_and_times_as_windows_do() -> None:
+    def tariff(**row: Any) -> Tariff:
+        hours = msgspec.convert([{"price_per_kwh": 0.2, **row}], tuple[WeekHours, ...])
+        return week_tariff(hours, UTC, datetime(2026, 1, 1, tzinfo=UTC))
+
+    written = tariff(days=["Sat", "sunday"], start="22:00", end="6:00")
+    assert written == tariff(days=[5, 6], start_minute=1320, end_minute=360)
+    assert written.price[0] == Stretch(T0 + 70 * HOUR, T0 + 78 * HOUR, 0.2)
+
+
+@pytest.mark.parametrize("change", ["zone", "clock"])
+def test_a_week_follows_a_new_time_zone_and_a_corrected_clock(
+    change: str, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    request.addfinalizer(lambda: (monkeypatch.undo(), time.tzset()))
+    monkeypatch.setattr(tariffs, "WANTED_S", 0.01)
+    monkeypatch.setenv("TZ", "UTC0")
+    now = datetime(2026, 1, 1, tzinfo=UTC)
+    row = {"start": "22:00", "end": "23:00", "price_per_kwh": 0.1}
+
+    @guarded()
+    async def main() -> None:
+        nonlocal now
+        heard = Heard()
+        week = source(kind="week", hours=[row], refresh_s=3600)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(TariffTelemetry(week, now=lambda: now).run, heard)
+            await heard.until(lambda: heard.tariffs, within_s=10)
+            if change == "zone":
+                monkeypatch.setenv("TZ", "EET-2")
+            else:
+                now = datetime(2026, 1, 31, tzinfo=UTC)
+            await heard.until(lambda: len(heard.tariffs) == 2, within_s=10)
+            nursery.cancel_scope.cancel()
+        hours = [(one.price[0].start_ms - T0) // HOUR for one in heard.tariffs]
+        assert hours == [22, 20 if change == "zone" else 30 * 24 + 22]
+
+    main()
+
+
+@pytest.mark.parametrize(
+    ("header", "seconds"),
+    [
+        ("120", 120), ("Thu, 01 Jan 2026 00:10:00 GMT", 600), ("Thu Jan  1 00:10:00 2026", 600),
+        ("Wed, 31 Dec 2025 00:00:00 GMT", 0), ("9" * 400, 86_400), ("", 0), ("soon", 0), ("-5", 0),
+    ],
+    ids=lambda value: str(value)[:30],
+)  # fmt: skip
+def test_retry_after_is_seconds_or_a_date(header: str, seconds: float) -> None:
+    assert retry_after_s(header, datetime(2026, 1, 1, tzinfo=UTC)) == seconds
+
+
+@pytest.mark.parametrize(("kind", "status"), [("uk-carbon-intensity", 429), ("evcc", 503)])
+def test_a_service_is_left_alone_for_as_long_as_it_asks(
+    kind: str, status: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def stop(seconds: float) -> None:
+        raise InterruptedError(seconds)
+
+    monkeypatch.setattr(tariffs.trio, "sleep", stop)
+    with serving(lambda *_: (status, b""), {"Retry-After": "7200"}) as service:
+        telemetry = TariffTelemetry(source(kind=kind, url=service.url))
+        with pytest.raises(InterruptedError) as slept:
+            trio.run(telemetry.run, Heard())
+    assert slept.value.args == (7200,)
+    assert len(service.asked) == 1
+    assert "7200 s" in telemetry.state.advice
+    assert "address" not in telemetry.state.advice
 
 
 SPANS = st.lists(

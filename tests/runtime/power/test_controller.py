@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import os
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -18,7 +19,7 @@ from p2pfleet.adapters.store import PolicyStateFile
 from p2pfleet.core.effects import SetPaused
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.events import Event, PermissionChanged
-from p2pfleet.core.model.energy import Departure, Plan, Preferences, Stretch, Tariff
+from p2pfleet.core.model.energy import Departure, Plan, Preferences, Stretch, Tariff, Window
 from p2pfleet.core.model.permission import Permission
 from p2pfleet.ports.telemetry import Listener, SourceState
 from p2pfleet.runtime.power.controller import PowerController
@@ -45,8 +46,6 @@ def timeless(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 
 @pytest.fixture(autouse=True)
 def in_utc(monkeypatch: pytest.MonkeyPatch) -> None:
-    import time
-
     monkeypatch.setenv("TZ", "UTC")
     time.tzset()
 
@@ -333,3 +332,69 @@ def test_a_damaged_file_says_what_to_do(tmp_path: Path) -> None:
     with pytest.raises(P2pfleetError, match="cannot be read") as refused:
         PolicyStateFile(tmp_path).load()
     assert "Remove it" in refused.value.advice
+
+
+@timeless
+async def test_a_change_of_time_zone_moves_the_windows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    morning = Preferences(windows=(Window(start_minute=8 * 60, end_minute=12 * 60),))
+    async with controller_of(Node(), morning, tmp_path) as controller:
+        assert controller.decision.reason.code == "window"
+        monkeypatch.setenv("TZ", "JST-9")
+        await trio.sleep(31)
+        assert controller.decision.action == "run"
+    monkeypatch.undo()
+    time.tzset()
+
+
+@timeless
+async def test_of_two_values_in_one_millisecond_a_source_means_the_later(tmp_path: Path) -> None:
+    car, other = Source(), Source()
+    async with controller_of(Node(), PARKED, tmp_path, car, other) as controller:
+        car.ear.say("is_in_park", False)
+        car.ear.say("is_in_park", True)
+        assert controller.sensors.is_in_park.value is True
+        other.ear.say("is_in_park", False)
+        assert controller.sensors.is_in_park.value is False
+
+
+@timeless
+async def test_each_source_shows_its_values_their_age_and_their_use(tmp_path: Path) -> None:
+    car, charger = Source(), Source()
+    wants = Preferences(only_plugged=True, min_soc_pct=60, max_cabin_celsius=35, reserve_range_km=9)
+    async with controller_of(Node(), wants, tmp_path, car, charger) as controller:
+        charger.ear.say("range_km", 200.0)
+        await trio.sleep(100)
+        charger.ear.say("state_of_charge_pct", 70.0)
+        charger.ear.say("is_charging", True, fresh=False)
+        charger.ear.tariff(Tariff((Stretch(MONDAY_MS, MONDAY_MS + HOUR_MS, 0.25),)))
+        await trio.sleep(20)
+        for name, value in (
+            ("is_cable_connected", True), ("state_of_charge_pct", 50.0), ("cabin_celsius", None),
+            ("is_sentry_on", True),
+        ):  # fmt: skip
+            car.ear.say(name, value)
+        await trio.sleep(5)
+        assert [
+            [(one.sensor, one.value, one.age_s, one.use) for one in state.values]
+            for state in controller.sources
+        ] == [
+            [
+                ("cabin_celsius", None, 5, "unknown"),
+                ("is_cable_connected", True, 5, "ok"),
+                ("is_sentry_on", True, 5, "unused"),
+                ("state_of_charge_pct", 50, 5, "battery"),
+            ],
+            [
+                ("is_charging", True, None, "unconfirmed"),
+                ("range_km", 200, 125, "stale"),
+                ("state_of_charge_pct", 70, 25, "overridden"),
+                ("price_per_kwh", 0.25, None, "unused"),
+            ],
+        ]
+        assert [(one["preference"], one["code"]) for one in controller.limits()] == [
+            ("min_soc_pct", "battery"),
+            ("reserve_range_km", "stale"),
+            ("max_cabin_celsius", "unheard"),
+        ]

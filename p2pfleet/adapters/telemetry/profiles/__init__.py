@@ -1,4 +1,4 @@
-"""MQTT profiles, one table per product (``docs/volunteering/telemetry.md``).
+"""MQTT profiles, one table per product (``docs/volunteering/sources.md``).
 
 A profile is a fixed list of exact topics. Retained messages have an unknown age, so each profile
 also defines a liveness signal.
@@ -27,26 +27,35 @@ class Beat(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Presence(msgspec.Struct, frozen=True, kw_only=True):
-    """A message that tells whether its source is connected. Nothing lives after it has said
-    anything but yes (``words``, in lower case).
+    """A message that says whether the source is connected: one of ``words``, in lower case.
 
-    ``is_will``: the broker itself says so when the source is lost, so that yes holds until then.
+    After any other word, heartbeats do not count. A yes proves nothing by itself, because a broker
+    may take most of an hour to notice a lost client.
+
+    ``link_pointer`` picks a connection's id, for a car that has several connections. Such a car is
+    awake until the last one ends, and whenever it sends data.
     """
 
     topic: str
     words: tuple[str, ...]
     pointer: str = ""
-    is_will: bool = True
+    link_pointer: str = ""
 
 
 class Profile(msgspec.Struct, frozen=True, kw_only=True):
-    """What is listened to, and what keeps it alive.
+    """The topics of one product, and the rules for how long their values hold.
 
-    ``vouches_for``: what a sign of life says of all that these told. ``restates``: a sign of life
-    rather repeats what this source itself said of the car: a charger knows nothing of what others
-    say of it. ``signs`` are topics of which only the arrival matters. Without ``beats`` every
-    message that was not retained is one, and after the first of them a last will is, too, as long
-    as it says that the source is connected.
+    Attributes:
+        fields: The values to read.
+        signs: Topics of which only the arrival matters.
+        beats: The heartbeats. Without any, every live message is one.
+        presence: The source's own connection state.
+        vouches_for: Whose values a heartbeat refreshes.
+        restates: A heartbeat refreshes the car's values one by one, subject to ``while_yes``.
+        merges: Sensors with several fields. The lowest known number counts, or any yes.
+        retains: The source retains its values, so a new connection receives every missed change.
+        sleeps_s: How long the source may be silent while the car sleeps.
+        hints: What to do when the policy lacks a sensor; the key ``""`` is for all the others.
     """
 
     fields: tuple[Field, ...]
@@ -55,6 +64,10 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     presence: Presence | None = None
     vouches_for: tuple[Source, ...] = ("car",)
     restates: bool = False
+    merges: tuple[str, ...] = ()
+    retains: bool = False
+    sleeps_s: float = 0.0
+    hints: dict[str, str] = {}
 
     @property
     def topics(self) -> tuple[str, ...]:

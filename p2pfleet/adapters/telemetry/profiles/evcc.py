@@ -1,7 +1,8 @@
 """evcc: ``evcc/site/...`` and ``evcc/loadpoints/<n>/...``; retained plain text, nil is empty.
 
-``updated`` is the heartbeat and ``status`` the last will. evcc reports the home, the charger and
-the car's last known charge, which is repeated only while the cable is plugged in and evcc polls it.
+evcc publishes each value that it could read in every cycle, so the home's values need no heartbeat.
+The loadpoint's is ``connected``: ``updated`` goes on when the charger or a meter fails. By default
+evcc polls the car only while it charges, and otherwise repeats the last charge, or 0.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ from p2pfleet.adapters.telemetry.profiles import (
     under,
 )
 
-_CABLE = "is_cable_connected"
+_ONLY_CHARGING = (
+    "evcc reads the car only while it charges, and only if a vehicle is configured. Add a source "
+    "that reads the car, or turn off min_soc_pct and reserve_range_km."
+)
 
 
 def profile(place: Place) -> Profile:
@@ -32,21 +36,37 @@ def profile(place: Place) -> Profile:
     def at(name: str) -> str:
         return under(root, f"loadpoints/{loadpoint}/{name}")[0]
 
+    def polled(name: str, sensor: str) -> Field:
+        return Field(
+            topic=at(name),
+            sensor=sensor,
+            zero_is_unknown=True,
+            while_yes="is_charging",
+            is_cached=True,
+        )
+
     return Profile(
         fields=(
             Field(topic=on("site/grid/power"), sensor="grid_power_w"),
             Field(topic=on("site/battery/power"), sensor="home_battery_power_w"),
             Field(topic=on("site/tariffGrid"), sensor="price_per_kwh"),
             Field(topic=on("site/tariffCo2"), sensor="carbon_g_per_kwh"),
-            Field(topic=at("connected"), sensor=_CABLE),
+            Field(topic=at("connected"), sensor="is_cable_connected"),
             Field(topic=at("charging"), sensor="is_charging"),
             Field(topic=at("chargePower"), sensor="charging_power_w"),
-            Field(topic=at("vehicleSoc"), sensor="state_of_charge_pct", while_yes=_CABLE),
-            Field(topic=at("vehicleRange"), sensor="range_km", while_yes=_CABLE),
+            Field(topic=at("effectiveLimitSoc"), sensor="charge_limit_pct", zero_is_unknown=True),
+            polled("vehicleSoc", "state_of_charge_pct"),
+            polled("vehicleRange", "range_km"),
             Field(topic=at("effectivePlanTime"), sensor="plan"),
         ),
-        beats=(Beat(topic=on("updated")),),
+        beats=(Beat(topic=at("connected")),),
         presence=Presence(topic=on("status"), words=("online",)),
-        vouches_for=("house",),
+        vouches_for=(),
         restates=True,
+        retains=True,
+        hints={
+            "": "Check evcc's log for a meter, tariff or charger that fails.",
+            "state_of_charge_pct": _ONLY_CHARGING,
+            "range_km": _ONLY_CHARGING,
+        },
     )

@@ -1,8 +1,8 @@
 """Tesla Fleet Telemetry: ``<base>/<VIN>/v/<Field>``; one JSON value, bare or in an object.
 
 Depending on firmware, a field is a number or a string, with or without its enumeration's name.
-Topics contain the VIN and are never shown. Any non-retained message means that the car is
-connected, unless ``connectivity`` says otherwise.
+Topics contain the VIN and are never shown. Fields are sent on change. ``connectivity`` is per
+connection and some events are lost, so any live value also means that the car is awake.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def profile(place: Place) -> Profile:
             Field(
                 topic=on("SoftwareUpdateInstallationPercentComplete"),
                 sensor="is_updating",
-                yes_from=1,
+                yes_from=11,  # 1 with no update, 10 while a downloaded one waits
                 yes_to=99,
             ),
             Field(
@@ -76,19 +76,29 @@ def profile(place: Place) -> Profile:
             Field(topic=on("ChargeLimitSoc"), sensor="charge_limit_pct"),
             Field(topic=on("Soc"), sensor="state_of_charge_pct"),
             Field(topic=on("EnergyRemaining"), sensor="battery_energy_kwh"),
-            Field(topic=on("EstBatteryRange"), sensor="range_km", scale=KM_PER_MILE),
+            Field(
+                topic=on("EstBatteryRange"),
+                sensor="range_km",
+                scale=KM_PER_MILE,
+                zero_is_unknown=True,
+            ),
+            Field(topic=on("RatedRange"), sensor="range_km", scale=KM_PER_MILE),
             Field(topic=on("ModuleTempMax"), sensor="battery_celsius"),
             Field(topic=on("InsideTemp"), sensor="cabin_celsius"),
             Field(topic=on("OutsideTemp"), sensor="outside_celsius"),
-            Field(
-                topic=connectivity,
-                sensor="is_awake",
-                yes=("connected",),
-                no=("disconnected",),
-                pointer="/Status",
-            ),
+            Field(topic=connectivity, sensor="is_awake"),
         ),
         presence=Presence(
-            topic=connectivity, words=("connected",), pointer="/Status", is_will=False
+            topic=connectivity,
+            words=("connected",),
+            pointer="/Status",
+            link_pointer="/ConnectionId",
         ),
+        merges=("range_km",),
+        sleeps_s=float("inf"),
+        hints={
+            "": 'The car sends a field only when it changes. Set "retained": true in the server\'s '
+            "MQTT settings. List the field in the car's configuration, and give at least Soc a "
+            "resend_interval_seconds of 60."
+        },
     )

@@ -1,13 +1,22 @@
 """TeslaMate: ``teslamate/[<namespace>/]cars/<number>/...``; retained plain text, sent on change.
 
-``healthy`` is the heartbeat, sent with every summary and never retained. In the state ``suspended``
-TeslaMate stops polling so that the car can sleep; nothing else should poll it either.
+``healthy`` is the heartbeat, sent after every poll and never retained. In the state ``suspended``
+TeslaMate does not poll for 10 to 21 minutes so that the car can sleep, and may miss a departure:
+only "asleep" holds that long. In the state ``offline`` the heartbeat goes on without the car.
 """
 
 from __future__ import annotations
 
 from p2pfleet.adapters.telemetry.payloads import Field
-from p2pfleet.adapters.telemetry.profiles import Beat, Place, Profile, base_of, part, under
+from p2pfleet.adapters.telemetry.profiles import (
+    Beat,
+    Place,
+    Presence,
+    Profile,
+    base_of,
+    part,
+    under,
+)
 
 _RESTING = ("online", "asleep", "charging", "updating", "suspended")
 
@@ -50,9 +59,18 @@ def profile(place: Place) -> Profile:
             Field(topic=on("charger_power"), sensor="charging_power_w", scale=1000),
             Field(topic=on("charge_limit_soc"), sensor="charge_limit_pct"),
             Field(topic=on("battery_level"), sensor="state_of_charge_pct"),
-            Field(topic=on("est_battery_range_km"), sensor="range_km"),
+            Field(topic=on("est_battery_range_km"), sensor="range_km", zero_is_unknown=True),
+            Field(topic=on("rated_battery_range_km"), sensor="range_km"),
             Field(topic=on("inside_temp"), sensor="cabin_celsius"),
             Field(topic=on("outside_temp"), sensor="outside_celsius"),
         ),
         beats=(Beat(topic=on("healthy"), words=("true",)),),
+        presence=Presence(topic=on("state"), words=(*_RESTING, "driving")),
+        merges=("range_km",),
+        retains=True,
+        sleeps_s=25 * 60,
+        hints={
+            "": "TeslaMate sends only changes, and nothing new while it lets the car fall asleep. "
+            "If the broker has lost its retained messages, restart TeslaMate."
+        },
     )

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from p2pfleet.core.model.energy import KINDS, Clock, Code, Decision, Reason
+from p2pfleet.core.model.energy import Clock, Code, Decision, Reason
+from p2pfleet.core.model.times import WEEKDAYS
 from p2pfleet.core.rules.energy.week import DAY_MS, local_ms, weekday_of
-
-WEEKDAYS = ("Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday")
 
 SENTENCES: dict[Code, str] = {
     "free": "no limit applies",
@@ -94,7 +93,7 @@ def sentence(decision: Decision, clock: Clock) -> str:
     """What a decision means, for people. One that is paused for want of a sensor names the
     preference that needs it, so that its owner can turn it off."""
     reason = decision.reason
-    text = _because(reason)
+    text = because(reason)
     if decision.action == "pause":
         told = f"paused: {text}"
     elif decision.action == "run":
@@ -135,7 +134,8 @@ def _when(decision: Decision, clock: Clock) -> str:
 
 
 @lru_cache(maxsize=64)  # the same reason is told again and again
-def _because(reason: Reason) -> str:
+def because(reason: Reason) -> str:
+    """Format one reason, without the action and the resume time."""
     text = SENTENCES[reason.code]
     if "{" not in text:
         return text
@@ -155,8 +155,6 @@ def _missing(reason: Reason) -> str:
     name = reason.sensors[0]
     if len(reason.sensors) > 1:
         return "whether the car is parked" if reason.code == "unheard" else "the car"
-    if reason.code == "stale" and name.startswith("is_") and KINDS[name].source == "car":
-        return "the car"
     return MISSING[name]
 
 

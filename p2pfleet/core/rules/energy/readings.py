@@ -17,10 +17,10 @@ _NEVER = Millis(-(2**128))
 class Readings:
     """A look at the sensors at one time; remembers when the first of what was read grows stale."""
 
-    __slots__ = ("_alive", "_believed", "_latest", "_now", "_sensors", "_stale_ms", "stale_at")
+    __slots__ = ("_alive", "_believed", "_latest", "_now", "_stale_ms", "sensors", "stale_at")
 
     def __init__(self, sensors: Sensors, stale_ms: int, now: Millis) -> None:
-        self._sensors = sensors
+        self.sensors = sensors
         self._stale_ms = stale_ms
         self._now = now
         self._latest = now + AHEAD_MS
@@ -41,7 +41,7 @@ class Readings:
         if name in believed:  # several limits look at some of them
             return believed[name]
         believed[name] = None
-        reading: Reading | None = getattr(self._sensors, name)
+        reading: Reading | None = getattr(self.sensors, name)
         if reading is None:
             return None
         value, at = reading.value, reading.at
@@ -62,9 +62,14 @@ class Readings:
         value = self.number(name)
         return None if value is None else bool(value)
 
+    @property
+    def consulted(self) -> frozenset[str]:
+        """The sensors whose value has been asked for."""
+        return frozenset(self._believed)
+
     def heard(self, name: str) -> bool:
         """Whether the sensor ever said anything, if only that it does not know."""
-        return getattr(self._sensors, name) is not None
+        return getattr(self.sensors, name) is not None
 
     def silent_ms(self, names: Sequence[str]) -> int | None:
         """How long ago one of the sensors said something that can be; ``None``: none ever did.
@@ -73,7 +78,7 @@ class Readings:
         """
         last: int | None = None
         for name in names:
-            said: Reading | Flag | None = getattr(self._sensors, name)
+            said: Reading | Flag | None = getattr(self.sensors, name)
             source, least, most, _ = KINDS[name]
             if said is None or said.value is None or not least <= said.value <= most:
                 continue
