@@ -52,6 +52,8 @@ def decoded(line: bytes | str) -> Moment:
         raise ValueError("it is not an object")
     content: dict[str, Any] = dict(whole)
     utc_ms = content.pop("utc_ms", None)
+    if isinstance(utc_ms, float) and utc_ms.is_integer():  # as a data frame writes it
+        utc_ms = int(utc_ms)
     if isinstance(utc_ms, bool) or not isinstance(utc_ms, int) or not 0 < utc_ms < LATEST_MS:
         raise ValueError("utc_ms has to be milliseconds since 1970")
     alive, kept = content.pop("alive", []), content.pop("kept", {})

@@ -332,6 +332,6 @@ def test_a_folder_that_cannot_be_written_stops_nobody(tmp_path: Path) -> None:
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 def test_a_day_is_read_however_an_editor_saved_it(tmp_path: Path, encoding: str, end: str) -> None:
     path = tmp_path / "day.jsonl"
-    lines = ['{"utc_ms": 1000, "range_km": 1.5}', "", '{"utc_ms": 2000, "range_km": 2.5}']
+    lines = ['{"utc_ms": 1000, "range_km": 1.5}', "", '{"utc_ms": 2000.0, "range_km": 2.5}']
     path.write_bytes(end.join(lines).encode(encoding))
     assert [one.said["range_km"] for one in moments([path])] == [1.5, 2.5]
