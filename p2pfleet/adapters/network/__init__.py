@@ -26,7 +26,7 @@ from p2pfleet.ports.network import (
 )
 
 with postponed("httpx", "requests"):
-    from p2pfleet.adapters.network.discovery.names import defer_library_resolver
+    from p2pfleet.adapters.network.names import defer_library_resolver
 
 __all__ = ["NetworkConfig", "OpenNetwork", "open_network"]
 

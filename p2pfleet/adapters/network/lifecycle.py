@@ -10,9 +10,9 @@ import trio
 
 from p2pfleet.adapters.network.addresses import parse_bootstrap, parse_listen
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.discovery.names import is_dnsaddr
 from p2pfleet.adapters.network.guard.fault_isolation import Tasks, describe, tame_library
 from p2pfleet.adapters.network.host import CLOSE_S, Host
+from p2pfleet.adapters.network.names import is_dnsaddr
 from p2pfleet.core.errors import P2pfleetError
 
 logger = logging.getLogger(__name__)

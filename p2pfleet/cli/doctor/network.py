@@ -54,7 +54,7 @@ async def _without_dnsaddr(addresses: Sequence[str]) -> list[str]:
     for address in addresses:
         nodes = []
         if address.startswith("/dnsaddr/"):
-            from p2pfleet.adapters.network.discovery.names import resolve_dnsaddr
+            from p2pfleet.adapters.network.names import resolve_dnsaddr
 
             with trio.move_on_after(DIAL_S):
                 nodes = await resolve_dnsaddr(address)

@@ -33,7 +33,7 @@ async def main():
         nursery.start_soon(mapper.run, "0.0.0.0", 4741, int(sys.argv[2]))
         await trio.to_thread.run_sync(sys.stdin.read)
         await mapper.close()
-        await trio.sleep_forever()
+        nursery.cancel_scope.cancel()
 
 trio.run(main)
 """

@@ -28,11 +28,11 @@ from p2pfleet.adapters.network.addresses import (
     with_peer,
 )
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.discovery.names import follow_dnsaddr, is_dnsaddr
 from p2pfleet.adapters.network.guard.admission import Admission
 from p2pfleet.adapters.network.guard.fault_isolation import describe
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.interfaces import on_own_lan, own_interfaces
+from p2pfleet.adapters.network.names import follow_dnsaddr, is_dnsaddr
 from p2pfleet.adapters.network.sessions import Sessions
 from p2pfleet.core.model.ids import PeerId, short_peer
 from p2pfleet.core.rules.backoff import backoff

@@ -15,7 +15,6 @@ from multiaddr import Multiaddr
 
 from p2pfleet.adapters.network.addresses import CIRCUIT, is_relayed, parse_dialable
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.discovery.names import resolve_host
 from p2pfleet.adapters.network.guard.bans import Bans
 from p2pfleet.adapters.network.guard.connection_gater import ConnectionGater
 from p2pfleet.adapters.network.guard.fault_isolation import describe, refused, shielded
@@ -25,6 +24,7 @@ from p2pfleet.adapters.network.guard.limits import (
     is_loopback,
 )
 from p2pfleet.adapters.network.identity import library_id, peer_of
+from p2pfleet.adapters.network.names import resolve_host
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.token_bucket import TokenBucket
 

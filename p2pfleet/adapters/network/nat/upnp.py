@@ -9,6 +9,7 @@ from __future__ import annotations
 import ipaddress
 import logging
 import socket
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -127,7 +128,7 @@ class PortMapper:
         self._changed = changed
         self._gateway: Gateway | None = None
         self._mapped: dict[int, int] = {}
-        self._thread = trio.CapacityLimiter(1)  # a miniupnpc client is not thread-safe
+        self._lock = threading.Lock()  # a miniupnpc client is not thread-safe
         self._closed = False
         self._again = trio.Event()
         self.address: str | None = None
@@ -142,7 +143,9 @@ class PortMapper:
         while True:
             self._again = trio.Event()
             try:
-                address = await self._in_thread(self._renew, host, port, bulk_port)
+                address: str | None = await trio.to_thread.run_sync(
+                    self._renew, host, port, bulk_port, abandon_on_cancel=True
+                )
             except NoMapping as error:
                 address = None
                 if str(error) != problem:
@@ -159,16 +162,12 @@ class PortMapper:
                 await self._again.wait()
 
     async def close(self) -> None:
-        """Remove the mappings. If the router does not answer in time, their leases run out."""
+        """Remove the mappings. A slow router delays the exit of the process, not this call."""
         self._closed = True
-        if self._mapped:
-            with trio.move_on_after(_UNMAP_S):
-                await self._in_thread(self._unmap)
-
-    async def _in_thread(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        return await trio.to_thread.run_sync(
-            function, *arguments, abandon_on_cancel=True, limiter=self._thread
-        )
+        if self._gateway is not None:
+            thread = threading.Thread(target=self._unmap, args=(self._gateway,), daemon=False)
+            thread.start()
+            await trio.to_thread.run_sync(thread.join, _UNMAP_S, abandon_on_cancel=True)
 
     def _renew(self, host: str, port: int, bulk_port: int) -> str:
         # Searched for each time: a restarted router may serve UPnP on another port.
@@ -176,18 +175,16 @@ class PortMapper:
         if host not in ("0.0.0.0", gateway.lan_host):  # noqa: S104
             raise NoMapping(f"the node does not listen on the router's LAN ({gateway.lan_host})")
         public = gateway.public_host()
-        if self._closed:
-            raise NoMapping("the node is stopping")
-        self._gateway = gateway
-        self._map(gateway, port, _ports_from(self._mapped.get(port, port)))
-        if bulk_port:
-            # Tickets name the bulk port, so only the same external port is of use.
-            with suppress(NoMapping):
-                self._map(gateway, bulk_port, range(bulk_port, bulk_port + 1))
-        if self._closed:
-            self._unmap()
-            raise NoMapping("the node is stopping")
-        return endpoint(public, self._mapped[port])
+        with self._lock:
+            self._gateway = gateway
+            if self._closed:
+                raise NoMapping("the node is stopping")
+            self._map(gateway, port, _ports_from(self._mapped.get(port, port)))
+            if bulk_port:
+                # Tickets name the bulk port, so only the same external port is of use.
+                with suppress(NoMapping):
+                    self._map(gateway, bulk_port, range(bulk_port, bulk_port + 1))
+            return endpoint(public, self._mapped[port])
 
     def _map(self, gateway: Gateway, port: int, externals: range) -> None:
         for external in externals:
@@ -200,7 +197,7 @@ class PortMapper:
                 self._mapped[port] = external
                 return
 
-    def _unmap(self) -> None:
-        while self._gateway is not None and self._mapped:
-            with suppress(NoMapping):
-                self._gateway.unmap(self._mapped.popitem()[1])
+    def _unmap(self, gateway: Gateway) -> None:
+        with self._lock, suppress(NoMapping):
+            while self._mapped:
+                gateway.unmap(self._mapped.popitem()[1])

@@ -18,7 +18,7 @@ import dns.rrset
 import msgspec
 import trio
 
-from p2pfleet.adapters.network.discovery.names import MAX_QUERIES, resolve_dnsaddr
+from p2pfleet.adapters.network.names import MAX_QUERIES, resolve_dnsaddr
 from p2pfleet.cli.doctor.network import _without_dnsaddr, dial
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.testnet.netns import kernel
