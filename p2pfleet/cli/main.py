@@ -72,6 +72,10 @@ _COMMANDS = {
         "node.policy:policy",
         "Preview the energy policy, which decides when this machine computes.",
     ),
+    "telemetry": (
+        "node.telemetry:telemetry",
+        "Watch what the car, the home and this machine report.",
+    ),
     "privacy": (
         "node.privacy:privacy",
         "Show what leaves this machine, to whom, why, and how to turn it off.",

@@ -296,6 +296,7 @@ def energy_view(controller: PowerController) -> dict[str, Any]:
         "resume_ms": decision.resume_ms,
         "sure": decision.sure,
         "order": msgspec.to_builtins(controller.order),
+        "limits": controller.limits(),
         "sources": [msgspec.to_builtins(source) for source in controller.sources],
         "recent": [msgspec.to_builtins(turn) for turn in controller.recent],
     }
