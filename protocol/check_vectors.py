@@ -222,6 +222,10 @@ def claims(case: dict[str, Any]) -> Iterator[Any]:
         peer = bytes.fromhex(case["peer"])
         yield rules.preference(salt, case["units"], peer), case["order"]
         return
+    if "crew" in case:
+        crew = [bytes.fromhex(peer) for peer in case["crew"]]
+        yield rules.turns(salt, case["units"], case["shards"], unit, crew), case["turns"]
+        return
     ranks = {peer: rules.rank(salt, unit, bytes.fromhex(peer)).hex() for peer in case["ranks"]}
     yield ranks, case["ranks"]
     for peers, wanted, staying in case["meetings"]:

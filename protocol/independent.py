@@ -235,6 +235,9 @@ MESSAGE = tagged(
     ("frames", "FramesSummary", record(
         job=HASH, positions=many(POSITION, 0, 1024), snapshot=whole(-1, 2**53 - 1), shard=SHARD,
         serving=boolean, whole=boolean, direct=many(HASH, 0, 64))),
+    ("follow", "Follow", record(job=HASH, shard=SHARD, positions=many(POSITION, 0, 64))),
+    ("sync", "Sync", record(job=HASH, shard=SHARD, number=COUNT)),
+    ("synced", "Synced", record(job=HASH, number=COUNT, written=nullable(POSITION))),
     ("shards", "ShardsSummary", record(
         job=HASH, rows=ascending("shard", many(record(
             shard=SHARD, members=whole(0, 65_535), open=whole(0, 1_000_000),
@@ -685,6 +688,13 @@ def preference(salt: bytes, units: int, peer: bytes) -> list[int]:
     """The order in which a peer walks the units of a job of one shard."""
     run = max(1, min(128, units // 256))
     return sorted(range(units), key=lambda unit: (rank(salt, unit - unit % run, peer), unit))
+
+
+def turns(salt: bytes, units: int, shards: int, unit: int, crew: list[bytes]) -> list[int]:
+    """The members of a crew, by their indexes, in the order in which they have a unit's turn."""
+    length = min(128, units // shards // 256)
+    run = unit // (length * shards) * length * shards if length > 1 else unit
+    return sorted(range(len(crew)), key=lambda index: rank(salt, run, crew[index]))
 
 
 def lease_units(mean_ms: int | None, slots: int, remaining: int, volunteers: int) -> int:

@@ -13,11 +13,14 @@ from p2pfleet.core.model.permission import Permission
 from p2pfleet.core.wire.messages import (
     AuthorPosition,
     Entrusted,
+    Follow,
     Offer,
     RevealItem,
     Ringer,
     RosterSummary,
     ShardRow,
+    Sync,
+    Synced,
 )
 from p2pfleet.core.wire.verified import (
     VerifiedAcceptance,
@@ -193,6 +196,27 @@ class FramesSummaryReceived(_Event, frozen=True, tag="FramesSummaryReceived"):
     serving: bool = True
     whole: bool = True
     direct: tuple[PeerId, ...] = ()
+
+
+class FollowRequested(_Event, frozen=True, tag="FollowRequested"):
+    """``peer`` wants the frames of some authors relayed."""
+
+    peer: PeerId
+    request: Follow
+
+
+class SyncRequested(_Event, frozen=True, tag="SyncRequested"):
+    """``peer`` asks up to which frame this node has claimed units of a shard."""
+
+    peer: PeerId
+    request: Sync
+
+
+class SyncAnswered(_Event, frozen=True, tag="SyncAnswered"):
+    """``peer`` says up to which frame it has claimed units of a shard."""
+
+    peer: PeerId
+    answer: Synced
 
 
 class ShardsSummaryReceived(_Event, frozen=True, tag="ShardsSummaryReceived"):
@@ -600,6 +624,9 @@ Event = (
     | HelloReceived
     | JobsSummaryReceived
     | FramesSummaryReceived
+    | FollowRequested
+    | SyncRequested
+    | SyncAnswered
     | ShardsSummaryReceived
     | WantedReceived
     | ExcludedReceived

@@ -31,6 +31,12 @@ def message_event(
         case ms.FramesSummary(job=job, positions=positions, snapshot=snapshot):
             scope = message.shard, message.serving, message.whole, message.direct
             return ev.FramesSummaryReceived(peer, job, positions, snapshot, *scope)
+        case ms.Follow():
+            return ev.FollowRequested(peer, message)
+        case ms.Sync():
+            return ev.SyncRequested(peer, message)
+        case ms.Synced():
+            return ev.SyncAnswered(peer, message)
         case ms.ShardsSummary(job=job, rows=rows):
             return ev.ShardsSummaryReceived(peer, job, rows)
         case ms.Wanted(job=job, units=units):

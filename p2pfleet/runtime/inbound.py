@@ -27,6 +27,7 @@ from p2pfleet.core.events import (
     DelegateAnswered,
     Event,
     ExcludedReceived,
+    FollowRequested,
     FrameReceived,
     FramesSummaryReceived,
     HelloReceived,
@@ -51,6 +52,8 @@ from p2pfleet.core.events import (
     ShardsSummaryReceived,
     SnapshotReceived,
     SpentReceived,
+    SyncAnswered,
+    SyncRequested,
     VersionsDiffer,
     WantedReceived,
 )
@@ -99,6 +102,7 @@ _TALK = (
     PublisherLeaving,
     DelegateAnswered,
     ExcludedReceived,
+    FollowRequested,
     FramesSummaryReceived,
     HelloReceived,
     JobsSummaryReceived,
@@ -111,6 +115,8 @@ _TALK = (
     SecretReceived,
     ShardsSummaryReceived,
     SpentReceived,
+    SyncAnswered,
+    SyncRequested,
     VersionsDiffer,
     WantedReceived,
 )

@@ -41,6 +41,18 @@ def claiming() -> Iterable[Case]:
             "ranks": {peer.hex(): claims.rank(SALT, unit, peer).hex() for peer in peers},
             "meetings": meetings,
         }
+    for units, shards, unit in ((511, 1, 7), (512, 1, 7), (4_000, 3, 44), (10**6, 5, 999_999)):
+        run = claims.run_of(units, shards, unit)
+        places = [len(claims.ahead_of(SALT, run, peer, peers)) for peer in peers]
+        yield {
+            "about": f"whose turn unit {unit} of {units} is; shards: {shards}",
+            "salt": SALT.hex(),
+            "units": units,
+            "shards": shards,
+            "unit": unit,
+            "crew": [peer.hex() for peer in peers],
+            "turns": sorted(range(len(peers)), key=places.__getitem__),
+        }
     yield from leases()
 
 

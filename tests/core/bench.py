@@ -47,8 +47,8 @@ class Bench:
     """One node on the bench: signs for it, passes time, remembers every effect.
 
     Unless it is told not to (``prompt``), it makes and opens commitments and finds the frames of
-    proofs at once, as a runtime would that holds every output. ``restore`` is told between the
-    start and its end.
+    proofs at once, as a runtime would that holds every output. Its peers answer syncs at once,
+    while ``synced`` is set. ``restore`` is told between the start and its end.
     """
 
     def __init__(
@@ -65,6 +65,7 @@ class Bench:
         self.now = Millis(5_000)
         self.effects: list[ef.Effect] = []
         self.prompt = prompt
+        self.synced = True
         self.seeds = 0
         self.incarnation = incarnation
         self.tell(ev.Started(incarnation, WALL_MS, "test", (), COIN))
@@ -90,6 +91,10 @@ class Bench:
                     told += self._handle(self.committed(effect))
                 elif isinstance(effect, ef.CheckCommitments):
                     told += self._handle(self.checked(effect))
+                elif isinstance(effect, ef.Send) and isinstance(effect.message, ms.Sync):
+                    answer = ms.Synced(effect.message.job, effect.message.number, None)
+                    for other in effect.peers if self.synced else ():
+                        told += self._handle(ev.SyncAnswered(other, answer))
                 elif isinstance(effect, ef.Prove):
                     for proof in self.proofs(effect, told):
                         told += self._handle(proof)

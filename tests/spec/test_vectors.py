@@ -483,6 +483,12 @@ def test_claims_follow_from_ranks_and_shares(case: Case) -> None:
         peer = PeerId(bytes.fromhex(case["peer"]))
         assert claims.preference(salt, case["units"], peer) == case["order"]
         return
+    if "crew" in case:
+        crew = [PeerId(bytes.fromhex(case["crew"][index])) for index in case["turns"]]
+        run = claims.run_of(case["units"], case["shards"], case["unit"])
+        for place, peer in enumerate(crew):
+            assert claims.ahead_of(salt, run, peer, crew) == tuple(crew[:place])
+        return
     peers = [PeerId(bytes.fromhex(one)) for one in case["ranks"]]
     for peer in peers:
         assert claims.rank(salt, case["unit"], peer).hex() == case["ranks"][peer.hex()]

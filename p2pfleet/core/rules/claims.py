@@ -1,15 +1,16 @@
-"""The order in which volunteers claim units, and tie-breaking (``protocol/claims.md``).
+"""The order in which volunteers claim units, and whose turn a unit is (``protocol/claims.md``).
 
-Each volunteer orders a job's units by a hash of the job's salt, the unit and its own key, which
-spreads the volunteers out without coordination. If a unit has more claims than it needs replicas,
-the lowest hashes win.
+Volunteers are ranked for each run of units by a hash of the job's salt, the run and their keys
+(rendezvous hashing). The lowest ranks have the turn and win conflicts, and each volunteer starts
+with the runs for which its own rank is lowest.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
-from functools import lru_cache
+from functools import lru_cache, partial
+from itertools import groupby
 
 from p2pfleet.core.model.ids import PeerId
 
@@ -27,29 +28,39 @@ def rank(salt: bytes, unit: int, peer: PeerId) -> bytes:
     return hashlib.sha256(salt + unit.to_bytes(8, "big") + peer).digest()
 
 
-def preference(salt: bytes, units: int, peer: PeerId) -> list[int]:
-    """All units of a job in the order in which ``peer`` would like to take them."""
-    return preferred(salt, range(units), peer)
+def run_of(units: int, shards: int, unit: int) -> int:
+    """The first unit of the run that ``unit`` belongs to, by which peers are ranked for all of it.
 
-
-def preferred(salt: bytes, units: Iterable[int], peer: PeerId) -> list[int]:
-    """Some units of a job in the order in which ``peer`` would like to take them.
-
-    Of many units it takes runs of neighbours, by its rank for the first of each: they lie side by
-    side in packs and in everybody's ledger, where scattered ones cost a page of the disk each.
+    In a large job neighbours go together: they lie side by side in packs and in everybody's ledger,
+    where scattered ones cost a page of the disk each.
     """
-    numbers = sorted(units)
-    length = max(1, min(RUN_UNITS_MAX, len(numbers) // RUNS_MIN))
-    starts = sorted(
-        range(0, len(numbers), length), key=lambda at: rank.__wrapped__(salt, numbers[at], peer)
-    )
-    return [number for start in starts for number in numbers[start : start + length]]
+    length = min(RUN_UNITS_MAX, units // shards // RUNS_MIN)
+    return unit if length < 2 else unit - unit % (length * shards)
 
 
-def gives_way(salt: bytes, unit: int, peer: PeerId, others: Iterable[PeerId], wanted: int) -> bool:
+def preference(salt: bytes, units: int, peer: PeerId) -> list[int]:
+    """All units of a job of one shard in the order in which ``peer`` would like to take them."""
+    return preferred(salt, units, 1, range(units), peer)
+
+
+def preferred(
+    salt: bytes, units: int, shards: int, numbers: Iterable[int], peer: PeerId
+) -> list[int]:
+    """Some units of a job in the order in which ``peer`` would like to take them."""
+    runs = [(run, [*g]) for run, g in groupby(sorted(numbers), partial(run_of, units, shards))]
+    runs.sort(key=lambda each: rank.__wrapped__(salt, each[0], peer))
+    return [number for _, group in runs for number in group]
+
+
+def ahead_of(salt: bytes, run: int, peer: PeerId, crew: Iterable[PeerId]) -> tuple[PeerId, ...]:
+    """The members of ``crew`` that rank before ``peer`` for a run."""
+    mine = rank(salt, run, peer)
+    return tuple([other for other in crew if rank.__wrapped__(salt, run, other) < mine])
+
+
+def gives_way(salt: bytes, run: int, peer: PeerId, others: Iterable[PeerId], wanted: int) -> bool:
     """Whether ``peer`` should give its claim up: ``wanted`` others rank before it."""
-    mine = rank(salt, unit, peer)
-    return sum(rank(salt, unit, other) < mine for other in others) >= wanted
+    return len(ahead_of(salt, run, peer, others)) >= wanted
 
 
 def lease_units(mean_ms: float | None, slots: int, remaining: int, volunteers: int) -> int:

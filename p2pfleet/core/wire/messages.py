@@ -621,6 +621,33 @@ class FramesSummary(_Message, frozen=True, tag="frames"):
     direct: Annotated[tuple[PeerIdField, ...], Meta(max_length=DIRECT_MAX)] = ()
 
 
+class Follow(_Message, frozen=True, tag="follow"):
+    """Send me the frames of these authors in one shard, from these positions on, as they reach you.
+    It replaces my last request for the shard. Since version 1.3."""
+
+    job: JobIdField
+    shard: ShardIndex
+    positions: Annotated[tuple[AuthorPosition, ...], Meta(max_length=DIRECT_MAX)]
+
+
+class Sync(_Message, frozen=True, tag="sync"):
+    """Answer with :class:`Synced`, so that I know when I have heard every claim that you made in
+    this shard before you heard mine. Since version 1.3."""
+
+    job: JobIdField
+    shard: ShardIndex
+    number: Counter
+
+
+class Synced(_Message, frozen=True, tag="synced"):
+    """The answer to the :class:`Sync` of this ``number``: all my claims so far are in my frames
+    below ``written``; ``None`` if I do not volunteer in the shard. Since version 1.3."""
+
+    job: JobIdField
+    number: Counter
+    written: AuthorPosition | None
+
+
 class ShardRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """What was said of a shard ``age_s`` seconds ago: how many volunteers serve it, and how many of
     its units are not decided."""
@@ -774,6 +801,9 @@ Message = (
     | Deliver
     | JobsSummary
     | FramesSummary
+    | Follow
+    | Sync
+    | Synced
     | Wanted
     | Excluded
     | Leaving

@@ -14,19 +14,22 @@ from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, JobId, Millis, PeerId
 from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.rules.admission import named_units
-from p2pfleet.core.rules.shards import size_of
+from p2pfleet.core.rules.shards import MATES_MAX, meeting_key, size_of
 from p2pfleet.core.state.job.anti_entropy import FrameSync
 from p2pfleet.core.state.job.frames import FrameLog
 from p2pfleet.core.state.job.private import Private
+from p2pfleet.core.state.job.relay import Relay
 from p2pfleet.core.state.job.shards import ANSWER_MS, UNIT_MS, ShardContext, Shards
 from p2pfleet.core.state.peers.publisher_liveness import PublisherLiveness
 from p2pfleet.core.state.publisher.publisher import Publisher
 from p2pfleet.core.state.replication.custody import Custody
+from p2pfleet.core.state.volunteer.turns import Crew
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import (
     EXCLUDED_MAX,
+    AuthorPosition,
     Certificate,
     Claim,
     Draft,
@@ -52,6 +55,8 @@ FLUSH_MS = 50
 FAILURES_KEPT = 20
 REMOVED = "removed"
 BEHIND_MS = 30_000
+OPENING_MS = 5_000
+"""For so long after the first sight of a job, connected volunteers are expected to join it."""
 FRAME_ENTRIES_MAX = 512
 PARTICIPANTS_MAX = 256
 SNAPSHOT_BYTES_MAX = 4 * 2**20
@@ -99,6 +104,7 @@ class Job(msgspec.Struct):
     custody: Custody
     asking: FrameSync
     sighting: PublisherLiveness = msgspec.field(default_factory=PublisherLiveness)
+    relay: Relay = msgspec.field(default_factory=Relay)
     logs: dict[int, FrameLog] = {}
     snapshot: VerifiedSnapshot | None = None
     snapshot_bytes: int = 0
@@ -281,6 +287,50 @@ class Job(msgspec.Struct):
         if self.private is not None:
             self.private.delegation.left(peer)
         self.asking.left(peer)
+        self.relay.left(peer)
+        if self.volunteer is not None:
+            self.volunteer.turns.left(peer)
+
+    def crew(
+        self, shard: int, willing: Sequence[PeerId], current: Callable[[PeerId], bool], now: Millis
+    ) -> Crew:
+        """Return the others who take turns in a shard.
+
+        Args:
+            shard: A shard that this node serves.
+            willing: The connected volunteers.
+            current: Whether a peer is connected and answers syncs.
+            now: The monotonic time.
+        """
+        assert self.volunteer is not None
+        terms = self.manifest
+        near = set(self.participants if terms.shards == 1 else self.shards.members.get(shard, ()))
+        opening = terms.shards == 1 and now - self.first_seen < OPENING_MS
+        if opening:
+            near.update(willing)
+        far = set(self.relay.active(shard, Millis(now - terms.lease_ms))) - near
+        others = {self.volunteer.me, terms.publisher}
+        return Crew(
+            connected=tuple(
+                sorted(filter(current, near - {*others, *self.volunteer.turns.silent}))
+            ),
+            relayed=tuple(sorted(far - others)),
+            complete=not opening or len((near | far) - others) + 1 >= terms.trust.crowd,
+            publisher=(terms.publisher,) if current(terms.publisher) else (),
+        )
+
+    def unsent_claims(self, shard: int) -> bool:
+        """Whether claims of this node wait for the next frame of a shard."""
+        return any(type(entry) is Claim for entry in self.outbox.get(shard, ()))
+
+    def claims_below(self, shard: int) -> int:
+        """Return the sequence number below which this node's frames hold all its claims so far."""
+        return self.sequences.get(shard, 0) + self.unsent_claims(shard)
+
+    def has_frames(self, shard: int, position: AuthorPosition) -> bool:
+        """Whether all frames of a shard below a position are here."""
+        key = (position.author, position.incarnation)
+        return self.log(shard).next.get(key, 0) >= position.next_sequence
 
     def sharing(self, volunteers: tuple[PeerId, ...], me: PeerId) -> int:
         """How many share the work that this node does, ``me`` among them: ``volunteers`` and
@@ -452,12 +502,16 @@ class Job(msgspec.Struct):
         return joined, left
 
     def attend(self, present: Callable[[PeerId], bool], now: Millis) -> list[PeerTarget]:
-        """With whom to be connected for this job's sake, if it has several shards."""
-        if self.manifest.shards == 1 or not self.joined:
-            return []
+        """With whom to be connected for this job's sake."""
         if self.publisher is not None:
             lacking = self.publisher.lacking(self.settlement, present)
-            return self.shards.visit(self.id, self.settlement.all_final, now, lacking)
+            if self.manifest.shards > 1:
+                return self.shards.visit(self.id, self.settlement.all_final, now, lacking)
+            relayed = self.relay.routes.get(0, ())
+            voters = tuple([peer for peer in lacking.get(0, ()) if peer in relayed][:MATES_MAX])
+            return [PeerTarget(meeting_key(self.id, 0), 0, False, whom=voters)] if voters else []
+        if self.manifest.shards == 1 or not self.joined:
+            return []
         return self.shards.wants(self.id, self.settlement.undecided, self.manifest.publisher)
 
     def tell_shards(self, peer: PeerId, now: Millis) -> list[Effect]:
@@ -485,7 +539,7 @@ class Job(msgspec.Struct):
     def deadlines(self, paused: bool) -> list[Millis | None]:
         """When this job wants to be ticked, but for frames: the first of these, ``None`` being
         never."""
-        times: list[Millis | None] = []
+        times: list[Millis | None] = [self.relay.tell_at]
         joined = False
         if self.volunteer is not None:
             times.extend(self.volunteer.deadlines(paused))

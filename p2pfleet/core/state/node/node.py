@@ -39,6 +39,7 @@ from p2pfleet.core.state.node.handlers import (
     private,
     restart,
     trust,
+    turns,
     units,
 )
 from p2pfleet.core.state.node.handlers.advance import advance
@@ -260,6 +261,8 @@ class Node(NodeState):
                     wants = job.publisher.wants(job.settlement, job.asking.turn, now, counting)
                 effects.extend(job.want(wants, here))
                 effects.extend(job.asking.in_turn(job, here, now))
+            if job.relay.tell_at is not None and job.relay.tell_at <= now:
+                effects.extend(job.relay.tell(job.id, job.logs, self.membership.current))
             if job.joined and job.shards.look_at is not None and job.shards.look_at <= now:
                 effects.extend(self._look(job, now))
             effects.extend(advance(self, job, now))
@@ -362,6 +365,7 @@ _TABLES = (
     private.HANDLERS,
     restart.HANDLERS,
     trust.HANDLERS,
+    turns.HANDLERS,
     units.HANDLERS,
 )
 _HANDLERS = {kind: handler for table in _TABLES for kind, handler in table.items()}

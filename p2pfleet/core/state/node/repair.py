@@ -14,13 +14,15 @@ import msgspec
 from p2pfleet.core.effects import Effect, Report, Send
 from p2pfleet.core.errors import Reject
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
+from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.job_registry import JOBS_MAX, JobRegistry
-from p2pfleet.core.wire.messages import AuthorPosition, Deliver, JobsSummary
+from p2pfleet.core.wire.messages import AuthorPosition, Deliver, Follow, JobsSummary
 
 ANSWER_EVERY_MS = 500
 ENDED_TOLD = 64
 SUBJECTS = 16
 _JOBS = b""
+_FOLLOW = b"follow"
 
 
 class Repair(msgspec.Struct):
@@ -73,6 +75,16 @@ class Repair(msgspec.Struct):
             if ended is not None and ended.closure is not None:
                 effects.append(Send((peer,), Deliver(ended.closure)))
         return effects
+
+    def answer_follow(
+        self, job: Job, peer: PeerId, request: Follow, authors: Collection[PeerId], now: Millis
+    ) -> list[Effect]:
+        """The frames of ``authors`` that were here before the peer began to follow them."""
+        if not authors or not self._due(peer, job.id + _FOLLOW, now):
+            return []
+        log = job.logs[request.shard]
+        others = {author for author, _ in log.next}.difference(authors)
+        return [*log.missing(peer, request.positions, without=others)]
 
     def answer_frames(
         self,

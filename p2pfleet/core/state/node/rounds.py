@@ -41,6 +41,7 @@ class RoundContext(msgspec.Struct):
     room: Callable[[int], bool] = lambda length: True
     portion: Callable[[Millis], float] = lambda now: 1.0
     deadline_at: Millis | None = None
+    current: Callable[[PeerId], bool] = lambda peer: False
 
 
 def counts(job: Job, standing: ReputationTable) -> Callable[[PeerId], bool]:
@@ -98,7 +99,8 @@ def publisher_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         effects.extend(delegation.hand_over(job.id, salt, around.present, now))
     if not job.custody.idle(now):
         effects.extend(keep_round(job, around, now))
-    return effects + publisher.advance(settlement, now, around.present, job.custody.sources)
+    keepers, relayed = job.custody.sources, job.relay.routes.get(0, ())
+    return effects + publisher.advance(settlement, now, around.present, keepers, relayed)
 
 
 def last_lot(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
@@ -225,6 +227,8 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         given, withdrawn = volunteer.give_back(settlement, in_vain)
         job.write(given, now)
         effects.extend(withdrawn)
+    if volunteer.turns.barriers and not any(map(job.unsent_claims, job.outbox)):
+        effects.extend(volunteer.turns.requests(job.id))
     entries, more = volunteer.advance(
         settlement,
         now,
@@ -239,14 +243,18 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         other_class=volunteer.classes.reserved(
             settlement, volunteer.me, now, counting, around.numeric_class, around.willing
         ),
+        crew=lambda shard: job.crew(shard, around.willing, around.current, now),
+        has_frames=job.has_frames,
     )
+    if volunteer.turns.catching_up:
+        effects.extend(volunteer.turns.requests(job.id))
     if entries:
         job.write(entries, now)
     if more:
         effects.extend(drafts.attach(settlement, more, counting))
     if job.private is not None and not around.paused:
         job.private.begun(more)
-        effects.extend(job.private.ask(settlement, volunteer.held, now))
+        effects.extend(job.private.ask(settlement, volunteer.started(), now))
     if not job.custody.idle(now):
         effects.extend(keep_round(job, around, now))
     return effects

@@ -220,6 +220,7 @@ class NodeState(msgspec.Struct):
                 job.id, self.jobs, self.consent.weights, now, self.agreed_ms(now)
             ),
             self._deadline_at(job),
+            self.membership.current,
         )
 
     def _deadline_at(self, job: Job) -> Millis | None:

@@ -114,6 +114,10 @@ class Membership(msgspec.Struct):
         """Whether this peer is connected and has said hello."""
         return self.connected.get(peer, False)
 
+    def current(self, peer: PeerId) -> bool:
+        """Whether this peer is here, and not one of the ``older`` ones."""
+        return self.here(peer) and peer not in self.older
+
     def numeric_class(self, peer: PeerId) -> bytes:
         """The numeric class that a peer says it is of; empty if it is not known."""
         own = None if self.own is None else self.own.record

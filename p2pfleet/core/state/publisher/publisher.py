@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import islice
 
 import msgspec
@@ -15,6 +15,7 @@ from p2pfleet.core.rules.backoff import backoff
 from p2pfleet.core.state.publisher.judge import Judge
 from p2pfleet.core.state.voting.expiry import Ending
 from p2pfleet.core.state.voting.settlement import Settlement
+from p2pfleet.core.state.voting.units import Unit
 
 RETRY_MS = 2_000
 RETRY_MAX_MS = 30_000
@@ -27,6 +28,9 @@ REACH_MS = 180_000
 REACH_AGAIN_MS = 5_000
 UNREACHED_A_LOOK = 1_024
 WAITS_MS = 3_000
+PATIENCE_MS = 30_000
+"""How long to wait for what is probably on its way: a further vote where all so far count, and a
+connection to a voter whose frames are relayed."""
 
 
 class Publisher(msgspec.Struct):
@@ -76,9 +80,10 @@ class Publisher(msgspec.Struct):
         now: Millis,
         here: Callable[[PeerId], bool],
         keepers: Callable[[Digest, Callable[[PeerId], bool]], list[PeerId]] = lambda *_: [],
+        relayed: Container[PeerId] = (),
     ) -> list[Effect]:
         """Fetch what is wanted and not under way, a bounded number at a time: from those who voted
-        for it, then from its ``keepers``."""
+        for it, then from its ``keepers``. Voters whose frames are ``relayed`` are dialled first."""
         effects: list[Effect] = []
         if self.retry_at and self.look_at <= now:
             self._again([digest for digest, at in self.retry_at.items() if at <= now])
@@ -101,7 +106,8 @@ class Publisher(msgspec.Struct):
             sources += tuple(peer for peer in keepers(digest, here) if peer not in sources)
             if not (self.stored.pop(digest, False) or sources):
                 since = self.unreached.setdefault(digest, now)
-                if now - since >= self.reach_ms:
+                dialled = any(peer in relayed for peer in voters)
+                if now - since >= max(self.reach_ms, PATIENCE_MS if dialled else 0):
                     self._later(digest, now)
                 else:
                     self._retry(digest, Millis(now + REACH_AGAIN_MS))
@@ -202,7 +208,7 @@ class Publisher(msgspec.Struct):
             if (unit := settlement.units.get(number)) is not None
             and (unit.votes or unit.failures or unit.unclaimed)
             and number not in settlement.stuck
-            and now - unit.latest_vote > WAITS_MS
+            and now - unit.latest_vote > self._waits_ms(unit)
             and (
                 unit.used >= settlement.manifest.stop.replicas_max
                 or settlement.missing(number, settlement.flying(number, now, counts), now)
@@ -211,6 +217,13 @@ class Publisher(msgspec.Struct):
         units = sorted({*self.lost_units(), *waiting})
         start = turn * WANTED_MAX % max(1, len(units))
         return tuple(sorted((units[start:] + units[:start])[:WANTED_MAX]))
+
+    def _waits_ms(self, unit: Unit) -> int:
+        """How long after its last vote a unit is asked for. A request that crosses the missing
+        vote on its way costs an execution, so it comes early only if something does not count."""
+        agreeing = len(unit.votes_for) + len(unit.votes_apart)
+        doubtful = unit.failures or unit.unclaimed or len(unit.votes) > agreeing
+        return WAITS_MS if doubtful else max(PATIENCE_MS, self.reach_ms)
 
     def lost_units(self) -> list[int]:
         """Units whose output could not be had from anybody who may have it."""

@@ -1,13 +1,15 @@
 """The volunteer's side of one job: claim units and have them executed.
 
-Claimed units go to the runtime at once, which fetches inputs while other units run and returns one
-event per unit. A claim is released if the unit is decided meanwhile, or has enough better-ranked
-claims. ``answers`` handles the outputs.
+Units whose turn is this volunteer's go to the runtime at once, stolen ones after a sync
+(``turns``). The runtime fetches inputs while other units run and returns one event per unit. A
+claim is released if the unit is decided meanwhile, or has enough better-ranked claims. ``answers``
+handles the outputs.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, islice
 
 import msgspec
 
@@ -24,9 +26,11 @@ from p2pfleet.core.rules import shards
 from p2pfleet.core.rules.backoff import backoff
 from p2pfleet.core.state.volunteer.answers import Answers, Counts
 from p2pfleet.core.state.volunteer.numeric_classes import NumericClasses
+from p2pfleet.core.state.volunteer.turns import Crew, Turns
 from p2pfleet.core.state.voting import budget
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.messages import (
+    AuthorPosition,
     Claim,
     Commit,
     Entry,
@@ -40,12 +44,19 @@ OPEN_RETRY_MAX_MS = 60_000
 RESCAN_MS = 500
 LISTEN_MS = 500
 SCAN_UNITS = 4_096
+SCAN_OTHERS = 256
+"""How many units of others are passed over in search of an own turn."""
+NEGLECTED_MS = 10_000
+"""A unit that has waited this long for a further vote is stolen before own turns are taken."""
 YOUNG_CLAIM_MS = 1_000
 GIVE_BACK_MS = 500
 SLOW_UNIT_MS = 2_000
 BARRED_MS = 60_000
 RELEASED_FAULTS = ("wall", "killed", "crash")
 MISHAPS_MAX = 3
+
+Picks = dict[int, Sequence[PeerId] | None]
+"""Units to claim: ``None`` where it is this volunteer's turn, else its rivals."""
 
 
 class Held(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -54,6 +65,16 @@ class Held(msgspec.Struct, frozen=True, array_like=True, gc=False):
     since: Millis
     until: Millis
     renew_at: Millis
+
+
+class Steal(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Until its sync ends, who claimed a stolen unit first; from then on, who can only follow."""
+
+    earlier: tuple[PeerId, ...] | None = None
+    later: tuple[PeerId, ...] = ()
+
+
+_NO_STEAL = Steal()
 
 
 class Volunteer(msgspec.Struct):
@@ -66,12 +87,13 @@ class Volunteer(msgspec.Struct):
     snapshot of a number and as a debtor or not: ``eligible_by``. Before ``quiet_until`` no claim
     has to be renewed or lapses. ``idle`` says that there was nothing to claim at the last look.
     Until ``listens_until`` others are heard, who may have claimed as much of a budget that is
-    nearly used up.
+    nearly used up. ``caught_up`` says that the others were asked what they have claimed so far.
     """
 
     me: PeerId
     slots: int
     answers: Answers
+    turns: Turns
     classes: NumericClasses = msgspec.field(default_factory=NumericClasses)
     open: bool = False
     opening: bool = False
@@ -82,6 +104,7 @@ class Volunteer(msgspec.Struct):
     cursor: int = 0
     served: dict[int, bool] = {}
     held: dict[int, Held] = {}
+    steals: dict[int, Steal] = {}
     quiet_until: Millis = Millis(0)
     refused: dict[int, bool] = {}
     mishaps: dict[int, int] = {}
@@ -91,11 +114,12 @@ class Volunteer(msgspec.Struct):
     idle: bool = False
     listens_until: Millis = Millis(0)
     mean_ms: float | None = None
+    caught_up: bool = False
 
     @classmethod
     def create(cls, me: PeerId, slots: int) -> Volunteer:
         """A volunteer that has not opened the job yet."""
-        return cls(me, slots, Answers(me))
+        return cls(me, slots, Answers(me), Turns(me))
 
     # ---- the job itself ----------------------------------------------------------------------
 
@@ -106,6 +130,7 @@ class Volunteer(msgspec.Struct):
         manifest = settlement.manifest
         self.open = True
         self.opening = False
+        self.caught_up = manifest.shards > 1  # a shard is served only once its frames are here
         if manifest.shards == 1:
             self._prefer(rule.preference(manifest.salt, manifest.units, self.me))
         effects: list[Effect] = []
@@ -129,7 +154,7 @@ class Volunteer(msgspec.Struct):
         numbers: list[int] = []
         for shard in served:
             numbers.extend(shards.units_of(terms.salt, terms.units, terms.shards, shard))
-        self._prefer(rule.preferred(terms.salt, numbers, self.me))
+        self._prefer(rule.preferred(terms.salt, terms.units, terms.shards, numbers, self.me))
         self.rescan_at = None
         settlement.stirred_all = True
         for number in [n for n in settlement.begun if settlement.shard(n) not in self.served]:
@@ -181,6 +206,8 @@ class Volunteer(msgspec.Struct):
         permission: Permission = FREE,
         portion: Callable[[Millis], float] = lambda now: 1.0,
         other_class: Callable[[int], bool] = lambda number: False,
+        crew: Callable[[int], Crew] = lambda shard: Crew(),
+        has_frames: Callable[[int, AuthorPosition], bool] = lambda shard, position: True,
     ) -> tuple[list[Entry], list[Effect]]:
         """Give up what is not needed; unless the owner paused the node, take on what is, as far as
         ``permission`` goes.
@@ -189,7 +216,8 @@ class Volunteer(msgspec.Struct):
         ``alone`` says that the publisher is away;
         ``barred`` of which units another's output is here, which are others' affair for a while;
         ``portion`` how much of the cores the job can count on (up to 1; 0: others go first);
-        ``other_class`` which units are left to another numeric class.
+        ``other_class`` which units are left to another numeric class; ``crew`` who else takes turns
+        in a shard; ``has_frames`` whether a shard's frames below a position are here.
         """
         entries: list[Entry] = []
         effects: list[Effect] = []
@@ -213,11 +241,24 @@ class Volunteer(msgspec.Struct):
             return entries + given, effects + withdrawn
         if self.held:
             entries.extend(self._renew(settlement, now))
+        if self.turns.barriers:
+            confirmed = [n for n in self.turns.passed(has_frames, now) if n in self.held]
+            for number in confirmed:
+                claimants = settlement.leases.claimants(number, now)
+                crew_now = self.turns.crews[settlement.shard(number)].connected
+                self.steals[number] = Steal(later=tuple(p for p in crew_now if p not in claimants))
+                effects.append(Execute(settlement.job, number, sources()))
         if self.rescan_at is not None and self.rescan_at <= now:
             self.rescan_at = None
         if not permission.takes_units:
             return entries, effects
         if not self.open or self.rescan_at is not None:
+            return entries, effects
+        if not self.caught_up:
+            self.caught_up = True
+            self.turns.look(0, crew(0))
+            self.turns.wait_for(0, self.turns.crews[0].connected, (), now)
+        if self.turns.barriers and self.turns.catching_up:
             return entries, effects
         if now < self.listens_until:
             self.rescan_at = self.listens_until
@@ -242,7 +283,10 @@ class Volunteer(msgspec.Struct):
             debtor = settlement.in_debt(self.me, now)
             room = min(target - len(self.held), settlement.leases.room(self.me, now, debtor))
             room = min(room, self._doable(settlement, now, permission.ends_at, each_ms))
-            picked = self._pick(settlement, now, counts, room, alone, barred, other_class)
+            for shard in self.served or (0,):
+                self.turns.look(shard, crew(shard))
+            rivals = self._pick(settlement, now, counts, room, alone, barred, other_class)
+            picked = list(rivals)
             allowed = budget.within(settlement, picked, now, others)
             if len(allowed) < len(picked):
                 picked, self.listens_until = allowed, Millis(now + LISTEN_MS)
@@ -254,8 +298,30 @@ class Volunteer(msgspec.Struct):
                 near = sources()
                 settlement.leases.claim(self.me, picked, now, debtor)
                 self._hold(picked, now, until)
-                effects += [Execute(settlement.job, number, near) for number in picked]
+                at_once = self._steal(settlement, {n: rivals[n] for n in picked}, now)
+                effects += [Execute(settlement.job, number, near) for number in at_once]
         return entries, effects
+
+    def _steal(self, settlement: Settlement, claimed: Picks, now: Millis) -> list[int]:
+        """Begin a sync for the claimed units that are the turn of others; return the rest."""
+        self.turns.forget(claimed)
+        by_shard: dict[int, dict[int, Sequence[PeerId]]] = {}
+        for number, rivals in claimed.items():
+            if rivals is not None:
+                by_shard.setdefault(settlement.shard(number), {})[number] = rivals
+        waiting: set[int] = set()
+        for shard, units in by_shard.items():
+            if self.turns.wait_for(shard, chain.from_iterable(units.values()), units, now):
+                waiting.update(units)
+        self.steals = {n: s for n, s in self.steals.items() if n in self.held and n not in claimed}
+        for number in sorted(waiting):
+            self.steals[number] = Steal(earlier=tuple(settlement.leases.claimants(number, now)))
+        return [number for number in claimed if number not in waiting]
+
+    def started(self) -> Iterable[int]:
+        """The held units that have gone to the runtime."""
+        stolen = self.turns.stolen()
+        return [number for number in self.held if number not in stolen] if stolen else self.held
 
     def _commits_soon(self) -> bool:
         """Whether a frame with commitments is to come in a moment, and none is being written now.
@@ -307,10 +373,10 @@ class Volunteer(msgspec.Struct):
             # A claim that was worth keeping stays so, unless something happens to its unit.
             if not (stirred_all or number in stirred):
                 continue
-            if settlement.crowded_out(number, self.me, now, counts):
+            steal = self.steals.get(number, _NO_STEAL)
+            if settlement.crowded_out(number, self.me, now, counts, steal.earlier, steal.later):
                 released.append(number)
-                young = now - held.since < YOUNG_CLAIM_MS
-                if young and (self.mean_ms is None or self.mean_ms > SLOW_UNIT_MS):
+                if self._worth_stopping(now - held.since):
                     stop_now.append(number)
         if not released and not lapsed:
             return [], []
@@ -329,6 +395,13 @@ class Volunteer(msgspec.Struct):
             effects.append(Withdraw(settlement.job, tuple(keep), kill=False))
         return entries, effects
 
+    def _worth_stopping(self, age_ms: int) -> bool:
+        """Whether ending an execution that has lost its claim saves more than a new sandbox costs.
+        One that is half done runs on: its vote still counts."""
+        if self.mean_ms is None:
+            return age_ms < YOUNG_CLAIM_MS
+        return self.mean_ms > SLOW_UNIT_MS and age_ms < self.mean_ms / 2
+
     def _pick(
         self,
         settlement: Settlement,
@@ -338,9 +411,10 @@ class Volunteer(msgspec.Struct):
         alone: bool,
         barred: Callable[[int], bool],
         other_class: Callable[[int], bool],
-    ) -> list[int]:
-        """Units to claim: first those that others have begun, so that answers meet."""
-        picked: list[int] = []
+    ) -> Picks:
+        """Choose up to ``room`` units: own turns before those of others, and of each kind first
+        the units that others have begun, so that answers meet."""
+        picked: Picks = {}
         if room <= 0:
             return picked
         by = (settlement.snapshot_number, settlement.in_debt(self.me, now))
@@ -348,26 +422,57 @@ class Volunteer(msgspec.Struct):
             self.eligible_at.clear()
             self.eligible_by = by
         early = now < settlement.everybody_at
+        theirs: Picks = {}
         begun = [number for number in settlement.begun if self._free(number)]
         for number in sorted(begun, key=self.places.__getitem__):
             if len(picked) >= room:
                 return picked
             wanted = self._wants(settlement, number, now, counts, alone, barred, early)
             if wanted and not other_class(number):
-                picked.append(number)
-        total = len(self.order)
-        for _ in range(min(total, SCAN_UNITS)):
-            if len(picked) >= room:
+                rivals = self._rivals(settlement, number, now, counts)
+                unit = settlement.units.get(number)
+                neglected = unit and unit.votes and now - unit.latest_vote >= NEGLECTED_MS
+                (picked if rivals is None or neglected else theirs)[number] = rivals
+        total, start, most = len(self.order), self.cursor, len(theirs) + room + SCAN_OTHERS
+        passed_over: int | None = None
+        for step in range(min(total, SCAN_UNITS)):
+            if len(picked) >= room or len(theirs) >= most:
                 break
-            number = self.order[self.cursor]
-            self.cursor = (self.cursor + 1) % total
+            place = (start + step) % total
+            number, self.cursor = self.order[place], (place + 1) % total
             if (
                 number not in settlement.begun
                 and self._free(number)
                 and self._wants(settlement, number, now, counts, alone, barred, early)
             ):
-                picked.append(number)
-        return picked
+                rivals = self._rivals(settlement, number, now, counts)
+                (picked if rivals is None else theirs)[number] = rivals
+                if rivals is not None and passed_over is None:
+                    passed_over = place
+        if passed_over is not None:
+            self.cursor = passed_over
+        return picked | dict(islice(theirs.items(), room - len(picked)))
+
+    def _rivals(
+        self, settlement: Settlement, number: int, now: Millis, counts: Counts
+    ) -> list[PeerId] | None:
+        """Return who may claim a wanted unit ahead of this volunteer; ``None`` if it has its turn
+        even if all of them do."""
+        shard, unit = settlement.shard(number), settlement.units.get(number)
+        flying = [peer for peer in settlement.flying(number, now, counts) if peer != self.me]
+        early = now < settlement.everybody_at
+        rivals = [
+            peer
+            for peer in self.turns.before_me(
+                settlement.manifest.salt, shard, settlement.run(number)
+            )
+            if peer not in flying
+            and (unit is None or not (peer in unit.commits or peer in unit.failures))
+            and counts(peer)
+            and not (early and settlement.eligible_at(number, peer, now) > now)
+        ]
+        mine = settlement.missing(number, [*flying, *rivals], now)
+        return None if mine and self.turns.crews[shard].complete else rivals
 
     def _free(self, number: int) -> bool:
         """Whether nothing of ours stands against a claim on a unit."""
@@ -433,6 +538,7 @@ class Volunteer(msgspec.Struct):
         """The node leaves the job for now: reveal what is committed to, whoever waits for it."""
         self.open = self.opening = False
         self.open_at = self.rescan_at = None
+        self.turns.barriers.clear()
         return self.answers.leave(settlement)
 
     # ---- own frames --------------------------------------------------------------------------
@@ -525,6 +631,7 @@ class Volunteer(msgspec.Struct):
         else:
             if self.held:
                 times.append(min([held.renew_at for held in self.held.values()]))
+            times += [barrier.ends_at for barrier in self.turns.barriers.values()]
             if self.open_at is not None:
                 times.append(self.open_at)
             if self.open and self.rescan_at is not None:

@@ -36,17 +36,19 @@ def decide(
         unit.used += sum(peer not in unit.votes and counts(peer) for peer in unit.failures)
     if unit.state == "open" and not (unit.votes or unit.failures or unit.audit):
         return
-    ranking = rule.ranking(
-        ballots.counted(settlement, number, now, counts),
-        settlement.manifest.stop,
-        settlement.manifest.salt,
-        number,
-    )
+    counted = ballots.counted(settlement, number, now, counts)
+    ranking = rule.ranking(counted, settlement.manifest.stop, settlement.manifest.salt, number)
     stop, trusting = settlement.manifest.stop, settlement.trusting
     first = ranking[0] if ranking else None
     unit.leading = None if first is None else first.digest
     unit.voters_for = () if first is None else tuple([b.peer for b in first.votes])
     unit.votes_for = () if first is None else first.checks
+    apart = {
+        ballot.peer: ballot.checks
+        for ballot in counted
+        if ballot.digest == unit.leading and ballot.peer not in unit.voters_for
+    }
+    unit.votes_apart = tuple(apart.values())
     unit.votes_against = tuple(map(tuple, first.others)) if first and first.against else ()
     settlement.stuck.pop(number, None)
     if unit.audit is not None:

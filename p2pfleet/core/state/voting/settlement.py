@@ -11,7 +11,7 @@ and ``budget`` limits further executions.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 import msgspec
 
@@ -21,7 +21,7 @@ from p2pfleet.core.model.ids import Digest, FrameHash, JobId, Millis, PeerId
 from p2pfleet.core.model.job import FixedQuorum
 from p2pfleet.core.rules import certificate as rule
 from p2pfleet.core.rules import shards, sortition
-from p2pfleet.core.rules.claims import gives_way
+from p2pfleet.core.rules.claims import gives_way, run_of
 from p2pfleet.core.state.voting.grants import Grants
 from p2pfleet.core.state.voting.leases import HOLD_LEASES, Leases
 from p2pfleet.core.state.voting.units import EntryPosition, Unit
@@ -184,6 +184,10 @@ class Settlement(msgspec.Struct):
         terms = self.manifest
         return shards.shard_of(terms.salt, terms.units, terms.shards, number)
 
+    def run(self, number: int) -> int:
+        """The first unit of a unit's run, by which peers are ranked for it."""
+        return run_of(self.manifest.units, self.manifest.shards, number)
+
     def undecided(self, shard: int) -> int:
         """How many units of a shard wait for a certificate."""
         terms = self.manifest
@@ -290,6 +294,8 @@ class Settlement(msgspec.Struct):
         if room <= 0:
             return asked
         votes, against = unit.votes_for, unit.votes_against
+        if unit.votes_apart and now - unit.latest_vote < self.debt_ms:
+            votes += unit.votes_apart  # their authors commit again, without another execution
         if against and self.soft and now - unit.latest_vote < ENDORSE_MS:
             votes, against = (*votes, *(k for group in against for k in group)), ()
         wanted = rule.missing(
@@ -303,8 +309,21 @@ class Settlement(msgspec.Struct):
             return False
         return unit is None or not (unit.commits or unit.failures or unit.state != "open")
 
-    def crowded_out(self, number: int, peer: PeerId, now: Millis, counts: Counts) -> bool:
-        """Whether a peer that holds a claim on a unit should give it up: others will do."""
+    def crowded_out(
+        self,
+        number: int,
+        peer: PeerId,
+        now: Millis,
+        counts: Counts,
+        earlier: Container[PeerId] | None = None,
+        later: Container[PeerId] = (),
+    ) -> bool:
+        """Whether a peer that holds a claim on a unit should give it up: others will do.
+
+        Ranks decide between claims that crossed, not against those known to be ``earlier`` or
+        ``later``. Only a thief that has not started passes ``earlier``. It gives way to any one
+        lower rank, because the higher ranks may have started.
+        """
         unit = self.units.get(number)
         if not self.trusting and (unit is None or (unit.state == "open" and not unit.failures)):
             ever = {peer, *self.leases.units.get(number, ()), *(unit.commits if unit else ())}
@@ -316,7 +335,10 @@ class Settlement(msgspec.Struct):
         unit = self.unit(number)
         claims = [each for each in others if unit.waiting(each) is None]
         wanted = self.missing(number, (), now) - (len(others) - len(claims))
-        return gives_way(self.manifest.salt, number, peer, claims, max(0, wanted))
+        crossed = [each for each in claims if each not in (earlier or ()) and each not in later]
+        if earlier is not None:
+            wanted = min(1, wanted - len(claims) + len(crossed))
+        return gives_way(self.manifest.salt, self.run(number), peer, crossed, max(0, wanted))
 
     def enough(self, number: int, attempt: int, counts: Counts) -> bool:
         """Whether the commitments of an attempt would certify the unit if all agreed."""

@@ -70,8 +70,9 @@ class Unit(msgspec.Struct, gc=False):
     tells of (peer, attempt) whether its commitment held those bytes; ``unclaimed`` says that
     somebody answered without a claim. ``voters_for`` vote for the leading result;
     ``votes_for`` and ``votes_against`` are their checks, and those of the voters for each other
-    result. ``asked`` is how many replicas the publisher wants in all, ``used`` how many of those
-    that the job allows were used up when the unit was decided last.
+    result; ``votes_apart`` those of peers who agree with it, but revealed too early to count.
+    ``asked`` is how many replicas the publisher wants in all, ``used`` how many of those that the
+    job allows were used up when the unit was decided last.
     """
 
     state: str = "open"
@@ -89,6 +90,7 @@ class Unit(msgspec.Struct, gc=False):
     leading: Digest | None = None
     voters_for: tuple[PeerId, ...] = ()
     votes_for: tuple[int, ...] = ()
+    votes_apart: tuple[int, ...] = ()
     votes_against: tuple[tuple[int, ...], ...] = ()
     latest_vote: Millis = Millis(0)
     certificate: Certificate | None = None

@@ -110,9 +110,9 @@ def test_a_volunteer_releases_what_others_have_decided() -> None:
 
 
 def test_a_volunteer_stops_a_young_run_of_slow_units_but_lets_an_old_one_finish() -> None:
-    for age_ms, kill in ((100, True), (5_000, False)):
+    for age_ms, kill in ((100, True), (5_000, True), (7_000, False)):
         bench, job = working()
-        bench.volunteer().mean_ms = 60_000
+        bench.volunteer().mean_ms = 12_000
         unit = executed_units(bench.effects)[0]
         bench.now = Millis(bench.now + age_ms)
         told = bench.hear(*Poll(job.job).closed({BOB: {unit: GOOD}, CAROL: {unit: GOOD}}))

@@ -98,7 +98,8 @@ def test_votes_that_have_not_seen_each_others_commitments_do_not_count_together(
     for who in (ALICE, BOB):
         made = desk.poll[who].commits({0: GOOD})
         desk.takes(made, desk.poll[who].reveals(made))
-    assert (desk.state(), desk.wants()) == ("open", 1)
+    assert (desk.state(), desk.wants()) == ("open", 0), "one of them will commit again"
+    assert desk.settlement.missing(0, (), NOW + desk.settlement.debt_ms) == 1
     desk.votes({CAROL: GOOD}, attempt=1)
     assert desk.state() == "certified", "a vote of another attempt joins either of them"
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Prove, Report, SaveFrame, Send
 from p2pfleet.core.errors import Accept
@@ -9,13 +11,14 @@ from p2pfleet.core.model.ids import JobId, Millis, PeerId, sha256
 from p2pfleet.core.rules.admission import judge_frame, weight
 from p2pfleet.core.state.job import intake
 from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.job.relay import Route
 from p2pfleet.core.state.node.handlers import Table
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.handlers.jobs import end
 from p2pfleet.core.state.node.rounds import counts, rows
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.voting.settlement import Corner
-from p2pfleet.core.wire.messages import Deliver, Endorse, Reveal
+from p2pfleet.core.wire.messages import DIRECT_MAX, Deliver, Endorse, Reveal
 from p2pfleet.core.wire.verified import VerifiedFrame
 
 RETELL_ONE_IN = 4
@@ -70,6 +73,8 @@ def _frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effect
         if job.logs[shard].ahead:
             effects.extend(job.asking.ask_back(job, source, frame, now))
         effects.extend(_retell(node, job, frame))
+        if not own:
+            effects.extend(_relay(node, job, source, frame, now))
         if source != author:
             job.asking.passed_on(source, shard, now)
     past = own and told
@@ -90,7 +95,7 @@ def _frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effect
         job.write(entries, now)
         effects.extend(more)
     if not told and job.private is not None and job.volunteer is not None:
-        held = job.volunteer.held
+        held = job.volunteer.started()
         effects.extend(job.private.claimed(job.settlement, body.entries, held, now))
     if outcome.rows:
         effects.extend(rows(job, outcome))
@@ -158,6 +163,22 @@ def outlive(node: NodeState, frame: VerifiedFrame) -> None:
 
 def _corner(node: NodeState) -> Corner | None:
     return node.membership.corner if node.membership.terms.votes_a_subnet else None
+
+
+def _relay(
+    node: NodeState, job: Job, source: PeerId, frame: VerifiedFrame, now: Millis
+) -> list[Effect]:
+    """Follow an author that is not connected, and pass its frame on to those who follow it here."""
+    terms, author, shard = job.manifest, frame.author, frame.frame.shard
+    if source == author or not node.membership.here(author):
+        route = Route(source, now, frame.frame.incarnation)
+        job.relay.heard(shard, author, route, terms.lease_ms)
+    peers: Sequence[PeerId] = job.relay.following(shard, author)
+    sparse = terms.shards == 1 and 2 * len(node.membership.present()) < terms.trust.crowd
+    if sparse and frame.frame.sequence == 0 and len(job.logs[shard].next) <= DIRECT_MAX:
+        peers = job.mates(shard, node.membership.present())  # nobody follows a new author yet
+    others = tuple(sorted([peer for peer in peers if peer not in (source, author)]))
+    return [Send(others, Deliver(frame.sealed))] if others else []
 
 
 def _retell(node: NodeState, job: Job, frame: VerifiedFrame) -> list[Effect]:

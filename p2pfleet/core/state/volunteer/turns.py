@@ -1,0 +1,184 @@
+"""Whose turn a unit is, and work stealing (``protocol/claims.md``).
+
+A unit is the turn of the lowest-ranked members of its shard's crew, who execute it as soon as they
+claim it. Anybody else may steal it: it claims the unit, and executes it only after a sync has shown
+that no member of a lower rank claimed it meanwhile. A collision then costs a message, not an
+execution, whatever the latency.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import msgspec
+
+from p2pfleet.core.effects import Effect, Send
+from p2pfleet.core.model.ids import JobId, Millis, PeerId
+from p2pfleet.core.rules.claims import ahead_of
+from p2pfleet.core.wire.messages import AuthorPosition, Sync, Synced
+
+SYNC_MIN_MS = 2_000
+SYNC_MAX_MS = 12_000
+SYNC_ROUND_TRIPS = 6
+"""A sync waits for slow peers this many times as long as the quickest one took."""
+RELAYED_MIN_MS = 500
+RELAYED_ROUND_TRIPS = 4
+"""The wait for the claims of peers that are not connected, and so cannot be asked."""
+
+
+class Crew(msgspec.Struct, frozen=True):
+    """The other volunteers of a shard that take turns.
+
+    Attributes:
+        connected: Those that can be asked directly, sorted.
+        relayed: Those whose frames arrive through other nodes, sorted.
+        complete: False while more are expected than are known.
+        publisher: The publisher, if it answers syncs. Its answer only measures the round trip.
+    """
+
+    connected: tuple[PeerId, ...] = ()
+    relayed: tuple[PeerId, ...] = ()
+    complete: bool = True
+    publisher: tuple[PeerId, ...] = ()
+
+
+class Barrier(msgspec.Struct):
+    """One sync, and the stolen ``units`` that wait for it; none if the volunteer is catching up.
+
+    Attributes:
+        awaited: The peers whose frames must arrive first, with their positions once they answer.
+        unsent: The peers that have yet to be sent the request.
+        relayed: Whether peers that cannot be asked may claim the units as well.
+        round_trip_ms: How long the first answer took.
+    """
+
+    shard: int
+    began: Millis
+    units: dict[int, bool]
+    awaited: dict[PeerId, AuthorPosition | None]
+    unsent: tuple[PeerId, ...]
+    relayed: bool = False
+    round_trip_ms: int | None = None
+
+    @property
+    def ends_at(self) -> Millis:
+        """When the wait ends if nothing more arrives."""
+        trip = self.round_trip_ms
+        wait = 0
+        if self.relayed:
+            wait = SYNC_MAX_MS if trip is None else max(RELAYED_MIN_MS, RELAYED_ROUND_TRIPS * trip)
+        if self.awaited:
+            wait = SYNC_MAX_MS if trip is None else max(SYNC_MIN_MS, SYNC_ROUND_TRIPS * trip)
+        return Millis(self.began + min(wait, SYNC_MAX_MS))
+
+
+class Turns(msgspec.Struct):
+    """One volunteer's view of the turns in one job.
+
+    Attributes:
+        crews: The crew of each shard at the last look.
+        ahead: By shard and run of units, the members that rank before this volunteer.
+        barriers: The syncs in progress, by their numbers.
+        silent: Peers that let a sync time out. They have no turns until they answer one.
+    """
+
+    me: PeerId
+    crews: dict[int, Crew] = {}
+    ahead: dict[int, dict[int, tuple[PeerId, ...]]] = {}
+    barriers: dict[int, Barrier] = {}
+    count: int = 0
+    silent: dict[PeerId, bool] = {}
+
+    def look(self, shard: int, crew: Crew) -> None:
+        """Use this crew for a shard from now on."""
+        if self.crews.get(shard) != crew:
+            self.crews[shard], self.ahead[shard] = crew, {}
+
+    def before_me(self, salt: bytes, shard: int, run: int) -> tuple[PeerId, ...]:
+        """Return the members of a shard's crew that rank before this volunteer for a run."""
+        found = self.ahead[shard].get(run)
+        if found is None:
+            crew = self.crews[shard]
+            found = ahead_of(salt, run, self.me, (*crew.connected, *crew.relayed))
+            self.ahead[shard][run] = found
+        return found
+
+    def wait_for(
+        self, shard: int, rivals: Iterable[PeerId], units: Iterable[int], now: Millis
+    ) -> bool:
+        """Begin a sync with ``rivals``; return False if there is nobody to wait for."""
+        crew, among = self.crews[shard], set(rivals)
+        stolen = dict.fromkeys(units, True)
+        awaited = [peer for peer in crew.connected if peer in among]
+        relayed = bool(stolen) and (not crew.complete or not among.isdisjoint(crew.relayed))
+        asked = tuple(sorted((*(crew.connected if relayed else awaited), *crew.publisher)))
+        if not (awaited or (relayed and asked)):
+            return False
+        self.count += 1
+        self.barriers[self.count] = Barrier(
+            shard, now, stolen, dict.fromkeys(awaited), asked, relayed
+        )
+        return True
+
+    def requests(self, job: JobId) -> list[Effect]:
+        """Return the requests that are due. Call it only when the claims have been sent."""
+        effects: list[Effect] = []
+        for number, barrier in self.barriers.items():
+            if barrier.unsent:
+                effects.append(Send(barrier.unsent, Sync(job, barrier.shard, number)))
+                barrier.unsent = ()
+        return effects
+
+    def answered(self, peer: PeerId, answer: Synced, now: Millis) -> None:
+        """Take in the answer to a sync."""
+        self.silent.pop(peer, None)
+        barrier = self.barriers.get(answer.number)
+        if barrier is None:
+            return
+        if barrier.round_trip_ms is None:
+            barrier.round_trip_ms = now - barrier.began
+        if answer.written is None:
+            barrier.awaited.pop(peer, None)
+        elif peer in barrier.awaited:
+            barrier.awaited[peer] = answer.written
+
+    def left(self, peer: PeerId) -> None:
+        """Stop waiting for a peer that has disconnected."""
+        self.silent.pop(peer, None)
+        for barrier in self.barriers.values():
+            barrier.awaited.pop(peer, None)
+
+    def passed(self, has: Callable[[int, AuthorPosition], bool], now: Millis) -> list[int]:
+        """End the syncs that are complete or overdue, and return their units.
+
+        Args:
+            has: Whether all frames of a shard below a position are here.
+            now: The monotonic time.
+        """
+        units: list[int] = []
+        for number, barrier in list(self.barriers.items()):
+            for peer, position in list(barrier.awaited.items()):
+                if position is not None and has(barrier.shard, position):
+                    del barrier.awaited[peer]
+            if barrier.ends_at <= now:
+                self.silent.update((p, True) for p, at in barrier.awaited.items() if at is None)
+                units += self.barriers.pop(number).units
+        return units
+
+    def forget(self, units: Iterable[int]) -> None:
+        """Take units out of earlier syncs, because they are claimed anew."""
+        numbers = set(units)
+        for key, barrier in list(self.barriers.items()):
+            if not numbers.isdisjoint(barrier.units):
+                barrier.units = {n: True for n in barrier.units if n not in numbers}
+                if not barrier.units:
+                    del self.barriers[key]
+
+    @property
+    def catching_up(self) -> bool:
+        """Whether the volunteer has yet to hear what was claimed before it joined."""
+        return any(not barrier.units for barrier in self.barriers.values())
+
+    def stolen(self) -> set[int]:
+        """Return the units that wait for a sync."""
+        return {number for barrier in self.barriers.values() for number in barrier.units}

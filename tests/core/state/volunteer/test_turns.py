@@ -1,0 +1,139 @@
+"""Turns and work stealing: what a volunteer executes at once, and what only after a sync."""
+
+from __future__ import annotations
+
+import pytest
+
+from p2pfleet.core import effects as ef
+from p2pfleet.core import events as ev
+from p2pfleet.core.rules.claims import rank
+from p2pfleet.core.state.volunteer.turns import SYNC_MAX_MS, SYNC_MIN_MS
+from p2pfleet.core.wire import messages as ms
+from tests.core.bench import Bench, entries, execute, executed_units, only, working
+from tests.core.samples import PAULA, SAMPLE, Voter, manifest, peer, record, seal, unseal
+
+SALT = manifest().salt
+FIRST, SECOND, THIRD = sorted(map(peer, "abc"), key=lambda who: rank(SALT, 0, who))
+
+
+def opened(me, units=1, answers=True):
+    """One of three volunteers, which has caught up. From now on the test answers its syncs."""
+    bench = Bench(me)
+    bench.meet(PAULA, *(who for who in (FIRST, SECOND, THIRD) if who != me))
+    job = unseal(seal(manifest(units=units)))
+    bench.tell(ev.ManifestReceived(PAULA, job))
+    bench.synced = answers
+    bench.tell(ev.JobOpened(job.job))
+    bench.synced = False
+    return bench, job
+
+
+def syncs(effects):
+    return [send for send in only(ef.Send, effects) if isinstance(send.message, ms.Sync)]
+
+
+def answer(bench, who, frames=None):
+    """Answer the last sync: ``who`` has written so many frames, or does not take part."""
+    request = syncs(bench.effects)[-1].message
+    written = None if frames is None else ms.AuthorPosition(who, 1, frames)
+    return bench.tell(ev.SyncAnswered(who, ms.Synced(request.job, request.number, written)))
+
+
+@pytest.mark.parametrize(("me", "started"), [(FIRST, [0]), (SECOND, [0]), (THIRD, [])])
+def test_the_two_lowest_ranks_execute_a_unit_at_once(me, started):
+    bench, _ = opened(me)
+    assert executed_units(bench.effects) == started
+
+
+def test_a_volunteer_takes_all_its_own_turns_before_it_steals():
+    bench, job = opened(FIRST, units=30)
+    crew = (FIRST, SECOND, THIRD)
+    mine = {n for n in range(30) if max(crew, key=lambda who: rank(SALT, n, who)) != FIRST}
+    while running := sorted(bench.volunteer().started()):
+        execute(bench, job, running[0], wall_ms=60_000)
+        bench.wait(60)
+    assert set(executed_units(bench.effects)) == mine
+    assert 0 < len(mine) < 30
+    assert bench.volunteer().held, "it has claimed a unit of the others"
+
+
+def test_a_stolen_unit_starts_when_everybody_ahead_has_answered_the_claim():
+    bench, _ = opened(THIRD)
+    told = bench.wait(60)
+    (sync,) = syncs(told)
+    assert set(sync.peers) == {FIRST, SECOND, PAULA}
+    assert told.index(only(ef.SaveFrame, told)[0]) < told.index(sync), "the claim goes first"
+    assert executed_units(answer(bench, FIRST, 0)) == []
+    assert executed_units(answer(bench, SECOND)) == [0]
+
+
+def test_a_thief_that_collides_with_both_owners_executes_nothing():
+    bench, job = opened(THIRD)
+    bench.wait(60)
+    for who in (FIRST, SECOND):  # the answers overtake the frames that they speak of
+        answer(bench, who, 1)
+    for who in (FIRST, SECOND):
+        bench.hear(Voter(who, job.job).says(ms.Claim((0,))))
+    assert ms.Release((0,)) in entries(bench.wait(SYNC_MAX_MS))
+    assert executed_units(bench.effects) == []
+
+
+def test_a_peer_that_does_not_answer_delays_one_steal_and_then_has_no_turn():
+    bench, job = opened(THIRD)
+    bench.wait(60)
+    answer(bench, FIRST)
+    assert executed_units(bench.wait(SYNC_MIN_MS - 100)) == []
+    assert executed_units(bench.wait(100)) == [0]
+    bench.tell(ev.UnitUnavailable(job.job, 0, "nobody has it"))
+    assert executed_units(bench.wait(2_000)) == [0]
+
+
+def test_a_thief_waits_longer_where_even_the_first_answer_is_slow():
+    bench, _ = opened(THIRD)
+    bench.wait(1_000)
+    answer(bench, PAULA)
+    assert executed_units(bench.wait(4_900)) == []
+    assert executed_units(bench.wait(100)) == [0]
+
+
+def test_a_thief_does_not_wait_for_peers_that_have_left():
+    bench, _ = opened(THIRD)
+    bench.wait(60)
+    bench.tell(ev.PeerDisconnected(FIRST))
+    assert executed_units(answer(bench, SECOND)) == [0]
+
+
+def test_a_volunteer_that_joins_hears_the_earlier_claims_before_it_takes_its_turn():
+    bench, job = opened(FIRST, answers=False)
+    for who in (SECOND, THIRD):
+        answer(bench, who, 1)
+        bench.hear(Voter(who, job.job).says(ms.Claim((0,))))
+    assert entries(bench.wait(1_000)) == []
+    assert executed_units(bench.effects) == []
+
+
+def test_older_volunteers_have_no_turns_and_are_sent_no_sync():
+    bench = Bench(THIRD)
+    bench.meet(PAULA)
+    for who in (FIRST, SECOND):
+        bench.tell(ev.PeerConnected(who))
+        bench.tell(ev.HelloReceived(who, record(who), offers=False))
+    job = unseal(seal(manifest(units=1)))
+    bench.tell(ev.ManifestReceived(PAULA, job))
+    assert executed_units(bench.tell(ev.JobOpened(job.job))) == [0]
+    assert syncs(bench.wait(1_000) + bench.effects) == []
+
+
+def test_the_answer_to_a_sync_covers_a_claim_that_has_not_been_sent_yet():
+    bench, job = working()
+    (send,) = only(ef.Send, bench.tell(ev.SyncRequested(PAULA, ms.Sync(job.job, 0, 7))))
+    written = ms.AuthorPosition(bench.node.me, bench.incarnation, 1)
+    assert send == ef.Send((PAULA,), ms.Synced(job.job, 7, written))
+
+
+def test_a_sync_is_answered_for_an_unknown_job_but_not_to_a_stranger():
+    bench, request = Bench(), ms.Sync(SAMPLE.job, 4_000, 7)
+    assert bench.tell(ev.SyncRequested(PAULA, request)) == []
+    bench.meet(PAULA)
+    told = bench.tell(ev.SyncRequested(PAULA, request))
+    assert told == [ef.Send((PAULA,), ms.Synced(SAMPLE.job, 7, None))]
