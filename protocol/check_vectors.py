@@ -155,7 +155,7 @@ def generation(case: dict[str, Any]) -> Iterator[Any]:
         row = decoding.Row(case["logits"], case["position"], case)
         yield row.choose(), case["chosen"]
         yield [t for t in range(-1, 9) if row.accepts(t, case["gap"])], case["accepted"]
-        yield row.evidence(row.choose()), case["evidence"]
+        yield row.sketch(row.choose()), case["sketch"]
 
 
 def offers(case: dict[str, Any]) -> Iterator[Any]:

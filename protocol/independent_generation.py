@@ -55,7 +55,7 @@ class Row:
         certain = [self.scores[j] for j in self.tokens if self.within(j, -gap)]
         return bool(self.scores[token] >= max([min(leaders), *certain]) - gap)
 
-    def evidence(self, token: int) -> list[float]:
+    def sketch(self, token: int) -> list[float]:
         size = len(self.logits)
         quarters = (self.logits[k * size // 4 : (k + 1) * size // 4] for k in range(4))
         return [max(-64, min(64, max(part) - self.logits[token])) for part in quarters]

@@ -10,7 +10,7 @@ import numpy as np
 
 from p2pfleet.adapters.sandbox.inside.generation.layout import Layout
 from p2pfleet.adapters.sandbox.inside.generation.loop import Answer
-from p2pfleet.adapters.sandbox.inside.generation.sampling import Sampling, evidence, noise
+from p2pfleet.adapters.sandbox.inside.generation.sampling import Sampling, noise, sketch
 from p2pfleet.adapters.sandbox.inside.model import Spec
 
 GAP = 2**-9
@@ -42,7 +42,7 @@ def generation() -> Iterable[dict[str, Any]]:
             **sampling._asdict(),
             **{"logits": row, "position": position, "gap": GAP, "chosen": chosen},
             "accepted": [t for t in range(-1, 9) if sampling.accepts(logits, position, t, GAP)],
-            "evidence": evidence(logits, chosen).tolist(),
+            "sketch": sketch(logits, chosen).tolist(),
         }
     for sampling in (Sampling(0, 1, 0, 0), Sampling(1, 0.9, 7, 1)):
         right = _answer(sampling, [], [])

@@ -17,7 +17,7 @@ from p2pfleet.adapters.sandbox.unconfined import open_unconfined
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import Limits, RunOptions
 from p2pfleet.core.wire.generation import draft_of, prompt_bundle, tokens_of, with_draft
-from p2pfleet.jobs.generation.trial import EVIDENCE
+from p2pfleet.jobs.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.executor.comparison import verdict
 from tests.generation.tiny import LAYOUTS, VOCABULARY, Plain, decoder
@@ -33,7 +33,7 @@ class Loop:
     """The child's code in this process. ``calls`` are the lengths that the model was given."""
 
     def __init__(self, model, decoding=GREEDY):
-        self.model = load(lambda: model, CONFIG.terms(LIMITS, 1, RunOptions(decoding=decoding)))
+        self.model = load(memoryview(model), CONFIG.terms(LIMITS, 1, RunOptions(decoding=decoding)))
         self.calls = []
         run = self.model._session.run
 
@@ -62,7 +62,7 @@ def test_a_sandbox_generates_and_checks_what_plain_onnxruntime_generates(opened)
             ):
                 model, inputs = decoder(layout), prompt_bundle(PROMPT)
                 child = await sandbox.load(model, LIMITS, RunOptions(decoding=decoding))
-                assert [spec.name for spec in child.signature.outputs] == ["tokens", "evidence"]
+                assert [spec.name for spec in child.signature.outputs] == ["tokens", "sketch"]
                 works = [await child.count(prompt_bundle([0] * length)) for length in (10, 20)]
                 # Six products in each of two layers, and the output layer.
                 assert 1 < works[0] / (10 * 2 * 32 * (12 * 32 + VOCABULARY)) < 1.3
@@ -71,7 +71,7 @@ def test_a_sandbox_generates_and_checks_what_plain_onnxruntime_generates(opened)
                 greedy = tokens_of(output) == Plain(model).greedy(PROMPT, 24)
                 assert greedy == (decoding is GREEDY)
                 checked = await child.execute(with_draft(inputs, draft_of(output), 2000))
-                assert verdict(output, checked.outputs, EVIDENCE) == "same"
+                assert verdict(output, checked.outputs, SKETCH_TOLERANCE) == "same"
                 child.kill()
 
     trio.run(main)
@@ -112,8 +112,16 @@ def test_any_draft_leads_to_the_right_answer(layout, decoding):
         ([-1, *right[1:]], [28] + [1] * 23),
         ([2**31 - 1, *right[1:]], [28, 5] + [1] * 23),
     ):
-        assert verdict(loop(inputs, draft), output, EVIDENCE) == "same"
+        assert verdict(loop(inputs, draft), output, SKETCH_TOLERANCE) == "same"
         assert loop.calls == calls
+
+
+@pytest.mark.parametrize(("below", "kept"), [(0.0015, True), (0.0025, False)])
+def test_a_draft_is_kept_only_within_the_gap(below, kept):
+    loop, inputs = Loop(decoder(twins=below)), prompt_bundle(PROMPT)
+    right = tokens_of(loop(inputs))
+    draft = [*right[:-1], right[-1] + 1]
+    assert tokens_of(loop(inputs, draft)) == (draft if kept else right)
 
 
 def test_an_answer_ends_at_an_end_token_or_at_the_lower_of_two_limits():
@@ -143,16 +151,16 @@ def test_a_long_prompt_is_read_in_chunks(layout):
     loop, inputs = Loop(decoder(layout)), prompt_bundle(prompt)
     output = loop(inputs)
     assert tokens_of(output) == Plain(decoder(layout)).greedy(prompt, 24)
-    assert verdict(loop(inputs, tokens_of(output)), output, EVIDENCE) == "same"
+    assert verdict(loop(inputs, tokens_of(output)), output, SKETCH_TOLERANCE) == "same"
     assert loop.calls == [CHUNK_TOKENS, CHUNK_TOKENS, 13]
 
 
-def test_the_evidence_of_one_token_exposes_a_quantised_copy():
+def test_the_sketch_of_one_token_exposes_a_quantised_copy():
     inputs = prompt_bundle(PROMPT, 1)
     honest, cheap = Loop(decoder())(inputs), Loop(decoder(bits=8))(inputs)
     assert tokens_of(honest) == tokens_of(cheap)
-    assert arrays_from_bundle(honest, 2**20)["evidence"].shape == (1, 4)
-    assert verdict(cheap, honest, EVIDENCE) != "same"
+    assert arrays_from_bundle(honest, 2**20)["sketch"].shape == (1, 4)
+    assert verdict(cheap, honest, SKETCH_TOLERANCE) != "same"
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from p2pfleet.adapters.sandbox.inside.generation.sampling import Sampling, _splitmix, evidence
+from p2pfleet.adapters.sandbox.inside.generation.sampling import Sampling, _splitmix, sketch
 
 GAP = 2e-3
 SAMPLINGS = [(0, 1), (1, 1), (0.7, 0.9), (1, 0.5), (1.5, 0.05), (1e-6, 0.3)]
@@ -64,6 +64,6 @@ def test_a_tie_for_the_lead_does_not_admit_other_tokens():
     assert [t for t in range(4) if sampling.accepts(logits, 0, t, GAP)] == [1, 2]
 
 
-def test_evidence_is_bounded_where_tokens_are_masked():
+def test_the_sketch_is_bounded_where_tokens_are_masked():
     logits = np.array([1, 2, 7, 3, 0, 4, -np.inf, -1e30], np.float32)
-    assert evidence(logits, 2).tolist() == [-5, 0, -3, -64]
+    assert sketch(logits, 2).tolist() == [-5, 0, -3, -64]

@@ -13,7 +13,7 @@ from p2pfleet.core.model.job import Exact
 from p2pfleet.core.model.needs import accepted_needs
 from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.consent import unaccepted
-from p2pfleet.jobs.generation.trial import EVIDENCE
+from p2pfleet.jobs.submit.generation.trial import SKETCH_TOLERANCE
 from tests.adapters.sandbox import models
 from tests.generation.tiny import VOCABULARY, decoder, prompt_files
 from tests.jobs.submit.test_trial import publisher, running  # noqa: F401
@@ -36,7 +36,7 @@ def test_a_model_that_passes_its_own_check_is_checked_by_draft(draft):
     found = draft(decoder("genai"), confidence=0.9)
     assert (found.options.decoding, found.options.batch) == (DECODING, 0)
     assert sorted(found.needs) == ["contrib_ops", "drafts", "generation"]
-    assert (found.manifest.units, found.manifest.comparison) == (3, EVIDENCE)
+    assert (found.manifest.units, found.manifest.comparison) == (3, SKETCH_TOLERANCE)
     assert (found.notes, found.warnings, found.ringers) == ((), (), ())
     assert table_fault(found.table, found.manifest) is None
     products = (15 + 40) * 2 * 32 * (12 * 32 + VOCABULARY)
@@ -61,7 +61,7 @@ def test_other_jobs_regenerate_within_the_publishers_class(
         running[0].report.capability.numeric_class,
     )
     assert found.options.decoding == replace(DECODING, gap_ppm=0, numeric_class=own)
-    assert found.manifest.comparison == (Exact() if terms else EVIDENCE)
+    assert found.manifest.comparison == (Exact() if terms else SKETCH_TOLERANCE)
     (note,) = found.notes
     assert reason in note
     assert "numeric class" in note
@@ -83,8 +83,8 @@ def test_a_text_may_fill_the_context_exactly(draft):
 @pytest.mark.parametrize(
     ("how", "words"),
     [
-        ({"prompts": [[1], [1] * 986]}, r"1.npz.*986 tokens, 1,026 with.*lower the token limit"),
-        ({"prompts": [[1], []]}, r"1.npz.*is empty"),
+        ({"prompts": [[1], [1] * 986]}, r"prompt-1.*986 tokens, 1,026 with.*lower the token limit"),
+        ({"prompts": [[1], []]}, r"prompt-1.*is empty"),
         ({"prompts": [[1, -4]]}, "negative token id"),
         ({"decoding": Decoding(0)}, "cannot be published"),
         ({"ringers": 2}, "--ringers does not apply"),

@@ -88,16 +88,18 @@ def _fused_attention(g, q, k, v, past, present, cos, sin):
     )  # fmt: skip
 
 
-def decoder(layout="optimum", *, seed=0, bits=0, dynamic=False, vocabulary=VOCABULARY):
+def decoder(layout="optimum", *, seed=0, bits=0, dynamic=False, vocabulary=VOCABULARY, twins=0.0):
     """Return the ONNX file.
 
     Args:
         bits: Round the weights to this many bits: a quantised copy of the same model.
         dynamic: Quantise activations as dynamic 8-bit models do, which fail their own check.
+        twins: If not 0, each odd token's logit is this far below that of the token before it.
     """
     g = _Graph(seed, bits)
     angles = np.outer(np.arange(POSITIONS), 100.0 ** -np.linspace(0, 1, HEAD // 2))
     attention = _standard_attention if layout == "optimum" else _fused_attention
+    head = HEAD if layout == "optimum" else "kv_cache_dim"
     tensor = helper.make_tensor_value_info
     inputs = [
         tensor("input_ids", TensorProto.INT64, ["batch", "new"]),
@@ -110,14 +112,19 @@ def decoder(layout="optimum", *, seed=0, bits=0, dynamic=False, vocabulary=VOCAB
     for layer in range(LAYERS):
         past = [f"past_key_values.{layer}.{kind}" for kind in ("key", "value")]
         present = [f"present.{layer}.{kind}" for kind in ("key", "value")]
-        inputs += [tensor(n, TensorProto.FLOAT, ["batch", HEADS, "past", HEAD]) for n in past]
-        outputs += [tensor(n, TensorProto.FLOAT, ["batch", HEADS, "total", HEAD]) for n in present]
+        inputs += [tensor(n, TensorProto.FLOAT, ["batch", HEADS, "past", head]) for n in past]
+        outputs += [tensor(n, TensorProto.FLOAT, ["batch", HEADS, "total", head]) for n in present]
         normed = g.norm(x)
         q, k, v = (g.linear(normed, gain=1.5, dynamic=dynamic) for _ in range(3))
         attended = attention(g, q, k, v, past, present, np.cos(angles), np.sin(angles))
         x = g.op("Add", x, g.linear(attended))
         x = g.op("Add", x, g.linear(g.op("Tanh", g.linear(g.norm(x)))))
-    g.op("Identity", g.linear(g.norm(x), vocabulary, gain=3), to_names=["logits"])
+    logits = g.linear(g.norm(x), vocabulary, gain=3)
+    if twins:
+        tokens = np.arange(vocabulary)
+        logits = g.op("Gather", logits, g.constant(tokens & ~1), axis=2)
+        logits = g.op("Sub", logits, g.constant(tokens % 2 * twins, np.float32))
+    g.op("Identity", logits, to_names=["logits"])
     opsets = [helper.make_opsetid("", 17)]
     if layout == "genai":
         opsets.append(helper.make_opsetid("com.microsoft", 1))
@@ -126,11 +133,15 @@ def decoder(layout="optimum", *, seed=0, bits=0, dynamic=False, vocabulary=VOCAB
 
 
 class Plain:
-    """Plain onnxruntime on any decoder, written independently of the child's loop."""
+    """Plain onnxruntime on any decoder, written independently of the child's loop.
 
-    def __init__(self, model, options=None):
+    ``head_size`` is for models that leave it open: 64 for SmolLM2 from the builder.
+    """
+
+    def __init__(self, model, options=None, head_size=HEAD):
         self.session = ort.InferenceSession(model, options or session_options())
         self.inputs = self.session.get_inputs()
+        self.head_size = head_size
         self.past = [one for one in self.inputs if one.name.startswith("past")]
         self.outputs = [
             "logits",
@@ -139,7 +150,9 @@ class Plain:
 
     def step(self, tokens, past=None):
         """Return the logits after each of ``tokens``, and the cache."""
-        past = past or [np.zeros((1, p.shape[1], 0, p.shape[3]), np.float32) for p in self.past]
+        _, heads, _, size = self.past[0].shape
+        empty = np.zeros((1, heads, 0, size if isinstance(size, int) else self.head_size), "f4")
+        past = past or [empty] * len(self.past)
         before = past[0].shape[2]
         feeds = {
             "input_ids": np.array([tokens]),

@@ -38,7 +38,6 @@ from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest, Ringer
 from p2pfleet.core.wire.names import MAX_TABLE_BYTES
 from p2pfleet.core.wire.tables import options_of, with_needs, with_options
-from p2pfleet.jobs.generation import trial as generation
 from p2pfleet.jobs.submit.batching import (
     FULL_OPTIMIZATION_GAIN,
     ITEM_OVERHEAD_US,
@@ -50,6 +49,7 @@ from p2pfleet.jobs.submit.batching import (
 from p2pfleet.jobs.submit.effort import effort_of, too_little
 from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, FittingBench, SpareBench
+from p2pfleet.jobs.submit.generation import trial as generation
 from p2pfleet.jobs.submit.items import InputFiles, Items, all_stored_items, pack_items
 from p2pfleet.jobs.submit.limits import MEMORY, OUTPUT, fitted
 from p2pfleet.jobs.submit.packing import parted

@@ -42,14 +42,14 @@ class EarlyStopper(_Cheat):
 
 
 class Quantiser(_Cheat):
-    """Runs a quantised copy, twice as fast. The tokens are right, but the evidence is not."""
+    """Runs a quantised copy, twice as fast. The tokens are right, but the sketch is not."""
 
     def effort(self, job: JobId, unit: int, draft: bytes) -> float:
         return super().effort(job, unit, draft) / (2 if self._cheats(job, unit) else 1)
 
 
 class RubberStamp(_Cheat):
-    """Generates honestly, but votes for a draft at once and guesses its evidence."""
+    """Generates honestly, but votes for a draft at once and guesses its sketch."""
 
     def _cheats(self, job: JobId, unit: int) -> bool:
         return (job, unit) in self.machine.compute.drafts and super()._cheats(job, unit)

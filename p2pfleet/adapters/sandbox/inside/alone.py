@@ -159,7 +159,8 @@ def _work(channel: _Channel, raw_terms: list[Any], model_bytes: bytearray) -> No
     limits.grant(2 * len(model_bytes))
     limits.start_cpu(terms.load_cpu_ms)
     try:
-        model = load(lambda: bytes(model_bytes), terms)
+        with memoryview(model_bytes) as view:
+            model = load(view, terms)
         limits.stop_cpu()
         channel.send(["ready", 0, model.inputs, model.outputs, model.needs])
     except ModelError as fault:

@@ -58,7 +58,7 @@ def live(terms: Terms, origin: Origin, fds: tuple[int, int, int, int]) -> None:
     budget = CpuBudget()
     budget.start(terms.load_cpu_ms)
     try:
-        model = load(lambda: bytes(model_bytes.view), terms)
+        model = load(model_bytes.view, terms)
         budget.stop()
         _send(["ready", 0, model.inputs, model.outputs, model.needs])
     except ModelError as fault:

@@ -66,6 +66,14 @@ def counted_graph(
     return counting.graph(model.graph, _Names(None), given, {})
 
 
+def output_shapes(model: Buffer) -> dict[str, tuple[int, ...]]:
+    """Return the inferred shapes of an admitted model's outputs, with free input axes of 1."""
+    wire = Wire(model)
+    parsed = Reader(wire).model()
+    found = zip(parsed.graph.outputs, counted_graph(wire, parsed, {})[1], strict=True)
+    return {value.name.decode(): guess.dims for value, guess in found if guess.dims}
+
+
 def count_for(model: Buffer, asked: list[Any]) -> int:
     """:func:`count` for a child: ``asked`` holds ``[name, dims]`` of each input.
 

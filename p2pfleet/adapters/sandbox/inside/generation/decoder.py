@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -10,9 +9,10 @@ import numpy as np
 from ..bundle import Entry
 from ..model import Model, ModelError, Spec
 from ..terms import Terms
+from ..work import output_shapes
 from .layout import Layout
 from .loop import Answer
-from .sampling import EVIDENCE_COLUMNS, Sampling
+from .sampling import SKETCH_COLUMNS, Sampling
 
 INPUTS = (
     Spec("prompt", "int32", (None,)),
@@ -21,26 +21,28 @@ INPUTS = (
 )
 CHECK_INPUTS = (Spec("draft", "int32", (None,)), Spec("gap", "float64", ()))
 """What the node appends to a unit's input to have a draft checked."""
-OUTPUTS = (Spec("tokens", "int32", (None,)), Spec("evidence", "float32", (None, EVIDENCE_COLUMNS)))
+OUTPUTS = (Spec("tokens", "int32", (None,)), Spec("sketch", "float32", (None, SKETCH_COLUMNS)))
 
 
-def load(read: Callable[[], bytes], terms: Terms) -> Model:
+def load(model: memoryview, terms: Terms) -> Model:
     """Load a child's model as its terms say. Raises :class:`ModelError`."""
     if terms.decoding is not None:
-        return Decoder(read, terms)
-    return Model(read, contrib_ops=terms.contrib_ops, full_optimization=terms.full_optimization)
+        return Decoder(model, terms)
+    return Model(
+        model.tobytes, contrib_ops=terms.contrib_ops, full_optimization=terms.full_optimization
+    )
 
 
 class Decoder(Model):
     """Runs the decoding loop. The KV cache and the logits never leave it."""
 
-    def __init__(self, read: Callable[[], bytes], terms: Terms) -> None:
+    def __init__(self, model: memoryview, terms: Terms) -> None:
         super().__init__(
-            read, contrib_ops=terms.contrib_ops, full_optimization=terms.full_optimization
+            model.tobytes, contrib_ops=terms.contrib_ops, full_optimization=terms.full_optimization
         )
         assert terms.decoding is not None
         self._max_tokens, self._ends, self._temperature, self._top_p, self._seed = terms.decoding
-        self._layout = Layout(self.inputs, self.outputs)
+        self._layout = Layout(self.inputs, self.outputs, lambda: output_shapes(model))
         self.inputs, self.outputs = INPUTS, OUTPUTS
         self._unranked = frozenset()
 
@@ -65,7 +67,7 @@ class Decoder(Model):
         def answer(draft: list[int], gap: float) -> list[Any]:
             found = Answer(self._session.run, self._layout, sampling, self._ends, limit)
             found.write(prompt, draft, gap)
-            return [np.array(found.tokens, np.int32), np.array(found.evidence, np.float32)]
+            return [np.array(found.tokens, np.int32), np.array(found.sketch, np.float32)]
 
         if "draft" in feeds:
             try:

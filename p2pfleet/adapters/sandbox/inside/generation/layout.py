@@ -6,7 +6,8 @@ inputs exist.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,6 +15,7 @@ import numpy as np
 from ..model import ModelError, Spec
 
 Array = np.ndarray[Any, Any]
+Shapes = Callable[[], Mapping[str, tuple[int, ...]]]
 
 _PAST, _PRESENT = "past_key_values.", "present."
 _STEP_INPUTS = ("input_ids", "attention_mask", "position_ids", "use_cache_branch")
@@ -34,13 +36,19 @@ class Cache(NamedTuple):
 class Layout:
     """A decoder's tensors. Raises :class:`ModelError` for any other model.
 
+    Args:
+        inferred: Returns the shapes of the outputs as the graph implies them.
+
     Attributes:
         outputs: The logits, then the new value of each of ``caches``.
     """
 
-    def __init__(self, inputs: Sequence[Spec], outputs: Sequence[Spec]) -> None:
+    def __init__(
+        self, inputs: Sequence[Spec], outputs: Sequence[Spec], inferred: Shapes = dict
+    ) -> None:
+        inferred = cache(inferred)
         self._dtypes = {spec.name: spec.dtype for spec in inputs if spec.name in _STEP_INPUTS}
-        self.caches = [_cache(spec) for spec in inputs if spec.name.startswith(_PAST)]
+        self.caches = [_cache(spec, inferred) for spec in inputs if spec.name.startswith(_PAST)]
         self.outputs = ["logits", *(_PRESENT + one.name[len(_PAST) :] for one in self.caches)]
         if "input_ids" not in self._dtypes:
             raise _refusal("it has no input 'input_ids'")
@@ -71,12 +79,19 @@ class Layout:
         return [array.take(kept, one.axis) for one, array in zip(self.caches, past, strict=True)]
 
 
-def _cache(spec: Spec) -> Cache:
+def _cache(spec: Spec, inferred: Shapes) -> Cache:
+    if len(spec.shape) == 4 and spec.shape[2:] == (None, None):
+        # onnxruntime-genai's builder leaves the size of a head open.
+        present = inferred().get(_PRESENT + spec.name[len(_PAST) :], (None,))
+        spec = spec._replace(shape=(*spec.shape[:3], present[-1]))
     free = [axis for axis, size in enumerate(spec.shape) if axis and size is None]
     if len(free) != 1:
         raise _refusal(f"input {spec.name!r} must have one free axis besides the batch")
     shape = [1, *(size or 0 for size in spec.shape[1:])]
-    return Cache(spec.name, np.empty(shape, spec.dtype), free[0])
+    try:
+        return Cache(spec.name, np.empty(shape, spec.dtype), free[0])
+    except ValueError:
+        raise _refusal(f"input {spec.name!r} has an impossible shape") from None
 
 
 def _refusal(reason: str) -> ModelError:

@@ -9,7 +9,7 @@ import numpy as np
 
 from ..model import ModelError
 from .layout import Layout
-from .sampling import EVIDENCE_COLUMNS, Sampling, evidence
+from .sampling import SKETCH_COLUMNS, Sampling, sketch
 
 Array = np.ndarray[Any, Any]
 Run = Callable[[list[str], dict[str, Array]], list[Array]]
@@ -23,14 +23,14 @@ class Answer:
 
     Attributes:
         tokens: The tokens so far, with the end token if there was one.
-        evidence: One row for each token.
+        sketch: One row for each token.
     """
 
     def __init__(
         self, run: Run, layout: Layout, sampling: Sampling, ends: Collection[int], limit: int
     ) -> None:
         self.tokens: list[int] = []
-        self.evidence: list[Array] = []
+        self.sketch: list[Array] = []
         self._run = run
         self._layout = layout
         self._sampling = sampling
@@ -63,7 +63,7 @@ class Answer:
         if token is None:
             token = self._sampling.choose(logits, len(self.tokens))
         self.tokens.append(token)
-        self.evidence.append(evidence(logits, token))
+        self.sketch.append(sketch(logits, token))
 
     def _rows(self, tokens: Sequence[int], wanted: int) -> Iterator[Array]:
         """Append ``tokens`` to the cache, and yield the logits after the last ``wanted``."""
@@ -74,7 +74,7 @@ class Answer:
             self._length += len(chunk)
             count = min(len(chunk), start + len(chunk) - (len(tokens) - wanted))
             # Some exports return only the last row, which is enough without a draft.
-            if logits.ndim != 3 or logits.shape[1] < count or logits.shape[2] < EVIDENCE_COLUMNS:
+            if logits.ndim != 3 or logits.shape[1] < count or logits.shape[2] < SKETCH_COLUMNS:
                 raise ModelError("model", f"its logits have the shape {list(logits.shape)}")
             for index in range(-count, 0):
                 row = logits[0, index].astype(np.float32)

@@ -13,8 +13,8 @@ import numpy as np
 
 Array = np.ndarray[Any, Any]
 
-EVIDENCE_COLUMNS = 4
-EVIDENCE_MAX = 64.0
+SKETCH_COLUMNS = 4
+SKETCH_MAX = 64.0
 """Masked logits would otherwise widen the tolerance, which is relative to the largest element."""
 
 _GOLDEN = 0x9E3779B97F4A7C15
@@ -126,11 +126,11 @@ def _splitmix(key: Array, counters: Array) -> Array:
     return mixed
 
 
-def evidence(logits: Array, token: int) -> Array:
+def sketch(logits: Array, token: int) -> Array:
     """Return the largest logit in each quarter of the vocabulary, minus that of ``token``.
 
     Maxima need every logit, so a checker cannot save the output layer either.
     """
-    starts = np.arange(EVIDENCE_COLUMNS) * len(logits) // EVIDENCE_COLUMNS
+    starts = np.arange(SKETCH_COLUMNS) * len(logits) // SKETCH_COLUMNS
     found: Array = np.maximum.reduceat(logits, starts) - logits[token]
-    return found.clip(-EVIDENCE_MAX, EVIDENCE_MAX)
+    return found.clip(-SKETCH_MAX, SKETCH_MAX)

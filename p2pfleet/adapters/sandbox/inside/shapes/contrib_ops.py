@@ -80,13 +80,14 @@ def _multi_head_attention(call: Call) -> list[Guess]:
 
 
 def _group_query_attention(call: Call) -> list[Guess]:
-    query = call.dims(0)
-    if not query or call.dims(1):
+    query, past = call.dims(0), call.dims(3)
+    if not query:
         return [guess_of(query)]
+    heads, kv_heads = call.integer(b"num_heads", 1), call.integer(b"kv_num_heads", 1)
     # Without keys, the first input holds queries, keys and values side by side.
-    heads = call.integer(b"num_heads", 1)
-    head_size = query[2] // (heads + 2 * call.integer(b"kv_num_heads", 1))
-    return [guess_of((*query[:2], heads * head_size))]
+    head_size = query[2] // (heads if call.dims(1) else heads + 2 * kv_heads)
+    present = guess_of((query[0], kv_heads, query[1] + (past[2] if past else 0), head_size))
+    return [guess_of((*query[:2], heads * head_size)), present, present]
 
 
 def _embedding(call: Call) -> list[Guess]:

@@ -12,6 +12,7 @@ from p2pfleet.core.state.node.handlers import Table, models
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.handlers.jobs import end
 from p2pfleet.core.state.node.state import NodeState
+from p2pfleet.core.state.volunteer.volunteer import LISTEN_MS
 from p2pfleet.core.wire.messages import Leaving
 
 
@@ -63,6 +64,9 @@ def _inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list[E
         return []
     job.needs, job.options = event.needs, event.options
     job.settlement.drafting = DRAFTS in event.needs
+    if job.settlement.drafting and job.volunteer is not None:
+        # A unit that is claimed before its draft is heard of would be generated a second time.
+        job.volunteer.listens_until = Millis(now + LISTEN_MS)
     if job.publisher is not None:
         job.publisher.judge.learn(job.settlement, event.options)
     if event.chosen is not None:

@@ -12,7 +12,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from p2pfleet.adapters.inputs import arrays_from_bundle
-from p2pfleet.adapters.sandbox.inside.generation.sampling import EVIDENCE_COLUMNS
+from p2pfleet.adapters.sandbox.inside.generation.sampling import SKETCH_COLUMNS
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
 from p2pfleet.core.model.decoding import DRAFT_TOKENS_MAX, Decoding
@@ -31,7 +31,7 @@ GAP_MARGIN: Final = 4
 """A model's own check must be this many times more exact than the gap, for other processors."""
 DOUBLING_TOKENS: Final = 1024
 """A step takes about twice as long at this position as at the start."""
-EVIDENCE: Final = Tolerance((OutputTolerance("evidence", 10**9, 100_000),))
+SKETCH_TOLERANCE: Final = Tolerance((OutputTolerance("sketch", 10**9, 100_000),))
 """An absolute tolerance of 1e-3 and a relative one of 1e-4."""
 
 
@@ -116,7 +116,7 @@ class GenerationTrial(Trial):
         super().__init__(bench, request)
         assert request.decoding is not None
         self.prompts = Prompts(request.decoding)
-        self.comparison = Exact() if request.exact else EVIDENCE
+        self.comparison = Exact() if request.exact else SKETCH_TOLERANCE
         self.first_us = self.slowest_us = 0
         self._decoding = request.decoding
         self._quantised = quantised
@@ -170,7 +170,7 @@ class GenerationTrial(Trial):
         self.first_us = prompts.total_answers // prompts.count * step_us
         # At worst a checker makes the pass in vain, reads the prompt again and generates it all.
         self.slowest_us = round(2 * pass_us + steps_us)
-        output_bytes = 128 + prompts.longest_answer * TOKEN_BYTES * (1 + EVIDENCE_COLUMNS)
+        output_bytes = 128 + prompts.longest_answer * TOKEN_BYTES * (1 + SKETCH_COLUMNS)
         bench.usage |= Usage(0, self.slowest_us // 1000, output_bytes)
         late = CPU.given(self._request) and bench.usage.cpu_ms > limits.cpu_ms
         if bench.exceeded or late:
@@ -202,7 +202,7 @@ class GenerationTrial(Trial):
         one, two = (arrays_from_bundle(each, len(each)) for each in (output, again.outputs))
         if not np.array_equal(one["tokens"], two["tokens"]):
             return "the model fails its own check: one pass over its answer gives other tokens"
-        distance = float(np.abs(one["evidence"] - two["evidence"]).max())
+        distance = float(np.abs(one["sketch"] - two["sketch"]).max())
         if distance > gap_ppm / 10**6 / GAP_MARGIN:
             return f"the model fails its own check: its logits differ by {distance:.2g}"
         return ""

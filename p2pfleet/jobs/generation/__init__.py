@@ -1,1 +1,0 @@
-"""The publisher's side of text generation."""

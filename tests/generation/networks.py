@@ -1,0 +1,57 @@
+"""Generation jobs on a small network of real nodes."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from p2pfleet.core.wire.generation import tokens_of
+from p2pfleet.runtime.crypto.private_jobs import UnitCipher
+from tests.e2e import small_network as small
+from tests.e2e.local import COMMAND
+from tests.generation.tiny import prompt_files
+
+CHECKOUT = Path(__file__).parents[2]
+
+
+def volunteer(net, role="honest", package=None, **keys):
+    """Start ``volunteer.py`` with one slot; ``package`` is a folder with another onnxruntime."""
+    ordinary, paths = small._node, ":".join(str(path) for path in (package, CHECKOUT) if path)
+    program = ["env", f"PYTHONPATH={paths}", sys.executable, "-m", "tests.generation.volunteer"]
+
+    def node(*arguments, **more):
+        process = ordinary(*arguments, **more)
+        process._arguments = [*program, role, *process._arguments[len(COMMAND) :]]
+        return process
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(small, "_node", node)
+        return net.volunteer(slots=1, **keys)
+
+
+def publish(net, model, prompts, decoding, **terms):
+    """Publish ``prompts`` for the ONNX bytes or file ``model``, and return the job's id."""
+    folder = net.folder / f"job-{len(list(net.folder.iterdir()))}"
+    folder.mkdir()
+    if isinstance(model, bytes):
+        (folder / "model.onnx").write_bytes(model)
+        model = folder / "model.onnx"
+    files = prompt_files(folder, prompts)
+    return net.submit(
+        model, files, decoding=msgspec.to_builtins(decoding), **{"quorum": 2, **terms}
+    )
+
+
+def answers(net, job, count):
+    """Return the tokens of each unit's settled answer."""
+    found = []
+    for row in net.owner.client.call("answers", job=job, units=list(range(count))):
+        data = (net.owner.data_dir / row["path"]).read_bytes()[row["offset"] :][: row["length"]]
+        if row["key"]:
+            key, salt = bytes.fromhex(row["key"]), bytes.fromhex(row["salt"])
+            data = UnitCipher(key, salt, row["unit"]).open("output", data)
+        found.append(tokens_of(data))
+    return found

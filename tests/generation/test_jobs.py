@@ -1,0 +1,113 @@
+"""Generation jobs on real nodes and sandboxes, with honest volunteers and a cheat."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+
+import numpy as np
+import pytest
+
+from p2pfleet.core.model.decoding import Decoding
+from tests.e2e.local import document, finished, wait_until
+from tests.e2e.small_network import small_network
+from tests.generation.networks import answers, publish, volunteer
+from tests.generation.tiny import VOCABULARY, Plain, decoder
+
+pytestmark = pytest.mark.e2e
+
+PROMPTS = np.random.default_rng(4).integers(0, VOCABULARY, (6, 7)).tolist()
+DECODING = Decoding(16)
+GAP = DECODING.gap_ppm / 10**6
+CLASSES = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def net(tmp_path_factory):
+    with small_network(tmp_path_factory.mktemp("generation")) as network:
+        for role in ("honest", "honest", "cheat"):
+            volunteer(network, role)
+        yield network
+
+
+@contextlib.contextmanager
+def paused(*volunteers):
+    for one in volunteers:
+        one.client.call("pause")
+    try:
+        yield
+    finally:
+        for one in volunteers:
+            one.client.call("resume")
+
+
+def penalised(net, before):
+    """Return the volunteers that the publisher has held something against since ``before``."""
+    now = net.records()
+    return [v for v in net.volunteers if now.get(v.peer, (0, 0))[1] > before.get(v.peer, (0, 0))[1]]
+
+
+def staged(net, model, first, second, **terms):
+    """Run a job that ``first`` answers alone, before ``second`` and then the rest join."""
+
+    def votes():
+        return net.owner.client.call("job", job=job)["votes"]
+
+    # A record is kept by class of model, so a cheat that was caught before counts again.
+    terms = {"model_class": f"class-{next(CLASSES)}", "window_s": 0.2, **terms}
+    with paused(*(one for one in net.volunteers if one not in (first, second))):
+        with paused(second):
+            job = publish(net, model, PROMPTS, DECODING, **terms)
+            wait_until("the first has answered all", lambda: votes() >= len(PROMPTS))
+        wait_until("the second has answered one", lambda: votes() > len(PROMPTS))
+    assert finished(net.owner.client, job)["settled"] == len(PROMPTS)
+    return answers(net, job, len(PROMPTS))
+
+
+def plain(model):
+    return [Plain(model).greedy(prompt, DECODING.max_tokens) for prompt in PROMPTS]
+
+
+@pytest.mark.parametrize(
+    ("how", "terms"),
+    [({"layout": "genai"}, {"private": True, "audit": 1.0}), ({"dynamic": True}, {})],
+)
+def test_answers_equal_plain_onnxruntime_and_verify(net, tmp_path, how, terms):
+    model, before = decoder(**how), net.records()
+    job = publish(net, model, PROMPTS, DECODING, name="honest", **terms)
+    over = finished(net.owner.client, job)
+    assert (over["settled"], over["basis"]["wrong"], over["basis"]["near"]) == (6, 0, 0)
+    assert answers(net, job, 6) == plain(model)
+    assert penalised(net, before) == []
+    net.owner.client.call("results", job=job, output=str(tmp_path / "results"))
+    publisher = net.owner.client.call("ping")["peer"]
+    assert document("verify", tmp_path / "results", "--publisher", publisher)["verified"]
+
+
+@pytest.mark.parametrize("cheat", ["changed-token", "early-stop", "quantised-copy", "no-check"])
+def test_a_cheat_is_caught(net, cheat):
+    """The cheat writes every draft, or, to vote without checking, waits for an encrypted one."""
+    (one, _, crook), before = net.volunteers, net.records()
+    order = (one, crook) if cheat == "no-check" else (crook, one)
+    found = staged(net, decoder(), *order, name=cheat, private=cheat == "no-check")
+    assert found == plain(decoder())
+    assert penalised(net, before) == [crook]
+
+
+def test_a_token_within_the_gap_passes_the_audit(net):
+    """What a cheat can still do: choose between tied tokens."""
+    model, before = decoder(twins=GAP / 2), net.records()
+    terms = {"name": "changed-token", "model_class": "ties", "quorum": 1, "audit": 1.0}
+    with paused(*net.volunteers[:2]):
+        job = publish(net, model, PROMPTS, DECODING, **terms)
+        assert finished(net.owner.client, job)["basis"]["executed"] == 6
+    assert answers(net, job, 6) == [[*tokens[:-1], tokens[-1] + 1] for tokens in plain(model)]
+    assert penalised(net, before) == []
+
+
+@pytest.mark.parametrize(("gaps", "caught"), [(1.5, False), (2.5, True)])
+def test_the_publisher_penalises_only_beyond_twice_the_gap(net, gaps, caught):
+    """Checkers reject the changed token in both cases, so the publisher sees two answers."""
+    (one, _, crook), before = net.volunteers, net.records()
+    staged(net, decoder(twins=gaps * GAP), crook, one, name="changed-token", audit=1.0)
+    assert penalised(net, before) == [crook] * caught

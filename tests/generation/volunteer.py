@@ -1,0 +1,66 @@
+"""A volunteer at normal priority: ``python -m tests.generation.volunteer honest|cheat run ...``
+
+A cheat does what the job's name says, and as well as it can: where it changes the text, it has its
+sandbox compute the right sketch for the changed text.
+"""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+
+import numpy as np
+from msgspec.structs import replace
+
+from p2pfleet.adapters.inputs import arrays_from_bundle
+from p2pfleet.cli.main import main
+from p2pfleet.core.wire.generation import draft_of, with_draft
+from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
+from p2pfleet.node import app
+from p2pfleet.ports.sandbox import Execution, ExecutionFault
+from p2pfleet.runtime.executor.pipeline import JobPipeline
+from tests.generation.tiny import decoder
+
+honest_child = JobPipeline.child
+
+
+def child(pipeline, new=False):
+    if pipeline.manifest.name != "quantised-copy":
+        return honest_child(pipeline, new)
+    return pipeline._tools.children.child(
+        pipeline._job, lambda: decoder(bits=8), pipeline.manifest.limits, options=pipeline.options
+    )
+
+
+def answer(tokens, sketch):
+    return encode_bundle((
+        Tensor("tokens", "int32", tokens.shape, tokens.tobytes()),
+        Tensor("sketch", "float32", sketch.shape, sketch.tobytes()),
+    ))  # fmt: skip
+
+
+async def run(pipeline, sandboxed, units, bundles):
+    kind, inputs = pipeline.manifest.name, bundles[0]
+    given = arrays_from_bundle(inputs, len(inputs))
+    if kind == "no-check":
+        if "draft" not in given:
+            raise ExecutionFault("killed", "it waits for a draft")
+        guess = np.tile(np.float32([0, -1, -1, -1]), (len(given["draft"]), 1))
+        return [Execution(answer(given["draft"], guess), 1, 1)]
+    done = await sandboxed.execute(inputs)
+    if kind == "early-stop":
+        found = arrays_from_bundle(done.outputs, len(done.outputs))
+        done = replace(done, outputs=answer(found["tokens"][:-1], found["sketch"][:-1]))
+    if kind == "changed-token":
+        tokens = np.frombuffer(draft_of(done.outputs), np.int32).copy()
+        tokens[-1] ^= 1
+        prompt = encode_bundle(decode_bundle(inputs, len(inputs))[:3])
+        done = await sandboxed.execute(with_draft(prompt, tokens.tobytes(), 10**12))
+    return [done]
+
+
+if __name__ == "__main__":
+    app.SandboxConfig = partial(app.SandboxConfig, nice=0, idle=False)
+    if sys.argv.pop(1) == "cheat":
+        JobPipeline.child, JobPipeline._metered = child, run
+    main()
