@@ -18,17 +18,17 @@ def test_honest_batches_cost_the_publisher_what_plain_units_do():
     assert outcome.audits in (83, 84)
 
 
-@pytest.mark.parametrize(
-    ("attack", "rate", "lies", "seeds"),
-    [
-        ("keys-20", 1.0, {"items": 1}, 2),
-        ("keys-20", 0.3, {"items": 4}, 2),
-        ("two-thirds-ambush", 1.0, {"items": 1}, 2),
-    ],
-)
-def test_a_few_wrong_items_in_each_batch_stay_within_the_bound(attack, rate, lies, seeds):
-    row = measure(attack, rate, "default", 2_000, range(seeds), batch=50, **lies)
+@pytest.mark.long
+@pytest.mark.parametrize(("rate", "items"), [(1.0, 1), (0.3, 4)])
+def test_a_few_wrong_items_in_each_batch_stay_within_the_bound(rate, items):
+    """These are the cheat's best rates. The bound is a mean, so it takes many seeds."""
+    row = measure("keys-20", rate, "default", 2_000, range(40), batch=50, items=items)
     assert row.met, row
+
+
+def test_the_sample_finds_batches_of_which_a_fifth_is_wrong():
+    row = measure("keys-2", 1.0, "default", 2_000, range(1), batch=50, items=10)
+    assert (row.met, row.wrong) == (True, 0)
 
 
 def test_without_the_sample_one_wrong_item_in_each_batch_exceeds_the_bound():

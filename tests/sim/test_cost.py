@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from p2pfleet.core.model.job import Confidence
+from p2pfleet.core.rules.terms import batch_for_records
 from p2pfleet.sim.run import simulate
 from tests.sim.worlds import world
+
+STOP = Confidence(error_ppb=10_000_000, faulty_ppm=100_000, replicas_max=9)
 
 
 def executions(volunteers, *jobs):
@@ -19,7 +23,8 @@ def executions(volunteers, *jobs):
     return outcome.executions + outcome.ringers
 
 
-@pytest.mark.parametrize("batch", [pytest.param(0, marks=pytest.mark.long), 12])
+@pytest.mark.long
+@pytest.mark.parametrize("batch", [0, batch_for_records(STOP, 10_000, [0] * 4)])
 def test_a_first_job_of_10_000_units_takes_at_most_1_1_executions_a_unit(batch):
     assert executions(4 if batch else 8, {"units": 10_000, "batch": batch}) <= 11_000
 

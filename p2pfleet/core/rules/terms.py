@@ -17,7 +17,7 @@ REPLICAS_MAX = 64
 RINGERS_PERCENT = 2
 """Of a job with a confidence rule; one with a quorum has none."""
 TRUSTED_CHECKS_MAX = 64
-WARM_UP_PERCENT = 5
+WARM_UP_PERCENT = 3
 
 
 def replicas_for_quorum(quorum: int) -> int:

@@ -10,6 +10,7 @@ from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.job import RunOptions, Trust
+from p2pfleet.core.rules.audit import default_ppm
 from p2pfleet.core.state.publisher.lots import Lots
 from tests.core.bench import executed_units, only, publishing, restarted
 from tests.core.judge_bench import attend, foreigner, kinds
@@ -58,6 +59,24 @@ def test_every_item_is_drawn_with_the_probability_of_a_plain_unit(batch):
         while (unit := lots.draw(b"%d" % run, last=False)) is not None:
             drawn.update(unit * batch + item for item in lots.drawn[unit].items)
     assert all(105 < drawn[item] < 195 for item in range(units * batch))
+
+
+@pytest.mark.parametrize(
+    ("batch", "wrong"),
+    [(50, range(0, 1_000, 50)), (50, range(24)), (7, range(24)), (7, range(0, 1_000, 42))],
+    ids=["one in each batch", "one run", "whole small batches", "scattered"],
+)
+def test_wrong_items_pass_a_lot_no_more_often_than_wrong_plain_units(batch, wrong):
+    passed, runs = 0, 1_000
+    for run in range(runs):
+        lots, found = Lots(default_ppm(2_000), 2_000, RunOptions(batch, 2_000)), False
+        for unit in range(1_050 // batch):
+            lots.add(unit)
+        while not found and (unit := lots.draw(b"%d" % run, last=False)) is not None:
+            found = any(unit * batch + item in wrong for item in lots.drawn[unit].items)
+        passed += not found
+    three_sigma = 0.047
+    assert passed / runs < (1 - 1 / 24) ** len(wrong) + three_sigma
 
 
 def test_a_job_of_few_items_has_an_audit():

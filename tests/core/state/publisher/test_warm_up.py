@@ -59,7 +59,7 @@ def test_votes_of_the_first_lot_earn_checks_once_the_other_voters_have_records()
 
 def test_batches_are_small_until_the_volunteers_are_trusted():
     assert terms.batch_for_records(STOP, 600, [0, 0, 0, 0]) == 1
-    assert terms.batch_for_records(STOP, 1_000_000, [0, 0, 0, 0]) == 1_250
-    assert terms.batch_for_records(STOP, 600, [20, 25, 16, 18]) == 10
+    assert terms.batch_for_records(STOP, 1_000_000, [0, 0, 0, 0]) == 750
+    assert terms.batch_for_records(STOP, 600, [20, 25, 16, 18]) == 6
     assert terms.batch_for_records(STOP, 600, [20, 25]) == 600
     assert terms.batch_for_records(FixedQuorum(2, 7), 600, [0, 0]) == 600
