@@ -472,6 +472,7 @@ async def test_a_confident_job_says_all_that_it_asks_for(tmp_path: Path) -> None
         "window_s": 1.25, "private": False, "volunteers": None, "key_delegate": None,
         "priority": "normal", "deadline_ms": None, "budget": None,
         "memory_mb": 512, "cpu_s": 60, "output_mb": 64, "lease_s": 30,
+        "batch": 1, "full_optimization": False,
     }  # fmt: skip
     json.dumps(draft.terms())
 
