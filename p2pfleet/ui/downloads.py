@@ -60,7 +60,8 @@ def _write(reader: NodeReader, job: str, kind: str, folder: Path) -> Path:
 
     path = folder.with_suffix(f".{kind}")
     folder.mkdir()
-    reader.call("results", job=job, output=str(folder), outputs=kind != "html")
+    packed = kind not in ("html", "zip")
+    reader.call("results", job=job, output=str(folder), outputs=kind != "html", packed=packed)
     if kind == "html":
         path.write_bytes(make_page(folder, outputs=False).encode())
     elif kind == "zip":

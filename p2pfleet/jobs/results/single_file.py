@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import heapq
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -39,7 +40,7 @@ class _Job(msgspec.Struct, frozen=True):
 class _Report(msgspec.Struct, frozen=True):
     job: _Job = _Job()
     retry_of: _RetryOf | None = None
-    unit_names: tuple[str, ...] = ()
+    unit_names: tuple[str | tuple[Any, ...], ...] = ()
     batch: int = 0
 
 
@@ -147,7 +148,7 @@ def row_counts(folder: Path, data_dir: Path) -> tuple[int, int] | None:
     rows = failed = 0
     for batch in read_row_index(index):
         rows += len(batch.units)
-        failed += sum(unit not in results.files for unit in batch.units.to_pylist())
+        failed += sum(not results.has(unit) for unit in batch.units.to_pylist())
     return rows, failed
 
 
@@ -155,32 +156,36 @@ class _Results:
     """A results folder with its retries. Units have their numbers in the first job."""
 
     def __init__(self, folder: Path) -> None:
+        from p2pfleet.adapters.inputs.unit_names import UnitNames
         from p2pfleet.jobs.results.writer import CERTIFICATES, FAILURES, PACKED, REPORT, RETRY
 
-        self.files: dict[int, str] = {}
+        self._files: dict[int, str] = {}
         self._reasons: dict[int, str] = {}
-        self._packed: dict[str, Sequence[int]] = {}
+        self._packed: list[list[tuple[Path, Sequence[int]]]] = []
         numbers: Sequence[int] | None = None
         try:
             self._report = report = msgspec.json.decode(
                 (folder / REPORT).read_bytes(), type=_Report
             )
+            self._names = UnitNames.of(report.unit_names)
+            self._in_batches = bytearray(report.job.units)
             while True:
                 self._state = report.job.state
                 for file in (folder / "outputs").glob("[0-9]*.npz"):
                     unit = int(file.stem)
-                    self.files[unit if numbers is None else numbers[unit]] = str(file)
+                    self._files[unit if numbers is None else numbers[unit]] = str(file)
                 batching = Batching(report.job.units, report.batch)
                 failed = dict(_failures(folder / CERTIFICATES, batching))
                 failed.update(_failures(folder / FAILURES, batching))
                 for unit, reason in failed.items():
                     self._reasons[unit if numbers is None else numbers[unit]] = reason
-                for file in (folder / PACKED).glob("[0-9]*.bin"):
-                    span, name = batching.span(int(file.stem)), str(file)
+                self._packed.append([])
+                for file in sorted((folder / PACKED).glob("[0-9]*.bin")):
+                    span = batching.span(int(file.stem))
                     units = span if numbers is None else numbers[span.start : span.stop]
-                    self._packed[name] = units
-                    pairs = zip(span, units, strict=True)
-                    self.files.update((unit, name) for own, unit in pairs if own not in failed)
+                    self._packed[-1].append((file, units))
+                    for own, unit in zip(span, units, strict=True):
+                        self._in_batches[unit] = own not in failed
                 folder = folder / RETRY
                 if not folder.is_dir():
                     return
@@ -188,7 +193,7 @@ class _Results:
                 assert report.retry_of is not None, "only a retry is written there"
                 again = report.retry_of.units
                 numbers = again if numbers is None else [numbers[unit] for unit in again]
-        except (OSError, msgspec.MsgspecError) as error:
+        except (OSError, ValueError, msgspec.MsgspecError) as error:
             raise P2pfleetError(
                 f"the results in {folder} cannot be read: {error}.",
                 "Fetch the results of the job again.",
@@ -198,17 +203,13 @@ class _Results:
     def bundles(self) -> Iterator[tuple[int, bytes]]:
         from p2pfleet.adapters.inputs.outputs import read_outputs_file
 
-        ahead: dict[int, bytes] = {}
-        for unit in sorted(self.files):
-            name = self.files[unit]
-            if name not in self._packed:
-                yield unit, read_outputs_file(Path(name))
-                continue
-            if unit not in ahead:
-                units = self._packed[name]
-                pairs = zip(units, items_in(Path(name).read_bytes(), len(units)), strict=True)
-                ahead.update((number, item) for number, item in pairs if isinstance(item, bytes))
-            yield unit, ahead.pop(unit)
+        files = ((unit, read_outputs_file(Path(self._files[unit]))) for unit in sorted(self._files))
+        return heapq.merge(files, *map(_unpacked, self._packed))
+
+    def has(self, unit: int | None) -> bool:
+        """Return whether a unit has an output."""
+        packed = unit is not None and unit < len(self._in_batches) and self._in_batches[unit]
+        return bool(packed) or unit in self._files
 
     def row_index(self, data_dir: Path | None) -> Path | None:
         from p2pfleet.adapters.inputs.row_index import row_index_path
@@ -234,7 +235,7 @@ class _Results:
                 "are missing. Rows are in the order of the units. That is not the input's order "
                 "for embed, classify, or a table with ragged or unreadable rows."
             )
-        return JobInputs(report.job.units, report.unit_names, self._error, index)
+        return JobInputs(report.job.units, self._names, self._error, index)
 
     def _lost_rows(self, data_dir: Path) -> bool:
         """Whether the job was recovered from the network, or was submitted with a row index."""
@@ -247,11 +248,18 @@ class _Results:
         return not self._report.unit_names
 
     def _error(self, unit: int) -> str:
-        names = self._report.unit_names
+        names = self._names
         name = names[unit] if unit < len(names) else ""
         if unit in self._reasons:
             return failure_text(unit, name, self._reasons[unit])
         return f"unit {unit} is not finished: the job is {self._state}"
+
+
+def _unpacked(batches: Sequence[tuple[Path, Sequence[int]]]) -> Iterator[tuple[int, bytes]]:
+    """Yield the units that have an output, from each batch's file and the numbers of its units."""
+    for file, units in batches:
+        pairs = zip(units, items_in(file.read_bytes(), len(units)), strict=True)
+        yield from ((unit, item) for unit, item in pairs if isinstance(item, bytes))
 
 
 def _failures(lines: Path, batching: Batching) -> Iterator[tuple[int, str]]:

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from p2pfleet.adapters.inputs.outputs import write_many_outputs, write_outputs
+from p2pfleet.adapters.inputs.unit_names import UnitNames
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.ids import (
     Digest,
@@ -35,6 +36,7 @@ from p2pfleet.core.model.ids import (
     sha256,
 )
 from p2pfleet.core.model.network import NetworkParameters
+from p2pfleet.core.wire.batches import Item
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import (
     Certificate,
@@ -302,8 +304,8 @@ def write_results(
     :class:`P2pfleetError` when the folder cannot be written or an output is damaged.
 
     A batched job has a ``batching``; without ``outputs``, ``failures_of`` tells which items of a
-    batch failed. With ``packed``, each batch's output is one file in ``batches/``: such a folder
-    cannot be verified, and only serves to make a single file of results quickly.
+    batch failed. With ``packed``, each batch's output is one file in ``batches/`` and names are
+    abbreviated: such a folder cannot be verified, and only serves to make a single file quickly.
     """
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -340,7 +342,7 @@ def write_results(
             if lock is not None:
                 opener = lock.unit(unit)
                 data, key = opener.open("output", data), opener.output_key.hex()
-            items = items_in(data, len(span)) if batching.size else [data]
+            items: list[Item] = items_in(data, len(span)) if batching.size else [data]
             failed = failures_among(items, span)
             if batching.size and packed:
                 _write_packed(folder, unit, data)
@@ -387,13 +389,14 @@ def write_results(
         "course": course_at(store, stored, map(opened, frames.values()), batching),
         "retry_of": retry_of,
         "retry_report": retry_report,
-        "unit_names": list(names),
+        "unit_names": names.stored() if packed and isinstance(names, UnitNames) else list(names),
         "files": {name: sha256(text).hex() for name, text in texts.items()},
         "certificates_without_keys": None if lock is None else sha256(keyless(lines)).hex(),
-        "keys_given": None if lock is None else _readers(store, stored.job, batching),
+        "keys_given": None if lock is None or packed else _readers(store, stored.job, batching),
         "key_delegate": None if delegate is None else _delegated(store, stored.job, delegate),
     }
-    data = json.dumps(report, indent=1).encode() + b"\n"
+    # The standard library's indenting encoder would keep a string for each of a million names.
+    data = msgspec.json.format(json.dumps(report).encode(), indent=1) + b"\n"
     if signer is not None:
         texts[SIGNATURE] = _json_lines([SignatureText(signer.sign_results(stored.job, data))])
     for name, text in texts.items():
