@@ -361,7 +361,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="asking",
-        what="that you are estimating a job, or that one of your jobs waits for volunteers",
+        what="that you are preparing a job, or that one of your jobs waits for volunteers",
         to="connected",
         why="Your node asks volunteers for their limits and availability.",
         off="It cannot be switched off. The request names no job.",
