@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import CancelledError
+from concurrent.futures import CancelledError, wait
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from onnx import TensorProto, helper
 
 import p2pfleet
 from p2pfleet import Client, Job, P2pfleetError, UnitFailed, as_completed, open_client
+from p2pfleet.api import batching
 from p2pfleet.api.files import Files
 from p2pfleet.api.terms import Terms, in_python
 from p2pfleet.jobs.submit.submission import SubmitRequest
@@ -118,6 +119,42 @@ def test_map_gives_futures_in_the_order_of_the_batches(client: Client) -> None:
     found = [future.result(30)["y"][0] for future in client.map(DOUBLE, batches, quorum=3)]
     assert found == [2 * number for number in range(20)]
     assert list(client.map(DOUBLE, [])) == []
+
+
+def test_map_makes_one_job_although_its_inputs_come_slowly(client, computer, monkeypatch) -> None:
+    monkeypatch.setattr(batching, "HOLD_MAX_S", 600)
+
+    def slowly():
+        for number in range(12):
+            if number % 4 == 1:
+                time.sleep(4 * batching.GATHER_S)
+            yield np.full(1, number, F32)
+
+    found = [future.result(60)["y"][0] for future in client.map(DOUBLE, slowly(), batch=5)]
+    assert found == [2 * number for number in range(12)]
+    assert [job.draft.manifest.units for job in computer.new_jobs] == [3]
+
+
+@pytest.mark.parametrize(("length", "reads"), [(1, [4, 10, 22, 30]), (1000, [4, 6, 8, 10])])
+def test_map_reads_further_ahead_only_as_small_units_are_consumed(
+    client, computer, monkeypatch, length, reads
+) -> None:
+    for name, value in (("AHEAD", 4), ("AHEAD_MAX", 16), ("AHEAD_BYTES", 8000)):
+        monkeypatch.setattr(f"p2pfleet.api.client.{name}", value)
+    read, seen = [], []
+
+    def endless():
+        while True:
+            read.append(None)
+            yield np.ones(length, F32)
+
+    with computer.held():
+        for _ in client.map(DOUBLE, endless()):
+            seen = list(dict.fromkeys([*seen, len(read)]))
+            if len(seen) == len(reads):
+                break
+    wait(list(client._owed), 60)
+    assert seen == reads
 
 
 def test_a_unit_that_fails_says_why_and_leaves_the_others_alone(client: Client) -> None:

@@ -16,7 +16,7 @@ def test_ctrl_c_while_waiting_for_a_result_is_not_replaced_by_another_error():
     unwound = []
 
     async def results(*, final):
-        yield "first"
+        yield ["first"]
         try:
             signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
             await trio.sleep_forever()
@@ -30,7 +30,7 @@ def test_ctrl_c_while_waiting_for_a_result_is_not_replaced_by_another_error():
         yield None
 
     background = Background(nothing, "test")
-    job = SimpleNamespace(id="", warnings=(), notes=(), terms={}, results=results)
+    job = SimpleNamespace(id="", warnings=(), notes=(), terms={}, result_groups=results)
     published = PublishedJob(SimpleNamespace(_background=background), job)
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
