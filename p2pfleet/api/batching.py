@@ -25,6 +25,8 @@ log = logging.getLogger(__name__)
 GATHER_S = 0.05
 GATHER_MAX_S = 0.5
 HOLD_MAX_S = 5.0
+BURST_UNITS = 100
+"""While so many units come in each ``GATHER_S``, the job waits for more as if it were held."""
 UNITS_MAX = 65_536
 BYTES_MAX = 256 * 2**20
 FAULTS_IN_A_ROW = 3
@@ -106,8 +108,9 @@ class SubmitBatcher:
         began, count = trio.current_time(), 0
         while len(self._pending) < UNITS_MAX and self._bytes < BYTES_MAX:
             waited = trio.current_time() - began
-            coming = count < len(self._pending) and waited < GATHER_MAX_S
-            if not coming and not (self._holders and waited < HOLD_MAX_S):
+            new = len(self._pending) - count
+            longest = HOLD_MAX_S if self._holders or new >= BURST_UNITS else GATHER_MAX_S
+            if waited >= longest or not (new or self._holders):
                 return
             count = len(self._pending)
             await trio.sleep(GATHER_S)
