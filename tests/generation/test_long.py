@@ -72,7 +72,10 @@ def test_volunteers_of_two_classes_are_never_penalised(net, older_cpu):
     wait_until(
         "the job says why", lambda: reason in net.owner.client.call("job", job=job)["reason"]
     )
-    assert "numeric class" in older.client.call("job", job=job)["reason"]
+    wait_until(
+        "the other class skips it",
+        lambda: any("numeric class" in row["reason"] for row in older.client.call("jobs")),
+    )
     volunteer(net)
     assert finished(net.owner.client, job)["settled"] == 2
     assert net.records()[older.peer] == (40, 0)
