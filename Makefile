@@ -174,12 +174,11 @@ $(PEERS)/.stamp: $(VENV)/.stamp requirements/peers.txt
 	    requirements/peers.txt
 	@touch $@
 
-# hivemind brings torch, whose build differs from machine to machine: versions, but no hashes. Beside
-# it, what its workers need to open a model as ours do.
+# hivemind brings torch, whose build differs from machine to machine: versions, but no hashes.
 $(HIVEMIND)/.stamp: $(VENV)/.stamp
 	$(BIN)/python -m venv $(HIVEMIND)
 	$(HIVEMIND)/bin/python -m pip install --quiet hivemind==1.1.12 torch==2.13.0 \
-	    $$(grep -oE '^(onnxruntime|numpy|msgspec|msgpack|trio|psutil|base58)==[^ ]+' requirements/release.txt)
+	    $$(grep -oE '^(onnxruntime|numpy)==[^ ]+' requirements/release.txt)
 	@touch $@
 
 # Exit code 1 if a target is missed. The result is kept in tests/bench/results/bench.json.
@@ -235,5 +234,6 @@ release: $(VENV)/.stamp
 
 clean:
 	rm -rf $(VENV) dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache \
-	    .cache/interop-js .cache/debian .cache/peers .cache/hivemind .cache/turbo-seti .cache/torch .cache/p2pfleet
+	    .cache/interop-js .cache/debian .cache/peers .cache/hivemind .cache/turbo-seti .cache/torch .cache/p2pfleet \
+	    .cache/aarch64 .cache/bench .cache/generation
 	find $(wildcard p2pfleet tests testnet protocol) -name __pycache__ -type d -prune -exec rm -rf {} +

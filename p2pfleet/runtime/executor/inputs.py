@@ -20,9 +20,11 @@ from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
 from p2pfleet.core.wire.tables import needs_of, options_of
 from p2pfleet.ports.bulk import Bulk, Packs
-from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, fetch_into_memory, fetch_together
+from p2pfleet.runtime.executor.batcher import fetch_into_memory, fetch_together
 
 WHOLE_PACK_BYTES = 2**20
+INPUT_IN_MEMORY_BYTES = 8 * 2**20
+"""Covers a usual batch. A larger input arrives in a file, where its transfer can be resumed."""
 ARRIVING_AT_ONCE = 4
 
 Fetch = Callable[[JobId, BlobRef, Sequence[PeerId]], Awaitable[None]]
@@ -101,7 +103,7 @@ class Inputs:
         if self._whole(number) or await trio.to_thread.run_sync(self._packs.has, ref.cid):
             size = self._sizes[self._table.units[number].pack]
             kept = BlobRef(ref.cid, 0, size, cid_sha256(ref.cid))
-        elif ref.length <= IN_MEMORY_BYTES and self._bulk is not None:
+        elif ref.length <= INPUT_IN_MEMORY_BYTES and self._bulk is not None:
             async with self._arriving:  # else other fetches would queue behind a whole lease
                 return await fetch_into_memory(self._bulk, ref, sources)
         cid = cid_from_sha256(kept.sha256)
