@@ -378,7 +378,8 @@ class Judge(msgspec.Struct):
             if drawn is None:
                 break
             if self.options.batch:
-                items = self.lots.drawn[drawn].items
+                passed = self.items.batches[drawn].passed  # before a finding in their lot
+                items = tuple(item for item in self.lots.drawn[drawn].items if item not in passed)
                 self.items.start(
                     CheckItems(settlement.job, drawn, self.reviewed[drawn], items, False)
                 )

@@ -120,13 +120,14 @@ def test_failed_items_are_executed_before_they_settle_and_are_not_counted(audit_
 
 def test_a_wrong_item_is_a_finding_that_excludes_its_voters():
     bench, _, poll = batched()
-    vote(bench, poll, range(3))
+    before = only(ef.CheckItems, vote(bench, poll, range(3)))
     bench.meet(DAVE)
     told = vote(bench, poll, [3], (CAROL, DAVE), lambda _: BAD, lie("different"))
     assert {kinds(told)[3, who] for who in (CAROL, DAVE)} == {"failed audit"}
     assert (bench.settlement().units[3].state, executed_units(told)) == ("open", [])
-    again = {c.unit: len(c.items) for c in only(ef.CheckItems, told) if c.unit < 3}
-    assert again == {0: 4, 1: 4, 2: 4}, "the lot is sampled anew at twice the rate"
+    again = [(c.unit, item) for c in only(ef.CheckItems, told) if c.unit < 3 for item in c.items]
+    assert 3 * 2 < len(again) <= 3 * 4, "twice the rate, without the items that have passed"
+    assert not {(c.unit, item) for c in before for item in c.items} & set(again)
     tally = AuditTally(wrong=1, findings=1, level=1)
     assert bench.publisher().judge.tally == restarted(bench).publisher().judge.tally == tally
 
