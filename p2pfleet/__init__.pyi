@@ -11,6 +11,9 @@ from p2pfleet.api import (
     Client as Client,
 )
 from p2pfleet.api import (
+    Completion as Completion,
+)
+from p2pfleet.api import (
     Fitted as Fitted,
 )
 from p2pfleet.api import (

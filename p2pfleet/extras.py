@@ -11,6 +11,7 @@ PACKAGES = {
     "data": {"pyarrow": "pyarrow"},
     "models": {
         "huggingface_hub": "huggingface-hub",
+        "jinja2": "jinja2",
         "onnx": "onnx",
         "PIL": "pillow",
         "pyarrow": "pyarrow",

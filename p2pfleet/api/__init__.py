@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
     from p2pfleet.api.client import Client, PublishedJob
     from p2pfleet.api.fit import fit_here
+    from p2pfleet.api.generation import Completion
     from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
     from p2pfleet.api.tasks import Classification
     from p2pfleet.api.terms import Terms, UnitFailed
@@ -24,6 +25,7 @@ __all__ = [
     "Adam",
     "Classification",
     "Client",
+    "Completion",
     "Fitted",
     "Job",
     "JobWarning",
@@ -44,6 +46,7 @@ _MODULES = {
     "concurrent.futures": ("as_completed",),
     ".client": ("Client", "PublishedJob"),
     ".fit": ("fit_here",),
+    ".generation": ("Completion",),
     ".job": ("JobWarning", "Progress", "TrioJob", "UnitResult"),
     ".tasks": ("Classification",),
     ".terms": ("Terms", "UnitFailed"),

@@ -30,6 +30,7 @@ from p2pfleet.adapters.inputs import Array
 from p2pfleet.api.background import Background
 from p2pfleet.api.files import Arrays, Model, named
 from p2pfleet.api.fit import TrainStep, Volunteers, step_of
+from p2pfleet.api.generation import Completion, GeneratedRows
 from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
 from p2pfleet.api.local import local_client
 from p2pfleet.api.tasks import Classification, Status, TaskRows
@@ -37,7 +38,7 @@ from p2pfleet.api.terms import Terms, checked_terms, in_python, merged
 from p2pfleet.api.trio_client import Items, Job, KnownModel, TrioClient, open_client
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
-from p2pfleet.jobs.tasks import Classify, Embed
+from p2pfleet.jobs.tasks import Classify, Embed, Generate, Task
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.training import ADAM, Fitted, Optimizer, Plan, Round, fit
 
@@ -385,9 +386,59 @@ class Client:
             task = Classify(column, top, max_tokens)
             return self._run_task(task, model, items, progress, terms).classifications()
 
+    def generate(
+        self,
+        model: str | os.PathLike[str],
+        prompts: Items,
+        *,
+        column: str | None = None,
+        max_tokens: int | None = None,
+        temperature: float | None = None,
+        top_p: float | None = None,
+        seed: int = 0,
+        system: str = "",
+        raw: bool = False,
+        progress: bool | None = None,
+        **terms: Unpack[Terms],
+    ) -> list[Completion]:
+        """Answer each prompt with a language model on the volunteer network.
+
+        After an interruption, the same call continues the same job.
+
+        Args:
+            model: A decoder with a key-value cache and its tokenizer: an ONNX file, a model folder,
+                or ``"hf:org/name"``.
+            prompts: Texts, or lists of messages with ``role`` and ``content``; a DataFrame or Arrow
+                table; or the path of a table, an OpenAI batch file or a folder of text files.
+            column: A table's column of prompts. The default is ``prompt``, ``messages`` or the only
+                plausible one.
+            max_tokens: The longest answer. The default is a batch request's own limit, or 256.
+            temperature: From 0 (greedy) to 10. The default is that of a batch file, or 0.
+            top_p: Sample from the most probable tokens that together have this probability.
+            seed: The seed for sampling.
+            system: A system message for the prompts that have none.
+            raw: Continue each text as it is, without the chat template.
+            progress: Show progress on standard error. The default does in terminals and notebooks.
+            **terms: :class:`Terms` that override the client's defaults.
+
+        Returns:
+            One :class:`Completion` per prompt, in input order. A prompt that is empty or too long,
+            or whose unit failed, has an ``error``, and a :class:`JobWarning` is issued.
+
+        Raises:
+            UnitFailed: Volunteers could answer none of the prompts.
+            P2pfleetError: The model is no such decoder, the input cannot be read or has an option
+                that is not supported, or no volunteer joined in time.
+        """
+        with _in_python():
+            task = Generate(column, max_tokens, temperature, top_p, seed, system, raw)
+            rows = self._run_task(task, model, prompts, progress, terms)
+            assert isinstance(rows, GeneratedRows)
+            return rows.completions()
+
     def _run_task(
         self,
-        task: Embed | Classify,
+        task: Task,
         model: str | os.PathLike[str],
         items: Items,
         progress: bool | None,

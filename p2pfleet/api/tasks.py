@@ -1,4 +1,4 @@
-"""Collect the results of ``embed`` and ``classify`` in input order."""
+"""Collect the results of a task in input order."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from p2pfleet.adapters.inputs.row_index import read_row_index
 from p2pfleet.api.job import TrioJob, UnitResult
 from p2pfleet.api.terms import UnitFailed
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.jobs.results.token_rate import TokenRate
 from p2pfleet.node.data_dir import folder_option
 
 log = logging.getLogger(__name__)
@@ -96,7 +97,10 @@ class TaskRows:
         errors: Why a row has no result, by its position in the input.
     """
 
+    counts_tokens = False
+
     def __init__(self, index: Path) -> None:
+        self._stored = False
         self.errors: dict[int, str] = {}
         self._task: Mapping[str, Any] = {}
         self._files: list[str] = []
@@ -132,7 +136,7 @@ class TaskRows:
         fault: Exception | None = None
         async with trio.open_nursery() as nursery:
             if status.shown:
-                nursery.start_soon(_show_progress, job, status)
+                nursery.start_soon(_show_progress, job, status, self.counts_tokens)
             try:
                 async with aclosing(job.results(final=True)) as results:
                     async for result in results:
@@ -152,7 +156,7 @@ class TaskRows:
         reason = self.errors[lost[0]].rstrip(".")
         advice = f"While its data folder exists, see: p2pfleet job show {job.id[:12]}"
         advice += folder_option(data_dir)
-        if self._values is None:
+        if not self._stored:
             raise UnitFailed(f"no item has a result: {reason}.", advice)
         return [
             f"{len(lost):,} of {self._count:,} items have no result; the first is item "
@@ -166,6 +170,10 @@ class TaskRows:
         if result.state == "failed":
             self.errors |= dict.fromkeys(rows, f"unit {result.index} failed: {result.reason}")
             return
+        self._store(result, rows, offsets)
+        self._stored = True
+
+    def _store(self, result: UnitResult, rows: list[int], offsets: list[int]) -> None:
         (output,) = result.outputs.values()
         labels = self._task.get("labels")
         fits = output.ndim == 2 and len(output) > max(offsets)
@@ -206,9 +214,12 @@ class TaskRows:
         return found
 
 
-async def _show_progress(job: TrioJob, status: Status) -> None:
+async def _show_progress(job: TrioJob, status: Status, counts_tokens: bool) -> None:
+    tokens = TokenRate(job._link.call, job.id)
     while True:
         with suppress(P2pfleetError):  # whoever waits for the results reports it
             progress = await job.progress()
-            status.update(f"{progress}{progress.reason and ': '}{progress.reason}", now=True)
+            rate = await tokens.text() if counts_tokens else ""
+            line = f"{progress}{rate and ', '}{rate}{progress.reason and ': '}{progress.reason}"
+            status.update(line, now=True)
         await trio.sleep(STATUS_EVERY_S)

@@ -89,7 +89,8 @@ _OPTION = re.compile(r"--([a-z]+(?:-[a-z]+)*)")
 _ARGUMENTS = {
     "window": "window_s", "split": "split", "unit-seconds": "unit_seconds", "name": "name",
     "data-dir": "data_dir", "columns": "columns", "column": "column", "top": "top",
-    "max-tokens": "max_tokens", "pooling": "pooling", "prefix": "prefix",
+    "max-tokens": "max_tokens", "pooling": "pooling", "prefix": "prefix", "raw": "raw=True",
+    "temperature": "temperature", "top-p": "top_p", "seed": "seed", "system": "system",
 }  # fmt: skip
 
 

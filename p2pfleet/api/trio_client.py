@@ -25,13 +25,14 @@ from p2pfleet.adapters.inputs.bundles import BundleEncoder
 from p2pfleet.adapters.inputs.tables import is_table, write_table_input
 from p2pfleet.api.batching import Answer, Outputs, SubmitBatcher
 from p2pfleet.api.files import Arrays, Files, Model, named
+from p2pfleet.api.generation import Completion, GeneratedRows
 from p2pfleet.api.job import JobWarning, TrioJob
 from p2pfleet.api.link import Link, open_link
 from p2pfleet.api.tasks import Classification, Status, TaskRows
 from p2pfleet.api.terms import Terms, checked_terms, in_python, merged, request_fields
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
-from p2pfleet.jobs.tasks import Classify, Embed, prepare_task
+from p2pfleet.jobs.tasks import Classify, Embed, Generate, Task, prepare_task
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.sandbox import ModelSignature
 
@@ -254,9 +255,31 @@ class TrioClient:
             task = Classify(column, top, max_tokens)
         return (await self._run_task(task, model, items, progress, terms)).classifications()
 
+    async def generate(
+        self,
+        model: str | os.PathLike[str],
+        prompts: Items,
+        *,
+        column: str | None = None,
+        max_tokens: int | None = None,
+        temperature: float | None = None,
+        top_p: float | None = None,
+        seed: int = 0,
+        system: str = "",
+        raw: bool = False,
+        progress: bool | None = None,
+        **terms: Unpack[Terms],
+    ) -> list[Completion]:
+        """Answer each prompt with a language model, exactly like :meth:`Client.generate`."""
+        with self._plain():
+            task = Generate(column, max_tokens, temperature, top_p, seed, system, raw)
+        rows = await self._run_task(task, model, prompts, progress, terms)
+        assert isinstance(rows, GeneratedRows)
+        return await trio.to_thread.run_sync(rows.completions)
+
     async def _run_task(
         self,
-        task: Embed | Classify,
+        task: Task,
         model: AnyPath,
         items: Items,
         progress: bool | None,
@@ -272,7 +295,7 @@ class TrioClient:
 
     async def _publish_task(
         self,
-        task: Embed | Classify,
+        task: Task,
         model: AnyPath,
         items: Items,
         terms: Mapping[str, Any],
@@ -296,11 +319,12 @@ class TrioClient:
                 task_files = await trio.to_thread.run_sync(
                     prepare, task, model, items, folder, progress
                 )
-                rows = await trio.to_thread.run_sync(TaskRows, task_files.rows)
+                kind = GeneratedRows if isinstance(task, Generate) else TaskRows
+                rows = await trio.to_thread.run_sync(kind, task_files.rows)
                 status.update(f"{task_files.count:,} items read; testing the first unit", now=True)
                 answer = await self._ask_files(
                     "submit", task_files.model, [task_files.inputs], {"resume": True, **terms},
-                    task_files.name, rows=task_files.rows,
+                    task_files.name, more={"rows": str(task_files.rows), **task_files.fields},
                 )  # fmt: skip
         finally:
             status.clear()
@@ -387,7 +411,7 @@ class TrioClient:
         terms: Mapping[str, Any],
         name: str | None,
         cut: Job | None = None,
-        rows: Path | None = None,
+        more: Mapping[str, Any] | None = None,
     ) -> dict[str, Any]:
         with self._plain():
             fields = await trio.to_thread.run_sync(
@@ -401,8 +425,7 @@ class TrioClient:
                     columns=None if cut is None else cut.columns,
                 )
             )
-            if rows is not None:
-                fields["rows"] = str(rows)
+            fields.update(more or {})
             answer: dict[str, Any] = await self._link.call(method, **fields)
         return answer
 

@@ -51,6 +51,7 @@ _COMMANDS = {
     ),
     "embed": ("jobs.tasks:embed", "Compute a vector for each text in INPUTS."),
     "classify": ("jobs.tasks:classify", "Label each picture or text in INPUTS."),
+    "generate": ("jobs.tasks:generate", "Answer each prompt in INPUTS with a language model."),
     "submit": ("jobs.submit:submit", "Publish a job that runs MODEL on each of INPUTS."),
     "job": ("jobs.job:job", "Inspect and manage jobs."),
     "unit": ("jobs.unit:unit", "Debug single work units of a job."),

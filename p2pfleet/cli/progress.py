@@ -20,9 +20,14 @@ LINE_EVERY_S = 5.0
 
 
 class JobProgress:
-    """Shows one job on standard error; silent when nothing changes."""
+    """Shows one job on standard error; silent when nothing changes.
+
+    Attributes:
+        rate: A rate to show, such as tokens a second.
+    """
 
     def __init__(self, output: Output) -> None:
+        self.rate = ""
         self._output = output
         self._pace = Throughput()
         self._bar: Bar | None = None
@@ -68,6 +73,7 @@ class JobProgress:
             f"{int(job['failed'])} failed" if job["failed"] else "",
             f"{int(job['running'])} replicas running" if job["running"] or not blocked else "",
             f"waiting ({blocked})" if blocked else f"{int(job['volunteers'])} volunteers",
+            self.rate,
             f"about {duration(left)} left" if left is not None and done < units else "",
         ]
         text = ", ".join(fact for fact in facts if fact)

@@ -138,6 +138,37 @@ def call(setting: Setting) -> list[Row]:
     return [Row(what, ratios(sandboxed, plain), Target(1.05, False, CPU_NOISE), limit)]
 
 
+def generation(setting: Setting) -> list[Row]:
+    """Answers of up to 64 tokens from SmolLM2-135M in float32, beside generating them once."""
+    model, prompts = ("tiny", 2) if setting.quick else ("smollm2", 12)
+    found = _measured(setting, "generation", model, prompts)
+    rounds = {key: tuple(each[key] for each in found) for key in found[0]}
+    names = {
+        "client_s": "the publisher, s",
+        "volunteers_s": "the volunteers' nodes, s",
+        "workers_s": "all sandboxes, s",
+        "first_s": "an earlier job of one token, s",
+    }
+    rates = {"sandbox_rate": "the sandbox, tokens/s", "genai_rate": "onnxruntime-genai, tokens/s"}
+    return [
+        Row(
+            "generation: cost of a certified answer",
+            ratios(rounds["job_s"], rounds["plain_s"]),
+            Target(1.4, False, CPU_NOISE),
+            Series("plain onnxruntime, s", rounds["plain_s"]),
+            tuple(Series(name, rounds[key]) for key, name in names.items()),
+            f"{prompts} prompts, {found[0]['tokens']} tokens; the volunteers have the model",
+        ),
+        Row(
+            "generation: tokens a second in the sandbox over plain onnxruntime",
+            ratios(rounds["sandbox_rate"], rounds["plain_rate"]),
+            Target(0.95, True, CPU_NOISE),
+            Series("plain onnxruntime, tokens/s", rounds["plain_rate"]),
+            tuple(Series(name, rounds[key]) for key, name in rates.items() if key in rounds),
+        ),
+    ]
+
+
 def million(setting: Setting) -> list[Row]:
     """One job of a million items: its memory, and whether its end costs more than its beginning."""
     items = setting.sized(1_000_000, 20_000)
@@ -268,6 +299,7 @@ PARTS: dict[str, Callable[[Setting], list[Row]]] = {
     "confidence": confidence,
     "call": call,
     "data": data,
+    "generation": generation,
     "million": million,
     "first": first,
     "idle": idle_node,

@@ -50,7 +50,7 @@ def test_the_commands_are_those_that_scripts_rely_on() -> None:
         "work share", "work strangers", "work subjects", "work reset", "agreement accept",
         "agreement withdraw", "embed", "classify", "submit", "job list", "job show", "job watch",
         "job results", "job report", "job retry", "job cancel", "job remove", "unit run", "verify",
-        "peers", "reputation", "credit",
+        "generate", "peers", "reputation", "credit",
         "energy", "policy preview", "privacy", "machines list", "machines add", "machines remove",
         "testnet up",
         "testnet run", "testnet status", "testnet down", "testnet node", "demo", "sim",

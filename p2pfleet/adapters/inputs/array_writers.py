@@ -247,7 +247,8 @@ class _Arrays:
             else:
                 values = cells.elements.reshape(len(cells.shapes), *column.shape)
                 if self._join.task is not None:
-                    full = np.full((len(cells.present), *column.shape), np.nan, values.dtype)
+                    gap = np.nan if values.dtype.kind == "f" else 0
+                    full = np.full((len(cells.present), *column.shape), gap, values.dtype)
                     full[cells.present] = values
                     values = full
                 self._numbers(self._results, name, values)

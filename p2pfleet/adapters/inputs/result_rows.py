@@ -15,6 +15,12 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
+from p2pfleet.adapters.inputs.answer_text import (
+    ANSWER,
+    COMPLETION_TOKENS,
+    FINISH_REASON,
+    AnswerDecoder,
+)
 from p2pfleet.adapters.inputs.output_spool import Cells, Integers, Mask, SpooledOutput
 from p2pfleet.adapters.inputs.reading import Refused
 from p2pfleet.adapters.inputs.row_index import IndexedRows, printable, read_row_index
@@ -29,7 +35,7 @@ NONE = -1
 _BATCH_ROWS = 16_384
 _BATCH_BYTES = 4 * 2**20
 _FLOAT = np.dtype("<f4")
-_TASK_OUTPUTS = {"embed": "embedding", "classify": "scores"}
+_TASK_OUTPUTS = {"embed": "embedding", "classify": "scores", "generate": "tokens"}
 
 Texts = list[str | None]
 
@@ -264,6 +270,12 @@ class Join:
             )
         name = _TASK_OUTPUTS[task["kind"]]
         output = self.outputs.get(name)
+        if task["kind"] == "generate":
+            if self.outputs and (output is None or output.row_shape(False) != ()):
+                raise self._misfit(f"the job has no output {name!r} of the expected shape")
+            self._decoder = AnswerDecoder(task)
+            text, count = ResultColumn(None), ResultColumn(np.dtype("<i8"))
+            return {ANSWER: text, FINISH_REASON: text, COMPLETION_TOKENS: count}
         if self.outputs and (
             output is None
             or len(output.row_shape(False) or ()) != 1
@@ -363,6 +375,8 @@ class Join:
                 for name, one in self.outputs.items()
             }
         name = _TASK_OUTPUTS[self.task["kind"]]
+        if self.task["kind"] == "generate":
+            return self._answers(name, units, present)
         if self.outputs:
             cells = self.outputs[name].read(units, offsets, present, False)
             cells = replace(cells, elements=cells.elements.astype(_FLOAT, copy=False))
@@ -372,6 +386,18 @@ class Join:
             return {name: cells}
         best = _best(cells, self.task["labels"], len(self.results) // 2)
         return dict(zip(self.results, best, strict=True))
+
+    def _answers(self, name: str, units: Integers, present: Mask) -> dict[str, Cells | Texts]:
+        texts: Texts = [None] * len(units)
+        reasons, counts = texts.copy(), np.zeros(0, np.int64)
+        if present.any():
+            cells = self.outputs[name].read(units, np.zeros_like(units), present, True)
+            counts = cells.shapes[:, 0]
+            answers = np.split(cells.elements, counts.cumsum()[:-1])
+            for row, tokens in zip(np.flatnonzero(present).tolist(), answers, strict=True):
+                texts[row], reasons[row] = self._decoder.decode(tokens.tolist())
+        counted = Cells(present, np.zeros((len(counts), 0), np.int64), counts)
+        return {ANSWER: texts, FINISH_REASON: reasons, COMPLETION_TOKENS: counted}
 
 
 def expand(repeats: Integers, limit: int) -> Iterator[tuple[Integers, Integers]]:

@@ -48,7 +48,7 @@ class RowIndexWriter:
 
     Args:
         path: The file to write.
-        task: What the outputs mean: ``{"kind": "embed"}`` or
+        task: What the outputs mean: ``{"kind": "embed"}``, ``{"kind": "generate", ...}`` or
             ``{"kind": "classify", "labels": [...]}``. ``None`` for an ordinary job.
 
     Attributes:

@@ -13,6 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from p2pfleet.adapters.inputs.answer_text import write_batch_line
 from p2pfleet.adapters.inputs.cell_text import json_objects, plain_text, spreadsheet_text
 from p2pfleet.adapters.inputs.output_spool import Cells
 from p2pfleet.adapters.inputs.result_rows import (
@@ -94,8 +95,14 @@ def write_parquet(stream: IO[bytes], join: Join) -> None:
 
 
 def write_jsonl(stream: IO[bytes], join: Join) -> None:
-    """Write one JSON object a line."""
+    """Write one JSON object a line; for an OpenAI batch file, the matching output."""
     table = _Table(join)
+    if join.task and join.task.get("batch_file") and join.job.row_index:
+        published = int(join.job.row_index.stat().st_mtime)
+        rows = (row for batch in table.batches() for row in batch.to_pylist())
+        for number, row in enumerate(rows):
+            write_batch_line(stream, number, row, join.task["model"], published)
+        return
     for columns in table.columns():
         lines = json_objects(table.schema.names, columns).cast(pa.binary()).to_pylist()
         stream.write(b"\n".join([*lines, b""]))

@@ -28,6 +28,7 @@ _COMPANIONS = frozenset((
     "config.json", "config_sentence_transformers.json", "modules.json", "preprocessor_config.json",
     "processor_config.json", "sentence_bert_config.json", "special_tokens_map.json",
     "tokenizer.json", "tokenizer_config.json", "vocab.txt",
+    "chat_template.jinja", "genai_config.json", "generation_config.json",
 ))  # fmt: skip
 _MODULE_CONFIG = re.compile(r"\d+_\w+/config\.json")
 _LISTING_TIMEOUT_S = 20

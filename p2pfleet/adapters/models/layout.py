@@ -70,7 +70,7 @@ def choose_file(files: Collection[str], spec: str, exportable: str) -> str:
         )
     weights = sorted(name for name in files if name.endswith(OTHER_FORMATS))
     if weights:
-        raise not_onnx(f"{spec} has no ONNX file, only {listed(weights[:3])}.", exportable)
+        raise NotOnnx(f"{spec} has no ONNX file, only {listed(weights[:3])}.", exportable)
     raise P2pfleetError(
         f"{spec} has no ONNX file.",
         f"Name an ONNX file, or a folder that holds {' or '.join(DEFAULT_FILES)}.",
@@ -78,18 +78,21 @@ def choose_file(files: Collection[str], spec: str, exportable: str) -> str:
     )
 
 
-def not_onnx(message: str, exportable: str) -> P2pfleetError:
-    """Return the error for weights in another format, with the command that converts them."""
-    command = f"optimum-cli export onnx --model {shlex.quote(exportable)}"
-    if Path(exportable).is_dir():
+class NotOnnx(P2pfleetError):
+    """The weights have another format. The advice is the command that exports ``exportable``."""
+
+    def __init__(self, message: str, exportable: str, task: str = "") -> None:
+        command = f"optimum-cli export onnx --model {shlex.quote(exportable)}"
         # The exporter can look the task up only for a model on the hub.
-        command += " --task TASK"
-    return P2pfleetError(
-        message,
-        f"Export it with: {command} exported (from the package optimum-onnx). Then use the folder "
-        "'exported' as the model.",
-        ExitCode.USAGE,
-    )
+        if task or Path(exportable).is_dir():
+            command += f" --task {task or 'TASK'}"
+        super().__init__(
+            message,
+            f"Export it with: {command} exported (from the package optimum-onnx). Then use the "
+            "folder 'exported' as the model.",
+            ExitCode.USAGE,
+        )
+        self.exportable = exportable
 
 
 def onnx_files(files: Collection[str]) -> list[str]:

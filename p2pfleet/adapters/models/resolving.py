@@ -6,7 +6,7 @@ import os
 import re
 from pathlib import Path
 
-from p2pfleet.adapters.models.layout import ModelSource, choose_file, not_onnx
+from p2pfleet.adapters.models.layout import ModelSource, NotOnnx, choose_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.extras import require
 
@@ -55,5 +55,5 @@ def resolve_model(spec: str | os.PathLike[str], *, progress: bool = False) -> Mo
             f"The model {text} cannot be read: {error.strerror or error}.", advice, ExitCode.USAGE
         ) from error
     if path.suffix == ".safetensors":
-        raise not_onnx(f"{text} is not an ONNX file.", str(path.parent))
+        raise NotOnnx(f"{text} is not an ONNX file.", str(path.parent))
     return ModelSource(path, path.stem, path.parents[1] if path.parent.name == "onnx" else None)

@@ -42,6 +42,7 @@ class Submission:
         local: The data folder and the network end with the command.
         output: The ``--output`` of suggested commands, if not a folder named after the job.
         saved: The results, once they are written.
+        counts_tokens: The job generates text, so progress shows tokens a second.
     """
 
     job: str = ""
@@ -53,6 +54,7 @@ class Submission:
     local: bool = False
     output: Path | None = None
     saved: Saved | None = None
+    counts_tokens: bool = False
 
     def published(self, output: Output, answer: dict[str, Any]) -> None:
         """Record the node's reply, and print the job's id and the findings of the checks."""
@@ -129,7 +131,15 @@ def publish(
 
         found = None
         cancel = partial(link.call, "cancel", job=job)
-        until_over = partial(wait_for_job, link, job, output, timeout_s, kept())
+        until_over = partial(
+            wait_for_job,
+            link,
+            job,
+            output,
+            timeout_s,
+            kept(),
+            counts_tokens=submission.counts_tokens,
+        )
         if submission.local:  # there is nobody to detach to
             found = await until_over()
         elif submission.detached:

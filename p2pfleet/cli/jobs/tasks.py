@@ -1,4 +1,4 @@
-"""``embed`` and ``classify``: prepare a task's files here, then publish them like ``submit``."""
+"""``embed``, ``classify`` and ``generate``: prepare a task here, then publish like ``submit``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from p2pfleet.cli.options import Command, common, located
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.submit.request import make_request
-from p2pfleet.jobs.tasks import POOLINGS, Classify, Embed, prepare_task
+from p2pfleet.jobs.tasks import POOLINGS, Classify, Embed, Generate, Task, prepare_task
+from p2pfleet.jobs.tasks.options import DEFAULT_ANSWER_TOKENS
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.scratch import scratch_folder
 
@@ -113,10 +114,54 @@ def classify(
     return _run(output, place, task, model, inputs, ("labels", ".csv"), options)
 
 
+@click.command(cls=PublishingCommand, epilog=_EPILOG)
+@_model
+@_inputs
+@_column
+@_output("INPUT-answers.jsonl")
+@click.option(
+    "--max-tokens", metavar="N", type=int,
+    help=f"The longest answer (default: a batch request's own limit, or {DEFAULT_ANSWER_TOKENS}).",
+)  # fmt: skip
+@click.option(
+    "--temperature", metavar="T", type=float,
+    help="Sample at this temperature (default: that of a batch file, or 0 for greedy decoding).",
+)  # fmt: skip
+@click.option(
+    "--top-p", metavar="P", type=float,
+    help="Sample from the most probable tokens that together have the probability P.",
+)  # fmt: skip
+@click.option("--seed", metavar="N", default=0, show_default=True, help="The seed for sampling.")
+@click.option(
+    "--system", metavar="TEXT", default="", help="A system message for prompts that have none."
+)
+@click.option("--raw", is_flag=True, help="Continue each text as it is, without the chat template.")
+@job_options(brief=True)
+@located
+@common
+@click.pass_obj
+def generate(
+    output: Output, /, place: DataDir, model: str, inputs: tuple[Path, ...], **options: Any
+) -> int:
+    """Answer each prompt in INPUTS with a language model.
+
+    MODEL is hf:ORG/NAME, a model folder, or an ONNX decoder with its tokenizer.json. INPUTS are an
+    OpenAI batch file, a table (CSV, TSV, JSONL, parquet) with a column of prompts or messages, a
+    text file with one prompt per line, or folders of text files. The output has the input's rows
+    and the column 'answer'; a .jsonl output for a batch file has OpenAI's format.
+
+    \b
+    p2pfleet generate ./smollm2/ prompts.jsonl --max-tokens 128 --output answers.jsonl --local
+    """
+    names = ("column", "max_tokens", "temperature", "top_p", "seed", "system", "raw")
+    task = Generate(**{name: options.pop(name) for name in names})
+    return _run(output, place, task, model, inputs, ("answers", ".jsonl"), options)
+
+
 def _run(
     output: Output,
     place: DataDir,
-    task: Embed | Classify,
+    task: Task,
     model: str,
     inputs: tuple[Path, ...],
     default: tuple[str, str],
@@ -155,7 +200,9 @@ def _run(
         output.note(f"prepared {prepared.count:,} rows as {prepared.units:,} units")
         submission.tell(output, prepared.warnings, prepared.notes)
         terms = named(terms, prepared.name)
-        return make_request(prepared.model, [prepared.inputs], rows=prepared.rows, **terms)
+        submission.counts_tokens = prepared.decoding is not None
+        request = make_request(prepared.model, [prepared.inputs], rows=prepared.rows, **terms)
+        return {**request, **prepared.fields}
 
     word, suffix = default
     stem = inputs[0].absolute().stem if len(inputs) == 1 else ""

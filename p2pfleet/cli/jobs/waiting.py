@@ -32,7 +32,13 @@ async def poll(link: Link, done: Callable[[Any], bool], method: str, **params: A
 
 
 async def wait_for_job(
-    link: Link, job: str, output: Output, timeout_s: float | None = None, advice: str = ""
+    link: Link,
+    job: str,
+    output: Output,
+    timeout_s: float | None = None,
+    advice: str = "",
+    *,
+    counts_tokens: bool = False,
 ) -> dict[str, Any]:
     """Show progress until ``job`` ends, and return its last state.
 
@@ -51,7 +57,19 @@ async def wait_for_job(
         return False
 
     with JobProgress(output) as progress:
-        return dict(await poll(link, done, "job", job=job))
+        if not counts_tokens:
+            return dict(await poll(link, done, "job", job=job))
+        import trio
+
+        from p2pfleet.jobs.results.token_rate import TokenRate
+
+        tokens = TokenRate(link.call, job)
+        while True:
+            state = await link.call("job", job=job)
+            progress.rate = await tokens.text()
+            if done(state):
+                return dict(state)
+            await trio.sleep(POLL_S)
 
 
 def outcome(job: Mapping[str, Any]) -> list[str]:

@@ -1,7 +1,8 @@
-"""The tasks ``embed`` and ``classify``: texts or pictures and a published model become a job.
+"""The tasks ``embed``, ``classify`` and ``generate``: items and a published model become a job.
 
 ``sources`` reads the items, ``texts`` and ``pictures`` turn them into arrays, ``embedding`` and
 ``classifier`` extend the model's ``graph``, and ``units`` writes the batches and the row index.
+``generation`` does the same for prompts.
 Importing this package loads no optional dependency.
 """
 
@@ -12,13 +13,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 from p2pfleet.extras import require
-from p2pfleet.jobs.tasks.options import POOLINGS, Classify, Embed, PreparedTask
+from p2pfleet.jobs.tasks.options import POOLINGS, Classify, Embed, Generate, PreparedTask, Task
 
-__all__ = ["POOLINGS", "Classify", "Embed", "PreparedTask", "prepare_task"]
+__all__ = ["POOLINGS", "Classify", "Embed", "Generate", "PreparedTask", "Task", "prepare_task"]
 
 
 def prepare_task(
-    task: Embed | Classify,
+    task: Task,
     model: str | os.PathLike[str],
     source: object,
     folder: Path,
@@ -44,9 +45,19 @@ def prepare_task(
         P2pfleetError: The model does not suit the task, the source cannot be read, or none of its
             rows is usable.
     """
-    for module in ("onnx", "pyarrow"):
+    for module in ("pyarrow",) if isinstance(task, Generate) else ("onnx", "pyarrow"):
         require(module, type(task).__name__.lower())
     from p2pfleet.adapters.models import resolve_model
+    from p2pfleet.adapters.models.layout import NotOnnx
+
+    if isinstance(task, Generate):
+        from p2pfleet.jobs.tasks.generation.prepare import prepare_generation
+
+        try:
+            decoder = resolve_model(model, progress=show_download)
+        except NotOnnx as error:
+            raise NotOnnx(error.message, error.exportable, "text-generation-with-past") from None
+        return prepare_generation(task, decoder, source, folder, progress)
     from p2pfleet.jobs.tasks.prepare import prepare
 
     return prepare(task, resolve_model(model, progress=show_download), source, folder, progress)

@@ -11,11 +11,10 @@ from p2pfleet.adapters.inputs.row_index import RowIndexWriter
 from p2pfleet.adapters.models import ModelSource, read_model
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.extras import require
-from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
 from p2pfleet.jobs.tasks.classifier import classifier_model
 from p2pfleet.jobs.tasks.embedding import embedding_model, prefix_of
 from p2pfleet.jobs.tasks.graph import Graph
-from p2pfleet.jobs.tasks.options import Classify, Embed, PreparedTask, refusal
+from p2pfleet.jobs.tasks.options import Classify, Embed, PreparedTask, job_name, refusal
 from p2pfleet.jobs.tasks.sources import read_source
 from p2pfleet.jobs.tasks.texts import TextEncoder
 from p2pfleet.jobs.tasks.units import Encoder, UnitWriter
@@ -58,7 +57,7 @@ def prepare(
             f"{writer.failed:,} of {writer.count:,} rows cannot be used and get no result; the "
             f"first is {writer.first_fault}."
         )
-    name = "".join(filter(str.isprintable, f"{about['kind']} {model.name}"))[:MAX_NAME_CHARS]
+    name = job_name(about["kind"], model.name)
     return PreparedTask(
         onnx, inputs, rows, name, writer.count, (*encoder.notes, *notes), tuple(warnings),
         writer.failed, writer.units,

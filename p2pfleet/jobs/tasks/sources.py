@@ -7,7 +7,7 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 from itertools import chain, islice
 from pathlib import Path
@@ -17,7 +17,7 @@ import numpy as np
 import pyarrow as pa
 
 from p2pfleet.adapters.inputs.row_index import printable
-from p2pfleet.adapters.inputs.tables import is_table, open_table
+from p2pfleet.adapters.inputs.tables import Table, is_table, open_table
 from p2pfleet.jobs.tasks.options import BadItem, refusal
 
 TEXT_SUFFIXES = (".txt",)
@@ -54,9 +54,16 @@ class Chunk:
 
 
 def read_source(
-    source: object, column: str | None, notes: list[str], *, pictures: bool
+    source: object,
+    column: str | None,
+    notes: list[str],
+    *,
+    pictures: bool,
+    choose: Callable[[Table], str | None] = lambda table: None,
 ) -> Generator[Chunk]:
     """Yield the rows of ``source`` in order.
+
+    If ``choose`` names a column of a table, that one is read whatever its type.
 
     Raises:
         P2pfleetError: The source cannot be read, or its column is missing or ambiguous.
@@ -65,7 +72,7 @@ def read_source(
     if isinstance(source, str | os.PathLike):
         source = _existing(source)
     if not (isinstance(source, Path) and source.is_dir()) and is_table(source):
-        yield from _table(source, column, notes, pictures, size)
+        yield from _table(source, column, notes, pictures, size, choose)
         return
     if column is not None:
         raise refusal("--column applies only to a table.", "Omit it for files and lists.")
@@ -195,7 +202,12 @@ def _natural(name: str) -> tuple[list[str | int], str]:
 
 
 def _table(
-    source: object, asked: str | None, notes: list[str], pictures: bool, size: int
+    source: object,
+    asked: str | None,
+    notes: list[str],
+    pictures: bool,
+    size: int,
+    choose: Callable[[Table], str | None],
 ) -> Iterator[Chunk]:
     folder = source.parent if isinstance(source, Path) else Path()
     with open_table(source) as table:
@@ -203,7 +215,9 @@ def _table(
         first = next((batch for batch in batches if batch.rows.num_rows), None)
         if first is None:
             return
-        if asked is None:
+        if (chosen := choose(table)) is not None:
+            column = chosen
+        elif asked is None:
             column = _only_column(table.name, first.rows.slice(0, SAMPLE_ROWS), pictures)
             if first.rows.num_columns > 1:
                 notes.append(f"using the column {column!r} of {table.name}")

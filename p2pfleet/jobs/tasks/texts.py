@@ -79,7 +79,7 @@ class TextEncoder:
             self._pad = next(int(one) for one in padding if one is not None and one >= 0)
             self.limit, self._most = self._limits(config, settings, sentence, max_tokens)
             side = "Left" if settings.get("truncation_side") == "left" else "Right"
-        self._special = len(_tokenizer(source, spec, None).encode("").ids)
+        self._special = len(load_tokenizer(source, spec, None).encode("").ids)
         if self.limit <= self._special:
             raise refusal(
                 f"a limit of {self.limit} tokens leaves no room for text.",
@@ -87,7 +87,7 @@ class TextEncoder:
             )
         # The tokenizer does not say whether it truncated, so the first pass keeps one token more.
         self._probe, self._exact = (
-            _tokenizer(source, spec, {
+            load_tokenizer(source, spec, {
                 "max_length": length, "direction": side, "strategy": "LongestFirst", "stride": 0,
             })
             for length in (self.limit + 1, self.limit)
@@ -97,7 +97,7 @@ class TextEncoder:
         self, config: Any, settings: Any, sentence: Any, asked: int | None
     ) -> tuple[int, int | None]:
         """Return the limit to apply, and the highest one that the model allows."""
-        positions = _count(config.get("max_position_embeddings") or config.get("n_positions"))
+        positions = stated_limit(config.get("max_position_embeddings") or config.get("n_positions"))
         bounds = positions and positions - self._first_position, self._length
         most = min((bound for bound in bounds if bound), default=None)
         if asked is not None:
@@ -107,7 +107,9 @@ class TextEncoder:
                     f"Give {most} or less.",
                 )
             return int(asked), most
-        stated = _count(sentence.get("max_seq_length")) or _count(settings.get("model_max_length"))
+        stated = stated_limit(sentence.get("max_seq_length")) or stated_limit(
+            settings.get("model_max_length")
+        )
         if not stated and not most:
             self.notes.append(f"the model states no length limit; using {DEFAULT_TOKENS} tokens")
             return DEFAULT_TOKENS, None
@@ -119,7 +121,7 @@ class TextEncoder:
         texts: dict[int, str] = {}
         for at, item in enumerate(items):
             try:
-                text = self._prefix + _text(item)
+                text = self._prefix + text_of(item)
                 texts[at] = text.lower() if self._lower else text
             except BadItem as fault:
                 found[at] = fault
@@ -183,12 +185,12 @@ def _roles(graph: Graph) -> dict[str, Value]:
     return roles
 
 
-def _count(value: Any) -> int | None:
+def stated_limit(value: Any) -> int | None:
     """Return a stated limit. Tokenizers without one state 1e30, and some models -1."""
     return int(value) if value is not None and 0 < value < 10**7 else None
 
 
-def _tokenizer(source: ModelSource, spec: dict[str, Any], truncation: Any) -> Any:
+def load_tokenizer(source: ModelSource, spec: dict[str, Any], truncation: Any) -> Any:
     """Build the tokenizer without the padding and truncation that were saved with it."""
     from tokenizers import Tokenizer
 
@@ -259,7 +261,8 @@ def _encode(tokenizer: Any, texts: list[str]) -> list[Array | BadItem]:
     return [row if len(row) else BadItem("the text has no tokens") for row in rows]
 
 
-def _text(item: object) -> str:
+def text_of(item: object) -> str:
+    """Return a string, or the content of a file. Raises :class:`BadItem` if it is unusable."""
     if isinstance(item, os.PathLike):
         item = _read(Path(item))
     if not isinstance(item, str):

@@ -1,0 +1,41 @@
+"""Count the tokens of a generation job's answers as they arrive, for its progress line."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+import trio
+
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.jobs.results.answers import AnswerStream
+from p2pfleet.jobs.results.outcomes import Changes
+
+
+class TokenRate:
+    """The rate of the own ``job``. ``call`` calls a method of its node."""
+
+    def __init__(self, call: Callable[..., Awaitable[Any]], job: str) -> None:
+        self._call, self._job = call, job
+        self._stream = AnswerStream(final=False)
+        self._cursor: Any = None
+        self._tokens: dict[int, int] = {}
+
+    async def text(self) -> str:
+        """Return the mean rate since publication; empty before the first answer."""
+        with suppress(P2pfleetError):  # whoever waits for the job reports it
+            asked = {"cursor": self._cursor, "wait_s": 0, "again": self._stream.again()}
+            found = msgspec.convert(await self._call("changes", job=self._job, **asked), Changes)
+            self._cursor = found.cursor
+            await trio.to_thread.run_sync(self._count, found)
+            if self._tokens and found.job["seconds"]:
+                return f"{sum(self._tokens.values()) / found.job['seconds']:,.1f} tokens/s"
+        return ""
+
+    def _count(self, found: Changes) -> None:
+        for answer in self._stream.due(found.answers, False):
+            for unit, outputs in self._stream.read(answer, found.batching):
+                if isinstance(outputs, Mapping) and "tokens" in outputs:
+                    self._tokens[unit] = outputs["tokens"].size

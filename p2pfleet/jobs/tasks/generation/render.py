@@ -1,0 +1,91 @@
+"""Render a chat template in Jinja's sandbox. ``chat_template`` runs this file as a program.
+
+The sandbox limits what a template can reach, and this process's limits what it can use. Standard
+input has a JSON line of settings and then one for each conversation. Standard output has a JSON
+line for each conversation: its text, or ``{"error": ...}``. ``{"fatal": ...}`` ends it.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+import time
+from contextlib import suppress
+from typing import Any, NoReturn
+
+from jinja2 import Template, TemplateError
+from jinja2.sandbox import ImmutableSandboxedEnvironment, SecurityError
+
+# A tag of transformers that marks text for training and adds none.
+_MARK = re.compile(r"(\{%[-+]?\s*)(end)?generation(\s*[-+]?%\})")
+
+
+class _TooLong(Exception):
+    pass
+
+
+def _limit(cpu_s: int, memory_bytes: int) -> None:
+    if sys.platform != "win32":
+        import resource
+
+        limits = {resource.RLIMIT_CORE: 0, resource.RLIMIT_CPU: cpu_s}
+        for kind, value in {**limits, resource.RLIMIT_AS: memory_bytes}.items():
+            with suppress(OSError, ValueError):  # already lower, or unsupported as on macOS
+                resource.setrlimit(kind, (value, value))
+
+
+def _refuse(message: object) -> NoReturn:
+    raise TemplateError(str(message))
+
+
+def _to_json(value: object, ensure_ascii: bool = False, **options: Any) -> str:
+    return json.dumps(value, ensure_ascii=ensure_ascii, **options)
+
+
+def _compile(source: str) -> Template:
+    """Compile with the settings and functions that templates written for transformers expect."""
+    environment = ImmutableSandboxedEnvironment(
+        trim_blocks=True, lstrip_blocks=True, extensions=["jinja2.ext.loopcontrols"]
+    )
+    environment.filters["tojson"] = _to_json
+    environment.globals.update(raise_exception=_refuse, strftime_now=time.strftime)
+    plain = _MARK.sub(lambda tag: f"{tag[1]}{'endif' if tag[2] else 'if true'}{tag[3]}", source)
+    return environment.from_string(plain)
+
+
+def _render(template: Template, values: dict[str, Any], room: int) -> str | dict[str, str]:
+    pieces = []
+    try:
+        for piece in template.generate(values):
+            room -= len(piece)
+            if room < 0:
+                raise _TooLong("it writes far more text than the messages have")
+            pieces.append(piece)
+    except (_TooLong, SecurityError, MemoryError):
+        raise
+    except Exception as error:  # a template can raise whatever its operators do
+        return {"error": f"{error!s:.200}"}
+    return "".join(pieces)
+
+
+def _answer(value: object) -> None:
+    sys.stdout.write(f"{json.dumps(value)}\n")
+
+
+def main() -> None:
+    """Answer standard input on standard output."""
+    settings = json.loads(sys.stdin.readline())
+    _limit(settings["cpu_s"], settings["memory_bytes"])
+    try:
+        template = _compile(settings["template"])
+        for line in sys.stdin:
+            values = {**settings["values"], "messages": json.loads(line)}
+            _answer(_render(template, values, 2 * len(line) + settings["characters"]))
+    except Exception as error:
+        reason = "it needs too much memory" if isinstance(error, MemoryError) else str(error)
+        _answer({"fatal": reason[:200]})
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,150 @@
+"""Turn conversations into the tokens of a language model, and read its limits."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Sequence
+from typing import Any
+
+from p2pfleet.adapters.inputs.answer_text import packed_tokenizer
+from p2pfleet.adapters.models import ModelSource
+from p2pfleet.core.model.decoding import END_TOKENS_MAX
+from p2pfleet.extras import require
+from p2pfleet.jobs.tasks.generation.chat_template import Messages, read_template
+from p2pfleet.jobs.tasks.model_config import interpreting, read_json
+from p2pfleet.jobs.tasks.options import BadItem, refusal
+from p2pfleet.jobs.tasks.texts import load_tokenizer, stated_limit
+
+DEFAULT_CONTEXT = 2048
+
+
+class PromptEncoder:
+    """The tokenizer and chat template of ``model``. With ``raw`` the template is not used.
+
+    Attributes:
+        context: The most tokens that a prompt and its answer may have together.
+        end_tokens: The tokens that end an answer.
+        packed: The tokenizer, for the row index.
+        template: ``None`` if texts are continued as they are.
+        escaped: The number of prompts in which a special token was read as plain text.
+    """
+
+    def __init__(self, model: ModelSource, raw: bool, notes: list[str]) -> None:
+        require("tokenizers", "reading prompts")
+        config, generation, genai, settings = (
+            read_json(model, f"{name}config.json")
+            for name in ("", "generation_", "genai_", "tokenizer_")
+        )
+        spec = read_json(model, "tokenizer.json")
+        if not spec:
+            raise refusal(
+                f"{model.name} has no tokenizer.json.",
+                "Put the model's tokenizer.json and configuration files beside the ONNX file.",
+            )
+        self._model, self._spec = model, spec
+        self._tokenizer = load_tokenizer(model, spec, None)
+        self.packed = packed_tokenizer(spec)
+        self.template = None if raw else read_template(model, settings)
+        if self.template is None and not raw:
+            notes.append(f"{model.name} has no chat template, so it continues each text as it is")
+        with interpreting(model, "the configuration"):
+            built, text = genai.get("model", {}), config.get("text_config") or config
+            limits = (
+                built.get("context_length"), text.get("max_position_embeddings"),
+                text.get("n_positions"), settings.get("model_max_length"),
+            )  # fmt: skip
+            context = next(filter(None, map(stated_limit, limits)), None)
+            self.end_tokens = self._end_tokens((generation, built, text), settings.get("eos_token"))
+            added = spec.get("added_tokens") or ()
+            self._special = {one["content"]: one for one in added if one["special"]}
+        if context is None:
+            notes.append(f"the model states no context length; using {DEFAULT_CONTEXT:,} tokens")
+        if not self.end_tokens:
+            notes.append("the model states no end token, so every answer runs to its limit")
+        self.context = context or DEFAULT_CONTEXT
+        self.escaped = 0
+        names = sorted(self._special, key=len, reverse=True)
+        self._names = re.compile("|".join(map(re.escape, names)) or "(?!)")
+        self._mark = secrets.token_hex(16)
+        self._literal: tuple[Any, dict[int, int]] | None = None
+
+    def _end_tokens(self, configs: Sequence[Any], named: Any) -> tuple[int, ...]:
+        stated = (config.get("eos_token_id") for config in configs)
+        found = next((one for one in stated if one is not None), None)
+        if found is None and named:
+            name = named["content"] if isinstance(named, dict) else named
+            found = self._tokenizer.token_to_id(name)
+        tokens = found if isinstance(found, list) else [] if found is None else [found]
+        if len(tokens) > END_TOKENS_MAX or not all(0 <= one < 2**31 for one in tokens):
+            raise ValueError(f"eos_token_id must be at most {END_TOKENS_MAX} token ids")
+        return tuple(map(int, tokens))
+
+    def encode(self, conversations: Sequence[Messages]) -> list[list[int] | BadItem]:
+        """Return the tokens of each conversation, or its fault."""
+        if self.template is None:
+            return [
+                _tokens(self._tokenizer, one[0]["content"], add_special_tokens=True)
+                if [message["role"] for message in one] == ["user"]
+                else BadItem("without a chat template, a prompt is one message of the user")
+                for one in conversations
+            ]
+        hidden = [
+            [{**message, "content": self._hide(message["content"])} for message in one]
+            for one in conversations
+        ]
+        return [
+            text if isinstance(text, BadItem)
+            else self._literally(text) if self._mark in text
+            else _tokens(self._tokenizer, text)
+            for text in self.template.render(hidden)
+        ]  # fmt: skip
+
+    def _hide(self, text: str) -> str:
+        """Disguise the special tokens in a message, to tell them from the template's own."""
+        return self._names.sub(lambda name: f"{self._mark}{name[0].encode().hex()}x", text)
+
+    def _literally(self, text: str) -> list[int] | BadItem:
+        """Tokenise so that only the template's special tokens count as such.
+
+        They get aliases in a tokenizer that knows no special tokens. Tokenising the pieces between
+        them separately would change how some tokenizers treat spaces.
+        """
+        if self._literal is None:
+            from tokenizers import AddedToken
+
+            tokenizer, ids = load_tokenizer(self._model, self._spec, None), {}
+            tokenizer.encode_special_tokens = True
+            tokenizer.add_tokens([
+                AddedToken(self._alias(name), lstrip=bool(token.get("lstrip")),
+                           rstrip=bool(token.get("rstrip")), normalized=False)
+                for name, token in self._special.items()
+            ])  # fmt: skip
+            for name in self._special:
+                ids[tokenizer.token_to_id(self._alias(name))] = tokenizer.token_to_id(name)
+            self._literal = tokenizer, ids
+        tokenizer, ids = self._literal
+        text = self._names.sub(lambda name: self._alias(name[0]), text)
+        text = re.sub(
+            f"{self._mark}((?:[0-9a-f]{{2}})+)x",
+            lambda name: bytes.fromhex(name[1]).decode(errors="replace"),
+            text,
+        )
+        tokens = _tokens(tokenizer, text)
+        if isinstance(tokens, BadItem):
+            return tokens
+        if not set(ids.values()).isdisjoint(tokens):
+            return BadItem("it contains a special token that the model cannot read as plain text")
+        self.escaped += 1
+        return [ids.get(token, token) for token in tokens]
+
+    def _alias(self, name: str) -> str:
+        return f"{self._mark}y{self._special[name]['id']}y"
+
+
+def _tokens(tokenizer: Any, text: str, add_special_tokens: bool = False) -> list[int] | BadItem:
+    try:
+        tokens: list[int] = tokenizer.encode(text, add_special_tokens=add_special_tokens).ids
+    except Exception as error:  # the library raises plain Exception
+        return BadItem(f"the text cannot be tokenised: {error!s:.200}")
+    return tokens or BadItem("the text has no tokens")

@@ -1,0 +1,110 @@
+"""``p2pfleet generate`` and ``Client.generate`` on real nodes, with the tiny decoder."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from p2pfleet import Client, JobWarning
+from tests.e2e.jobs.test_job_scripts import script
+from tests.e2e.local import p2pfleet, running_testnet
+from tests.generation.tiny_model import TEMPLATE, chat, expected, tokenizer, write_model
+
+pytestmark = pytest.mark.e2e
+
+PROMPTS = ("Hello", "Why is the sky blue?", "Grüß dich")
+
+
+@pytest.fixture(scope="module")
+def net(tmp_path_factory):
+    with running_testnet(tmp_path_factory.mktemp("generate") / "net", 3) as network:
+        yield network
+
+
+@pytest.fixture(autouse=True)
+def model(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path / "data"))
+    return write_model(tmp_path / "tiny")
+
+
+def succeed(*arguments):
+    done = p2pfleet(*arguments)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done
+
+
+def lines(name):
+    return [json.loads(line) for line in Path(name).read_bytes().splitlines()]
+
+
+@pytest.mark.long
+def test_a_detached_batch_gives_text_without_the_model_and_verifies(net, model):
+    requests = (
+        {"custom_id": text, "body": {"messages": [{"role": "user", "content": text}]}}
+        for text in PROMPTS
+    )
+    Path("in.jsonl").write_text("\n".join(map(json.dumps, requests)))
+    wanted = {text: tokenizer().decode(expected(model, text, 12)) for text in PROMPTS}
+    options = ("--max-tokens", "12", "--network", net.network)
+    job = succeed("generate", "tiny", "in.jsonl", *options, "--detach").stdout.split()[0]
+    shutil.rmtree(model)
+    succeed("job", "watch", job, *options[2:])
+    for output in ("out.jsonl", "proof"):
+        succeed("job", "results", job, "--output", output, *options[2:])
+    assert wanted == {
+        line["custom_id"]: line["response"]["body"]["choices"][0]["message"]["content"]
+        for line in lines("out.jsonl")
+    }
+    succeed("verify", "proof")
+
+
+@pytest.mark.long
+def test_a_retry_completes_the_answers_of_a_table(net, model):
+    Path("in.csv").write_text("\n".join(["prompt", *PROMPTS]), "utf-8")
+    network = ("--network", net.network)
+    first = p2pfleet("generate", "tiny", "in.csv", "--max-tokens", "8", "--budget", "2", *network)
+    assert None in [row["answer"] for row in lines("in-answers.jsonl")], first.stderr
+    succeed("job", "retry", first.stdout.split()[0], "--output", "all.jsonl", *network)
+    assert [(row["prompt"], row["answer"]) for row in lines("all.jsonl")] == [
+        (text, tokenizer().decode(expected(model, text, 8))) for text in PROMPTS
+    ]
+
+
+def test_local_shows_tokens_a_second():
+    Path("in.txt").write_text("Hello\n")
+    done = succeed("generate", "tiny", "in.txt", "--max-tokens", "4", "--local")
+    assert "tokens/s" in done.stderr
+    assert [row["completion_tokens"] for row in lines("in-answers.jsonl")] == [4]
+
+
+def test_the_example_outvotes_its_liar(model, tmp_path):
+    write_model(model, TEMPLATE.replace("{{ eos_token }}", "<|end|>"))
+    options = ("--model", model, "--nodes", "3", "--output", tmp_path / "answers")
+    code, document, said = script("generate", "run.py", *PROMPTS, *options)
+    assert (code, document["ok"]) == (0, True), said
+    assert [row["answer"] for row in document["answers"]] == [
+        tokenizer().decode(expected(model, text, 24)) for text in PROMPTS
+    ]
+
+
+def test_the_client_answers_in_order_and_samples_by_seed(net, model):
+    ends = (expected(model, PROMPTS[0], 3)[-1],)
+    write_model(model, ends=ends)
+    with Client(net.network) as client:
+        with pytest.warns(JobWarning, match="1 of 4 rows"):
+            *answers, empty = client.generate(model, [*PROMPTS, ""], max_tokens=8, progress=True)
+        sampled = [
+            client.generate(model, ["a", "a"], max_tokens=8, temperature=2, top_p=0.95, seed=seed)
+            for seed in (1, 1, 2)
+        ]
+    assert [list(one.tokens) for one in answers] == [expected(model, p, 8, ends) for p in PROMPTS]
+    first = answers[0]
+    assert (first.text, first.finish_reason) == (tokenizer().decode(first.tokens[:-1]), "stop")
+    assert first.prompt_tokens == len(chat("user Hello"))
+    assert (empty.text, empty.error) == (None, "the text is empty")
+    assert sampled[0] == sampled[1] != sampled[2]
+    assert sampled[0][0].tokens != sampled[0][1].tokens
