@@ -158,9 +158,20 @@ def generation(case: dict[str, Any]) -> Iterator[Any]:
         yield row.sketch(row.choose()), case["sketch"]
 
 
+def weights(case: dict[str, Any]) -> Iterator[Any]:
+    keys, values = [key for key, _ in case["entries"]], [value for _, value in case["entries"]]
+    good = keys == ["location", "offset", "length"] and values[0] == "weights"
+    good = good and all(v.isascii() and v.isdigit() and str(int(v)) == v for v in values[1:])
+    if good:
+        offset, length = map(int, values[1:])
+        good = offset % 64 == 0 and 4096 <= length == 4 * case["floats"]
+        good = good and offset + length <= case["weights_bytes"]
+    yield good, case["admitted"]
+
+
 def offers(case: dict[str, Any]) -> Iterator[Any]:
     operators = {False: [], None: ["contrib_ops"], True: ["all_contrib_ops", "contrib_ops"]}
-    always = ["batches", "drafts", "full_optimization", "generation", "many_tensors"]
+    always = ["batches", "drafts", "full_optimization", "generation", "many_tensors", "weights"]
     accepts = sorted([*operators[case["contrib_ops"]], *always])
     yield accepts, case["accepts"]
     yield any(need not in accepts for need in case["needs"]), case["skips"]
@@ -514,6 +525,7 @@ FILES: dict[str, Callable[[dict[str, Any]], Iterator[Any]]] = {
     "speaking": speaking, "custody": custody, "shards": shards, "private": private,
     "offers": offers, "batches": batches,
     "generation": generation,
+    "weights": weights,
 }  # fmt: skip
 
 

@@ -317,7 +317,7 @@ DECODING = record(
 )  # fmt: skip
 OPTIONS = record(
     batch=whole(0, 65_536), items=whole(0, 1_000_000), full_optimization=boolean,
-    decoding=nullable(DECODING),
+    decoding=nullable(DECODING), weights=many(record(sha256=HASH, length=whole(1, 2**26)), 0, 1024),
 )  # fmt: skip
 OPTIONS_TABLE = tagged(
     ("options", "OptionsTable", record(**INPUTS, needs=NEEDS, options=OPTIONS)),
@@ -626,6 +626,10 @@ def judge_table(data: bytes, manifest: dict[str, Any], kind: str = "table") -> s
     if any(unit["pack"] >= len(table["packs"]) for unit in table["units"]):
         return "refuse pack"
     if any(unit["length"] > manifest["limits"]["memory_bytes"] for unit in table["units"]):
+        return "refuse memory"
+    weights = table.get("options", {}).get("weights", [])
+    size = manifest["model_bytes"] + sum(blob["length"] for blob in weights)
+    if weights and size > manifest["limits"]["memory_bytes"]:
         return "refuse memory"
     good = all(pack.startswith(CID_PREFIX.hex()) for pack in table["packs"])
     return "accept" if good else "refuse cid"

@@ -38,7 +38,8 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.ids import Cid, JobId, PeerId, parse_peer
 from p2pfleet.core.model.metering import Circumstances
-from p2pfleet.core.model.needs import accepted_needs
+from p2pfleet.core.model.needs import WEIGHTS, WEIGHTS_ONNXRUNTIME, accepted_needs
+from p2pfleet.core.rules.consent import version_at_least
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.volunteer.fair_share import FairShare
@@ -241,7 +242,7 @@ async def _running(
         return gate.node is None or gate.node.roster.member(peer)
 
     async with (
-        open_executors(sandbox_config, volunteer=config.slots > 0) as executors,
+        open_executors(sandbox_config, volunteer=config.slots > 0, read=packs.read) as executors,
         open_network(
             network_config,
             seed=seed,
@@ -283,6 +284,8 @@ async def _running(
         )
         report = executors.strangers.report
         accepts = accepted_needs(config.contrib_ops, report.capability.numeric_class)
+        if not version_at_least(report.capability.onnxruntime, WEIGHTS_ONNXRUNTIME):
+            accepts = tuple(need for need in accepts if need != WEIGHTS)
         executor = Executor(
             me=signer.peer,
             network=config.network.id,
@@ -394,7 +397,11 @@ async def _running(
                 spare=spare,
             ),
             read_signature=partial(
-                read_signature, sandbox=executors.own, most=config.unit_limits, spare=spare
+                read_signature,
+                sandbox=executors.own,
+                most=config.unit_limits,
+                spare=spare,
+                packs=packs,
             ),
             run_unit=run_one,
             secret_of=signer.job_secret,

@@ -164,7 +164,10 @@ class RunningNode:
         assert draft.first is not None
         chosen = draft.table.chosen if isinstance(draft.table, PrivateTable) else ()
         network = await self._capacity(Terms(draft.manifest, draft.needs, chosen))
-        told, lacking = told_of([draft]), shortfall(draft.manifest, network)
+        told, lacking = (
+            told_of([draft]),
+            shortfall(draft.manifest, network, draft.options.weights_bytes),
+        )
         return {
             **estimate(draft.manifest, draft.first, network, draft.options),
             **told,

@@ -42,7 +42,8 @@ MEANINGS = {
 def job_view(node: Node, job: Job, now: Millis, custody: dict[str, Any]) -> dict[str, Any]:
     """One job: its units by state, replicas under a claim, who takes part."""
     found = job_survey(node, job, now)
-    waiting = None if found is None else waiting_view(found, job.manifest.limits)
+    limits, weights = job.manifest.limits, job.options.weights_bytes
+    waiting = None if found is None else waiting_view(found, limits, weights_bytes=weights)
     return {
         **ended_view(job.ended("active", None, now)),
         "running": job.settlement.running(now),

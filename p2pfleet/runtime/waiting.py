@@ -13,6 +13,10 @@ NOBODY_ADVICE = (
     "blocks them."
 )
 TOO_FEW_ADVICE = "Start more volunteers, or ask for fewer replicas with --quorum."
+_WEIGHTS_ADVICE = (
+    "The model's weights alone take {weights_mb:,} MiB. Ask the owners to set "
+    "'memory_mb = {memory_mb}' in node.toml, or use a smaller or quantised model."
+)
 
 # For each cause: the verb for one volunteer, the verb for several, the rest, and the remedy.
 _WORDS: dict[Cause, tuple[str, str, str, str]] = {
@@ -116,12 +120,15 @@ _WORDS: dict[Cause, tuple[str, str, str, str]] = {
 }
 
 
-def waiting_view(found: Survey, asked: Limits, *, published: bool = True) -> dict[str, Any]:
+def waiting_view(
+    found: Survey, asked: Limits, *, published: bool = True, weights_bytes: int = 0
+) -> dict[str, Any]:
     """Describe a survey as a JSON-ready dictionary.
 
     Args:
         found: The connected volunteers by cause.
         asked: The job's limits.
+        weights_bytes: The size of the weights beside its model.
         published: False for an estimate, where nobody can have joined yet.
 
     Returns:
@@ -130,7 +137,7 @@ def waiting_view(found: Survey, asked: Limits, *, published: bool = True) -> dic
         ``summary`` and the ``advice``.
     """
     able = len(found.peers(*ABLE))
-    described = [_described(group, asked, published) for group in found.groups]
+    described = [_described(group, asked, published, weights_bytes) for group in found.groups]
     summary = f"{found.connected} connected: {', '.join(text for text, _ in described)}"
     advice = [remedy for _, remedy in described if remedy]
     if not found.groups:
@@ -151,13 +158,16 @@ def waiting_view(found: Survey, asked: Limits, *, published: bool = True) -> dic
     }
 
 
-def _described(group: Group, asked: Limits, published: bool) -> tuple[str, str]:
+def _described(group: Group, asked: Limits, published: bool, weights_bytes: int) -> tuple[str, str]:
     """Return a group's phrase and its remedy."""
     one, several, rest, remedy = _WORDS[group.cause]
     count = len(group.peers)
     if group.cause == "willing" and not published:
         return f"{count} can take the job", ""
+    if group.cause == "memory" and weights_bytes >= group.most:
+        remedy = _WEIGHTS_ADVICE
     values = {
+        "weights_mb": weights_bytes >> 20,
         "mib": group.most >> 20,
         "seconds": group.most // 1000,
         "memory_mb": asked.memory_bytes >> 20,

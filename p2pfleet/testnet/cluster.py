@@ -29,7 +29,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import make_folder
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.system import require_linux, usable_cores
+from p2pfleet.system import require_linux, usable_cores, usable_memory
 from p2pfleet.testnet.fork_server import PROGRAM, ForkedProcess, ForkServer
 from p2pfleet.testnet.processes import (
     ProcessName,
@@ -155,7 +155,12 @@ class LocalNetwork:
                 first = seats[0] if seats[0].port else replace(seats[0], port=port)
                 options = ["--slots", str(slots), *(["--while-stdin"] if while_we_live else [])]
                 options += ["--slow", str(slow_s)] if slow_s else []
-                options += ["--foreground"] if foreground else []
+                if foreground:
+                    # Nobody can edit these nodes' settings for a large model.
+                    share_mb = (
+                        usable_memory().available * 3 // 4 // (nodes * max(1, slots) + 1) >> 20
+                    )
+                    options += ["--foreground", "--memory-mb", str(share_mb)]
                 self._start(0, liars >= nodes, interruptions, options, first)
                 self._wait_until_up(1, 0, time.monotonic() + 120)
                 bootstrap = NetworkFile(

@@ -28,6 +28,7 @@ import speaking
 import trust
 import verdicts
 import votes
+import weighting
 
 
 def main(arguments: list[str]) -> None:
@@ -66,6 +67,7 @@ def main(arguments: list[str]) -> None:
         ("offers", "offers.md", offering.offers()),
         ("batches", "batches.md", offering.batches()),
         ("generation", "generation.md", decoding.generation()),
+        ("weights", "weights.md", weighting.weights()),
         ("private", "private-jobs.md", sealing.private()),
     ):
         # A line a case: a change of the protocol shows as the lines that it changes.

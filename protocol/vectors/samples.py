@@ -27,6 +27,7 @@ from p2pfleet.core.model.job import (
     Trust,
     UnitInput,
     UnitTable,
+    WeightBlob,
 )
 from p2pfleet.core.model.labels import Labels
 from p2pfleet.core.model.network import NetworkParameters, network_id, network_terms
@@ -451,4 +452,7 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
         RunOptions(decoding=Decoding(64, (2,), 700_000, 900_000, 2**63 - 1)))),
     ("options table", "a private table at the full optimisation level", PrivateOptionsTable(
         TABLE.packs, TABLE.units, (), None, ("full_optimization",), RunOptions(0, 0, True))),
+    ("options table", "a table with weights", OptionsTable(
+        TABLE.packs, TABLE.units, ("weights",),
+        RunOptions(weights=(WeightBlob(TABLE.units[0].sha256, 2**26),)))),
 )  # fmt: skip

@@ -21,6 +21,7 @@ WITHOUT_BYTES = {
     "decisions",
     "frames",
     "generation",
+    "weights",
     "offers",
     "rankings",
     "reputation",

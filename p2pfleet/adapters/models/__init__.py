@@ -1,14 +1,23 @@
-"""Find a published model and turn it into the one self-contained file that volunteers take.
+"""Find a published model and turn it into what volunteers take.
 
 ``resolve_model`` finds the ONNX file on disk or on the Hugging Face Hub. ``read_model`` folds its
-side files in and removes ZipMap. Both run outside the sandbox on a file that may be hostile, so
-they use neither ``onnx`` nor ``onnxruntime``, only a bounded reader of the protobuf wire format.
+side files in and removes ZipMap; ``store_model`` also takes models above 2 GiB. All run outside the
+sandbox on a file that may be hostile, so they use neither ``onnx`` nor ``onnxruntime``, only a
+bounded reader of the protobuf wire format.
 """
 
 from __future__ import annotations
 
 from p2pfleet.adapters.models.layout import ModelSource
-from p2pfleet.adapters.models.reading import read_model
+from p2pfleet.adapters.models.reading import read_model, read_parts
 from p2pfleet.adapters.models.resolving import resolve_model
+from p2pfleet.adapters.models.weights import store_model, write_weights
 
-__all__ = ["ModelSource", "read_model", "resolve_model"]
+__all__ = [
+    "ModelSource",
+    "read_model",
+    "read_parts",
+    "resolve_model",
+    "store_model",
+    "write_weights",
+]

@@ -19,7 +19,7 @@ from p2pfleet.adapters.models.layout import (
     listed,
     onnx_files,
 )
-from p2pfleet.adapters.models.reading import check_size, read_file
+from p2pfleet.adapters.models.reading import check_size, check_weights, read_file
 from p2pfleet.adapters.models.side_files import is_inside, side_file_names
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 
@@ -119,10 +119,7 @@ def _fetch(reference: _Reference, progress: bool) -> ModelSource:
     onnx = fetch(chosen, reference.revision)
     snapshot = onnx.parents[chosen.count("/")]
     side_files = [file for file in _side_files(onnx, chosen) if file in sizes]
-    check_size(
-        f"The model {reference.spec}/{chosen} with its weights",
-        sum(sizes[file] for file in (chosen, *side_files)),
-    )
+    check_weights(f"The model {reference.spec}/{chosen}", sum(sizes[file] for file in side_files))
     for file in (*_companions(sizes, chosen), *side_files):
         fetch(file, snapshot.name)
     return reference.source(snapshot, chosen)

@@ -7,12 +7,16 @@ import stat
 from pathlib import Path
 
 from p2pfleet.adapters.models.protobuf import FileRange, Piece, Unreadable, size_of
-from p2pfleet.adapters.models.side_files import SideFiles
+from p2pfleet.adapters.models.side_files import SideFiles, Weights
 from p2pfleet.adapters.models.zipmap import without_zipmap
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.job import MAX_WEIGHT_BLOB_BYTES, MAX_WEIGHT_BLOBS
 
 MAX_MODEL_BYTES = 2 * 2**30
 """The limit of a protobuf message."""
+MAX_FOLDED_BYTES = MAX_MODEL_BYTES - 2**20
+"""Larger models keep their weights outside. The margin is for the nodes that tasks add."""
+MAX_WEIGHTS_BYTES = MAX_WEIGHT_BLOBS * MAX_WEIGHT_BLOB_BYTES
 
 _CHUNK_BYTES = 2**22
 _SHOWN_FILES = 5
@@ -34,20 +38,38 @@ def read_model(path: Path) -> tuple[bytes, tuple[str, ...]]:
         P2pfleetError: The model or a side file cannot be read, a side file is outside the model's
             folder, or together they exceed 2 GiB.
     """
+    model, _, notes = read_parts(path, fold=True)
+    return model, notes
+
+
+def read_parts(path: Path, *, fold: bool = False) -> tuple[bytes, Weights, tuple[str, ...]]:
+    """Like :func:`read_model`, but leave the weights of a model above 2 GiB in their files.
+
+    Returns:
+        The model, where its weights are if it does not hold them, and the notes.
+    """
     data = read_file(path)
+    weights: Weights = {}
     side_files = SideFiles(path)
     try:
         pieces, notes = without_zipmap(data)
         changed = _join(path, pieces) if notes else data
         pieces = side_files.fold(changed)
+        if not fold and side_files.used and sum(map(size_of, pieces)) > MAX_FOLDED_BYTES:
+            pieces, weights = side_files.lay_out(changed)
     except Unreadable:
-        return data, ()
+        return data, {}, ()
     if not side_files.used:
-        return changed, notes
+        return changed, {}, notes
     names = [repr(name) for name in sorted(side_files.used)]
     more = f" and {len(names) - _SHOWN_FILES} more files" if len(names) > _SHOWN_FILES else ""
-    folded = f"the weights in {', '.join(names[:_SHOWN_FILES])}{more} were folded into the model"
-    return _join(path, pieces), (folded, *notes)
+    size = max((offset + source.size for source, offset in weights.items()), default=0)
+    check_weights(f"The model {path}", size)
+    how = "were folded into the model"
+    if weights:
+        how = f"({size / 2**20:,.0f} MiB) travel beside the model and count in its memory limit"
+    note = f"the weights in {', '.join(names[:_SHOWN_FILES])}{more} {how}"
+    return _join(path, pieces), weights, (note, *notes)
 
 
 def read_file(path: Path) -> bytes:
@@ -78,18 +100,29 @@ def check_size(subject: str, size: int) -> None:
         )
 
 
+def check_weights(subject: str, size: int) -> None:
+    """Raise :class:`P2pfleetError` if ``size`` bytes of weights are too many for a job."""
+    if size > MAX_WEIGHTS_BYTES:
+        raise P2pfleetError(
+            f"{subject} has {size / 2**30:.1f} GiB of weights; the limit is "
+            f"{MAX_WEIGHTS_BYTES // 2**30} GiB.",
+            "Use a smaller model, or a quantised variant of it.",
+        )
+
+
 def _join(path: Path, pieces: list[Piece]) -> bytes:
     check_size(f"The model {path} with its weights", sum(map(size_of, pieces)))
     joined = io.BytesIO()
     for piece in pieces:
         if isinstance(piece, FileRange):
-            _copy(piece, joined)
+            copy_range(piece, joined)
         else:
             joined.write(piece)
     return joined.getvalue()
 
 
-def _copy(source: FileRange, target: io.BytesIO) -> None:
+def copy_range(source: FileRange, target: io.BytesIO) -> None:
+    """Append a range of a side file to ``target``, or raise :class:`P2pfleetError`."""
     left = source.size
     try:
         with source.path.open("rb") as file:

@@ -1,6 +1,6 @@
-"""Fold external tensor data into a model.
+"""Fold external tensor data into a model, or lay it out as the model's weights.
 
-Whatever is folded in is published, and the model chooses the paths. So only regular, visible files
+Whatever is read is published, and the model chooses the paths. So only regular, visible files
 in the model's own folder are read.
 """
 
@@ -17,6 +17,7 @@ from p2pfleet.adapters.models.protobuf import (
     FileRange,
     Piece,
     Unreadable,
+    integer,
     nested,
     text,
 )
@@ -38,7 +39,17 @@ _RAW_DATA, _EXTERNAL_DATA, _DATA_LOCATION = 9, 13, 14
 _MAX_DEPTH = 64
 _SHOWN_CHARS = 120
 
+# What the sandbox admits (protocol/weights.md).
+LOCATION = "weights"
+_ALIGNMENT = 64
+_MIN_TENSOR_BYTES = 4096
+_MAIN_INITIALIZER_DEPTH = 2
+
 _Entries = dict[str, str]
+_Content = Callable[[_Entries, int], list[Piece]]
+"""Gives the fields that hold the data of an external tensor at a depth of nesting."""
+Weights = dict[FileRange, int]
+"""Ranges of side files and their offsets in a model's weights, in ascending order."""
 
 
 class SideFiles:
@@ -61,7 +72,31 @@ class SideFiles:
         """
         if _MARKER not in data:
             return [data]
-        return _rewrite(Document(data).root(), "model", self._range, 0)
+        return _rewrite(Document(data).root(), "model", lambda entries, _: self._folded(entries), 0)
+
+    def lay_out(self, data: bytes) -> tuple[list[Piece], Weights]:
+        """Fold in all but the main graph's large initialisers, which become the weights."""
+        weights: Weights = {}
+        end = 0
+
+        def content(entries: _Entries, depth: int) -> list[Piece]:
+            nonlocal end
+            source = self._range(entries)
+            if depth != _MAIN_INITIALIZER_DEPTH or source.size < _MIN_TENSOR_BYTES:
+                return self._folded(entries)
+            if source not in weights:
+                weights[source] = end + -end % _ALIGNMENT
+                end = weights[source] + source.size
+            reference = {"location": LOCATION, "offset": weights[source], "length": source.size}
+            fields: list[Piece] = []
+            for key, value in reference.items():
+                fields += nested(_EXTERNAL_DATA, text(1, key), text(2, str(value)))
+            return [*fields, integer(_DATA_LOCATION, 1)]
+
+        return _rewrite(Document(data).root(), "model", content, 0), weights
+
+    def _folded(self, entries: _Entries) -> list[Piece]:
+        return nested(_RAW_DATA, self._range(entries))
 
     def _range(self, entries: _Entries) -> FileRange:
         location = entries["location"]
@@ -122,9 +157,9 @@ def side_file_names(data: bytes) -> list[str]:
     """Return the side files that a model names, sorted; none if it cannot be parsed."""
     names: set[str] = set()
 
-    def collect(entries: _Entries) -> Piece:
+    def collect(entries: _Entries, _depth: int) -> list[Piece]:
         names.add(entries["location"])
-        return b""
+        return []
 
     try:
         _rewrite(Document(data).root(), "model", collect, 0)
@@ -153,13 +188,11 @@ def _hub_blobs(folder: Path) -> tuple[Path, ...]:
     return ()
 
 
-def _rewrite(
-    message: Field, kind: str, content: Callable[[_Entries], Piece], depth: int
-) -> list[Piece]:
+def _rewrite(message: Field, kind: str, content: _Content, depth: int) -> list[Piece]:
     if depth > _MAX_DEPTH:
         raise Unreadable("messages are nested too deeply")
     if kind == "tensor":
-        return _tensor(message, content)
+        return _tensor(message, content, depth)
     view, copied = message.document.view, message.start
     pieces: list[Piece] = []
     for field in message.fields():
@@ -171,11 +204,11 @@ def _rewrite(
     return [*pieces, view[copied : message.stop]]
 
 
-def _tensor(tensor: Field, content: Callable[[_Entries], Piece]) -> list[Piece]:
+def _tensor(tensor: Field, content: _Content, depth: int) -> list[Piece]:
     entries = {entry.text(1): entry.text(2) for entry in tensor.each(_EXTERNAL_DATA)}
     external = any(field.value == 1 for field in tensor.each(_DATA_LOCATION))
     if not external or "location" not in entries:
         return [tensor.document.view[tensor.start : tensor.stop]]
     replaced = (_RAW_DATA, _EXTERNAL_DATA, _DATA_LOCATION)
     kept = [field.whole() for field in tensor.fields() if field.number not in replaced]
-    return [*kept, *nested(_RAW_DATA, content(entries))]
+    return [*kept, *content(entries, depth)]

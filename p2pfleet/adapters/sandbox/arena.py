@@ -47,12 +47,12 @@ def seal(fd: int, *, shrink: bool = True, grow: bool = True, write: bool = False
     fcntl.fcntl(fd, fcntl.F_ADD_SEALS, seals)
 
 
-async def write_fully(fd: int, data: bytes) -> None:
-    """Write ``data`` to the start of the memfd; it grows as needed. Raises OSError."""
+async def write_fully(fd: int, data: bytes, offset: int = 0) -> None:
+    """Write ``data`` to the memfd at ``offset``; it grows as needed. Raises OSError."""
     if len(data) > THREAD_FROM_BYTES:
-        await trio.to_thread.run_sync(_write, fd, data)
+        await trio.to_thread.run_sync(_write, fd, data, offset)
     else:
-        _write(fd, data)
+        _write(fd, data, offset)
 
 
 async def read_fully(fd: int, size: int) -> bytes:
@@ -118,11 +118,11 @@ class Arena:
         return fd
 
 
-def _write(fd: int, data: bytes) -> None:
+def _write(fd: int, data: bytes, offset: int) -> None:
     view = memoryview(data)
     position = 0
     while position < len(view):
-        position += os.pwrite(fd, view[position : position + _MAX_IO_BYTES], position)
+        position += os.pwrite(fd, view[position : position + _MAX_IO_BYTES], offset + position)
 
 
 def _read(fd: int, size: int) -> bytes:

@@ -62,22 +62,28 @@ class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     user_namespaces: bool = True
     """Whether to use namespaces where the machine allows it; ``False`` makes the grade B."""
 
+    weights_on_top: bool = False
+    """Whether ``memory_bytes`` grows with a model's weights: for the owner's own models."""
+
     def terms(self, limits: Limits, model_bytes: int, options: RunOptions = PLAIN) -> Terms:
         """The limits of a child for a job with ``limits`` and a model of so many bytes.
 
         Raises :class:`ExecutionFault` if there is no room for such a model.
         """
-        memory_bytes = min(limits.memory_bytes, self.memory_bytes)
+        weights = options.weights_bytes
+        most = own_memory(self.memory_bytes, options) if self.weights_on_top else self.memory_bytes
+        # Every child is charged for the weights, although they share them.
+        memory_bytes = min(limits.memory_bytes, most) - weights
         if model_bytes > memory_bytes:
             raise ExecutionFault(
                 "memory",
-                f"the model of {model_bytes} bytes is larger than the memory limit of "
-                f"{memory_bytes}",
+                f"the model of {model_bytes + weights} bytes is larger than the memory limit of "
+                f"{memory_bytes + weights}",
             )
         return Terms(
             memory_bytes=memory_bytes,
             cpu_ms=min(limits.cpu_ms, self.cpu_ms),
-            load_cpu_ms=min(self.load_cpu_ms, self.cpu_ms),
+            load_cpu_ms=min(self.load_cpu_ms * _load_factor(weights), self.cpu_ms),
             output_bytes=limits.output_bytes,
             model_bytes=model_bytes,
             # Larger bundles could not be unpacked within the memory limit anyway.
@@ -88,11 +94,25 @@ class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             contrib_ops=self.contrib_ops,
             full_optimization=options.full_optimization,
             decoding=None if options.decoding is None else _loop_terms(options.decoding),
+            weights_bytes=weights,
         )
+
+    def load_wall_limit_ms(self, terms: Terms) -> int:
+        """The wall limit of loading a child's model."""
+        return self.load_wall_ms * _load_factor(terms.weights_bytes)
 
     def wall_ms(self, cpu_ms: int) -> int:
         """The wall limit of a unit that may use ``cpu_ms`` of CPU time."""
         return min(self.wall_factor * cpu_ms + self.wall_grace_ms, self.max_wall_ms)
+
+
+def own_memory(memory_bytes: int, options: RunOptions) -> int:
+    """Return the cap on an owner's own model: its weights and a packed copy come on top."""
+    return memory_bytes + 2 * options.weights_bytes
+
+
+def _load_factor(weights_bytes: int) -> int:
+    return 1 + weights_bytes // 2**31
 
 
 def _loop_terms(decoding: Decoding) -> tuple[int, tuple[int, ...], float, float, int]:

@@ -143,7 +143,8 @@ class ChildJob:
 
     def peak_memory(self) -> int | None:
         """The most memory that the child has used; see the port."""
-        return None if self._released else self._peak.read(pid_of(self._pidfd), self._server_pid())
+        peak = None if self._released else self._peak.read(pid_of(self._pidfd), self._server_pid())
+        return None if peak is None else peak + self._terms.weights_bytes
 
     def freeze(self) -> None:
         """Stop the child at once; its wall limit stands still as well."""

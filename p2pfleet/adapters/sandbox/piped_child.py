@@ -55,6 +55,11 @@ class PipedChild:
         head = len(data).to_bytes(alone.HEAD_BYTES, "big") + data
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             await self._requests.send_all(head)
+        await self.send_more(payload)
+
+    async def send_more(self, payload: bytes) -> None:
+        """Continue the payload of the last request."""
+        with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             if payload:
                 await self._requests.send_all(payload)
 

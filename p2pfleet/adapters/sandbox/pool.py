@@ -8,7 +8,7 @@ import socket
 import sys
 from collections import deque
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 
 import msgspec
 import trio
@@ -26,6 +26,7 @@ from p2pfleet.adapters.sandbox.grading import Denial, grade
 from p2pfleet.adapters.sandbox.inside.terms import Terms
 from p2pfleet.adapters.sandbox.job import ChildJob
 from p2pfleet.adapters.sandbox.probe import ProbeReport
+from p2pfleet.adapters.sandbox.weights import Blobs, ReadBlob, SharedWeights
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.ports.sandbox import ExecutionFault, SandboxReport
@@ -38,19 +39,22 @@ _FORK_ATTEMPTS = 2
 
 
 @asynccontextmanager
-async def open_sandbox(config: SandboxConfig | None = None) -> AsyncIterator[SandboxPool]:
+async def open_sandbox(
+    config: SandboxConfig | None = None, read: ReadBlob | None = None
+) -> AsyncIterator[SandboxPool]:
     """A sandbox whose fork server is warm; on leaving, every child and the server are gone.
 
     It has tried to break out of itself, and tells in its ``report`` how strong it is; if it does
     not hold (grade none) it is open all the same, but starts no child. Raises
-    :class:`P2pfleetError` if there can be no sandbox on this machine.
+    :class:`P2pfleetError` if there can be no sandbox on this machine. ``read`` gives the blobs
+    of weights.
     """
     if not sys.platform.startswith("linux"):
         raise P2pfleetError(
             "Untrusted models can only be run on Linux.",
             "Run this node as a publisher, or volunteer from a Linux machine.",
         )
-    pool = SandboxPool(config or SandboxConfig())
+    pool = SandboxPool(config or SandboxConfig(), SharedWeights(read))
     try:
         try:
             await pool.open()
@@ -68,12 +72,13 @@ async def open_sandbox(config: SandboxConfig | None = None) -> AsyncIterator[San
 class SandboxPool:
     """Starts children and keeps count of them. Use it through :func:`open_sandbox`."""
 
-    def __init__(self, config: SandboxConfig) -> None:
+    def __init__(self, config: SandboxConfig, weights: SharedWeights | None = None) -> None:
         self._config = config
+        self._weights = weights or SharedWeights()
         self._server: ForkServer | None = None
         self._starting = trio.Lock()
         self._starts: deque[float] = deque(maxlen=_STARTS)
-        self._jobs: set[ChildJob] = set()
+        self._jobs: dict[ChildJob, Blobs] = {}
         self._closed = False
         self._namespaces: Namespaces = "probe" if config.user_namespaces else "no"
         self._report: SandboxReport | None = None
@@ -105,14 +110,28 @@ class SandboxPool:
         if self.report.capability.grade == "none":
             raise ExecutionFault("crash", f"this machine cannot run models: {self.report.reason}")
         terms = self._config.terms(limits, len(model), options)
-        try:
-            model_fd = await sealed_model(model)
-        except OSError as error:
-            raise ExecutionFault("crash", f"this machine has no room for it: {error}") from error
-        try:
-            return await self._start(terms, model_fd)
-        finally:
-            os.close(model_fd)
+        with ExitStack() as on_failure:
+            try:
+                weights_fds = []
+                if options.weights:
+                    weights_fds.append(await self._weights.acquire(options.weights))
+                    on_failure.callback(self._weights.release, options.weights)
+                model_fd = await sealed_model(model)
+            except OSError as error:
+                raise ExecutionFault(
+                    "crash", f"this machine has no room for it: {error}"
+                ) from error
+            try:
+                job = await self._start(terms, model_fd, weights_fds)
+            finally:
+                os.close(model_fd)
+            self._jobs[job] = options.weights
+            on_failure.pop_all()
+        return job
+
+    def _forget(self, job: ChildJob) -> None:
+        if blobs := self._jobs.pop(job, ()):
+            self._weights.release(blobs)
 
     async def open(self) -> None:
         """Start the first server, which finds out what holds. Raises :class:`ServerGone`.
@@ -138,7 +157,7 @@ class SandboxPool:
 
         Its fork server starts with its first child.
         """
-        pool = SandboxPool(config)
+        pool = SandboxPool(config, self._weights)
         pool._namespaces, pool._report = self._namespaces, self.report
         return pool
 
@@ -189,13 +208,14 @@ class SandboxPool:
         self._closed = True
         for job in list(self._jobs):
             job.kill()
+        self._weights.free_idle()
         with trio.CancelScope(shield=True):
             async with self._starting:
                 if self._server is not None:
                     await self._server.aclose()
                     self._server = None
 
-    async def _start(self, terms: Terms, model_fd: int) -> ChildJob:
+    async def _start(self, terms: Terms, model_fd: int, weights_fds: list[int]) -> ChildJob:
         reason = ""
         for _ in range(_FORK_ATTEMPTS):
             try:
@@ -204,7 +224,7 @@ class SandboxPool:
                 reason = str(error)
                 break
             try:
-                return await self._fork(server, terms, model_fd)
+                return await self._fork(server, terms, model_fd, weights_fds)
             except ServerGone as error:
                 # It may be about to end: only once it is gone can another take its place.
                 await server.aclose()
@@ -213,12 +233,14 @@ class SandboxPool:
                 raise ExecutionFault("crash", f"cannot start a child process: {error}") from error
         raise ExecutionFault("crash", f"the sandbox does not start: {reason}")
 
-    async def _fork(self, server: ForkServer, terms: Terms, model_fd: int) -> ChildJob:
+    async def _fork(
+        self, server: ForkServer, terms: Terms, model_fd: int, weights_fds: list[int]
+    ) -> ChildJob:
         arena = Arena(terms.output_capacity)
         try:
             ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             try:
-                fds = [theirs.fileno(), model_fd, *arena.for_child()]
+                fds = [theirs.fileno(), model_fd, *arena.for_child(), *weights_fds]
                 number, pidfd = await server.fork(terms, fds)
             except BaseException:
                 ours.close()
@@ -228,16 +250,14 @@ class SandboxPool:
         except BaseException:
             arena.close()
             raise
-        job = ChildJob(
+        return ChildJob(
             channel=ours,
             pidfd=pidfd,
             arena=arena,
             terms=terms,
             wall_ms=self._config.wall_ms(terms.cpu_ms),
-            load_wall_ms=self._config.load_wall_ms,
+            load_wall_ms=self._config.load_wall_limit_ms(terms),
             exit_of=lambda: server.exit_of(number),
-            forget=self._jobs.discard,
+            forget=self._forget,
             server_pid=lambda: self.server_pid,
         )
-        self._jobs.add(job)
-        return job

@@ -15,7 +15,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import aclosing, asynccontextmanager, contextmanager
 from typing import IO, Annotated, Any
 
 import msgspec
@@ -42,6 +42,7 @@ from p2pfleet.adapters.sandbox.replies import (
     shapes_of,
 )
 from p2pfleet.adapters.sandbox.stopwatch import Stopwatch
+from p2pfleet.adapters.sandbox.weights import ReadBlob, SharedWeights
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.capability import Capability, Grade, RuntimeVersion
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
@@ -70,15 +71,17 @@ class Probed(
 
 @asynccontextmanager
 async def open_unconfined(
-    config: SandboxConfig | None = None,
+    config: SandboxConfig | None = None, read: ReadBlob | None = None
 ) -> AsyncIterator[UnconfinedSandbox]:
     """An executor that confines nothing; on leaving, every child is gone.
+
+    ``read`` gives the blobs of weights, of which each child gets a copy.
 
     Raises :class:`P2pfleetError` if onnxruntime cannot be run in a process of its own.
     """
     config = config or SandboxConfig()
     probed = await _probe(config.start_wall_ms)
-    sandbox = UnconfinedSandbox(config, _report(probed))
+    sandbox = UnconfinedSandbox(config, _report(probed), read)
     try:
         yield sandbox
     finally:
@@ -88,7 +91,10 @@ async def open_unconfined(
 class UnconfinedSandbox:
     """Starts children and keeps count of them. Use it through :func:`open_unconfined`."""
 
-    def __init__(self, config: SandboxConfig, report: SandboxReport) -> None:
+    def __init__(
+        self, config: SandboxConfig, report: SandboxReport, read: ReadBlob | None = None
+    ) -> None:
+        self._read = read
         self._config = config
         self._report = report
         self._jobs: set[UnconfinedJob] = set()
@@ -106,7 +112,7 @@ class UnconfinedSandbox:
 
     def sibling(self, config: SandboxConfig) -> UnconfinedSandbox:
         """Return an executor with other settings and the same report; the caller closes it."""
-        return UnconfinedSandbox(config, self._report)
+        return UnconfinedSandbox(config, self._report, self._read)
 
     async def load(
         self, model: bytes, limits: Limits, options: RunOptions = PLAIN
@@ -129,13 +135,22 @@ class UnconfinedSandbox:
             raise ExecutionFault("crash", f"cannot start a child process: {error}") from error
         job = UnconfinedJob(
             child, model, terms, self._config.wall_ms(terms.cpu_ms),
-            self._config.load_wall_ms,
+            self._config.load_wall_limit_ms(terms),
         )  # fmt: skip
         self._jobs.add(job)
         # A system task, because children are collected also while nobody waits for them.
         trio.lowlevel.spawn_system_task(self._collect, job)
         if self._closing.is_set():
             job.kill()
+        if options.weights:
+            try:
+                await child.send(["weights", options.weights_bytes], b"")
+                async with aclosing(SharedWeights(self._read).contents(options.weights)) as blobs:
+                    async for data in blobs:
+                        await child.send_more(data)
+            except BaseException:
+                job.kill()
+                raise
         return job
 
     async def aclose(self) -> None:

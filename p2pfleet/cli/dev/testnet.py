@@ -136,6 +136,7 @@ def down(output: Output, directory: Path | None) -> None:
 @click.option("--liar", is_flag=True)
 @click.option("--slow", "slow_s", type=float, default=0.0)
 @click.option("--foreground", is_flag=True)
+@click.option("--memory-mb", type=int, default=0)
 @click.option("--while-stdin", is_flag=True)
 @common
 @click.pass_obj
@@ -149,6 +150,7 @@ def node(
     liar: bool,
     slow_s: float,
     foreground: bool,
+    memory_mb: int,
     while_stdin: bool,
 ) -> None:
     """Run one testnet node. Only this command can start a lying node."""
@@ -171,7 +173,9 @@ def node(
             f"{network} is not a testnet.", "Run a node with: p2pfleet run", ExitCode.USAGE
         )
     join_network(config.data_dir, config.network)
-    config = msgspec.structs.replace(config, slow_s=slow_s, foreground=foreground)
+    config = msgspec.structs.replace(
+        config, slow_s=slow_s, foreground=foreground, memory_mb=max(memory_mb, config.memory_mb)
+    )
     run_node(output, config, liar=liar, while_stdin=while_stdin)
 
 

@@ -10,8 +10,8 @@ from msgspec import Meta
 
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.core.model.ids import Cid, CidField, DigestField, PeerIdField
-from p2pfleet.core.model.needs import BATCHES, FULL_OPTIMIZATION, NEEDS_MAX, Need
+from p2pfleet.core.model.ids import Cid, CidField, DigestField, PeerIdField, cid_from_sha256
+from p2pfleet.core.model.needs import BATCHES, FULL_OPTIMIZATION, NEEDS_MAX, WEIGHTS, Need
 
 MAX_UNITS = 1_000_000
 MAX_BATCH = 65_536
@@ -19,6 +19,8 @@ MAX_SHARDS = 4_096
 MAX_PACKS = 1_024
 MAX_CHOSEN = 4_096
 MAX_BLOB_BYTES = 16 * 2**30
+MAX_WEIGHT_BLOB_BYTES = 64 * 2**20
+MAX_WEIGHT_BLOBS = 1_024
 MAX_EXPIRY_MS = 30 * 24 * 3600 * 1000
 WINDOW_MIN_MS = 100
 WINDOW_MAX_MS = 3_600_000
@@ -161,6 +163,23 @@ class PrivateNeedsTable(
     needs: Needs = ()
 
 
+class WeightBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """One part of a model's weights (``protocol/weights.md``)."""
+
+    sha256: DigestField
+    length: Annotated[int, Meta(ge=1, le=MAX_WEIGHT_BLOB_BYTES)]
+
+    @property
+    def cid(self) -> Cid:
+        """The blob's name."""
+        return cid_from_sha256(self.sha256)
+
+    @property
+    def ref(self) -> BlobRef:
+        """What to fetch."""
+        return BlobRef(self.cid, 0, self.length, self.sha256)
+
+
 class RunOptions(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """How a job's units are executed, beyond one call of the model each (``protocol/batches.md``).
 
@@ -169,17 +188,28 @@ class RunOptions(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
         items: The items of the whole job; 0 if units are not batches.
         full_optimization: Use onnxruntime's highest optimisation level instead of *extended*.
         decoding: How answers are decoded, if units are prompts (``protocol/generation.md``).
+        weights: The weights that the model does not hold itself, in order.
     """
 
     batch: Annotated[int, Meta(ge=0, le=MAX_BATCH)] = 0
     items: Annotated[int, Meta(ge=0, le=MAX_UNITS)] = 0
     full_optimization: bool = False
     decoding: Decoding | None = None
+    weights: Annotated[tuple[WeightBlob, ...], Meta(max_length=MAX_WEIGHT_BLOBS)] = ()
+
+    @property
+    def weights_bytes(self) -> int:
+        """The size of the weights in memory."""
+        return sum(blob.length for blob in self.weights)
 
     @property
     def needs(self) -> tuple[str, ...]:
         """What a volunteer must accept to run such a job."""
-        used = {BATCHES: self.batch, FULL_OPTIMIZATION: self.full_optimization}
+        used = {
+            BATCHES: self.batch,
+            FULL_OPTIMIZATION: self.full_optimization,
+            WEIGHTS: self.weights,
+        }
         generating = () if self.decoding is None else self.decoding.needs
         return (*(need for need, value in used.items() if value), *generating)
 

@@ -20,11 +20,15 @@ GENERATION = "generation"
 """Each unit is a prompt for the decoding loop."""
 DRAFTS = "drafts"
 """One volunteer generates an answer, and the others check it."""
+WEIGHTS = "weights"
+"""The model's weights are blobs of their own."""
+WEIGHTS_ONNXRUNTIME = "1.32"
+"""The oldest onnxruntime that is known to compute on such weights without copying them."""
 CLASS = "class "
 """The start of a need that only volunteers of one numeric class accept."""
 
 NEEDS_MAX = 16
-_ALWAYS = (BATCHES, DRAFTS, FULL_OPTIMIZATION, GENERATION, MANY_TENSORS)
+_ALWAYS = (BATCHES, DRAFTS, FULL_OPTIMIZATION, GENERATION, MANY_TENSORS, WEIGHTS)
 DEFAULT_ACCEPTS = tuple(sorted((CONTRIB_OPS, *_ALWAYS)))
 
 Need = Annotated[str, Meta(min_length=1, max_length=32)]

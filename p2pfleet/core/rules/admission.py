@@ -220,6 +220,10 @@ def table_fault(table: UnitTable, manifest: Manifest) -> str | None:
     options = options_of(table)
     if not set(options.needs) <= set(needs_of(table)):
         return "it does not declare the needs of its options"
+    if manifest.model_bytes + options.weights_bytes > manifest.limits.memory_bytes:
+        return "the model with its weights is larger than the memory that a unit may take"
+    if len({blob.sha256 for blob in options.weights}) != len(set(options.weights)):
+        return "it gives two lengths for one blob of the weights"
     if options.batch and options.decoding is not None:
         return "the units of a generation job cannot be batches"
     if (-(-options.items // options.batch) != manifest.units) if options.batch else options.items:

@@ -70,7 +70,9 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
         return len(self.slots) >= (1 if self.survey is None else self.survey.needed)
 
 
-def shortfall(manifest: Manifest, network: NetworkCapacity) -> dict[str, Any]:
+def shortfall(
+    manifest: Manifest, network: NetworkCapacity, weights_bytes: int = 0
+) -> dict[str, Any]:
     """Report the connected volunteers that cannot take a job.
 
     Returns:
@@ -78,7 +80,9 @@ def shortfall(manifest: Manifest, network: NetworkCapacity) -> dict[str, Any]:
         if too few volunteers are left, a note if some are lost and enough remain.
     """
     assert network.survey is not None
-    view = waiting_view(network.survey, manifest.limits, published=False)
+    view = waiting_view(
+        network.survey, manifest.limits, published=False, weights_bytes=weights_bytes
+    )
     told = f"{view['summary']}. {view['advice']}"
     warnings, notes = [], []
     if view["connected"] and not network.enough:
@@ -114,6 +118,7 @@ def estimate(
     unit_s = first.cpu_us / 1e6 if options.batch else max(1, first.cpu_ms) / 1000
     volunteers, slots = len(network.slots), sum(network.slots)
     moved = _moved(manifest, items * len(first.outputs), executions / items, volunteers)
+    moved += max(1, volunteers) * options.weights_bytes
     seconds = None
     if slots:
         turns = -(-executions // (slots * batch))

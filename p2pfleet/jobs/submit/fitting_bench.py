@@ -14,6 +14,7 @@ from typing import Final, TypeVar
 import msgspec
 import trio
 
+from p2pfleet.adapters.sandbox.config import own_memory
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.jobs.submit.limits import BY_FAULT, CPU, MEMORY, MIB, OUTPUT, Resource, Usage
 from p2pfleet.jobs.submit.request import VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB
@@ -66,19 +67,20 @@ class FittingBench(Bench):
         self._model = model
         self._request = request
         self._sandbox = sandbox
+        most = msgspec.structs.replace(most, memory_bytes=own_memory(most.memory_bytes, options))
         self._most = most
         self._ceiling = min(most.memory_bytes, spare_memory())
         self._load = self._loaded
         self._running: Limits | None = None
         self.limits = limits_of(request)
-        self.usage = Usage()
+        self.usage = Usage(weights_bytes=options.weights_bytes)
         self.exceeded: list[Resource] = []
         if not OUTPUT.given(request):
             self._raise(OUTPUT)
         if not CPU.given(request) and request.unit_seconds is not None:
             self.allow_time(round(request.unit_seconds * CPU.margin * 1000))
         # Units of a target duration should not be cut short by a limit that nobody asked for.
-        large = LOAD_FACTOR * len(model) > self.limits.memory_bytes
+        large = LOAD_FACTOR * len(model) + options.weights_bytes > self.limits.memory_bytes
         if not MEMORY.given(request) and (large or request.unit_seconds is not None):
             self._raise(MEMORY)
 

@@ -27,6 +27,8 @@ class Usage(msgspec.Struct, frozen=True):
     memory_bytes: int = 0
     cpu_ms: int = 0
     output_bytes: int = 0
+    weights_bytes: int = 0
+    """The part of ``memory_bytes`` that is the same for every unit, and so needs no margin."""
 
     def __or__(self, other: Usage) -> Usage:
         return Usage(*map(max, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
@@ -105,6 +107,9 @@ def fitted(request: SubmitRequest, usage: Usage) -> tuple[SubmitRequest, tuple[s
         for one in (MEMORY, CPU, OUTPUT, LEASE)
         if not one.given(request)
     }
+    if MEMORY in chosen and usage.weights_bytes:
+        weights_mb = -(-usage.weights_bytes // (64 * MIB)) * 64
+        chosen[MEMORY] = weights_mb + MEMORY.fit(usage.memory_bytes - usage.weights_bytes)
     raised = [
         f"{one.noun} {one.text(limit * one.scale)}"
         + ("" if one is LEASE else f" (a unit needs about {one.text(one.of(usage))})")

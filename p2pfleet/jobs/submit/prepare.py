@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 import trio
 
-from p2pfleet.adapters.models import read_model
+from p2pfleet.adapters.models import store_model
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import Cid, Digest, JobId, NetworkId, PeerId, cid_of
 from p2pfleet.core.model.job import (
@@ -31,6 +31,7 @@ from p2pfleet.core.model.job import (
     StopRule,
     Trust,
     UnitTable,
+    WeightBlob,
 )
 from p2pfleet.core.model.labels import Labels
 from p2pfleet.core.rules.comparison import FLOATS
@@ -200,17 +201,21 @@ async def prepare(
             ExitCode.USAGE,
         )
     early = _early_warnings(shortage(stop) if snapshot is None else "", request.strict)
+    salt, keep = secrets.token_bytes(16), partial(_keep, packs, pin=pin)
     if stored is None:
-        model, notes = await trio.to_thread.run_sync(read_model, Path(request.model))
+        model, weights, notes = await trio.to_thread.run_sync(
+            store_model, Path(request.model), keep
+        )
     else:
+        weights = options_of(stored.table).weights
         model, notes = await trio.to_thread.run_sync(packs.read, stored.retried.manifest.model), ()
     if MEMORY.given(request):
-        _check_model_size(model, limits)
-    salt, keep = secrets.token_bytes(16), partial(_keep, packs, pin=pin)
+        _check_model_size(model, weights, limits)
     lock = JobCipher(secret_of(salt), salt) if request.private else None
     audience = Audience() if survey is None else await survey(stop, chosen)
     full = not request.exact and audience.gains(FULL_OPTIMIZATION_GAIN, stop)
     options = generation.trial_options(request) or RunOptions(full_optimization=full)
+    options = msgspec.structs.replace(options, weights=weights)
     bench = FittingBench(model, request, sandbox, most, options)
     if stored is not None:
         bench.allow_time(max(RETRY_CPU_MS, stored.retried.manifest.limits.cpu_ms))
@@ -256,7 +261,7 @@ async def prepare(
         table = await trio.to_thread.run_sync(parted, table, salt, shards, packs, keep)
         if request.private:
             table = PrivateTable(table.packs, table.units, chosen, delegate_of(request))
-        options, execution = trial.options, trial.first
+        options, execution = msgspec.structs.replace(trial.options, weights=weights), trial.first
         if size > 1:
             options = msgspec.structs.replace(options, batch=size, items=count)
             execution = msgspec.structs.replace(execution, cpu_us=trial.first_us + ITEM_OVERHEAD_US)
@@ -312,7 +317,7 @@ async def prepare(
     check_bounds(manifest)
     return Draft(
         manifest,
-        (model_cid, table_cid, *table.packs, *ringers.blobs),
+        (model_cid, table_cid, *(blob.cid for blob in weights), *table.packs, *ringers.blobs),
         names,
         (*unconfined(sandbox.report), *early, *trial.warnings),
         (*notes, *_private_notes(request), *quantised, *trial.notes),
@@ -375,22 +380,48 @@ async def read_signature(
     sandbox: Sandbox,
     most: Limits = DEFAULT_NODE,
     spare: SpareBench | None = None,
+    packs: Packs | None = None,
 ) -> ModelSignature:
     """Load the model in the file ``model`` as the trial would, and return its signature.
 
     The lowest fitted limits count as not given. The child goes to ``spare``, if there is one.
+    Weights beside the model go to ``packs``, where the sandbox reads them.
 
     Raises:
         P2pfleetError: Volunteers would refuse the model, or it does not load within ``limits``.
     """
-    data, _ = await trio.to_thread.run_sync(read_model, Path(model))
+    holder = secrets.token_bytes(16)
+
+    def keep(blob: bytes) -> Cid:
+        assert packs is not None
+        return _keep(packs, blob, partial(packs.pin, holder))
+
+    try:
+        data, weights, _ = await trio.to_thread.run_sync(store_model, Path(model), keep)
+        return await _signature(model, data, weights, limits, sandbox, most, spare)
+    finally:
+        if packs is not None:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(packs.unpin, holder)
+
+
+async def _signature(
+    model: str,
+    data: bytes,
+    weights: tuple[WeightBlob, ...],
+    limits: Limits,
+    sandbox: Sandbox,
+    most: Limits,
+    spare: SpareBench | None,
+) -> ModelSignature:
     request = SubmitRequest(model, (), "", cpu_s=limits.cpu_ms / 1000)
     for one in (MEMORY, OUTPUT):
         if (value := one.of(limits) // one.scale) != LEAST_LIMITS[one.term]:
             request = msgspec.structs.replace(request, **{one.term: value})
     if MEMORY.given(request):
-        _check_model_size(data, limits)
-    bench = FittingBench(data, request, sandbox, most, RunOptions(full_optimization=True))
+        _check_model_size(data, weights, limits)
+    options = RunOptions(full_optimization=True, weights=weights)
+    bench = FittingBench(data, request, sandbox, most, options)
     try:
         await bench.start()
     except ExecutionFault as fault:
@@ -402,10 +433,11 @@ async def read_signature(
     return bench.child.signature
 
 
-def _check_model_size(model: bytes, limits: Limits) -> None:
-    if len(model) > limits.memory_bytes:
+def _check_model_size(model: bytes, weights: Sequence[WeightBlob], limits: Limits) -> None:
+    size = len(model) + sum(blob.length for blob in weights)
+    if size > limits.memory_bytes:
         raise P2pfleetError(
-            f"The model is {len(model) / 2**20:.0f} MiB; the memory limit per unit is "
+            f"The model is {size / 2**20:.0f} MiB; the memory limit per unit is "
             f"{limits.memory_bytes // 2**20} MiB.",
             "Raise --memory-mb, or leave it out to have it fitted; a running model needs more "
             "memory than its file size.",

@@ -53,6 +53,7 @@ class StoredUnits:
         table = decode_table(packs.read(manifest.table))
         units = set(map(options_of(table).unit_of, retried.units))
         needed = {manifest.model, *(table.packs[table.units[unit].pack] for unit in units)}
+        needed.update(blob.cid for blob in options_of(table).weights)
         return cls(retried, table) if packs.pin_present(holder, sorted(needed)) == needed else None
 
     def read(self, packs: Packs, secret_of: SecretOf) -> Generator[tuple[str, bytes], None, None]:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfleet.adapters.inputs.row_index import RowIndexWriter
-from p2pfleet.adapters.models import ModelSource, read_model
+from p2pfleet.adapters.models import ModelSource, read_parts, write_weights
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.classifier import classifier_model
@@ -30,10 +30,13 @@ def prepare(
     """Do the work of ``prepare_task`` for a resolved model."""
     notes: list[str] = []
     onnx, inputs, rows = folder / "model.onnx", folder / "units", folder / "rows.arrow"
-    data, encoder, about, (step, most) = _extend(task, model, notes)
+    data, weights, remarks = read_parts(model.onnx)
+    notes.extend(remarks[bool(weights) :])  # the note on weights comes when they are published
+    data, encoder, about, (step, most) = _extend(task, model, data, notes)
     with _writing(folder):
         inputs.mkdir(parents=True)
         onnx.write_bytes(data)
+        write_weights(weights, folder)
     del data
     chunks = read_source(source, task.column, notes, pictures=encoder.pictures)
     with RowIndexWriter(rows, about) as index, closing(chunks):
@@ -65,11 +68,9 @@ def prepare(
 
 
 def _extend(
-    task: Embed | Classify, model: ModelSource, notes: list[str]
+    task: Embed | Classify, model: ModelSource, data: bytes, notes: list[str]
 ) -> tuple[bytes, Encoder, dict[str, Any], tuple[int, int | None]]:
     """Return the extended model, its encoder, the row index's task, and the bounds on a batch."""
-    data, remarks = read_model(model.onnx)
-    notes.extend(remarks)
     graph = Graph(data, model.name)
     bounds = graph.batch or 1, graph.most_rows
     encoder: Encoder

@@ -58,7 +58,7 @@ from p2pfleet.core.rules.consent import unaccepted
 from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
-from p2pfleet.core.wire.tables import decode_table, needs_of
+from p2pfleet.core.wire.tables import decode_table, needs_of, options_of
 from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
 from p2pfleet.ports.sandbox import Sandbox
 from p2pfleet.runtime.crypto.private_jobs import KeyBox
@@ -320,9 +320,11 @@ class Executor:
             if why and not own:
                 await self._submit(JobUnavailable(effect.job, why, final=True))
                 return
-            await self.fetch(effect.job, model, effect.sources)
+            weights = [blob.ref for blob in options_of(units).weights]
+            for ref in (model, *weights):
+                await self.fetch(effect.job, ref, effect.sources)
             # A blob that was here already was not fetched by its length, which the core relies on.
-            for ref in (model, table):
+            for ref in (model, table, *weights):
                 place = await trio.to_thread.run_sync(self._packs.locate, ref.cid)
                 if place is not None and place[2] != ref.length:
                     why = f"the manifest gives {ref.length} bytes for a blob of {place[2]} bytes"

@@ -49,8 +49,9 @@ def packs_known(job: JobId, manifest: Manifest, table: UnitTable) -> InputsKnown
         Digest(cid_sha256(table.packs[number])): (size, tuple(sorted(concerned[number])))
         for number, size in pack_sizes(table).items()
     }
+    options, everywhere = options_of(table), tuple(range(manifest.shards))
+    named |= {blob.sha256: (blob.length, everywhere) for blob in options.weights}
     packs = tuple((digest, *named[digest]) for digest in sorted(named))
-    options = options_of(table)
     if isinstance(table, PrivateTable):
         return InputsKnown(job, packs, table.chosen, table.delegate, needs_of(table), options)
     return InputsKnown(job, packs, needs=needs_of(table), options=options)

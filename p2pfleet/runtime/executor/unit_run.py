@@ -89,7 +89,11 @@ async def run_unit(
         "sandbox": sandbox_view(sandbox.report),
         "beyond": beyond(manifest.limits, consent.most),
         "limits": limits_view(manifest.limits, consent.most),
-        "model": {"bytes": manifest.model_bytes, "admitted": None, "reason": ""},
+        "model": {
+            "bytes": manifest.model_bytes + options.weights_bytes,
+            "admitted": None,
+            "reason": "",
+        },
         "inputs": [],
         "outputs": [],
         "digest": None,
@@ -225,7 +229,8 @@ async def _blobs(
                 )
             lock = JobCipher(secret_of(manifest.salt), manifest.salt).unit(unit)
         what = "model"
-        await fetch(model)
+        for ref in (model, *(blob.ref for blob in options.weights)):
+            await fetch(ref)
         data = await trio.to_thread.run_sync(packs.read, manifest.model)
         what = f"input of unit {number}"
         inputs = Inputs(job, units, packs, lambda _, ref, __: fetch(ref))

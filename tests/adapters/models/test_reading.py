@@ -154,7 +154,7 @@ def test_a_side_file_that_is_missing_short_or_no_file_is_named(tmp_path: Path) -
 def test_more_than_2_gib_is_refused_before_it_is_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr("p2pfleet.adapters.models.reading._copy")
+    monkeypatch.delattr("p2pfleet.adapters.models.reading.copy_range")
     with (tmp_path / "w.bin").open("wb") as sparse:
         sparse.truncate(2**30)
     path = tmp_path / "model.onnx"

@@ -39,7 +39,7 @@ def serve() -> None:
 
     ``["probe", 0]``: the numeric class of this machine. ``["job", terms, size]`` and a model: load
     it; then ``[number, "count", size]`` and shapes: say how much work a unit is; then
-    ``[number, bundle or size]``: run it.
+    ``[number, bundle or size]``: run it. ``["weights", size]`` and weights may precede the job.
     """
     from .terms import EXIT_MEMORY
 
@@ -51,6 +51,9 @@ def serve() -> None:
         what, *rest = channel.receive()
         if what == "probe":
             _probe(channel)
+        elif what == "weights":
+            _, terms, model = channel.receive()
+            _work(channel, terms, model, memoryview(rest[0]))
         else:
             _work(channel, *rest)
         status = 0
@@ -135,7 +138,12 @@ def _probe(channel: _Channel) -> None:
     channel.send(["probed", 0, numeric_class(), onnxruntime.__version__])
 
 
-def _work(channel: _Channel, raw_terms: list[Any], model_bytes: bytearray) -> None:
+def _work(
+    channel: _Channel,
+    raw_terms: list[Any],
+    model_bytes: bytearray,
+    weights: memoryview | None = None,
+) -> None:
     import msgpack
 
     from .cpu_time import CpuWatch
@@ -160,7 +168,7 @@ def _work(channel: _Channel, raw_terms: list[Any], model_bytes: bytearray) -> No
     limits.start_cpu(terms.load_cpu_ms)
     try:
         with memoryview(model_bytes) as view:
-            model = load(view, terms)
+            model = load(view, terms, weights)
         limits.stop_cpu()
         channel.send(["ready", 0, model.inputs, model.outputs, model.needs])
     except ModelError as fault:

@@ -41,13 +41,14 @@ def keep_only(channel_fd: int, null_fd: int) -> None:
     os.closerange(OWN_FD, os.sysconf("SC_OPEN_MAX"))
 
 
-def live(terms: Terms, origin: Origin, fds: tuple[int, int, int, int]) -> None:
+def live(terms: Terms, origin: Origin, fds: tuple[int, ...]) -> None:
     """The whole life of a child; returns when the node hangs up.
 
-    ``fds``: the channel, the model, the input half and the output half of the arena. Raises
-    :class:`LockDownFailed` before the model was touched.
+    ``fds``: the channel, the model, the input half and the output half of the arena, and the
+    weights if there are any. Raises :class:`LockDownFailed` before the model was touched.
     """
-    channel_fd, model_fd, input_fd, output_fd = fds
+    channel_fd, model_fd, input_fd, output_fd = fds[:4]
+    weights = SharedMapping(fds[4], terms.weights_bytes).view if terms.weights_bytes else None
     model_bytes = SharedMapping(model_fd, terms.model_bytes)
     inputs = SharedMapping(input_fd, terms.input_capacity)
     outputs = SharedMapping(output_fd, terms.output_capacity, writable=True)
@@ -58,7 +59,7 @@ def live(terms: Terms, origin: Origin, fds: tuple[int, int, int, int]) -> None:
     budget = CpuBudget()
     budget.start(terms.load_cpu_ms)
     try:
-        model = load(model_bytes.view, terms)
+        model = load(model_bytes.view, terms, weights)
         budget.stop()
         _send(["ready", 0, model.inputs, model.outputs, model.needs])
     except ModelError as fault:

@@ -162,7 +162,12 @@ def _limit_resources(terms: Terms, data: int, address_space: int) -> None:
     page = resource.getpagesize()
     shared = sum(
         -(-size // page) * page
-        for size in (terms.model_bytes, terms.input_capacity, terms.output_capacity)
+        for size in (
+            terms.model_bytes,
+            terms.weights_bytes,
+            terms.input_capacity,
+            terms.output_capacity,
+        )
     )
     # Private, writable memory: what the runtime holds already, and what the terms grant on top.
     _limit(resource.RLIMIT_DATA, data + terms.memory_bytes)

@@ -12,6 +12,7 @@ import onnxruntime as ort
 from .admission import Admitted, Refusal, admit
 from .admission.contrib import REVIEWED
 from .admission.rules import BFLOAT16_REMEDY, STANDARD_REMEDY
+from .admission.weights import LOCATION
 from .bundle import (
     ITEM_BYTES,
     MAX_NAME_CHARS,
@@ -91,11 +92,25 @@ def session_options(full_optimization: bool = False) -> ort.SessionOptions:
     return options
 
 
-def open_session(model: bytes, full_optimization: bool = False) -> ort.InferenceSession:
+def _use_weights(options: ort.SessionOptions, weights: memoryview, admitted: Admitted) -> None:
+    """Let the session compute on ``weights`` in place; they must outlive it."""
+    if not hasattr(options, "add_external_initializers_from_files_in_memory"):
+        raise ModelError(
+            "model", f"onnxruntime {ort.__version__} is too old for models above 2 GiB. Upgrade it."
+        )
+    options.add_external_initializers_from_files_in_memory([LOCATION], [weights], [len(weights)])
+    options.add_session_config_entry("session.use_external_initializer_file_buffers_directly", "1")
+    # Packing makes a private copy of every matrix. Without it, though, MatMulNBits would unpack
+    # its matrix to float32 in every call.
+    if "MatMulNBits" not in admitted.contrib_used:
+        options.add_session_config_entry("session.disable_prepacking", "1")
+
+
+def open_session(model: bytes, options: ort.SessionOptions | None = None) -> ort.InferenceSession:
     """A session on the CPU; whatever onnxruntime raises comes through."""
     session = ort.InferenceSession(
         model,
-        session_options(full_optimization),
+        options or session_options(),
         providers=["CPUExecutionProvider"],
         enable_fallback=0,
     )
@@ -116,10 +131,14 @@ class Model:
         *,
         contrib_ops: bool | None = None,
         full_optimization: bool = False,
+        weights: memoryview | None = None,
     ) -> None:
+        self._weights = weights
         self._reader = BundleReader()
         try:
-            admitted, self._session = _admitted_session(read(), contrib_ops, full_optimization)
+            admitted, self._session = _admitted_session(
+                read(), contrib_ops, full_optimization, weights
+            )
             self.inputs = _specs("input", self._session.get_inputs())
             self.outputs = _specs("output", self._session.get_outputs())
         except ModelError:
@@ -158,16 +177,19 @@ class Model:
 
 
 def _admitted_session(
-    model: bytes, contrib_ops: bool | None, full_optimization: bool
+    model: bytes, contrib_ops: bool | None, full_optimization: bool, weights: memoryview | None
 ) -> tuple[Admitted, ort.InferenceSession]:
     """Admit the model, and only then show it to onnxruntime."""
     try:
-        admitted = admit(model, contrib_ops=contrib_ops)
+        admitted = admit(model, contrib_ops=contrib_ops, weights_bytes=len(weights or b""))
     except Refusal as refusal:
         reason = f"{refusal}. {refusal.remedy}" if refusal.remedy else str(refusal)
         raise ModelError("model", reason) from None
+    options = session_options(full_optimization)
+    if weights:
+        _use_weights(options, weights, admitted)
     try:
-        return admitted, open_session(model, full_optimization)
+        return admitted, open_session(model, options)
     except Exception as error:
         explained = _explain(str(error))
         if explained:

@@ -199,8 +199,7 @@ class _Server:
     def _become_child(self, terms: Terms, origin: Origin, fds: list[int]) -> None:
         status = 70
         try:
-            channel, model, inputs, outputs = fds
-            child.live(terms, origin, (channel, model, inputs, outputs))
+            child.live(terms, origin, tuple(fds))
             status = 0
         except MemoryError:
             status = EXIT_MEMORY

@@ -64,3 +64,6 @@ class Terms(NamedTuple):
 
     decoding: tuple[int, tuple[int, ...], float, float, int] | None = None
     """For text generation: the token limit, end tokens, temperature, top-p and seed."""
+
+    weights_bytes: int = 0
+    """The size of the weights beside the model, in sealed memory that children share."""

@@ -115,6 +115,7 @@ class Custody(msgspec.Struct):
     ordered: tuple[tuple[PeerId, ...], tuple[PeerId, ...]] | None = None
     trial_until: dict[Digest, Millis] = {}
     uncheckable: dict[Digest, bool] = {}
+    weights: frozenset[Digest] = frozenset()
     pacing: Pacing = msgspec.field(default_factory=Pacing)
 
     @classmethod
@@ -464,16 +465,20 @@ class Custody(msgspec.Struct):
         # A peer whose Keep does not count will write no other: do not wait for it.
         others = set(near.volunteers).difference(holders, self.claimed.get(digest, ()))
         before = place(settlement.job, digest, self.me, others)
-        if now - since >= wait_ms(before, missing, length) and near.room(length):
+        if now - since >= wait_ms(before, missing, length) and self._fits(digest, length, near):
             if digest in self.shards:
                 self.pacing.started(length, now)
             self.todo.append(digest)
+
+    def _fits(self, digest: Digest, length: int, near: Neighbours) -> bool:
+        """Weights are here anyway, and count in the budget for models instead of this quota."""
+        return digest in self.weights or near.room(length)
 
     def _fetch(self, settlement: Settlement, digest: Digest, near: Neighbours) -> list[Effect]:
         if digest in self.fetching or (digest in self.mine and digest not in self.unsure):
             return []
         length = self._length(settlement, digest)
-        if digest not in self.unsure and not near.room(length):
+        if digest not in self.unsure and not self._fits(digest, length, near):
             return []
         voters = self._voters(settlement, digest)
         sources = [peer for peer in sorted(voters) if near.present(peer) and peer != self.me]
@@ -502,6 +507,7 @@ class Custody(msgspec.Struct):
             self.arrived[digest] = True
 
     def _keep(self, digest: Digest, length: int) -> None:
+        length = 0 if digest in self.weights else length
         self.used += length - self.mine.get(digest, 0)
         self.mine[digest] = length
 
@@ -518,6 +524,16 @@ class Custody(msgspec.Struct):
             self.used -= self.mine.pop(digest, 0)
             return [Drop((digest,))]
         return []
+
+    def drop_weights(self) -> list[Entry]:
+        """Stop keeping the weights, because the job loses its share of the budget for models."""
+        kept = sorted(self.weights.intersection(self.mine))
+        for digest in self.weights:
+            self.used -= self.mine.pop(digest, 0)
+            self.unsure.pop(digest, None)
+            self.arrived.pop(digest, None)
+        starts = range(0, len(kept), CUSTODY_ITEMS_MAX)
+        return [Drop(tuple(kept[start : start + CUSTODY_ITEMS_MAX])) for start in starts]
 
     def left(self) -> None:
         """The job's fetches were stopped; what is signed for is kept."""

@@ -15,6 +15,7 @@ from .onnx_graph import Reader
 from .protobuf import BadMessage, Buffer, Wire
 from .refusal import Refusal
 from .walk import Walk
+from .weights import bind_weights
 
 __all__ = ["AN_ONNX_MODEL", "Admitted", "Refusal", "admit"]
 
@@ -33,13 +34,14 @@ class Admitted(NamedTuple):
     """The com.microsoft operators that the model uses."""
 
 
-def admit(model: Buffer, *, contrib_ops: bool | None) -> Admitted:
+def admit(model: Buffer, *, contrib_ops: bool | None, weights_bytes: int = 0) -> Admitted:
     """Check a model against every rule.
 
     Args:
         model: The bytes of an ONNX file.
         contrib_ops: Which com.microsoft operators are allowed: the reviewed list (``None``), none,
             or all that no other rule refuses.
+        weights_bytes: The size of the weights that the job has beside the model.
 
     Returns:
         What the checks learned about the model.
@@ -52,6 +54,8 @@ def admit(model: Buffer, *, contrib_ops: bool | None) -> Admitted:
     wire = Wire(model)
     try:
         onnx_model = Reader(wire).model()
+        if weights_bytes:
+            bind_weights(wire, onnx_model.graph, weights_bytes)
         walk = Walk(wire, onnx_model, contrib_ops=contrib_ops)
         walk.run()
     except BadMessage as error:

@@ -68,12 +68,19 @@ MAX_AXES = 64
 
 @dataclass(slots=True)
 class Tensor:
-    """A TensorProto. Its data stay where they are; ``counts``: entries of each typed field."""
+    """A TensorProto. Its data stay where they are; ``counts``: entries of each typed field.
+
+    It is ``external`` if it has ``entries`` of external data or is ``located`` outside. ``bound``
+    is its length in the job's weights, once that reference has been checked.
+    """
 
     name: bytes = b""
     dims: list[int] = field(default_factory=list)
     dtype: int = 0
     external: bool = False
+    located: bool = False
+    entries: list[Span] = field(default_factory=list)
+    bound: int | None = None
     raw: Span | None = None
     counts: dict[int, int] = field(default_factory=dict)
     typed: list[tuple[int, int, int]] = field(default_factory=list)
@@ -144,10 +151,12 @@ def read_tensor(wire: Wire, start: int, stop: int) -> Tensor:
             tensor.raw = (a, b)
         elif key == 106:
             tensor.external = True
+            tensor.entries.append((a, b))
         elif key == 112:
             if a not in (0, 1):
                 raise BadMessage("a tensor has an unknown data location")
-            tensor.external = tensor.external or a == 1
+            tensor.located = a == 1
+            tensor.external = tensor.external or tensor.located
         elif key not in (98, 130):
             raise unknown(key, "a tensor")
     return tensor

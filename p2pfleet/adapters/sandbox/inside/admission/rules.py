@@ -283,8 +283,8 @@ def sound_constant_shape(site: Site) -> None:
 
 
 def one_file(tensor: Tensor, place: GraphLocation) -> None:
-    """Its data are in the model."""
-    if tensor.external:
+    """Its data are in the model, or in the job's weights (``weights.bind_weights``)."""
+    if tensor.external and tensor.bound is None:
         raise place.refuse(
             ONE_FILE,
             f"tensor {shown(tensor.name)} is stored in an external file",
@@ -332,7 +332,10 @@ def _unsound(tensor: Tensor) -> str:
     if why:
         return why
     elements = tensor.elements
-    if tensor.raw is not None:
+    if tensor.bound is not None:
+        have, want, unit = tensor.bound, (elements * kind.bits + 7) // 8, "bytes"
+        parts = 1 + len(tensor.counts) + (tensor.raw is not None)
+    elif tensor.raw is not None:
         have, want, unit = tensor.raw[1] - tensor.raw[0], (elements * kind.bits + 7) // 8, "bytes"
         parts = 1 + len(tensor.counts)
     else:

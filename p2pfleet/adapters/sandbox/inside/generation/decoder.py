@@ -24,21 +24,27 @@ CHECK_INPUTS = (Spec("draft", "int32", (None,)), Spec("gap", "float64", ()))
 OUTPUTS = (Spec("tokens", "int32", (None,)), Spec("sketch", "float32", (None, SKETCH_COLUMNS)))
 
 
-def load(model: memoryview, terms: Terms) -> Model:
+def load(model: memoryview, terms: Terms, weights: memoryview | None = None) -> Model:
     """Load a child's model as its terms say. Raises :class:`ModelError`."""
     if terms.decoding is not None:
-        return Decoder(model, terms)
+        return Decoder(model, terms, weights)
     return Model(
-        model.tobytes, contrib_ops=terms.contrib_ops, full_optimization=terms.full_optimization
+        model.tobytes,
+        contrib_ops=terms.contrib_ops,
+        full_optimization=terms.full_optimization,
+        weights=weights,
     )
 
 
 class Decoder(Model):
     """Runs the decoding loop. The KV cache and the logits never leave it."""
 
-    def __init__(self, model: memoryview, terms: Terms) -> None:
+    def __init__(self, model: memoryview, terms: Terms, weights: memoryview | None = None) -> None:
         super().__init__(
-            model.tobytes, contrib_ops=terms.contrib_ops, full_optimization=terms.full_optimization
+            model.tobytes,
+            contrib_ops=terms.contrib_ops,
+            full_optimization=terms.full_optimization,
+            weights=weights,
         )
         assert terms.decoding is not None
         self._max_tokens, self._ends, self._temperature, self._top_p, self._seed = terms.decoding

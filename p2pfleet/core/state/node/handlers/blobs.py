@@ -74,6 +74,7 @@ def _inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list[E
         job.private.opened(event.chosen, event.delegate, own=job.publisher is not None)
     # Only a publisher that writes options sends Leaving, and it cannot reach several shards.
     paced = event.options != PLAIN and job.manifest.shards == 1
+    job.custody.weights = frozenset(blob.sha256 for blob in event.options.weights)
     job.custody.inputs_known(job.manifest, event.packs, now, paced)
     return advance(node, job, now)
 

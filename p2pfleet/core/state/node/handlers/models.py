@@ -1,7 +1,7 @@
 """Share the disk among the models of other publishers' jobs.
 
-Models and tables of open jobs take at most ``Node.model_bytes``. Beyond that, jobs are suspended:
-the node stops working on them and unpins model and table. It keeps their outputs and what it has
+Models, weights and tables of open jobs take at most ``Node.model_bytes``. Beyond that, jobs are
+suspended: the node stops working on them and unpins these. It keeps their outputs and what it has
 in custody, so a flood of jobs can delay a job but cannot delete its results.
 """
 
@@ -24,7 +24,8 @@ def _blobs(jobs: Iterable[Job]) -> dict[Cid, int]:
     blobs: dict[Cid, int] = {}
     for job in jobs:
         terms = job.manifest
-        for cid, length in ((terms.model, terms.model_bytes), (terms.table, terms.table_bytes)):
+        named = ((terms.model, terms.model_bytes), (terms.table, terms.table_bytes))
+        for cid, length in (*named, *((blob.cid, blob.length) for blob in job.options.weights)):
             blobs[cid] = max(length, blobs.get(cid, 0))
     return blobs
 
@@ -94,6 +95,7 @@ def make_room(node: NodeState, new: Job, now: Millis) -> list[Effect]:
     for job in _displaced(node, new, now):
         if _idle(node, job, now):
             node.openings.rest_until[job.id] = Millis(now + REST_MS)
+        job.write(job.custody.drop_weights(), now)
         left = job.leave(node.me, node.incarnation, now)
         effects.extend(unpin(job) if isinstance(one, ShutJob) else one for one in left)
         if node.consents(job) and job.volunteer is not None:
