@@ -234,8 +234,10 @@ def claims(case: dict[str, Any]) -> Iterator[Any]:
         yield rules.preference(salt, case["units"], peer), case["order"]
         return
     if "crew" in case:
-        crew = [bytes.fromhex(peer) for peer in case["crew"]]
-        yield rules.turns(salt, case["units"], case["shards"], unit, crew), case["turns"]
+        run = rules.run_of(case["units"], case["shards"], unit)
+        crew = [rules.rank(salt, run, bytes.fromhex(peer)).hex() for peer in case["crew"]]
+        yield crew, case["ranks"]
+        yield sorted(range(len(crew)), key=crew.__getitem__), case["turns"]
         return
     ranks = {peer: rules.rank(salt, unit, bytes.fromhex(peer)).hex() for peer in case["ranks"]}
     yield ranks, case["ranks"]

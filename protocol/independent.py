@@ -694,11 +694,10 @@ def preference(salt: bytes, units: int, peer: bytes) -> list[int]:
     return sorted(range(units), key=lambda unit: (rank(salt, unit - unit % run, peer), unit))
 
 
-def turns(salt: bytes, units: int, shards: int, unit: int, crew: list[bytes]) -> list[int]:
-    """The members of a crew, by their indexes, in the order in which they have a unit's turn."""
+def run_of(units: int, shards: int, unit: int) -> int:
+    """The number for which peers are ranked to decide whose turn a unit is."""
     length = min(128, units // shards // 256)
-    run = unit // (length * shards) * length * shards if length > 1 else unit
-    return sorted(range(len(crew)), key=lambda index: rank(salt, run, crew[index]))
+    return unit // (length * shards) * length * shards if length > 1 else unit
 
 
 def lease_units(mean_ms: int | None, slots: int, remaining: int, volunteers: int) -> int:

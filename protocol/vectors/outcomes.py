@@ -51,6 +51,7 @@ def claiming() -> Iterable[Case]:
             "shards": shards,
             "unit": unit,
             "crew": [peer.hex() for peer in peers],
+            "ranks": [claims.rank(SALT, run, peer).hex() for peer in peers],
             "turns": sorted(range(len(peers)), key=places.__getitem__),
         }
     yield from leases()
