@@ -355,13 +355,15 @@ class Watch(_Effect, frozen=True, tag="Watch"):
 class PeerTarget(_Effect, frozen=True):
     """So many ``peers`` that provide a key of the DHT are wanted as connections; ``provide``: this
     node says that it is one of them. ``here`` are those of them that are connected. ``whom`` are
-    wanted beside, whether they provide it or not."""
+    wanted beside, whether they provide it or not. With ``callers``, peers that call for a moment
+    take turns in the connections that are not wanted."""
 
     key: bytes
     peers: int
     provide: bool
     here: tuple[PeerId, ...] = ()
     whom: tuple[PeerId, ...] = ()
+    callers: bool = False
 
 
 class SetPeerTargets(_Effect, frozen=True, tag="Attend"):

@@ -21,6 +21,7 @@ QUEUE_MAX = 1024
 GOSSIP_SWALLOWS_MS = 120_000
 CONNECT_MS = (5, 400)
 CONNECTIONS_MAX = 50
+CALLED_KEEPS = 8
 GOSSIP_DEGREE = 8
 LOOKUP_MS = (1_000, 3_000)
 LOOKUP_AGAIN_MS = 20_000
@@ -234,7 +235,8 @@ class Network:
     def _spare(self, number: int) -> int | None:
         """A neighbour that is wanted for nothing, if there is one."""
         wants = self.wants.get(number, ())
-        for other in self.neighbours[number]:
+        kept = CALLED_KEEPS if any(want.callers for want in wants) else 0
+        for other in self.neighbours[number][kept:]:
             peer = self.stations[other].peer
             if not any(
                 peer in want.here

@@ -19,7 +19,7 @@ import msgspec
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.core.rules.shards import CROWD, count_for, size_of
+from p2pfleet.core.rules.shards import CROWD, size_of
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Message, Sealed
 from p2pfleet.sim import signatures
@@ -40,6 +40,11 @@ from p2pfleet.sim.trace import Trace
 UNITS_A_NODE = 2
 NEIGHBOURS = 16
 UNIT_MS = (2_000, 6_000)
+AUDIT_MS = 225
+AUDITOR_SHARE = 50
+"""The publisher computes as fast as one in so many volunteers together, since it audits 2 % of a
+large job: one processor alone would fall behind whatever the protocol does."""
+SETTLED_WITHIN_MS = 30_000
 LOOK_MS = 1_000
 TELL_MS = 10_000
 NODES_MAX = 20_000
@@ -57,9 +62,11 @@ class Cost(msgspec.Struct, frozen=True):
     """What one size cost.
 
     ``decided`` are the units that are certified in their shards, ``settled`` those that the
-    publisher has settled. ``..._a_unit`` is what the whole network spent for a decided unit;
-    ``..._a_node`` is for each decided unit of a shard (there are so many times fewer than nodes)
-    what a volunteer got, or its core's processor time; the ``publisher``'s is by units of the job.
+    publisher has settled. ``settled_in_time`` is the share of the units certified at least 30 s
+    before the end that were settled within 30 s. ``..._a_unit`` is what the whole network spent for
+    a decided unit; ``..._a_node`` is for each decided unit of a shard (there are so many times
+    fewer than nodes) what a volunteer got, or its core's processor time; the ``publisher``'s is by
+    units of the job.
     ``doubled_a_unit`` are frames that were there already. ``process_s`` is the processor time of
     the simulation as a whole.
     """
@@ -84,6 +91,7 @@ class Cost(msgspec.Struct, frozen=True):
     connections_max: int
     lookups_a_node: float
     process_s: float
+    settled_in_time: float | None = None
 
 
 class Meter:
@@ -95,6 +103,16 @@ class Meter:
         self.cpu_ns = [0] * machines
         self.doubled = 0
         self.steps = 0
+        self.certified_at: dict[int, int] = {}
+        self.settled_at: dict[int, int] = {}
+
+    def in_time(self, end_ms: int | None) -> float | None:
+        """Return the share of certified units that were settled in time, of those that had their
+        time before ``end_ms`` (``None``: the job is over)."""
+        never = 2**62
+        due = [(unit, at + SETTLED_WITHIN_MS) for unit, at in self.certified_at.items()]
+        met = [self.settled_at.get(u, never) <= at for u, at in due if at <= (end_ms or never)]
+        return round(statistics.fmean(met), 3) if met else None
 
 
 class Measured(Machine):
@@ -116,6 +134,12 @@ class Measured(Machine):
         super()._step(event, into)
         meter.cpu_ns[self.number] += time.thread_time_ns() - began
         self._deep = False
+        for effect in into[before:]:
+            for unit in effect.rows if type(effect) is ef.SaveUnits else ():
+                if unit.state == "certified":
+                    meter.certified_at.setdefault(unit.unit, self.world.kernel.now)
+                elif unit.state == "settled" and not self.number:
+                    meter.settled_at[unit.unit] = self.world.kernel.now
         if type(event) is ev.FrameReceived and event.source != self.peer:
             new = len(into) > before and type(into[before]) is ef.SaveFrame
             meter.doubled += not new
@@ -161,6 +185,7 @@ class _Nobody:
 def plan(nodes: int, units_a_node: int = UNITS_A_NODE) -> Scenario:
     """One publisher and ``nodes`` volunteers that have all inputs; 16 of them a shard."""
     units = units_a_node * nodes
+    audit_ms = min(AUDIT_MS, sum(UNIT_MS) // 2 * AUDITOR_SHARE // nodes)
     return Scenario(
         name="scale",
         about="",
@@ -168,7 +193,7 @@ def plan(nodes: int, units_a_node: int = UNITS_A_NODE) -> Scenario:
         disk=DiskQuality(),
         clocks=ClockQuality(),
         machines=(
-            MachineKind("paula", slots=0),
+            MachineKind("paula", slots=0, unit_ms=(audit_ms // 4, audit_ms * 7 // 4)),
             MachineKind("v", count=nodes, unit_ms=UNIT_MS),
         ),
         jobs=(
@@ -176,7 +201,7 @@ def plan(nodes: int, units_a_node: int = UNITS_A_NODE) -> Scenario:
                 "paula-0",
                 units,
                 crowd=nodes,
-                shards=count_for(nodes, units),
+                shards=max(1, nodes // CROWD),
                 custodians=nodes,
                 lasts_ms=END_MS,
             ),
@@ -280,6 +305,7 @@ def _cost(cluster: Cluster, meter: Meter, process_s: float) -> Cost:
         connections_max=cluster.network.most_connections,
         lookups_a_node=each(cluster.network.lookups, nodes),
         process_s=round(process_s, 1),
+        settled_in_time=meter.in_time(None if cluster.over() else cluster.kernel.now),
     )
 
 
@@ -302,7 +328,7 @@ def scale(
 HEADINGS = (
     "nodes", "shards", "units", "decided", "settled", "s", "runs/unit", "msgs/unit", "KiB/unit",
     "doubled/unit", "events/unit", "msgs/node", "worst", "us/node", "worst", "publ. msgs",
-    "publ. us", "conns",
+    "publ. us", "conns", "in 30 s",
 )  # fmt: skip
 
 
@@ -314,6 +340,7 @@ def row(cost: Cost) -> tuple[Any, ...]:
         cost.events_a_unit, cost.messages_a_node.median, cost.messages_a_node.worst,
         round(cost.cpu_us_a_node.median), round(cost.cpu_us_a_node.worst),
         cost.publisher_messages, round(cost.publisher_cpu_us), cost.connections_max,
+        "-" if cost.settled_in_time is None else cost.settled_in_time,
     )  # fmt: skip
 
 
@@ -324,5 +351,6 @@ def legend() -> list[str]:
         "the whole network: executions, messages, KiB, duplicate frames and core events. "
         "Per node and decided unit of a shard: messages and core microseconds of the "
         "median and the worst volunteer. The publisher's figures are per unit of the job. "
-        "conns: the most connections of any node.",
+        "conns: the most connections of any node. in 30 s: the share of certified units that the "
+        "publisher settled within 30 s.",
     ]

@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 from p2pfleet.cli.main import cli
+from p2pfleet.core.state.job import shards
+from p2pfleet.sim import scale as scale_module
 from p2pfleet.sim.network import CONNECTIONS_MAX
 from p2pfleet.sim.scale import HEADINGS, legend, row, scale
 
@@ -34,6 +36,14 @@ def test_a_unit_costs_the_same_in_a_network_four_times_as_large() -> None:
     assert large.messages_a_unit < FLAT * small.messages_a_unit
     assert told
     assert legend()
+
+
+def test_couriers_deliver_every_result_without_a_visit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shards, "VISITS", 0)
+    monkeypatch.setattr(scale_module, "NEIGHBOURS", 6)
+    (cost,) = scale((64,), 1, lambda text: None, units_a_node=1, end_ms=60_000)
+    assert (cost.shards, cost.settled) == (4, 64)
+    assert cost.settled_in_time >= 0.9
 
 
 def test_the_command_prints_what_each_size_costs(capfd: Any) -> None:

@@ -13,6 +13,7 @@ from functools import lru_cache
 from math import gcd
 
 from p2pfleet.core.model.ids import JobId, PeerId
+from p2pfleet.core.model.job import MAX_SHARDS
 from p2pfleet.core.rules.sortition import TICKETS
 
 CROWD = 16
@@ -33,14 +34,39 @@ ENOUGH_MS = 60_000
 HELPERS = 4
 """How many volunteers are called to a starving shard at first, for each that it lacks."""
 
+STAFF_MIN = 4
+SHARD_WORK_MS = CROWD * 300_000
+"""A long job gets a shard for so much work: ten minutes for its volunteers, at two replicas."""
+
+COURIERS_FROM = 4
+"""The publisher can be connected to all volunteers of fewer shards than this."""
+SLOT_MS = 25
+DELIVERY_MIN_MS = 5_000
+
 _RANK = b"p2pfleet-shard-1:"
 _MEETING = b"p2pfleet-meeting-1:"
 _SHUFFLE = b"p2pfleet-shuffle-1:"
 
 
-def count_for(volunteers: int, units: int) -> int:
-    """How many shards a job gets that expects so many volunteers: no more than it has units."""
-    return max(1, min(units, volunteers // CROWD))
+def count_for(volunteers: int, units: int, unit_ms: int = 0) -> int:
+    """Return the number of shards for a job.
+
+    Args:
+        volunteers: How many the publisher sees. From ``MATES_MAX`` on it stops looking, so there
+            may be many more. A long job then gets room for them, as long as those that are seen
+            can staff every shard.
+        units: The job's units. A shard has one for each of its volunteers at least.
+        unit_ms: How long one execution takes; 0 if that is not known.
+    """
+    shards = volunteers // CROWD
+    if volunteers >= MATES_MAX:
+        shards = max(shards, min(volunteers // STAFF_MIN, units * unit_ms // SHARD_WORK_MS))
+    return max(1, min(shards, units // CROWD, MAX_SHARDS))
+
+
+def delivery_ms(shards: int) -> int:
+    """Return how often each shard's courier calls the publisher; 0 if the job has no couriers."""
+    return max(DELIVERY_MIN_MS, SLOT_MS * shards) if shards >= COURIERS_FROM else 0
 
 
 @lru_cache(maxsize=256)

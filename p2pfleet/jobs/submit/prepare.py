@@ -256,7 +256,7 @@ async def prepare(
             size, note = better, remark
         names, count = items.names, len(items.names)
         volunteers = min(max(1, crowd()), 1_000_000)
-        shards = shards_of(request, len(table.units), volunteers)
+        shards = shards_of(request, len(table.units), volunteers, size * trial.first_us // 1000)
         early += _early_warnings(too_little(effort, stop, count), request.strict)
         table = await trio.to_thread.run_sync(parted, table, salt, shards, packs, keep)
         if request.private:

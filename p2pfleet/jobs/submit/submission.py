@@ -271,15 +271,15 @@ def audit_ppm(request: SubmitRequest, units: int = 1) -> int:
     return _parts(Decimal(str(share)), 10**6)
 
 
-def shards_of(request: SubmitRequest, units: int, volunteers: int) -> int:
-    """In how many shards a job of ``units`` is worked on, where ``volunteers`` are seen.
+def shards_of(request: SubmitRequest, units: int, volunteers: int, unit_ms: int = 0) -> int:
+    """In how many shards a job of ``units`` of ``unit_ms`` is worked on, with ``volunteers`` seen.
 
     Raises :class:`P2pfleetError` if what is asked for is out of bounds.
     """
     if request.private:
         return 1
     if request.shards is None:
-        return count_for(volunteers, units)
+        return count_for(volunteers, units, unit_ms)
     if not 1 <= request.shards <= MAX_SHARDS:
         raise _wrong(
             f"A job cannot be split into {request.shards} shards.",

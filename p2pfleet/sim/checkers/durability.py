@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from p2pfleet.core import effects as ef
+from p2pfleet.core.state.voting.units import PRUNED
 from p2pfleet.core.wire.messages import Deliver
 from p2pfleet.core.wire.verified import VerifiedFrame
 from p2pfleet.sim.checkers.checker import Checker
@@ -81,5 +82,5 @@ class Durability(Checker):
                 if (row.state if row is not None else "open") != unit.state:
                     text = f"is {unit.state} in the core, on disk {row.state if row else 'open'}"
                     self.violated(machine.name, text, job_id, number)
-                elif row is not None and row != job.settlement.row(number):
+                elif row is not None and unit is not PRUNED and row != job.settlement.row(number):
                     self.violated(machine.name, "has another certificate on disk", job_id, number)

@@ -16,7 +16,7 @@ from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.publisher.publisher import FETCHES_MAX
 from p2pfleet.core.state.voting.settlement import DECIDED
-from p2pfleet.core.state.voting.units import Unit
+from p2pfleet.core.state.voting.units import PRUNED, Unit
 from p2pfleet.sim.checkers.checker import Checker
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class Invariants(Checker):
     def _job(self, machine: Machine, job: Job) -> None:
         settlement = job.settlement
         counts = dict.fromkeys(STATES, 0)
-        votes = 0
+        votes = settlement.pruned_votes
         for number, unit in settlement.units.items():
             self._unit(machine, job, number, unit)
             counts[unit.state] = counts.get(unit.state, 0) + 1
@@ -115,7 +115,9 @@ class Invariants(Checker):
 
     def _unit(self, machine: Machine, job: Job, number: int, unit: Unit) -> None:
         wrong = ""
-        if not 0 <= number < job.manifest.units:
+        if unit is PRUNED:
+            wrong = "" if unit == Unit("settled") else "was changed after it was pruned"
+        elif not 0 <= number < job.manifest.units:
             wrong = "is not a unit of the job"
         elif unit.state not in STATES:
             wrong = f"has an invalid state: {unit.state}"

@@ -22,12 +22,13 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 RESULT = Path(__file__).parents[2] / "bench" / "results" / "hundred_volunteers.json"
 VOLUNTEERS = 100
-ROWS_A_UNIT = 3
+ROWS_A_UNIT = 6  # six executions for each volunteer; with fewer, a job is only start and tail
 SHARDS = VOLUNTEERS // 16  # as many as a publisher takes that expects so many
 # All share two processors: each connection has its price, and who waits for its turn is silent.
 SETTINGS = "peers = 6\npatience = 10\n"
-UNIT_S = 20.0  # as if each had a processor of its own; three digits alone take a millisecond
+UNIT_S = 20.0  # as if each had a processor of its own; six digits alone take a millisecond
 HOUR_S = 3600.0
+EXECUTIONS_A_UNIT = 2.5
 
 
 def test_a_researcher_has_a_job_done_by_a_hundred_volunteers_within_the_hour(
@@ -58,6 +59,7 @@ def test_a_researcher_has_a_job_done_by_a_hundred_volunteers_within_the_hour(
                     digits / "digits.onnx",
                     {"image": images},
                     split=f"0:{ROWS_A_UNIT}",
+                    batch=1,
                     shards=SHARDS,  # else the 50 count with whom it is connected
                 )
             )
@@ -96,3 +98,4 @@ def test_a_researcher_has_a_job_done_by_a_hundred_volunteers_within_the_hour(
     assert verification.problems == ()
     assert report["read_as_labelled"] > 0.99
     assert all_s < HOUR_S
+    assert sum(executed) <= EXECUTIONS_A_UNIT * units

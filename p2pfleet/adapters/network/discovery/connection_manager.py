@@ -10,7 +10,8 @@ first look-up is delayed, because a new job sends every node to the same keys at
 
 At the limit, a target peer replaces a peer that is not a target. Other newcomers occasionally
 replace an inbound peer, so that none is refused forever and none evicts a peer that this node
-dialled.
+dialled. While the core expects callers, any newcomer replaces a peer that has had ``CALL_S``, apart
+from the ``KEPT`` that this node dialled first.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ logger = logging.getLogger(__name__)
 WANTS_MAX = 64
 FOUND_MAX = 64
 LOOK_UPS = 4
+CALL_S = 1.0
+KEPT = 8
 REST = 10
 """How many times as long as a question to the DHT took it is left in peace with the same."""
 THOROUGH_TURNS = 4
@@ -149,7 +152,10 @@ class ConnectionManager:
         """Who of those that are here gives its place to a newcomer; ``None``: nobody."""
         spare = [place for place in here if not self.wanted(place.peer)]
         now = trio.current_time()
-        if not self.wanted(newcomer):
+        if not self.wanted(newcomer) and any(want.callers for want in self._wants):
+            kept = sorted((p for p in spare if self._dialled(p.peer)), key=lambda p: p.since)
+            spare = [p for p in spare if p not in kept[:KEPT] and now - p.since >= CALL_S]
+        elif not self.wanted(newcomer):
             if self._made_room is None:
                 self._made_room = now
             if now - self._made_room < self._config.room_every_s:

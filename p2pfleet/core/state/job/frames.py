@@ -19,6 +19,8 @@ AUTHORS_MAX = 1024
 LIVES_FREE = 768
 LIVES_FEW = 8
 REPLY_FRAMES_MAX = 128
+DELIVERY_FRAMES_MAX = 768
+"""The answer to a publisher whose couriers are connected only for a moment."""
 LEASE_ENTRIES_MAX = 128
 CROWD_ENTRIES = 65_536
 CROWD_A_UNIT = 128
@@ -132,9 +134,10 @@ class FrameLog(msgspec.Struct):
         theirs: tuple[AuthorPosition, ...],
         only: PeerId | None = None,
         without: Collection[PeerId] = (),
+        most: int = REPLY_FRAMES_MAX,
     ) -> list[SendFrames]:
         """What ``peer`` lacks of what is here (of ``only`` one author, or ``without`` some):
-        REPLY_FRAMES_MAX frames at a time at most.
+        ``most`` frames at a time.
 
         Its own frames not excepted: whose store was put back from a backup has lost some of them.
         After a full answer the next one starts at the following author: frames that the asker
@@ -142,7 +145,7 @@ class FrameLog(msgspec.Struct):
         """
         have = {(item.author, item.incarnation): item.next_sequence for item in theirs}
         replies: list[SendFrames] = []
-        room = REPLY_FRAMES_MAX
+        room = most
         keys = sorted(self.next)
         start = 0 if self.cursor is None else bisect_right(keys, self.cursor)
         for author, incarnation in keys[start:] + keys[:start]:

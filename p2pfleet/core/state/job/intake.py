@@ -26,6 +26,7 @@ from p2pfleet.core.state.voting.settlement import (
 from p2pfleet.core.state.voting.units import (
     ATTEMPT_MAX,
     ATTEMPTS_A_PEER,
+    PRUNED,
     Committed,
     Endorsement,
     EntryPosition,
@@ -139,7 +140,7 @@ def _granted(settlement: Settlement, author: PeerId, number: int, own: bool) -> 
     if settlement.grants[author].take(number) or own:
         return True
     unit = settlement.units.get(number)
-    if unit is not None and (author in unit.commits or author in unit.failures):
+    if unit is not None and (unit is PRUNED or author in unit.commits or author in unit.failures):
         return True
     if settlement.judge:  # nodes of wire 1.0 count the answer, and must be asked for another
         unit = settlement.unit(number)
@@ -239,6 +240,8 @@ def _committed(
         number = item.unit
         if not _granted(settlement, author, number, own):
             whole = False
+            continue
+        if settlement.units.get(number) is PRUNED:
             continue
         unit = settlement.unit(number)
         failed = unit.failures.pop(author, None) is not None

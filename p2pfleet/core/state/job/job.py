@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 import msgspec
 
@@ -16,6 +16,7 @@ from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.rules.admission import named_units
 from p2pfleet.core.rules.shards import MATES_MAX, meeting_key, size_of
 from p2pfleet.core.state.job.anti_entropy import FrameSync
+from p2pfleet.core.state.job.courier import Courier
 from p2pfleet.core.state.job.frames import FrameLog
 from p2pfleet.core.state.job.private import Private
 from p2pfleet.core.state.job.relay import Relay
@@ -25,6 +26,7 @@ from p2pfleet.core.state.publisher.publisher import Publisher
 from p2pfleet.core.state.replication.custody import Custody
 from p2pfleet.core.state.volunteer.turns import Crew
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
+from p2pfleet.core.state.voting.pruning import prune
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import (
@@ -93,7 +95,8 @@ class Job(msgspec.Struct):
     ``logs``, ``outbox`` and ``sequences`` are by shard. ``retired`` is what the node did as a
     volunteer, while it has left the job; ``private`` is there once it is known that the job is so;
     ``shared`` the answer of :meth:`sharing` for ``shared_with``. ``needs`` are those of its unit
-    table, once that is known.
+    table, once that is known. ``unserved`` are volunteers that the publisher does not count because
+    of its earlier jobs.
     """
 
     id: JobId
@@ -105,11 +108,13 @@ class Job(msgspec.Struct):
     asking: FrameSync
     sighting: PublisherLiveness = msgspec.field(default_factory=PublisherLiveness)
     relay: Relay = msgspec.field(default_factory=Relay)
+    courier: Courier = msgspec.field(default_factory=Courier)
     logs: dict[int, FrameLog] = {}
     snapshot: VerifiedSnapshot | None = None
     snapshot_bytes: int = 0
     reason: str = ""
     participants: dict[PeerId, bool] = {}
+    unserved: dict[PeerId, bool] = {}
     outbox: dict[int, list[Entry]] = {}
     flush_at: Millis | None = None
     sequences: dict[int, int] = {}
@@ -212,6 +217,18 @@ class Job(msgspec.Struct):
             audits=AuditTally() if self.publisher is None else self.publisher.judge.tally,
         )
 
+    def prune(self, uncredited: Container[int]) -> None:
+        """As the publisher, drop old settled units that nothing waits for from memory."""
+        assert self.publisher is not None
+        judge = self.publisher.judge
+        for number, unit in prune(
+            self.settlement, lambda n: n in uncredited or judge.tries(n)
+        ).items():
+            assert unit.certificate is not None
+            numbers = self.custody.outputs.get(unit.certificate.digest, [])
+            if numbers == [number]:
+                del self.custody.outputs[unit.certificate.digest]
+
     def publisher_is_there(self, present: Callable[[PeerId], bool], now: Millis) -> bool:
         """Whether the publisher can be counted on: it is connected, or was heard of lately."""
         return present(self.sealed.manifest.publisher) or self.sighting.fresh(now)
@@ -239,6 +256,10 @@ class Job(msgspec.Struct):
         units = [self.settlement.unit(number) for number in numbers]
         if any(unit.final or peer in unit.votes for unit in units):
             return False
+        for number, unit in zip(numbers, units, strict=True):
+            couriers = self.shards.couriers(self.settlement.shard(number), lambda other: True)
+            if peer in couriers and unit.certificate and unit.certificate.digest == digest:
+                return False
         return not self.custody.may_have(self.settlement, peer, digest)
 
     def has_of(self, peer: PeerId) -> Callable[[Digest, Sequence[int]], bool]:
@@ -463,7 +484,9 @@ class Job(msgspec.Struct):
 
     def tell_excluded(self, peers: Sequence[PeerId]) -> list[Effect]:
         """As the publisher, say whose answers count for nothing in this job: the latest of them."""
-        excluded = tuple(sorted(list(self.settlement.excluded)[-EXCLUDED_MAX:]))
+        excluded = tuple(
+            sorted(list({**self.unserved, **self.settlement.excluded})[-EXCLUDED_MAX:])
+        )
         return [Send(tuple(peers), Excluded(self.id, excluded))] if peers and excluded else []
 
     def recalled(self, numbers: tuple[int, ...], now: Millis) -> list[int]:
@@ -504,15 +527,18 @@ class Job(msgspec.Struct):
     def attend(self, present: Callable[[PeerId], bool], now: Millis) -> list[PeerTarget]:
         """With whom to be connected for this job's sake."""
         if self.publisher is not None:
-            lacking = self.publisher.lacking(self.settlement, present)
+            settlement, since = self.settlement, Millis(now - self.shards.overdue_ms)
+            lacking = self.publisher.lacking(settlement, present, since)
             if self.manifest.shards > 1:
-                return self.shards.visit(self.id, self.settlement.all_final, now, lacking)
+                undecided, final = settlement.undecided, settlement.all_final
+                return self.shards.visit(self.id, undecided, final, now, lacking)
             relayed = self.relay.routes.get(0, ())
             voters = tuple([peer for peer in lacking.get(0, ()) if peer in relayed][:MATES_MAX])
             return [PeerTarget(meeting_key(self.id, 0), 0, False, whom=voters)] if voters else []
         if self.manifest.shards == 1 or not self.joined:
             return []
-        return self.shards.wants(self.id, self.settlement.undecided, self.manifest.publisher)
+        publisher, call = self.manifest.publisher, self.courier.calls(now)
+        return self.shards.wants(self.id, self.settlement.undecided, publisher, call)
 
     def tell_shards(self, peer: PeerId, now: Millis) -> list[Effect]:
         """Tell a peer of the shards of this job, if it has several and this node takes part, and

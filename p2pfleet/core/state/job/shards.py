@@ -32,6 +32,7 @@ AGE_MAX_S = 3_600
 VISIT_MS = 5_000
 VISITS = 16
 VISITED = 2
+OVERDUE_PERIODS = 2
 KEPT_KNOWN = 8
 CALL_MORE_MS = 60_000
 UNIT_MS = 10_000
@@ -76,6 +77,7 @@ class Shards(msgspec.Struct):
     ``spare_since`` since when there is nothing left to do at home, ``recalled`` when the publisher
     last wanted something of one that was done. ``doubted`` is the shard that this node entered
     to check what it had heard of it, with that hearsay; ``misled`` says that it was false.
+    ``delivered_at`` is when the publisher last got a new frame of a shard.
     """
 
     me: PeerId
@@ -106,6 +108,7 @@ class Shards(msgspec.Struct):
     visited: list[int] = []
     visit_at: Millis = Millis(0)
     visits: int = 0
+    delivered_at: dict[int, Millis] = {}
     turn: int = 0
     told_at: dict[PeerId, Millis] = {}
 
@@ -243,41 +246,57 @@ class Shards(msgspec.Struct):
     # ---- whom to be connected with -----------------------------------------------------------
 
     def wants(
-        self, job: JobId, undecided: Callable[[int], int], publisher: PeerId
+        self, job: JobId, undecided: Callable[[int], int], publisher: PeerId, call: bool = False
     ) -> list[PeerTarget]:
         """As a volunteer: mates in the shards that it serves, and to be found for those that are
-        done and of which it is a record keeper; and a place for the publisher when it comes."""
+        done and of which it is a record keeper; and a place for the publisher, which it dials if
+        it has to ``call``."""
         found = [
             PeerTarget(rule.meeting_key(job, shard), rule.MATES_MAX, True, self._here(shard))
             for shard in self.served
         ]
         done = [shard for shard in self.known if shard not in self.served and not undecided(shard)]
         kept = [shard for shard in done if self.speaks(shard)]
+        whom = (publisher,) if call else ()
         found.extend(
             PeerTarget(rule.meeting_key(job, shard), 0, provide=True)
             for shard in kept[-KEPT_KNOWN:]
         )
-        return [*found, PeerTarget(rule.meeting_key(job, 0), 0, False, (publisher,))]
+        return [*found, PeerTarget(rule.meeting_key(job, 0), 0, False, (publisher,), whom)]
 
     def visit(
         self,
         job: JobId,
+        undecided: Callable[[int], int],
         final: Callable[[int], bool],
         now: Millis,
         lacking: Mapping[int, Sequence[PeerId]],
     ) -> list[PeerTarget]:
         """As the publisher: a few members of a few shards that are not final, in turn, and first
-        of those of which nobody is here; and a few of those that have what it is ``lacking``."""
+        of those of which nobody is here; and a few of those that have what it is ``lacking``.
+
+        Where there are couriers, it visits only the shards whose deliveries are overdue.
+        """
+        overdue_ms = self.overdue_ms
         if now >= self.visit_at:
             self.visit_at = Millis(now + VISIT_MS)
             turn = [(self.visits + step) % self.count for step in range(self.count)]
             left = [shard for shard in turn if not final(shard)]
+            if overdue_ms:
+                since = now - overdue_ms
+                left = [
+                    shard
+                    for shard in left
+                    if shard in lacking
+                    or (undecided(shard) and self.delivered_at.get(shard, self.began) <= since)
+                ]
             alone = [shard for shard in left if shard not in self.members]
             rest = [shard for shard in left if shard in self.members]
             self.visited = sorted((alone + rest)[:VISITS])
             if left:
                 self.visits = left[min(VISITS, len(left)) - 1] + 1
-        return [
+        callers = PeerTarget(rule.meeting_key(job, self.count), 0, False, callers=True)
+        visits = [
             PeerTarget(
                 rule.meeting_key(job, shard),
                 VISITED,
@@ -287,6 +306,19 @@ class Shards(msgspec.Struct):
             )
             for shard in self.visited
         ]
+        return [*visits, callers] if overdue_ms else visits
+
+    @property
+    def overdue_ms(self) -> int:
+        """How long the publisher waits for a courier; 0 if the job has none."""
+        return OVERDUE_PERIODS * rule.delivery_ms(self.count)
+
+    def couriers(self, shard: int, current: Callable[[PeerId], bool]) -> list[PeerId]:
+        """Return the members of a served shard with the lowest ranks: the first is its courier."""
+        if not rule.delivery_ms(self.count) or shard not in self.served:
+            return []
+        members = filter(current, self.members.get(shard, ()))
+        return rule.keepers(self.salt, shard, [self.me, *members])
 
     def _here(self, shard: int) -> tuple[PeerId, ...]:
         return tuple(sorted(self.having(shard))[: rule.MATES_MAX])

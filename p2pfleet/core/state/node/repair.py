@@ -14,6 +14,7 @@ import msgspec
 from p2pfleet.core.effects import Effect, Report, Send
 from p2pfleet.core.errors import Reject
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
+from p2pfleet.core.state.job.frames import DELIVERY_FRAMES_MAX, REPLY_FRAMES_MAX
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.job_registry import JOBS_MAX, JobRegistry
 from p2pfleet.core.wire.messages import AuthorPosition, Deliver, Follow, JobsSummary
@@ -117,7 +118,9 @@ class Repair(msgspec.Struct):
                 effects.append(Send((peer,), Deliver(job.snapshot.sealed)))
             if shard not in job.logs or not serving:  # who has left a shard wants no more of it
                 return effects
-            return [*effects, *job.logs[shard].missing(peer, positions, only, without)]
+            delivery = peer == job.manifest.publisher and job.shards.overdue_ms
+            most = DELIVERY_FRAMES_MAX if delivery else REPLY_FRAMES_MAX
+            return [*effects, *job.logs[shard].missing(peer, positions, only, without, most)]
         ended = book.ended.get(job_id)
         if ended is not None and ended.closure is not None:
             return [Send((peer,), Deliver(ended.closure))]

@@ -188,6 +188,22 @@ def _move(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
     return effects
 
 
+def _courier_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
+    """Collect the certified outputs of the shards whose courier this node is."""
+    courier, settlement = job.courier, job.settlement
+    for number in settlement.touched:
+        unit = settlement.units.get(number)
+        if unit is not None and unit.state == "certified":
+            first = job.shards.couriers(settlement.shard(number), around.current)[:1]
+            if first == [job.shards.me]:
+                courier.certified(settlement, (number,), now)
+    if around.present(job.manifest.publisher) and not courier.uncollected:
+        courier.call_at = None
+    if not courier.uncollected:
+        return []
+    return courier.collect(settlement, job.custody, neighbours(job, around, now), now)
+
+
 def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
     """Commit, reveal, compare; give up what is not needed and take on what is."""
     volunteer, settlement = job.volunteer, job.settlement
@@ -198,6 +214,8 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         effects.extend(rows(job, decision.due(settlement, now, counting)))
     if settlement.touched:
         job.custody.certified(settlement, settlement.touched)
+    if job.shards.overdue_ms:
+        effects.extend(_courier_round(job, around, now))
     answers = volunteer.answers
     if settlement.touched or answers.compare_at:
         numbers = sorted({*settlement.touched, *answers.due(now)})

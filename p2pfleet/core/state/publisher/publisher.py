@@ -176,13 +176,13 @@ class Publisher(msgspec.Struct):
             self._later(digest, now)
 
     def lacking(
-        self, settlement: Settlement, here: Callable[[PeerId], bool]
+        self, settlement: Settlement, here: Callable[[PeerId], bool], since: Millis
     ) -> dict[int, list[PeerId]]:
-        """By shard, who has outputs that are wanted and of which nobody is connected, those first
-        that have most of them."""
+        """By shard, who has outputs that are wanted and of which nobody has been connected
+        ``since``, those first that have most of them."""
         found: dict[int, Counter[PeerId]] = {}
-        for digest in islice(self.unreached, UNREACHED_A_LOOK):
-            if digest not in self.wanted or digest in self.fetching:
+        for digest, at in islice(self.unreached.items(), UNREACHED_A_LOOK):
+            if at > since or digest not in self.wanted or digest in self.fetching:
                 continue
             voters, _ = self._voters(settlement, digest)
             if not any(map(here, voters)):
@@ -240,6 +240,11 @@ class Publisher(msgspec.Struct):
         """Somebody is here who ``has`` (by the digest and its units) some of what is missing: do
         not wait any longer for that."""
         self._again(digest for digest in self.retry_at if has(digest, self.wanted.get(digest, [])))
+
+    def kept(self, digests: Iterable[Digest]) -> None:
+        """A peer has taken outputs into custody: do not wait any longer for those that are missing,
+        unless a fetch of them has failed before."""
+        self._again(d for d in digests if d in self.retry_at and d not in self.failures)
 
     def complete(self, settlement: Settlement) -> bool:
         """Whether every unit is settled or failed, and nothing more will be learnt of a peer."""

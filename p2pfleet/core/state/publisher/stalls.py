@@ -53,6 +53,7 @@ class Stalls(msgspec.Struct):
             settlement.active_at = now
             return
         found = {*lost(), *(n for n in settlement.begun if _hopeless(settlement, n))}
+        found.update(n for n in settlement.begun if _given_up(settlement, n, now, counts))
         if not found and deserted():
             units = settlement.units
             left = range(settlement.manifest.units)
@@ -69,6 +70,17 @@ class Stalls(msgspec.Struct):
             if allowed(number) and not settlement.unit(number).final:
                 return number
         return None
+
+
+def _given_up(settlement: Settlement, number: int, now: Millis, counts: Counts) -> bool:
+    """Whether as many volunteers as a unit needs have tried it, and some could not finish it.
+
+    A volunteer that runs out of time reports no failure, since its machine may be the cause.
+    """
+    unit = settlement.units.get(number)
+    voters = set(filter(counts, () if unit is None else unit.votes))
+    others = set(filter(counts, settlement.leases.gave_up(number, now))) - voters
+    return bool(others) and len(others) + len(voters) >= settlement.at_first
 
 
 def _hopeless(settlement: Settlement, number: int) -> bool:

@@ -294,8 +294,8 @@ class Custody(msgspec.Struct):
             self._look(settlement, near, now)
             effects.extend(self._probe(settlement, near, now))
             effects.extend(self._challenge(settlement, near, now))
-        while near.willing and self.todo and self._may_begin():
-            effects.extend(self._fetch(settlement, self.todo.pop(), near))
+        while near.willing and self.todo and self.may_begin():
+            effects.extend(self.fetch(settlement, self.todo.pop(), near))
         entries: list[Entry] = []
         waits = self.fetching and not looks and len(self.arrived) < CUSTODY_ITEMS_MAX
         if self.arrived and not waits:
@@ -308,7 +308,7 @@ class Custody(msgspec.Struct):
             self.arrived.clear()
         return entries, effects
 
-    def _may_begin(self) -> bool:
+    def may_begin(self) -> bool:
         """Few large copies at a time: the inputs of units that are to run share the line."""
         return len(self.fetching) < FETCHES_MAX and sum(self.fetching.values()) < FETCHING_BYTES
 
@@ -474,7 +474,8 @@ class Custody(msgspec.Struct):
         """Weights are here anyway, and count in the budget for models instead of this quota."""
         return digest in self.weights or near.room(length)
 
-    def _fetch(self, settlement: Settlement, digest: Digest, near: Neighbours) -> list[Effect]:
+    def fetch(self, settlement: Settlement, digest: Digest, near: Neighbours) -> list[Effect]:
+        """Begin to take a blob into custody, if there is room for it."""
         if digest in self.fetching or (digest in self.mine and digest not in self.unsure):
             return []
         length = self._length(settlement, digest)

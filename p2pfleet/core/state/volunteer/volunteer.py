@@ -28,6 +28,7 @@ from p2pfleet.core.state.volunteer.answers import Answers, Counts
 from p2pfleet.core.state.volunteer.numeric_classes import NumericClasses
 from p2pfleet.core.state.volunteer.turns import Crew, Turns
 from p2pfleet.core.state.voting import budget
+from p2pfleet.core.state.voting.leases import GIVE_UP_TRIES
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.messages import (
     AuthorPosition,
@@ -53,7 +54,6 @@ GIVE_BACK_MS = 500
 SLOW_UNIT_MS = 2_000
 BARRED_MS = 60_000
 RELEASED_FAULTS = ("wall", "killed", "crash")
-MISHAPS_MAX = 3
 
 Picks = dict[int, Sequence[PeerId] | None]
 """Units to claim: ``None`` where it is this volunteer's turn, else its rivals."""
@@ -603,7 +603,7 @@ class Volunteer(msgspec.Struct):
         held = self.held.pop(number, None)
         if kind in ("wall", "crash"):
             self.mishaps[number] = self.mishaps.get(number, 0) + 1
-        often = self.mishaps.get(number, 0) >= MISHAPS_MAX
+        often = self.mishaps.get(number, 0) >= GIVE_UP_TRIES
         if kind in RELEASED_FAULTS and not (often and kind == "crash"):
             if often:
                 self.refused[number] = True

@@ -22,6 +22,7 @@ LOOK_MS = 1_000
 ASLEEP_MS = 60_000
 LOST_MS = 3_600_000
 UNITS_A_LOOK = 4_096
+USED_UP = "the job's budget of executions is used up"
 TOO_LATE = "the job's deadline passed"
 LOST = "it was answered, but nobody had the output within an hour of the job's deadline"
 
@@ -78,8 +79,7 @@ class Ending(msgspec.Struct):
         for shard in range(settlement.manifest.shards):
             if shard in self.over or not (late or (heard and budget.spent_up(settlement, shard))):
                 continue
-            used_up = f"the job's budget of {effort.budget} executions is used up"
-            self.over[shard] = TOO_LATE if late else used_up
+            self.over[shard] = TOO_LATE if late else USED_UP
             terms = settlement.manifest
             self.left.extend(units_of(terms.salt, terms.units, terms.shards, shard))
         if not self.over:

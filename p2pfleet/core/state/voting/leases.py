@@ -20,6 +20,8 @@ from p2pfleet.core.rules import sortition
 
 HOLD_LEASES = 4
 TRIES_MAX = 8
+GIVE_UP_TRIES = 3
+"""A volunteer leaves a unit to others after so many executions that ran out of time."""
 GRACE_MS = 5_000
 HEARSAY_MS = 30_000
 _NEVER = Millis(2**62)
@@ -163,6 +165,16 @@ class Leases(msgspec.Struct):
             if _OVER < lease.until <= now:
                 total += lease.until - lease.since
         return total
+
+    def gave_up(self, unit: int, now: Millis) -> list[PeerId]:
+        """Return the peers that claimed a unit repeatedly, or for as long as they may, and no
+        longer do."""
+        return [
+            peer
+            for peer, lease in self.units.get(unit, {}).items()
+            if lease.until <= now
+            and (lease.tries >= GIVE_UP_TRIES or lease.until - lease.since >= self.hold_ms)
+        ]
 
     def committed(self, peer: PeerId, units: Sequence[int], now: Millis) -> None:
         """The peer has run these units."""

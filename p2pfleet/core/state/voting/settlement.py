@@ -24,7 +24,7 @@ from p2pfleet.core.rules import shards, sortition
 from p2pfleet.core.rules.claims import gives_way, run_of
 from p2pfleet.core.state.voting.grants import Grants
 from p2pfleet.core.state.voting.leases import HOLD_LEASES, Leases
-from p2pfleet.core.state.voting.units import EntryPosition, Unit
+from p2pfleet.core.state.voting.units import PRUNED, EntryPosition, Unit
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Certificate, Commit, Failure, Manifest, Reveal
 from p2pfleet.core.wire.verified import VerifiedSnapshot
@@ -102,6 +102,7 @@ class Settlement(msgspec.Struct):
     ``grants`` are the units that each author may answer, ``parked`` its entries that wait for a
     claim, ``failed_by`` the units whose failure it reported. ``excluded`` peers count for nothing
     in this job. ``active_at`` is when a volunteer that counts was last seen at work.
+    ``whole`` are the publisher's settled units that have not been pruned, the oldest first.
     ``drafting`` is true once the table is known to need drafts; ``drafts`` are by unit and author.
     """
 
@@ -144,6 +145,8 @@ class Settlement(msgspec.Struct):
     failed_by: dict[PeerId, dict[int, bool]] = {}
     excluded: dict[PeerId, bool] = {}
     active_at: Millis = Millis(0)
+    whole: dict[int, bool] = {}
+    pruned_votes: int = 0
     drafting: bool = False
     drafts: dict[int, dict[PeerId, bytes]] = {}
 
@@ -167,11 +170,11 @@ class Settlement(msgspec.Struct):
         return self.manifest.trust.window_ms * DEBT_WINDOWS
 
     def unit(self, number: int) -> Unit:
-        """The unit of this number, from now on with an entry."""
+        """The unit of this number, from now on with an entry; of a pruned one, a scratch copy."""
         unit = self.units.get(number)
         if unit is None:
             unit = self.units[number] = Unit()
-        return unit
+        return Unit("settled") if unit is PRUNED else unit
 
     def count(self, state: str) -> int:
         """How many units are in ``state`` now."""
@@ -421,6 +424,8 @@ class Settlement(msgspec.Struct):
             self.tally[unit.state] -= 1
         if state != "open":
             self.tally[state] = self.tally.get(state, 0) + 1
+        if self.judge and state == "settled":
+            self.whole[number] = True
         unit.state = state
 
     def fail(self, number: int, reason: str, outcome: Outcome) -> None:

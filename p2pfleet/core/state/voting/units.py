@@ -153,3 +153,7 @@ class Unit(msgspec.Struct, gc=False):
             for vote in votes[:1]
             if vote.digest == digest
         )
+
+
+PRUNED = Unit("settled")
+"""Stands for every settled unit that the publisher has dropped from memory. It never changes."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -321,3 +322,22 @@ async def test_whoever_is_wanted_by_name_is_asked_for_once_and_dialled_where_it_
         await trio.sleep(0.2)
         nursery.cancel_scope.cancel()
     assert [key for _, key in dht.asked] == [THREE, lost]
+
+
+def test_callers_take_turns_but_displace_neither_each_other_at_once_nor_the_first_dialled() -> None:
+    here = [SimpleNamespace(peer=bytes([n]) * 32, since=0.0) for n in range(10)]
+    caller = PeerId(b"c" * 32)
+
+    async def main() -> None:
+        manager = ConnectionManager(QUICK, Dht(), lambda p: True, lambda p: True, lambda _: None)
+        await trio.sleep(5.0)
+        assert manager.makes_room(caller, here) is None
+        manager.attend([PeerTarget(KEY, 0, False, callers=True)])
+        for place in here[8:]:
+            assert manager.makes_room(caller, here) == place.peer
+            place.since = trio.current_time()
+        assert manager.makes_room(caller, here) is None
+        await trio.sleep(1.0)
+        assert manager.makes_room(caller, here) == here[8].peer
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

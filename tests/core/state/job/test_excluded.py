@@ -7,8 +7,9 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Reject
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.job import Effort
-from p2pfleet.core.wire.messages import Claim, Failure
-from tests.core.bench import execute, executed_units, only, working
+from p2pfleet.core.model.record import Record
+from p2pfleet.core.wire.messages import Claim, Excluded, Failure
+from tests.core.bench import Bench, execute, executed_units, only, working
 from tests.core.samples import ALICE, BAD, BOB, CAROL, PAULA, Poll
 from tests.core.state.voting.test_commit_reveal import committed
 
@@ -44,3 +45,13 @@ def test_a_volunteer_that_is_excluded_claims_nothing_more() -> None:
     bench, job = working()
     bench.tell(ev.ExcludedReceived(PAULA, job.job, (ALICE,)))
     assert executed_units(bench.wait(300_000)) == []
+
+
+def test_volunteers_are_told_once_of_a_peer_that_was_dropped_in_an_earlier_job() -> None:
+    dropped = ef.RecordRow("any", CAROL, Record(faults=1))
+    bench = Bench(PAULA, slots=0, restore=[ev.RecordsRestored((dropped,))])
+    bench.meet(ALICE, CAROL)
+    job = bench.publish()
+    poll = Poll(job)
+    told = bench.hear(*(poll[who].says(Claim((n,))) for n in (0, 1) for who in (ALICE, CAROL)))
+    assert only(ef.Send, told) == [ef.Send(tuple(sorted((ALICE, CAROL))), Excluded(job, (CAROL,)))]

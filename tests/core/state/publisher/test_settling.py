@@ -260,6 +260,27 @@ def test_a_quorum_waits_for_a_second_volunteer_but_not_for_two_that_disagree() -
     assert [bench.state(0), bench.state(1)] == ["open", "settled"]
 
 
+@pytest.mark.parametrize(
+    ("slow", "voters", "tries", "taken"),
+    [
+        ((ALICE, BOB), (), 3, [0]),
+        ((ALICE,), (BOB,), 3, [0]),
+        ((ALICE, BOB), (), 2, []),
+        ((ALICE,), (), 3, []),
+    ],
+)
+def test_the_publisher_takes_over_what_was_too_slow_for_a_quorum(slow, voters, tries, taken):
+    bench, _, poll = publishing(votes=voters)
+    for _ in range(tries):
+        bench.hear(*(poll[who].says(ms.Claim((0,))) for who in slow))
+        bench.wait(2_000)
+        bench.hear(*(poll[who].says(ms.Release((0,))) for who in slow))
+    told = attend(bench, bench.wait(3 * STALLED_MS))
+    assert executed_units(told) == taken
+    bench.wait(60)
+    assert bench.state(0) == ("settled" if taken else "open")
+
+
 def test_the_publisher_finishes_a_job_whose_volunteers_are_all_excluded() -> None:
     bench, job, _ = publishing(answer=BAD, trust=ALL, units=5)
     attend(bench, bench.effects)

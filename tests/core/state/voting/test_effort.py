@@ -76,7 +76,7 @@ def test_the_budget_is_kept_but_for_what_is_done_before_others_hear_of_it(
     found = states(cluster, job)
     assert found["settled"] >= 8
     assert found["settled"] + found["failed"] == 40
-    assert reason(cluster, job) == "the job's budget of 30 executions is used up"
+    assert reason(cluster, job) == "the job's budget of executions is used up"
 
 
 def test_a_budget_that_is_enough_changes_nothing() -> None:

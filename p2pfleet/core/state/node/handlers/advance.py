@@ -24,6 +24,7 @@ def advance(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         judge, kinds = job.publisher.judge, node.standing.moves[job.id]
         wall_ms = node.wall_ms(now)
         effects.extend(node.ledger.settled(job.settlement, judge, kinds, effects, now, wall_ms))
+        job.prune(node.ledger.open[job.id].settled)
         effects.extend(snapshot_due(node, job, now))
         waits = job.private is not None and job.private.delegation.awaited
         if job.publisher.complete(job.settlement) and not (waits and waits(now)):

@@ -18,7 +18,7 @@ from p2pfleet.core.state.node.handlers.jobs import end
 from p2pfleet.core.state.node.rounds import counts, rows
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.voting.settlement import Corner
-from p2pfleet.core.wire.messages import DIRECT_MAX, Deliver, Endorse, Reveal
+from p2pfleet.core.wire.messages import DIRECT_MAX, Deliver, Endorse, Keep, Reveal
 from p2pfleet.core.wire.verified import VerifiedFrame
 
 RETELL_ONE_IN = 4
@@ -85,8 +85,14 @@ def _frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effect
         job.settlement, frame, now, counting, corner=_corner(node), own=own, past=past
     )
     job.custody.applied(frame.frame)
-    if job.own:
+    if job.publisher is not None:
         node.ledger.seen(source, job.settlement, body, now)
+        if told:
+            job.shards.delivered_at[shard] = now
+            effects.extend(_unserved(node, job, author))
+        job.publisher.kept(
+            d for entry in body.entries if type(entry) is Keep for d in entry.digests
+        )
     volunteer = (job.volunteer or job.retired) if own else None
     if volunteer is not None:
         volunteer.written(job.settlement, frame.hash, body.entries, now)
@@ -108,6 +114,16 @@ def _frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effect
         if node.frames_grown >= STEP_BYTES:
             effects.extend(make_room(node, now))
     return effects
+
+
+def _unserved(node: NodeState, job: Job, author: PeerId) -> list[Effect]:
+    """Tell the volunteers of an author that this publisher dropped in an earlier job. Otherwise it
+    computes in vain, and they leave it its turns."""
+    known = author in job.unserved or author in job.settlement.excluded
+    if known or node.standing.served(author, job.manifest.trust.model_class):
+        return []
+    job.unserved[author] = True
+    return job.tell_excluded(job.others(node.membership.present()))
 
 
 def _within_ration(node: NodeState, job: Job, frame: VerifiedFrame, connected: bool) -> bool:

@@ -1,0 +1,70 @@
+"""Deliver a shard's results to the publisher in bulk (``protocol/shards.md``).
+
+A publisher cannot be connected to the voters of many shards. So the lowest-ranked member of each,
+its courier, takes the certified outputs into custody and calls the publisher in its time slot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from p2pfleet.core.effects import Effect
+from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.rules.shards import delivery_ms
+from p2pfleet.core.state.replication.custody import Custody, Neighbours
+from p2pfleet.core.state.voting.settlement import Settlement
+
+TRIES_MAX = 4
+
+
+class Courier(msgspec.Struct):
+    """What this node has to deliver as a courier.
+
+    Attributes:
+        uncollected: Certified units whose outputs have yet to be fetched.
+        call_at: When to call the publisher; ``None`` while there is nothing new for it.
+    """
+
+    uncollected: dict[int, bool] = {}
+    call_at: Millis | None = None
+
+    def certified(self, settlement: Settlement, numbers: Iterable[int], now: Millis) -> None:
+        """Queue certified units, and plan a call in the next time slot of their shard."""
+        shards = settlement.manifest.shards
+        period = delivery_ms(shards)
+        for number in numbers:
+            self.uncollected[number] = True
+            if self.call_at is None:
+                slot = settlement.since + period * settlement.shard(number) // shards
+                self.call_at = Millis(now + (slot - now) % period)
+
+    def collect(
+        self, settlement: Settlement, custody: Custody, near: Neighbours, now: Millis
+    ) -> list[Effect]:
+        """Fetch the queued outputs, as far as the custody quota allows."""
+        effects: list[Effect] = []
+        for number in list(self.uncollected):
+            unit = settlement.units[number]
+            digest = None if unit.certificate is None else unit.certificate.digest
+            if (
+                digest is None
+                or not near.willing
+                or digest in custody.mine
+                or custody.me in dict(unit.holders(digest))
+                or custody.retries.get(digest, 0) >= TRIES_MAX
+            ):
+                del self.uncollected[number]
+            elif not custody.may_begin():
+                break
+            elif not custody.is_here(digest) and custody.retry_at.get(digest, now) <= now:
+                fetches = custody.fetch(settlement, digest, near)
+                effects += fetches
+                if not fetches:  # no room: the publisher has to come for it
+                    del self.uncollected[number]
+        return effects
+
+    def calls(self, now: Millis) -> bool:
+        """Whether it is time to connect to the publisher."""
+        return self.call_at is not None and self.call_at <= now

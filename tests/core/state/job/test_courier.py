@@ -1,0 +1,62 @@
+"""Couriers deliver their shards' results, and the number of shards follows from the job."""
+
+from __future__ import annotations
+
+import pytest
+
+from p2pfleet.core.rules import shards as rule
+from p2pfleet.core.state.job.shards import Shards
+from tests.core.samples import ALICE, PAULA, SAMPLE, manifest, peer
+from tests.core.state.job.test_shards import fleet
+
+HOUR_MS = 3_600_000
+
+
+@pytest.mark.parametrize(
+    ("volunteers", "units", "unit_ms", "shards"),
+    [
+        (4, 10**6, HOUR_MS, 1),
+        (23, 10**6, HOUR_MS, 1),
+        (48, 31, HOUR_MS, 1),
+        (48, 32, 1_000, 2),
+        (48, 1_000, 1_000, 3),
+        (48, 24_000, 1_000, 5),
+        (48, 10**6, 1_000, 12),
+        (10**6, 10**6, 0, 4_096),
+    ],
+)
+def test_shards_are_sized_by_the_volunteers_seen_and_by_the_job(volunteers, units, unit_ms, shards):
+    assert rule.count_for(volunteers, units, unit_ms) == shards
+
+
+def test_the_publisher_visits_only_shards_whose_deliveries_are_overdue():
+    shards = Shards.create(PAULA, manifest(units=40, shards=4), 0)
+
+    def visited(now, lacking=()):
+        wants = shards.visit(SAMPLE.job, lambda s: s != 3, lambda s: False, now, dict(lacking))
+        assert wants[-1].callers
+        return shards.visited
+
+    assert visited(5_000) == []
+    shards.delivered_at[1] = 9_000
+    assert visited(10_000) == [0, 2], "shard 3 has nothing left to certify"
+    assert visited(15_000, {1: [ALICE], 3: [ALICE]}) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("count", [3, 4])
+def test_voters_give_a_certified_output_to_the_couriers_only(count):
+    cluster = fleet(1, 24, work_ms=1_000)
+    job_id = cluster.publish("paula", units=200, shards=count)
+    cluster.wait(6_000)
+    given = set()
+    for machine in cluster.machines.values():
+        job = machine.node.jobs[job_id]
+        for number, (digest, _) in job.volunteer.answers.known.items() if job.volunteer else ():
+            unit, shard = job.settlement.units[number], job.settlement.shard(number)
+            members = list(job.shards.members.get(shard, ()))
+            lowest = rule.keepers(job.manifest.salt, shard, [machine.node.me, *members])
+            for other in {*members, peer("a stranger")} - {*unit.votes}:
+                allowed = not job.holds_back(other, digest)
+                assert allowed == (count == 4 and unit.state == "certified" and other in lowest)
+                given.add((unit.state, allowed))
+    assert given >= {("open", False), ("certified", False), ("certified", count == 4)}
