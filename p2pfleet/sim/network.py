@@ -87,9 +87,10 @@ class Network:
         self.by_peer = {station.peer: station for station in stations}
         self._seen = [{} for _ in stations]
         count = len(stations)
-        pairs = {(a, b): True for a in range(count) for b in range(a + 1, count)}
         degree = self.quality.degree
-        if degree and degree < count - 1:
+        if not degree or degree >= count - 1:
+            pairs = {(a, b): True for a in range(count) for b in range(a + 1, count)}
+        else:
             pairs = {
                 (min(a, b), max(a, b)): True for a in range(count) if (b := (a + 1) % count) != a
             }
