@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import islice
 
+from p2pfleet.core.model.ids import FrameHash, PeerId
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.state.voting.units import PRUNED, Unit
 
@@ -26,7 +27,7 @@ def prune(settlement: Settlement, needed: Callable[[int], bool]) -> dict[int, Un
             settlement.whole[number] = True
         elif not unit.unrevealed:  # a debt can be paid only while its commitment is known
             pruned[number], settlement.units[number] = unit, PRUNED
-    entries = {}
+    entries: dict[tuple[FrameHash, int], PeerId] = {}
     for number, unit in pruned.items():
         for peer, votes in unit.votes.items():
             settlement.answered[peer].pop(number, None)
