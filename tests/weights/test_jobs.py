@@ -11,6 +11,7 @@ import onnx
 import pytest
 
 from p2pfleet import Client
+from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.model.decoding import Decoding
 from tests.e2e.local import document, finished, wait_until
 from tests.e2e.small_network import small_network
@@ -86,6 +87,15 @@ def peak_mib(pid, field="VmHWM"):
     return next(int(line.split()[1]) // 1024 for line in lines if line.startswith(field))
 
 
+def weights_mib(pid):
+    size = 0
+    for link in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(OSError):
+            if str(link.readlink()).startswith("/memfd:p2pfleet-weights"):
+                size += link.stat().st_size
+    return size // MIB
+
+
 @pytest.mark.long
 def test_a_model_of_2_5_gib_completes_on_two_volunteers(tmp_path):
     """Prints the peak memory of each node. Needs about 10 GiB of memory and of disk."""
@@ -93,6 +103,7 @@ def test_a_model_of_2_5_gib_completes_on_two_volunteers(tmp_path):
         given, files = rows(tmp_path, 8, 4096)
         model = chain(tmp_path, 40, 4096)
         with small_network(tmp_path / "net") as net:
+            net.owner.client = ControlClient(net.owner.data_dir)  # as patient as the commands
             small = net.volunteer()
             job = net.submit(model, files, quorum=2)
             waiting = wait_until(
@@ -104,11 +115,12 @@ def test_a_model_of_2_5_gib_completes_on_two_volunteers(tmp_path):
             print(waiting["summary"], waiting["advice"])
             assert "2,560 MiB" in waiting["advice"]
             assert "memory_mb = 3072" in waiting["advice"]
-            large = [net.volunteer(slots=2, memory_mb=3072) for _ in range(2)]
-            private = dict.fromkeys(large, 0)
+            large = [volunteer(net, memory_mb=3072) for _ in range(2)]
+            private, shared = dict.fromkeys(large, 0), dict.fromkeys(large, 0)
 
             def over():
                 for one in large:
+                    shared[one] = max(shared[one], weights_mib(one.process.pid))
                     with contextlib.suppress(OSError, StopIteration):
                         now = sum(peak_mib(child.pid, "RssAnon") for child in one.children())
                         private[one] = max(private[one], now)
@@ -118,13 +130,9 @@ def test_a_model_of_2_5_gib_completes_on_two_volunteers(tmp_path):
             check_results(net, job, tmp_path, given, 40)
             print("publisher: node", peak_mib(net.owner.client.call("ping")["pid"]), "MiB")
             for one in large:
-                links = list(Path(f"/proc/{one.process.pid}/fd").iterdir())
-                shared = [
-                    x.stat().st_size // MIB for x in links if "weights" in str(x.resolve())[:24]
-                ]
                 node = peak_mib(one.process.pid)
-                print(f"volunteer: node {node}, weights {shared}, children {private[one]} MiB")
-                assert shared == [2560]
+                print(f"volunteer: node {node}, weights {shared[one]}, children {private[one]} MiB")
+                assert shared[one] == 2560
                 assert node < 512
                 assert 0 < private[one] < 256
             assert peak_mib(small.process.pid) < 512
