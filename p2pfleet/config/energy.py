@@ -129,10 +129,10 @@ def _windows(tables: Sequence[Mapping[str, Any]], mistakes: Mistakes) -> Iterato
     for number, table in enumerate(tables, 1):
         key = f"energy.windows.{number}"
         row = read_section(table, _WindowRow, key, mistakes)
+        days = _parsed(days_of_week, table.get("days", DAYS), f"{key}.days", mistakes) or EVERY_DAY
+        start = _parsed(minute_of_day, table.get("start", "0:00"), f"{key}.start", mistakes) or 0
+        end = _parsed(minute_of_day, table.get("end", "24:00"), f"{key}.end", mistakes) or 0
         if row is not None:
-            days = _parsed(days_of_week, row.days, f"{key}.days", mistakes) or EVERY_DAY
-            start = _parsed(minute_of_day, row.start, f"{key}.start", mistakes) or 0
-            end = _parsed(minute_of_day, row.end, f"{key}.end", mistakes) or 0
             yield Window(days, start % DAY_MINUTES, end, row.share_pct)
 
 
@@ -140,9 +140,9 @@ def _departures(tables: Sequence[Mapping[str, Any]], mistakes: Mistakes) -> Iter
     for number, table in enumerate(tables, 1):
         key = f"energy.departures.{number}"
         row = read_section(table, _DepartureRow, key, mistakes)
+        days = _parsed(days_of_week, table.get("days", DAYS), f"{key}.days", mistakes) or EVERY_DAY
+        at = _parsed(minute_of_day, table.get("at", "0:00"), f"{key}.at", mistakes) or 0
         if row is not None:
-            days = _parsed(days_of_week, row.days, f"{key}.days", mistakes) or EVERY_DAY
-            at = _parsed(minute_of_day, row.at, f"{key}.at", mistakes) or 0
             yield Departure(at % DAY_MINUTES, days, row.trip_km)
 
 

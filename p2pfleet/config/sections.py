@@ -24,14 +24,15 @@ def read_section(table: Mapping[str, Any], kind: Any, key: str, mistakes: Mistak
     tag = struct.__struct_config__.tag_field
     fields = {field.encode_name: field for field in msgspec.structs.fields(struct)}
     values = {name: value for name, value in table.items() if name != tag}
-    checked(values, {name: each.type for name, each in fields.items()}, mistakes, f"{key}.")
+    right = checked(values, {n: each.type for n, each in fields.items()}, mistakes, f"{key}.")
+    spelled = {name: value for name, value in right.items() if isinstance(value, str)}
     missing = [name for name, each in fields.items() if each.required and name not in table]
     if missing:
         mistakes.add(key, f"{' and '.join(missing)} {'are' if missing[1:] else 'is'} missing")
     if len(mistakes.found) > before:
         return None
     try:
-        return msgspec.convert(table, struct, strict=True)
+        return msgspec.convert({**table, **spelled}, struct, strict=True)
     except msgspec.ValidationError as error:  # what is wrong only together
         mistakes.add(key, plain(str(error), dict(table)))
         return None

@@ -191,12 +191,22 @@ def checked(
         if key not in keys:
             mistakes.add(prefix + key[:80], _unknown(key, keys, mistakes if prefix else None))
             continue
+        words = _words_of(keys[key])
         try:
-            values[key] = msgspec.convert(value, keys[key], strict=True)
+            values[key] = msgspec.convert(_in_any_case(value, words), keys[key], strict=True)
         except msgspec.ValidationError as error:
             shown = "..." if key == "swarm_key" else value
-            mistakes.add(prefix + key, plain(str(error), shown, _words_of(keys[key])))
+            mistakes.add(prefix + key, plain(str(error), shown, words))
     return values
+
+
+def _in_any_case(value: Any, words: Sequence[str]) -> Any:
+    """Spell a choice such as ``"INFO"`` as it is listed in ``words``, also inside a list."""
+    if isinstance(value, str):
+        return next((word for word in words if word.lower() == value.strip().lower()), value)
+    if isinstance(value, list) and words:
+        return [_in_any_case(each, words) if isinstance(each, str) else each for each in value]
+    return value
 
 
 def _unknown(key: str, keys: Mapping[str, Any], inner: Mistakes | None) -> str:

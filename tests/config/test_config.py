@@ -425,6 +425,11 @@ def test_a_file_that_is_no_toml_is_explained_by_its_line(
     assert ("UTF-8" in caught.value.advice) == ("UTF" in word)
 
 
+def test_a_choice_may_be_written_in_any_case(folder: Path) -> None:
+    config = configured(folder, 'log_level = "DEBUG"\nroles = ["Volunteer "]')
+    assert (config.log_level, tuple(config.roles)) == ("debug", ("volunteer",))
+
+
 def test_a_mark_of_utf_8_and_other_line_ends_are_no_mistake(folder: Path) -> None:
     (folder / "node.toml").write_bytes(b"\xef\xbb\xbfslots = 2\r\nmdns = false\r\n")
     config = load_config(None, data_dir=folder)
@@ -457,7 +462,7 @@ def test_every_mistake_in_every_section_has_its_own_line(folder: Path) -> None:
         "[meter]\nidle_w = true\nfull = 3\n"
         '[[energy.windows]]\nstart = "22:00"\n[[energy.windows]]\nstart = 5\nshare = 1\n',
     )
-    assert [each.partition(": ")[0] for each in found] == [
+    assert sorted(each.partition(": ")[0] for each in found) == [
         "line 2, meter.idle_w", "line 3, meter.full",
         "line 7, energy.windows.2.start", "line 8, energy.windows.2.share",
     ]  # fmt: skip

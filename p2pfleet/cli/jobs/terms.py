@@ -131,7 +131,8 @@ _TERMS = [
     _option(
         "--shards", type=click.IntRange(1, MAX_SHARDS), metavar="NUMBER",
         help=f"Number of shards, each computed by its own volunteers (default: one per {CROWD} "
-        "connected volunteers). Raise it if the network is larger than this node sees.",
+        "connected volunteers, and more for a long job). Raise it if the network is larger than "
+        "this node sees.",
     ),
     _option(
         "--batch", type=click.IntRange(1, MAX_BATCH), metavar="N",

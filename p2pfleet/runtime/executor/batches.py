@@ -62,15 +62,15 @@ async def run_batch(batch: bytes, count: int, lend: Lend, limits: Limits) -> Exe
     return Execution(output, run.cpu_us, run.wall_ms)
 
 
-async def run_items(bundles: Sequence[bytes], lend: Lend, limits: Limits) -> list[Item]:
-    """Return the output bundle or the failure of each item.
+async def run_items(bundles: Sequence[bytes], lend: Lend, limits: Limits) -> tuple[list[Item], int]:
+    """Return the output bundle or the failure of each item, and their CPU microseconds.
 
     Raises:
         ExecutionFault: The model does not load, or this machine stopped the child or was too slow.
     """
     run = _Run(bundles, limits, None)
     await run.finish(lend)
-    return run.items
+    return run.items, run.cpu_us
 
 
 class _Run:

@@ -14,7 +14,6 @@ from p2pfleet.core.model.ids import cid_from_sha256
 from p2pfleet.core.wire.batches import Item, decode_batch, decode_inputs, encode_batch
 from p2pfleet.ports.bulk import BlobNotFound, Packs
 from p2pfleet.ports.sandbox import ExecutionFault
-from p2pfleet.runtime.executor.batches import run_items
 from p2pfleet.runtime.executor.comparison import worst
 from p2pfleet.runtime.executor.outputs import Outputs
 from p2pfleet.runtime.executor.pipeline import JobPipeline
@@ -92,7 +91,7 @@ class _Check:
 
     async def _compare(self, bundles: Sequence[bytes], claimed: Sequence[Item]) -> str:
         manifest = self._pipeline.manifest
-        own = await run_items(bundles, self._pipeline.child, manifest.limits)
+        own = await self._pipeline.run_items(self._effect.unit, bundles)
         pairs = [
             (theirs, mine)
             for theirs, mine in zip(claimed, own, strict=True)

@@ -22,12 +22,12 @@ import trio
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.events import Event, UnitFaulted, UnitUnavailable
 from p2pfleet.core.model.ids import JobId, PeerId
-from p2pfleet.core.wire.batches import decode_batch, encode_batch
+from p2pfleet.core.wire.batches import Item, decode_batch, encode_batch
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.ports.bulk import BlobNotFound, Packs
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.runtime.executor.batcher import Start
-from p2pfleet.runtime.executor.batches import fault_reason, run_batch
+from p2pfleet.runtime.executor.batches import fault_reason, run_batch, run_items
 from p2pfleet.runtime.executor.drafts import Drafts
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs
@@ -371,6 +371,18 @@ class JobPipeline:
         data = found.get(unit) or await self.inputs.fetch(unit, sources)
         lock = None if self.locks is None else self.locks.here(unit)
         return data if lock is None else await trio.to_thread.run_sync(lock.open, "input", data)
+
+    async def run_items(self, unit: int, bundles: Sequence[bytes]) -> list[Item]:
+        """Run some items of a batch outside the queue, and meter them. Raises ExecutionFault."""
+        metering, cpu_us = self._tools.metering, None
+        first = self.options.items_of(unit).start
+        run = None if metering is None else metering.began(self._job, first)
+        try:
+            items, cpu_us = await run_items(bundles, self.child, self.manifest.limits)
+            return items
+        finally:
+            if metering is not None and run is not None:
+                metering.ended(run, cpu_us)
 
     async def _run_batch(self, step: _Step, unit: int, batch: bytes) -> Execution:
         metering, count = self._tools.metering, len(self.options.items_of(unit))

@@ -75,7 +75,7 @@ def test_a_batch_has_exactly_its_items_and_an_input_no_failure():
 async def test_an_item_that_runs_out_of_memory_fails_alone_and_in_a_new_child():
     sandbox = FakeSandbox()
     sandbox.poison = ITEMS[4]
-    found = await run_items(ITEMS, lender(sandbox), LIMITS)
+    found, _ = await run_items(ITEMS, lender(sandbox), LIMITS)
     assert found[:4] + found[5:] == ITEMS[:4] + ITEMS[5:]
     assert found[4].startswith("memory: ")
     assert "--memory-mb" in found[4]
@@ -113,7 +113,8 @@ async def test_a_long_batch_gives_up_its_slot_after_the_cpu_limit_of_one_item():
         async with lend(new) as child:
             yield child
 
-    assert await run_items([b"x"] * 3_000, counted, Limits(2**26, 1, 2**20)) == [b"x"] * 3_000
+    found = await run_items([b"x"] * 3_000, counted, Limits(2**26, 1, 2**20))
+    assert found == ([b"x"] * 3_000, 3_000)
     assert (turns, len(sandbox.started)) == ([False] * 3, 1)
 
 
@@ -134,7 +135,7 @@ async def test_bad_items_among_good_ones_fail_alone_in_a_real_sandbox():
     ]
     items.insert(4, b"no bundle")
     async with open_sandbox(SandboxConfig(idle=False)) as sandbox:
-        found = await run_items(items, lender(sandbox, model.SerializeToString()), LIMITS)
+        found, _ = await run_items(items, lender(sandbox, model.SerializeToString()), LIMITS)
     assert [
         item.partition(":")[0] if isinstance(item, str) else decode_bundle(item, 99)[0].data[0]
         for item in found
