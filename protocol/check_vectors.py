@@ -179,6 +179,7 @@ def offers(case: dict[str, Any]) -> Iterator[Any]:
 
 def batches(case: dict[str, Any]) -> Iterator[Any]:
     rest, items, valid = bytes.fromhex(case["batch"]), [], True
+    yield hashlib.sha256(rest).hexdigest(), case["digest"]
     while rest and valid:
         failed, length = divmod(int.from_bytes(rest[:4], "big"), 2**31)
         valid = len(rest) >= 4 + length

@@ -11,6 +11,7 @@ from p2pfleet.core.model.job import Exact
 from p2pfleet.core.model.needs import accepted_needs
 from p2pfleet.core.rules.consent import unaccepted
 from p2pfleet.core.wire.batches import decode_batch, encode_batch
+from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.runtime.executor.comparison import batch_verdict
 
 NEEDS = (
@@ -67,4 +68,4 @@ def _batch(data: bytes, count: int) -> dict[str, Any]:
         ]
     except Malformed:
         items = None
-    return {"batch": data.hex(), "count": count, "items": items}
+    return {"batch": data.hex(), "digest": digest_of(data).hex(), "count": count, "items": items}
