@@ -44,7 +44,7 @@ def test_the_commands_are_those_that_scripts_rely_on() -> None:
         "init", "config check", "network create", "network show", "network require",
         "network members add", "network members remove", "network members list",
         "network invite", "network join", "network add-bootstrap", "run",
-        "network new", "service install", "service uninstall",
+        "network new", "service install", "service uninstall", "telemetry watch",
         "doctor", "identity show", "identity export", "identity import",
         "status", "ui", "pause", "finish", "resume", "work allow", "work deny",
         "work share", "work strangers", "work subjects", "work reset", "agreement accept",

@@ -101,6 +101,10 @@ class EmbeddedNode:
     def find_job(self, text: str) -> bytes:
         return bytes.fromhex(text)
 
+    async def announce_leaving(self, job: bytes) -> None:
+        await trio.lowlevel.checkpoint()
+        self._app.leaving = job.hex()
+
     async def refresh_jobs(self, *_: bytes) -> None:
         await trio.lowlevel.checkpoint()
 
@@ -573,7 +577,7 @@ def test_a_publisher_of_its_own_ends_when_its_job_is_kept(
     app.states = [job(), job(custody=KEPT)]
     result = invoke("submit", "model.onnx", "in", "--network", "fake.toml", "--detach")
     assert result.exit_code == ExitCode.OK
-    assert app.closed == 1
+    assert (app.closed, app.leaving) == (1, JOB)
     assert f"job results {JOB[:12]} --output results-{JOB[:12]} --data-dir" in result.stderr
 
 

@@ -16,6 +16,7 @@ import onnxruntime
 import psutil
 import pytest
 
+from tests.adapters.sandbox.models import doubling
 from tests.e2e.local import (
     Testnet,
     affine_model,
@@ -80,6 +81,25 @@ def detached(net: Testnet, work: Path, data: Path, name: str) -> str:
     print(f"{name}: kept and left after {time.monotonic() - began:.1f} s")
     job: str = found["job"]["id"]
     return job
+
+
+def test_a_publisher_that_detaches_has_its_large_packs_copied_at_once(
+    net: Testnet, tmp_path: Path
+) -> None:
+    (tmp_path / "model.onnx").write_bytes(doubling(shape=["rows", 4_096]))
+    np.save(tmp_path / "x.npy", np.random.default_rng(0).random((200, 4_096), np.float32))
+    with sandboxes_stopped(net):
+        found = document(
+            "submit", tmp_path / "model.onnx", tmp_path / "x.npy", "--split", "0:1",
+            "--batch", "50", "--network", net.network, "--data-dir", tmp_path / "data", "--detach",
+        )  # fmt: skip
+    job = found["job"]
+    assert (job["batch"], job["custody"]["kept"]) == (50, job["custody"]["blobs"])
+
+    def certified() -> bool:
+        return bool(net.client(0).call("job", job=job["id"])["certified"] == 200)
+
+    wait_until("volunteers certify everything without the publisher", certified)
 
 
 def certified_by_volunteers(net: Testnet, job: str) -> dict[str, Any]:
