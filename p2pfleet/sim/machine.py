@@ -255,6 +255,8 @@ class Machine:
         assert node is not None
         world.core_events += 1
         now = world.kernel.now
+        if self.kind.greedy and type(event) is ev.HelloReceived:
+            event = ev.HelloReceived(event.peer, event.record, False)  # older peers have no turns
         effects = node.handle(event, self.clock.monotonic(now))
         world.trace.step(now, self.number, self.name, event, effects)
         world.witness.stepped(self, event, effects)

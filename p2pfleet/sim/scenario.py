@@ -112,7 +112,8 @@ class MachineKind(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     its file says; ``after_ms`` is when it begins to. Those of one ``ring`` (by default: of one
     kind) agree on what they lie. ``history`` is how many checks the publishers know that they have
     passed before. ``keys`` is how many a forger writes frames for. A wrong batch has ``items``
-    wrong items (0: all of them), which with ``as_failures`` are marked as failed.
+    wrong items (0: all of them), which with ``as_failures`` are marked as failed. A ``greedy``
+    machine ignores turns and claims whatever it can.
     """
 
     name: Name
@@ -129,6 +130,7 @@ class MachineKind(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     keys: Annotated[int, Meta(ge=1, le=1_000)] = 2
     items: Annotated[int, Meta(ge=0, le=UNITS_MAX)] = 0
     as_failures: bool = False
+    greedy: bool = False
 
 
 class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -59,7 +59,7 @@ ATTACKS = {
     "two-thirds-ambush": Attack(3, {"adversary": "ambusher", "count": 6}),
     "fast-trusted": Attack(
         4,
-        {"adversary": "liar", "history": 40, "slots": 32, "unit_ms": (1, 4)},
+        {"adversary": "liar", "history": 40, "slots": 32, "unit_ms": (1, 4), "greedy": True},
         third=True,
         history=40,
     ),

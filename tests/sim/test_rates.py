@@ -75,7 +75,7 @@ def test_without_audits_and_ringers_the_bound_is_exceeded(name: str) -> None:
 def test_without_audits_and_executions_of_disputes_colluders_exceed_the_bound(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(audit, "optional_checks", lambda units: 0)
+    monkeypatch.setattr(audit, "optional_checks", lambda *_: 0)
     assert exceeds(with_terms("colluders", audit=0.0))
 
 

@@ -25,13 +25,13 @@ def _load(name: str, file: Path, folder: Path | None = None) -> ModuleType:
 
 
 def _import_taken_over(name: str, package: str | None = None) -> ModuleType:
-    """Import what the product's boot script asks for, and change the one class in it."""
+    """Import what the product's boot script asks for, and change how a child loads its model."""
     module = _import(name, package)
     if name.endswith(".server"):
         child = _import(f"{name.partition('.')[0]}.child")
         _load("p2pfleet_escapes", _here / "__init__.py", _here)
         taken_over = _import("p2pfleet_escapes.taken_over").taken_over
-        child.Model = taken_over(child.ModelError)  # type: ignore[attr-defined]
+        child.load = taken_over(child.ModelError)  # type: ignore[attr-defined]
     return module
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import importlib
-from collections.abc import Callable
 from typing import Any
 
 from . import means
@@ -25,7 +24,7 @@ _means: dict[str, Any] = {"World": means.World, "means": means} | {
 
 
 def taken_over(fault: type[Exception]) -> type:
-    """A class in the place of ``inside.model.Model`` whose "model" is Python, executed at once.
+    """A class in the place of the child's ``load``, whose "model" is Python, executed at once.
 
     What it leaves in ``got`` is told as a fault of the model; without, the child is ready, and
     waits.
@@ -36,9 +35,9 @@ def taken_over(fault: type[Exception]) -> type:
         outputs: tuple[Any, ...] = ()
         needs = ()
 
-        def __init__(self, read: Callable[[], bytes], **_: Any) -> None:
+        def __init__(self, model: memoryview, *_: Any) -> None:
             namespace: dict[str, Any] = dict(_means)
-            source = read().decode()
+            source = model.tobytes().decode()
             try:
                 exec(compile(source, "model", "exec"), namespace)
                 said = f"{ESCAPED} {namespace['got']}" if "got" in namespace else ""

@@ -41,7 +41,7 @@ def main() -> None:
     outcomes = {}
     # The names as the child's module uses them.
     changes: dict[str, Any] = {
-        "Model": taken_over(ModelError),
+        "load": taken_over(ModelError),
         "lock_down": _seclude,
         "OWN_FD": _ALL_DESCRIPTORS,
     }
