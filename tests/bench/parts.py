@@ -20,7 +20,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import idle
-from contest import BARE, CHECKOUT, NATS, OURS, PEERS, POOL, Outcome, contest
+from contest import BARE, CHECKOUT, NATS, OURS, POOL, Outcome, contest
 from loads import FEATURES, MINILM, RESNET, TINY, Load
 from rows import CPU_NOISE, WALL_NOISE, Row, Series, Target, percentile, ratios
 
@@ -77,7 +77,7 @@ def tiny(setting: Setting) -> list[Row]:
 
 def minilm(setting: Setting) -> list[Row]:
     """A published model on default terms, which no volunteer has seen before."""
-    found = setting.contest(MINILM, {POOL: 400, OURS: 400, **dict.fromkeys(PEERS, 100)})
+    found = setting.contest(MINILM, {POOL: 400, OURS: 400, NATS: 100, "loky": 100})
     return [_cost(MINILM_COST, found, 2.25)]
 
 
@@ -103,7 +103,7 @@ def _cost(what: str, found: Outcome, most: float) -> Row:
 def data(setting: Setting) -> list[Row]:
     """Items whose tensors are as much work as their model. Audits are off, so that it compares
     two executions with two."""
-    items = {BARE: 400, OURS: 400, **dict.fromkeys(PEERS, 100)}
+    items = {BARE: 400, OURS: 400, NATS: 100, "loky": 100}
     found = setting.contest(FEATURES, items, terms={"audit": 0})
     twice = [2 * ms for ms in found.cpu_ms(BARE)]
     return [
