@@ -183,5 +183,6 @@ async def test_the_limit_of_output_holds_for_each_unit_of_a_call() -> None:
         job = await sandbox.load(models.doubling("float32"), Limits(2**28, 20_000, 1_024))
         await job.execute(small)
         assert len(await job.execute_some([small, small])) == 2
+        assert len(await job.execute_some([small, large, small])) == 1
         with pytest.raises(ExecutionFault, match=r"^output"):
-            await job.execute_some([small, large])
+            await job.execute_some([large, small])
