@@ -39,7 +39,7 @@ PEERS = {
     }.items()
 }
 """With the interpreter of the environment that ``make peers`` makes for each."""
-WARM_ITEMS = 64
+WARM_ITEMS = 500
 AFTERMATH_S = 1.0
 """Processor time and traffic are counted so much longer, to include the end of a job."""
 PATIENCE_S = 900.0

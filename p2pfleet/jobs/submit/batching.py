@@ -18,15 +18,18 @@ from p2pfleet.jobs.submit.submission import SubmitRequest, lease_ms, limits_of, 
 
 BATCH_US: Final = 2_000_000
 """The CPU time of a full batch: well below the default window for commitments."""
-SHORT_BATCH_US: Final = 100_000
+SHORT_BATCH_US: Final = 500_000
 """Below this, the overhead of further batches costs more than a shorter tail saves."""
-BATCH_BYTES: Final = 4 * 2**20
+EARNING_BATCH_US: Final = 50_000
+"""The least work in a batch while volunteers earn their records by the batch."""
+BATCH_BYTES: Final = 12 * 2**20
 MAX_BATCH_BYTES: Final = 32 * 2**20
 """The bound on a batch's input even if all its items were the largest."""
 OUTPUT_MARGIN: Final = 16
 """A batch's output must fit the output limit, and may depend on data that the trial did not see."""
-BATCHES_PER_VOLUNTEER: Final = 16
-MIN_BATCHES: Final = 16
+FIXED_OUTPUT_MARGIN: Final = 2
+BATCHES_PER_VOLUNTEER: Final = 8
+MIN_BATCHES: Final = 8
 ITEM_OVERHEAD_US: Final = 50
 UNIT_OVERHEAD_US: Final = 3_000
 FULL_OPTIMIZATION_GAIN: Final = 1.2
@@ -69,6 +72,7 @@ class Load(NamedTuple):
         largest_bytes: The size of the largest.
         output_bytes: The largest output in the trial.
         cpu_us: The longest time in the trial.
+        fixed_outputs: Whether the model declares every output's whole shape.
     """
 
     items: int
@@ -76,6 +80,7 @@ class Load(NamedTuple):
     largest_bytes: int
     output_bytes: int
     cpu_us: int
+    fixed_outputs: bool = False
 
 
 def first_replicas(stop: StopRule) -> int:
@@ -122,7 +127,7 @@ def _preferred(request: SubmitRequest, load: Load, audience: Audience) -> int:
     item_bytes = max(1, load.input_bytes // load.items, load.output_bytes)
     most = min(batch_us // item_us, BATCH_BYTES // item_bytes, _fitting(request, load), MAX_BATCH)
     earning = batch_for_records(stop_of(request), load.items, audience.checks)
-    most = min(most, max(earning, SHORT_BATCH_US // 2 // item_us))
+    most = min(most, max(earning, EARNING_BATCH_US // item_us))
     volunteers = max(4, audience.current, (request.shards or 0) * CROWD)
     short_tail = load.items // (BATCHES_PER_VOLUNTEER * volunteers)
     spread = load.items // max(MIN_BATCHES, 2 * volunteers)
@@ -131,9 +136,10 @@ def _preferred(request: SubmitRequest, load: Load, audience: Audience) -> int:
 
 def _fitting(request: SubmitRequest, load: Load) -> int:
     limits = limits_of(request)
+    margin = FIXED_OUTPUT_MARGIN if load.fixed_outputs else OUTPUT_MARGIN
     return min(
         min(MAX_BATCH_BYTES, limits.memory_bytes // 4) // max(1, load.largest_bytes),
-        limits.output_bytes // (OUTPUT_MARGIN * max(64, load.output_bytes)),
+        limits.output_bytes // (margin * max(64, load.output_bytes)),
     )
 
 

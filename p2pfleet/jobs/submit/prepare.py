@@ -244,7 +244,10 @@ async def prepare(
 
         def choose() -> tuple[int, str]:
             sizes = items.total_bytes, items.largest_bytes, bench.usage.output_bytes
-            return batch_size(request, Load(len(items.names), *sizes, trial.slowest_us), audience)
+            # No axes at all is also how onnxruntime shows an undeclared shape.
+            fixed = all(spec.shape and None not in spec.shape for spec in signature.outputs)
+            load = Load(len(items.names), *sizes, trial.slowest_us, fixed)
+            return batch_size(request, load, audience)
 
         size, note = choose()
         table = await trio.to_thread.run_sync(pack_items, items, size, keep, lock)

@@ -23,7 +23,7 @@ from p2pfleet.ports.bulk import Bulk, Packs
 from p2pfleet.runtime.executor.batcher import fetch_into_memory, fetch_together
 
 WHOLE_PACK_BYTES = 2**20
-INPUT_IN_MEMORY_BYTES = 8 * 2**20
+INPUT_IN_MEMORY_BYTES = 16 * 2**20
 """Covers a usual batch. A larger input arrives in a file, where its transfer can be resumed."""
 ARRIVING_AT_ONCE = 4
 

@@ -57,6 +57,7 @@ class WorkerPool:
         self._slots = Slots(max(1, slots), turns or FairShare(), self._warm)
         self.slots = max(1, slots)
         self._idle: list[_Idle] = []
+        self._ended: set[JobId] = set()
         self._busy: dict[int, tuple[JobId, SandboxJob]] = {}
         self._go = trio.Event()
         self._go.set()
@@ -145,22 +146,25 @@ class WorkerPool:
         self._slots.set_paused(paused)
         if paused:
             self._go = trio.Event()
+            for job in list(self._ended):
+                self.end(job)
         else:
             self._go.set()
 
     def end(self, job: JobId, *, keep_warm: bool = False) -> bool:
         """Kill the job's children, also those in the middle of a unit.
 
-        With ``keep_warm``, idle children that can be shared stay until the next call for this job.
-        Returns whether any did.
+        With ``keep_warm``, idle children that can be shared stay until the next call for this job
+        or a pause. Returns whether any did.
         """
         for key in [key for key, (owner, _) in self._busy.items() if owner == job]:
             self._busy.pop(key)[1].kill()
         for idle in [idle for idle in self._idle if idle.job == job]:
-            if idle.loaded is None or not keep_warm:
+            if idle.loaded is None or not (keep_warm and self._go.is_set()):
                 self._idle.remove(idle)
                 idle.child.kill()
-        return job in self._warm()
+        self._ended = (self._ended | {job}).intersection(self._warm())
+        return job in self._ended
 
     def close(self) -> None:
         """Kill everything."""

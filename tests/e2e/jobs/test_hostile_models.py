@@ -126,6 +126,8 @@ class Ground:
         """Everything is as before the first job, within some seconds."""
         deadline = time.monotonic() + GONE_WITHIN_S
         while (held := self.held()) != self.before and time.monotonic() < deadline:
+            self.volunteer.client.call("pause", for_ms=None)  # unloads a model that was kept warm
+            self.volunteer.client.call("resume")
             time.sleep(0.1)
         assert held == self.before
         status = self.volunteer.status()

@@ -205,7 +205,9 @@ def test_a_wall_limit_on_a_busy_machine_leaves_the_unit_to_others_and_is_no_faul
     assert (view["settled"], view["failed"], view["failures"]) == (1, 0, [])
     assert idle.status()["executed"] == executed + 1
     assert net.records().get(busy.peer) == before.get(busy.peer)
-    assert busy.children() == []
+    document("pause", "--data-dir", busy.node.data_dir)  # unloads a model that was kept warm
+    wait_until("no child is left", lambda: not busy.children(), PATIENCE_S)
+    document("resume", "--data-dir", busy.node.data_dir)
 
 
 def test_a_small_share_of_the_processor_is_kept(net: SmallNetwork, tmp_path: Path) -> None:

@@ -333,6 +333,10 @@ const MESSAGE = either({
     need(peers.every((peer, at) => at === 0 || Buffer.compare(peers[at - 1], peer) < 0), 'order')
     return found
   },
+  follow: fields(tag('follow'), hash, SHARD, listOf(POSITION, 0, 64)),
+  sync: fields(tag('sync'), hash, SHARD, counter),
+  synced: fields(tag('synced'), hash, counter, orNil(POSITION)),
+  leaving: fields(tag('leaving'), hash),
   ask: fields(tag('ask')),
   offer: fields(
     tag('offer'), fields(integer(2 ** 20, 2 ** 40), integer(1, DAY_MS), integer(1, 2 ** 32)),
