@@ -123,7 +123,7 @@ class Fleet:
 
     def run(self) -> None:
         model = self._values[0][0]
-        for future in self._client.map(model, (item for _, item in self._values)):
+        for future in self._client.map(model, [item for _, item in self._values]):
             outputs = future.result()
         self.last = list(outputs.values())
 

@@ -20,20 +20,20 @@ def chosen(items, cpu_us=50, size=1024, largest=0, output=1024, audience=(4, 0),
     ("items", "how", "size"),
     [
         (99, {}, 1),
-        (78, {"size": MIB}, 4),
+        (78, {"size": MIB}, 9),
         (600, {"cpu_us": 80_000, "confidence": 0.99, "audience": (4, 0, (0,) * 4)}, 1),
-        (600, {"cpu_us": 80_000, "confidence": 0.99, "audience": (4, 0, (99,) * 4)}, 9),
+        (600, {"cpu_us": 80_000, "confidence": 0.99, "audience": (4, 0, (99,) * 4)}, 18),
         (10_000, {"confidence": 0.99, "audience": (4, 0, (0,) * 4)}, 500),
-        (10_000, {}, 625),
+        (10_000, {}, 1250),
         (10_000, {"audience": (100, 0)}, 50),
         (10_000, {"shards": 10}, 31),
-        (400, {"cpu_us": 80_000}, 6),
+        (400, {"cpu_us": 80_000}, 12),
         (10**6, {"cpu_us": 79_950}, 25),
         (10**6, {"cpu_us": 79_950, "window_s": 0.8}, 5),
         (10**6, {"cpu_us": 79_950, "lease_s": 1.0}, 3),
         (10**6, {"cpu_us": 1_500_000}, 1),
         (10**6, {}, 4096),
-        (10**6, {"size": MIB}, 4),
+        (10**6, {"size": MIB}, 12),
         (10**6, {"output": MIB}, 4),
         (10**6, {"output_mb": 1}, 64),
         (10**6, {"largest": MIB}, 32),
@@ -44,6 +44,12 @@ def chosen(items, cpu_us=50, size=1024, largest=0, output=1024, audience=(4, 0),
 )
 def test_a_batch_is_bounded_by_time_and_bytes_and_leaves_work_for_everybody(items, how, size):
     assert chosen(items, **how) == (size, "")
+
+
+def test_outputs_of_a_fixed_shape_need_a_smaller_margin():
+    load = Load(10**6, 2**30, 1024, 1024, 50, fixed_outputs=True)
+    request = SubmitRequest("m", (), "job", output_mb=1)
+    assert batch_size(request, load, Audience(4)) == (512, "")
 
 
 def test_a_given_size_that_cannot_fit_is_lowered_with_a_note():
@@ -60,7 +66,7 @@ def test_a_size_out_of_range_is_refused(batch):
 
 def test_older_volunteers_are_left_out_only_if_the_others_are_faster_without_them():
     size, note = chosen(10_000, audience=(2, 6))
-    assert size == 625
+    assert size == 1250
     assert "6 connected volunteers are too old" in note
     assert chosen(10_000, cpu_us=80_000, audience=(2, 6)) == (1, "")
     size, note = chosen(10_000, audience=(1, 6))
@@ -72,7 +78,7 @@ def test_older_volunteers_are_left_out_only_if_the_others_are_faster_without_the
 @pytest.mark.parametrize("audience", [(0, 0), (1, 0)])
 def test_on_an_unknown_network_only_large_jobs_of_short_items_are_batched(audience):
     assert chosen(9_999, audience=audience) == (1, "")
-    assert chosen(10_000, audience=audience) == (625, "")
+    assert chosen(10_000, audience=audience) == (1250, "")
     assert chosen(10_000, cpu_us=80_000, audience=audience) == (1, "")
 
 
