@@ -48,7 +48,12 @@ class Ground:
         self.volunteer = net.volunteer(slots=2, disk_mb=256)
         self._honest_model = affine_model(folder / "honest.onnx")
         self.honest()  # so that what one job of any kind leaves open is there already
-        wait_until("its child has ended", lambda: not self.volunteer.children())
+
+        def unloaded() -> bool:
+            self._unload()
+            return not self.volunteer.children()
+
+        wait_until("its child has ended", unloaded)
         self.before = self.held()
         self.open_files = int(self.volunteer.status()["open_files"])
 
@@ -104,6 +109,11 @@ class Ground:
         view = wait_until("the honest job is over", over)
         assert (view["state"], view["settled"]) == ("completed", 1)
 
+    def _unload(self) -> None:
+        """A pause ends the children that were kept warm for a next job."""
+        self.volunteer.client.call("pause", for_ms=None)
+        self.volunteer.client.call("resume")
+
     def held(self) -> dict[str, Any]:
         """What the volunteer's processes hold of the machine, but for the packs."""
         data_dir = self.volunteer.node.data_dir
@@ -126,8 +136,7 @@ class Ground:
         """Everything is as before the first job, within some seconds."""
         deadline = time.monotonic() + GONE_WITHIN_S
         while (held := self.held()) != self.before and time.monotonic() < deadline:
-            self.volunteer.client.call("pause", for_ms=None)  # unloads a model that was kept warm
-            self.volunteer.client.call("resume")
+            self._unload()
             time.sleep(0.1)
         assert held == self.before
         status = self.volunteer.status()
