@@ -52,11 +52,6 @@ class Versions(msgspec.Struct, frozen=True):
         return (self.newest, self.minor) >= (1, 2)
 
     @property
-    def options(self) -> bool:
-        """Whether such a node reads the options of a job, such as batches."""
-        return (self.newest, self.minor) >= (1, 3)
-
-    @property
     def common(self) -> bool:
         """Whether this p2pfleet speaks one of them."""
         return self.oldest <= PROTOCOL_VERSION and self.newest >= PROTOCOL_OLDEST
