@@ -10,7 +10,7 @@ import inspect
 import os
 import warnings
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
@@ -21,13 +21,14 @@ import numpy as np
 import trio
 
 from p2pfleet.adapters.inputs import Array
+from p2pfleet.adapters.inputs.bundle_file import lent
 from p2pfleet.adapters.inputs.bundles import BundleEncoder
 from p2pfleet.adapters.inputs.tables import is_table, write_table_input
 from p2pfleet.api.batching import Answer, Outputs, SubmitBatcher
 from p2pfleet.api.files import Arrays, Files, Model, named
 from p2pfleet.api.generation import Completion, GeneratedRows
 from p2pfleet.api.job import JobWarning, TrioJob
-from p2pfleet.api.link import Link, open_link
+from p2pfleet.api.link import EmbeddedLink, Link, open_link
 from p2pfleet.api.tasks import Classification, Status, TaskRows
 from p2pfleet.api.terms import Terms, checked_terms, in_python, merged, request_fields
 from p2pfleet.core.errors import ExitCode, P2pfleetError
@@ -397,9 +398,11 @@ class TrioClient:
         terms: Mapping[str, Any],
         name: str | None,
     ) -> dict[str, Any]:
-        file = await trio.to_thread.run_sync(self._files.units, bundles)
+        here = bundles if isinstance(bundles, list) and isinstance(self._link, EmbeddedLink) else []
+        file = await trio.to_thread.run_sync(self._files.units, () if here else bundles)
         try:
-            return await self._ask_files(method, model, [file], terms, name)
+            with lent(file, here) if here else nullcontext():
+                return await self._ask_files(method, model, [file], terms, name)
         finally:
             self._files.remove(file.parent)
 

@@ -129,10 +129,10 @@ class Packs(BlobReader, Protocol):
         """Begin or continue to fetch. The finished range is kept under the CID of its SHA-256."""
         ...
 
-    def add(self, data: bytes, cid: Cid | None = None) -> Cid:
+    def add(self, data: bytes, cid: Cid | None = None, owner: bytes | None = None) -> Cid:
         """Keep one blob durably and return its CID, which a caller who has computed it may pass.
 
-        Raises :class:`P2pfleetError` (quota, disk).
+        It is pinned for ``owner``. Raises :class:`P2pfleetError` (quota, disk).
         """
         ...
 

@@ -1,6 +1,7 @@
 """Decode and verify peers' messages into core events, or reject them with a verdict.
 
-Waiting messages are verified as a batch in a worker thread. Each peer's order is preserved.
+Waiting messages are verified as a batch, a large one in a worker thread. Each peer's order is
+preserved.
 """
 
 from __future__ import annotations
@@ -96,6 +97,8 @@ from p2pfleet.runtime.traffic import Traffic
 log = logging.getLogger(__name__)
 
 BATCH = 64
+INLINE_EVENTS, INLINE_BYTES = 8, 16 * 1024
+"""A smaller batch takes under a millisecond, which is less than two thread switches cost."""
 
 Interpreted = Event | tuple[PeerId, Verdict]
 _TALK = (
@@ -254,11 +257,15 @@ async def receive(
                 batch.append(events.receive_nowait())
             except trio.WouldBlock:
                 break
+        sizes = [len(event.data) for event in batch if isinstance(event, Received | Announced)]
         if traffic is not None:
-            for event in batch:
-                if isinstance(event, Received | Announced):
-                    traffic.hears(len(event.data))
-        for result in await trio.to_thread.run_sync(_interpret_all, batch, id_, newer):
+            for size in sizes:
+                traffic.hears(size)
+        if len(batch) <= INLINE_EVENTS and sum(sizes) <= INLINE_BYTES:
+            results = _interpret_all(batch, id_, newer)
+        else:
+            results = await trio.to_thread.run_sync(_interpret_all, batch, id_, newer)
+        for result in results:
             if isinstance(result, VersionsDiffer) and result.oldest > PROTOCOL_VERSION:
                 if not behind:  # once is enough; the status goes on saying it
                     log.warning("%s", upgrade_sentence(result.oldest, 1))

@@ -28,6 +28,7 @@ from typing import IO, Final
 import msgspec
 from setproctitle import getproctitle, setproctitle
 
+from p2pfleet.adapters.meter.cpu_time import OTHER_NODES
 from p2pfleet.core.errors import P2pfleetError
 
 # -P: a numpy.py in the folder that we were called from is none of our business.
@@ -186,6 +187,7 @@ class ForkServer:
                 self._channel = None
             if self._process is not None:
                 self._process.wait()
+                OTHER_NODES.discard(self._process.pid)
                 self._process = None
 
     def _connected(self) -> socket.socket:
@@ -200,6 +202,7 @@ class ForkServer:
                     env={**os.environ, "OPENBLAS_NUM_THREADS": "1"},  # a fork takes no threads
                     start_new_session=True,
                 )
+            OTHER_NODES.add(self._process.pid)
             self._channel = ours
         return self._channel
 

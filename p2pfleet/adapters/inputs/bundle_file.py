@@ -1,13 +1,15 @@
 """One file of encoded inputs, through which a client passes many units to its node.
 
 It holds a signature, and then each bundle after eight bytes of its length. The format is
-internal, and the file exists only while a job is being published.
+internal, and the file exists only while a job is being published. A node in the client's own
+process reads bundles that are in memory anyway from there, and the file only names them.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +22,23 @@ SUFFIX: Final = ".p2pfleet-bundles"
 _SIGNATURE: Final = b"p2pfleet bundles 1\n"
 _LENGTH_BYTES: Final = 8
 _BUFFER_BYTES: Final = 2**18
+_lent: dict[str, Sequence[bytes]] = {}
+
+
+@contextmanager
+def lent(path: Path, bundles: Sequence[bytes]) -> Iterator[None]:
+    """Let this process read ``bundles`` in place of the content of ``path``, within the block."""
+    key = os.path.realpath(path)
+    _lent[key] = bundles
+    try:
+        yield
+    finally:
+        del _lent[key]
+
+
+def is_lent(path: Path) -> bool:
+    """Whether the bundles of ``path`` are in this process's memory."""
+    return path.suffix == SUFFIX and os.path.realpath(path) in _lent
 
 
 def write_bundles(path: Path, bundles: Iterable[bytes]) -> None:
@@ -52,6 +71,9 @@ def read_bundles(path: Path) -> Iterator[bytes]:
     Raises:
         P2pfleetError: The file cannot be read, or is not a whole file of bundles.
     """
+    if (bundles := _lent.get(os.path.realpath(path))) is not None:
+        yield from bundles
+        return
     damaged = P2pfleetError(f"{path} is damaged.", "Publish the job again.")
     with open_regular(path) as file, os_errors_explained(path):
         left = os.fstat(file.fileno()).st_size - len(_SIGNATURE)

@@ -91,11 +91,19 @@ class UnitNames(Sequence[str]):
 
     def __getitem__(self, index: int | slice) -> str | list[str]:
         if isinstance(index, slice):
-            return [self[number] for number in range(self._length)[index]]
+            return self._some(range(self._length)[index])
         number = range(self._length)[index]
         place = bisect_right(self._starts, number) - 1
         entry = self._entries[place]
         return entry if isinstance(entry, str) else entry.name(number - self._starts[place])
+
+    def _some(self, numbers: range) -> list[str]:
+        place = bisect_right(self._starts, numbers.start) - 1
+        if numbers and isinstance(run := self._entries[place], _Run):
+            first = self._starts[place]
+            if first <= numbers[-1] < first + run.count:
+                return [run.name(number - first) for number in numbers]
+        return [self[number] for number in numbers]
 
     def __iter__(self) -> Iterator[str]:
         for entry in self._entries:

@@ -13,6 +13,9 @@ import psutil
 
 _PROCESSES_MAX = 512
 
+OTHER_NODES: set[int] = set()
+"""Children of this process that run a local network. Its nodes meter themselves."""
+
 
 class CpuSeconds(NamedTuple):
     """Since the machine and the node started: ``own`` of this process, its descendants, and those
@@ -36,10 +39,13 @@ def own_cpu_s() -> float:
 
 
 def _family(first: int) -> Iterable[int]:
-    """A process and its descendants."""
+    """A process and its descendants, without ``OTHER_NODES`` and theirs."""
     listed = Path(f"/proc/{first}/task/{first}/children")
     if not listed.exists():  # not every kernel keeps it
-        return [first, *(each.pid for each in psutil.Process(first).children(recursive=True))]
+        everybody = psutil.Process(first).children(recursive=True)
+        others = [each for each in everybody if each.pid in OTHER_NODES]
+        others += [child for each in others for child in each.children(recursive=True)]
+        return [first, *(each.pid for each in everybody if each not in others)]
     waiting, found = [first], {first}
     while waiting and len(found) < _PROCESSES_MAX:
         children: set[int] = set()
@@ -47,6 +53,7 @@ def _family(first: int) -> Iterable[int]:
             for thread in Path(f"/proc/{waiting.pop()}/task").glob("*/children"):
                 with suppress(OSError):
                     children.update(map(int, thread.read_text("ascii").split()))
+        children -= OTHER_NODES
         waiting += children - found
         found |= children
     return found

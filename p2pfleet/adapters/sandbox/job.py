@@ -16,7 +16,6 @@ import trio
 
 from p2pfleet.adapters.sandbox.arena import Arena
 from p2pfleet.adapters.sandbox.faults import fault_of_exit
-from p2pfleet.adapters.sandbox.inside.bundle import BundleReader
 from p2pfleet.adapters.sandbox.inside.terms import (
     CALL_UNITS_MAX,
     INLINE_BYTES,
@@ -30,9 +29,9 @@ from p2pfleet.adapters.sandbox.replies import (
     Counted,
     Done,
     FaultReply,
+    OutputCheck,
     Ready,
     Reply,
-    check_outputs,
     loaded,
     parse_reply,
     shapes_of,
@@ -78,7 +77,7 @@ class ChildJob:
         self._peak = PeakMemory()
         self._signature = ModelSignature((), ())
         self._stopwatch = Stopwatch()
-        self._reader = BundleReader()
+        self._check_output = OutputCheck(self._signature)
         self._request = 0
         self._ran = False
         self._busy = False
@@ -97,6 +96,7 @@ class ChildJob:
                 reply = await self._answer(self._load_wall_ms, self._terms.load_cpu_ms)
                 try:
                     self._signature = loaded(reply)
+                    self._check_output = OutputCheck(self._signature)
                 except BadReply as error:
                     raise await self._misbehaved(str(error)) from error
             except BaseException:
@@ -274,7 +274,7 @@ class ChildJob:
         # A copy first: the child could change the arena between a check and its use.
         bundle = await self._arena.read(size) if isinstance(payload, int) else payload
         try:
-            check_outputs(bundle, self._signature, self._reader)
+            self._check_output(bundle)
         except BadReply as error:
             raise await self._misbehaved(str(error)) from error
         return bundle

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from p2pfleet.adapters.sandbox.inside.bundle import BadBundle, BundleReader, read_bundle
+from p2pfleet.adapters.sandbox.inside.bundle import BadBundle, BundleReader, Entry, read_bundle
 from p2pfleet.adapters.sandbox.inside.terms import CALL_UNITS_MAX, INLINE_BYTES, MAX_REASON_CHARS
 from p2pfleet.core.wire.tensors import MAX_RANK, MAX_TENSORS, DType
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, TensorSpec
@@ -124,19 +124,27 @@ def parse_reply(data: bytes, request: int) -> Reply:
     return reply
 
 
-def check_outputs(bundle: bytes, signature: ModelSignature, reader: BundleReader) -> None:
-    """That ``bundle`` is canonical and holds the model's outputs. Raises :class:`BadReply`.
+class OutputCheck:
+    """Checks that bundles are canonical and hold the outputs of one model.
 
     Shapes are not held against the signature: models may well declare them wrongly.
     """
-    try:
-        entries = reader.read(memoryview(bundle))
-    except BadBundle as error:
-        raise BadReply(f"the outputs are not a canonical bundle: {error}") from None
-    if [(entry.name, entry.dtype) for entry in entries] != [
-        (spec.name, spec.dtype) for spec in signature.outputs
-    ]:
-        raise BadReply("the outputs are not those of the model")
+
+    def __init__(self, signature: ModelSignature) -> None:
+        self._expected = [(spec.name, spec.dtype) for spec in signature.outputs]
+        self._reader = BundleReader()
+        self._passed: list[Entry] | None = None
+
+    def __call__(self, bundle: bytes) -> None:
+        """Raise :class:`BadReply` unless ``bundle`` passes."""
+        try:
+            entries = self._reader.read(memoryview(bundle))
+        except BadBundle as error:
+            raise BadReply(f"the outputs are not a canonical bundle: {error}") from None
+        if entries is not self._passed:
+            if [(entry.name, entry.dtype) for entry in entries] != self._expected:
+                raise BadReply("the outputs are not those of the model")
+            self._passed = entries
 
 
 def _tensor_specs(specs: tuple[Spec, ...]) -> tuple[TensorSpec, ...]:

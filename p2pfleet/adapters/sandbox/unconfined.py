@@ -23,7 +23,6 @@ import trio
 from msgspec import Meta
 
 from p2pfleet.adapters.sandbox.config import SandboxConfig
-from p2pfleet.adapters.sandbox.inside.bundle import BundleReader
 from p2pfleet.adapters.sandbox.inside.terms import (
     EXIT_MEMORY,
     Terms,
@@ -35,8 +34,8 @@ from p2pfleet.adapters.sandbox.replies import (
     Counted,
     Done,
     FaultReply,
+    OutputCheck,
     Reply,
-    check_outputs,
     loaded,
     parse_reply,
     shapes_of,
@@ -179,7 +178,7 @@ class UnconfinedJob:
         self._load_wall_ms = load_wall_ms
         self._signature = ModelSignature((), ())
         self._stopwatch = Stopwatch()
-        self._reader = BundleReader()
+        self._check_output = OutputCheck(self._signature)
         self._peak = PeakMemory()
         self._request = 0
         self._ran = False
@@ -202,6 +201,7 @@ class UnconfinedJob:
                 )  # fmt: skip
                 try:
                     self._signature = loaded(reply)
+                    self._check_output = OutputCheck(self._signature)
                 except BadReply as error:
                     raise _misbehaved(str(error)) from error
             except BaseException:
@@ -304,7 +304,7 @@ class UnconfinedJob:
         if reply.cpu_us > self._terms.cpu_ms * 1000:
             raise _too_slow(self._terms.cpu_ms)
         try:
-            check_outputs(outputs, self._signature, self._reader)
+            self._check_output(outputs)
         except BadReply as error:
             raise _misbehaved(str(error)) from error
         return Execution(outputs, min(reply.cpu_us, wall_ms * 1000), wall_ms)

@@ -101,11 +101,11 @@ class FilePacks:
 
     # ---- adding ------------------------------------------------------------------------------
 
-    def add(self, data: bytes, cid: Cid | None = None) -> Cid:
+    def add(self, data: bytes, cid: Cid | None = None, owner: bytes | None = None) -> Cid:
         """Keep one blob durably; see the port."""
         cid = cid or cid_of(data)
-        if self.locate(cid) is None:
-            self._keep_new(cid, data, ())
+        if owner is not None or self.locate(cid) is None:
+            self._keep_new(cid, data, (), owner)
         return cid
 
     def add_pack(

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
-from p2pfleet.adapters.inputs import Array, arrays_from_bundle
+from p2pfleet.adapters.inputs import Array
+from p2pfleet.adapters.inputs.bundles import BundleDecoder
 from p2pfleet.jobs.results.batches import Batching, items_in
 from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, Answer
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
@@ -131,7 +132,8 @@ def read_items(answer: Answer, batching: Batching) -> list[Value] | None:
     if answer.key:
         lock = UnitCipher(bytes.fromhex(answer.key), bytes.fromhex(answer.salt), answer.unit)
         data = lock.open("output", data)
+    arrays_of = BundleDecoder()
     return [
-        item if isinstance(item, str) else arrays_from_bundle(item, len(item))
+        item if isinstance(item, str) else arrays_of(item)
         for item in (items_in(data, count) if batching.size else [data])
     ]

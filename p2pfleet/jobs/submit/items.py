@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from p2pfleet.adapters.inputs import parse_split, units_from_files
-from p2pfleet.adapters.inputs.bundle_file import SUFFIX
+from p2pfleet.adapters.inputs.bundle_file import SUFFIX, is_lent
 from p2pfleet.adapters.inputs.row_index import RowIndexWriter
 from p2pfleet.adapters.inputs.unit_names import UnitNames
 from p2pfleet.core.errors import ExitCode, P2pfleetError
@@ -39,7 +39,8 @@ class InputFiles:
     """Reads a request's files as items, and collects what else they yield.
 
     Attributes:
-        marks: Sees every item of the files, also those that the request leaves out.
+        marks: Sees every item of the files, also those that the request leaves out. It sees none
+            of the calls of ``submit`` and ``map`` in this process: nothing can ask for them again.
         were_cut: Whether a file of the user's gave more than one item.
     """
 
@@ -60,6 +61,7 @@ class InputFiles:
         chosen = frozenset(request.units)
         paths = input_files(map(Path, request.inputs))
         users = not all(path.suffix == SUFFIX for path in paths)
+        marked = request.resume or not all(map(is_lent, paths))
         with nullcontext() if self._rows is None else RowIndexWriter(self._rows) as rows:
             units = units_from_files(
                 paths,
@@ -70,7 +72,8 @@ class InputFiles:
                 note=self.notes.append,
             )
             for place, (name, bundle) in enumerate(units):
-                self.marks.add(name, bundle)
+                if marked:
+                    self.marks.add(name, bundle)
                 self.were_cut = users and place >= len(paths)
                 if not chosen or place in chosen:
                     yield name, bundle

@@ -9,13 +9,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.core.model.ids import Cid, Digest, sha256
+from p2pfleet.core.model.ids import Cid, Digest, cid_sha256, sha256
 from p2pfleet.core.model.job import MAX_PACKS, UnitInput, UnitTable
 from p2pfleet.core.rules.shards import units_of
 from p2pfleet.ports.bulk import Packs
 
 PACK_BYTES = 32 * 2**20
 PACK_MEMBERS = 4_096
+OWN_PACK_BYTES = 4 * 2**20
+OWN_PACKS = 64
+"""A large input is a pack of its own, so that it is neither copied nor hashed a second time. Only
+the first ones are: a table can name few packs."""
 SMALL_PACK_BYTES = 2**20
 """A pack is not ended with its shard before it has so many bytes: a request for each of many tiny
 ones would cost more than the inputs of another shard beside one's own."""
@@ -35,6 +39,12 @@ class Packer:
     def add(self, number: int, data: bytes, into: dict[int, UnitInput]) -> None:
         """The input of unit ``number``. Raises :class:`P2pfleetError` if there are too many packs,
         or one cannot be kept."""
+        if len(data) >= OWN_PACK_BYTES and len(self.packs) < OWN_PACKS:
+            self.close()
+            cid = self._keep(data)
+            into[number] = UnitInput(len(self.packs), 0, len(data), Digest(cid_sha256(cid)))
+            self.packs.append(cid)
+            return
         full = self.size + len(data) > PACK_BYTES or len(self._members) >= PACK_MEMBERS
         if self._members and full:
             self.close()

@@ -128,6 +128,12 @@ class _Run:
         if self._room is None:
             self.items += items
             return
+        size = HEAD_BYTES * len(items) + sum(map(len, items))
+        spare = self._room - (len(self._bundles) - len(self.items)) * _OVERFLOW_BYTES
+        if size <= min(spare, MAX_RECORD_BYTES):
+            self._room -= size
+            self.items += items
+            return
         for item in items:
             self._room -= HEAD_BYTES + len(item)
             left = len(self._bundles) - len(self.items)

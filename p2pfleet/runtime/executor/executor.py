@@ -412,7 +412,7 @@ class Executor:
             async with self._fetches:  # it is all in memory, from however many sources
                 found = await fetch_together(self._bulk, lacking, source)
                 if found:
-                    blobs = [data for _, data in found]
+                    blobs = {ref.cid: data for ref, data in found}
                     await trio.to_thread.run_sync(keep_together, self._packs, job, blobs)
             here.update([ref.cid for ref, _ in found])
         except P2pfleetError as error:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Container, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import trio
@@ -23,17 +23,26 @@ from p2pfleet.runtime.disk import DiskWatch
 log = logging.getLogger(__name__)
 
 SALT_BYTES: Final = 32
+ALONE_BYTES: Final = 2**20
+"""From this size on, copying an output into a pack and hashing that costs more than a disk sync."""
 
 Submit = Callable[[Event], Awaitable[None]]
 
 
-def keep_together(packs: Packs, job: JobId, outputs: Sequence[bytes]) -> None:
-    """Keep outputs for a job in one pack. Raises :class:`P2pfleetError`.
+def keep_together(packs: Packs, job: JobId, outputs: Mapping[Cid, bytes]) -> None:
+    """Keep outputs for a job, the small ones in one pack. Raises :class:`P2pfleetError`.
 
     The pack ends in random bytes, so that nobody can ask for it by the name of the whole: not even
     who guesses every output in it may learn from this node that the guess is right.
     """
-    packs.add_pack([*outputs, secrets.token_bytes(SALT_BYTES)], bytes(job))
+    small = []
+    for cid, output in outputs.items():
+        if len(output) >= ALONE_BYTES:
+            packs.add(output, cid, bytes(job))
+        else:
+            small.append(output)
+    if small:
+        packs.add_pack([*small, secrets.token_bytes(SALT_BYTES)], bytes(job))
 
 
 class Finished(NamedTuple):
@@ -137,5 +146,5 @@ class OutputWriter:
         here = self._packs.pin_present(bytes(job), cids)
         fresh = {cid: item.output for item, cid in zip(ready, cids, strict=True) if cid not in here}
         if fresh:
-            keep_together(self._packs, job, list(fresh.values()))
+            keep_together(self._packs, job, fresh)
         return digests

@@ -277,7 +277,8 @@ class ConnectionManager:
             self._provided[due[0]] = now + (self._config.attend_again_s if first else every)
             self.provides += 1
             mates = self._mates(due[0])
-            thorough = random.random() * (1 + len(mates)) < SPEAKERS  # noqa: S311
+            others = len({*mates, *self._found.get(due[0], ())}) if mates else 0
+            thorough = random.random() * (1 + others) < SPEAKERS  # noqa: S311
             try:
                 await self._keys.provide(due[0], mates, thorough)
             except Exception as error:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import io
 import os
+import time
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import msgpack
 
-from .cpu_time import CpuWatch
 from .generation.decoder import load
 from .kernel import SharedMapping
 from .lockdown import CpuBudget, Locks, lock_down
@@ -18,6 +18,8 @@ from .terms import CALL_US, INLINE_BYTES, MAX_MESSAGE_BYTES, MAX_REASON_CHARS, O
 from .work import count_for
 
 CHANNEL = 0
+REARM_US = 1_000
+"""Short units share a CPU timer for so long. It is less than a kernel tick, the timer's error."""
 
 
 class Origin(NamedTuple):
@@ -99,15 +101,17 @@ def _run(
     A unit that fails after others is left for the next call, so that a fault is the first unit's.
     """
     done: list[tuple[bytes | int, int]] = []
-    size = used_us = 0
+    size = used_us = rearm_us = 0
+    began_ns = time.thread_time_ns()  # exact, unlike the process's; a child has one thread
     try:
         for bundle in bundles:
-            watch = CpuWatch()
-            budget.start(terms.cpu_ms)
+            if used_us >= rearm_us:
+                budget.start(terms.cpu_ms)
+                rearm_us = used_us + REARM_US
             answer = _answer(model, bundle, arena, terms)
-            done.append((answer, watch.used_us()))
+            before_us, used_us = used_us, (time.thread_time_ns() - began_ns) // 1000
+            done.append((answer, used_us - before_us))
             size += answer if isinstance(answer, int) else len(answer)
-            used_us += done[-1][1]
             if size > INLINE_BYTES or used_us > CALL_US:
                 break
     except ModelError:
@@ -122,9 +126,7 @@ def _answer(model: Model, bundle: memoryview, arena: memoryview, terms: Terms) -
     """The output bundle itself, or, if it is large, its size in the arena."""
     result = model.run(bundle, terms.output_bytes)
     if result.size <= INLINE_BYTES:
-        small = bytearray(result.size)
-        result.write(memoryview(small))
-        return bytes(small)
+        return bytes(result)
     if result.size > len(arena):
         raise ModelError(
             "output", f"the outputs take {result.size} bytes, {len(arena)} fit the arena"

@@ -42,6 +42,8 @@ _DTYPES = {
     "tensor(float16)": "float16", "tensor(float)": "float32", "tensor(double)": "float64",
 }  # fmt: skip
 
+_NUMPY_DTYPES = {name: np.dtype(name) for name in ITEM_BYTES}
+
 _OUT_OF_MEMORY = re.compile(r"bad_alloc|bad allocation|failed to allocate|out of memory", re.I)
 _NEW_IR = re.compile(r"Unsupported model IR version: (\d+), max supported IR version: (\d+)")
 _NEW_OPSET = re.compile(
@@ -135,6 +137,7 @@ class Model:
     ) -> None:
         self._weights = weights
         self._reader = BundleReader()
+        self._checked: list[Entry] | None = None
         try:
             admitted, self._session = _admitted_session(
                 read(), contrib_ops, full_optimization, weights
@@ -146,13 +149,21 @@ class Model:
         except Exception as error:
             raise _fault_of(error) from None
         self._unranked = admitted.unranked
+        self._names = [spec.name for spec in self.outputs]
         self.needs = _needs(admitted, max(len(self.inputs), len(self.outputs)))
 
     def run(self, bundle: memoryview, limit: int) -> Result:
         """The outputs for the input ``bundle``; they must fit ``limit`` bytes once written."""
         try:
             entries = _entries(bundle, self._reader)
-            feeds = _feeds(self._expected(entries), self._unranked, bundle, entries)
+            if entries is not self._checked:  # the reader repeats its list for a repeated layout
+                _check_inputs(self._expected(entries), self._unranked, entries)
+                self._checked = entries
+            # Copied, because in the bundle the elements lie wherever the names end, unaligned.
+            feeds = {
+                name: np.ndarray(shape, dtype, bundle, start).copy()
+                for name, dtype, shape, start, _ in entries
+            }
             result = Result(self.outputs, self._call(feeds))
         except ModelError:
             raise
@@ -172,7 +183,7 @@ class Model:
         return self.inputs
 
     def _call(self, feeds: dict[str, Any]) -> list[Any]:
-        values: list[Any] = self._session.run([spec.name for spec in self.outputs], feeds)
+        values: list[Any] = self._session.run(self._names, feeds)
         return values
 
 
@@ -236,32 +247,29 @@ class Result:
     """The outputs of one run, ready to be written as a canonical bundle of ``size`` bytes."""
 
     def __init__(self, specs: tuple[Spec, ...], values: list[Any]) -> None:
-        self._parts: list[tuple[bytes, np.ndarray[Any, Any]]] = []
         head = _bundle_head(len(specs))
+        self._parts: list[Any] = [head]
         self.size = len(head)
-        for spec, value in zip(specs, values, strict=True):
-            if not isinstance(value, np.ndarray) or value.dtype != spec.dtype:
-                raise ModelError("model", f"output {spec.name!r} is not a tensor of {spec.dtype}")
-            # Not ascontiguousarray, which turns a scalar into a list of one.
-            array = np.asarray(value, order="C")
+        for (name, dtype, _), value in zip(specs, values, strict=True):
+            if not isinstance(value, np.ndarray) or value.dtype != _NUMPY_DTYPES[dtype]:
+                raise ModelError("model", f"output {name!r} is not a tensor of {dtype}")
             try:
-                tensor_head = _tensor_head(spec.name, spec.dtype, array.shape)
+                head = _tensor_head(name, dtype, value.shape)
             except BadBundle as error:
                 raise ModelError("output", str(error)) from None
-            self._parts.append((head + tensor_head, array.reshape(-1).view(np.uint8)))
-            self.size += len(tensor_head) + array.nbytes
-            head = b""
-        self._tail = head
+            self._parts += head, value.ravel()
+            self.size += len(head) + value.nbytes
+
+    def __bytes__(self) -> bytes:
+        return b"".join(self._parts)
 
     def write(self, target: memoryview) -> None:
         """Write the bundle to the start of ``target``."""
-        position = len(self._tail)
-        target[:position] = self._tail
-        for head, data in self._parts:
-            target[position : position + len(head)] = head
-            position += len(head)
-            target[position : position + data.size] = data.data
-            position += data.size
+        position = 0
+        for part in self._parts:
+            data = part if isinstance(part, bytes) else part.view(np.uint8).data
+            target[position : position + len(data)] = data
+            position += len(data)
 
 
 def _specs(role: str, nodes: list[Any]) -> tuple[Spec, ...]:
@@ -299,22 +307,18 @@ def _entries(bundle: memoryview, reader: BundleReader) -> list[Entry]:
         raise ModelError("input", f"not a canonical bundle: {error}") from None
 
 
-def _feeds(
-    specs: tuple[Spec, ...], unranked: frozenset[str], bundle: memoryview, entries: list[Entry]
-) -> dict[str, Any]:
+def _check_inputs(specs: tuple[Spec, ...], unranked: frozenset[str], entries: list[Entry]) -> None:
     if len(entries) != len(specs):
         raise ModelError(
             "input",
             f"the bundle holds {len(entries)} tensors where the model takes {len(specs)}: "
             + ", ".join(repr(spec.name) for spec in specs),
         )
-    return {
-        spec.name: _array(spec, entry, bundle, ranked=spec.name not in unranked)
-        for spec, entry in zip(specs, entries, strict=True)
-    }
+    for spec, entry in zip(specs, entries, strict=True):
+        _check_input(spec, entry, ranked=spec.name not in unranked)
 
 
-def _array(spec: Spec, entry: Entry, bundle: memoryview, *, ranked: bool) -> np.ndarray[Any, Any]:
+def _check_input(spec: Spec, entry: Entry, *, ranked: bool) -> None:
     if entry.name != spec.name:
         raise ModelError(
             "input", f"got tensor {entry.name!r} where the model takes input {spec.name!r}"
@@ -335,15 +339,11 @@ def _array(spec: Spec, entry: Entry, bundle: memoryview, *, ranked: bool) -> np.
             f"input {spec.name!r} is given with shape {list(entry.shape)} where the model takes "
             f"[{wanted}]",
         )
-    try:
-        array = np.empty(entry.shape, entry.dtype)
-    except ValueError:
-        raise ModelError("input", f"input {spec.name!r} has an impossible shape") from None
-    if array.size:
-        data = np.frombuffer(bundle[entry.start : entry.stop], np.uint8)
-        # Copied, because in the bundle the elements lie wherever the names end, unaligned.
-        array.reshape(-1).view(np.uint8)[:] = data
-    return array
+    if entry.start == entry.stop:  # only an empty tensor can declare more than its bundle holds
+        try:
+            np.empty(entry.shape, entry.dtype)
+        except ValueError:
+            raise ModelError("input", f"input {spec.name!r} has an impossible shape") from None
 
 
 def _fault_of(error: Exception) -> ModelError:

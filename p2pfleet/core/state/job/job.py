@@ -54,9 +54,15 @@ from p2pfleet.core.wire.verified import (
 )
 
 FLUSH_MS = 50
+FLUSH_MAX_MS = 1_000
+FLUSHES_A_UNIT = 20
+"""Entries wait for others for this part of a unit's time, so that a commitment, the next claim
+and renewals share a frame also on a busy machine."""
 FAILURES_KEPT = 20
 REMOVED = "removed"
 BEHIND_MS = 30_000
+CATCH_UP_MS = 60_000
+CATCH_UP_MAX_MS = 240_000
 OPENING_MS = 5_000
 """For so long after the first sight of a job, connected volunteers are expected to join it."""
 FRAME_ENTRIES_MAX = 512
@@ -381,8 +387,8 @@ class Job(msgspec.Struct):
         return tuple(peer for peer in here if peer in group or peer == publisher)
 
     def write(self, entries: list[Entry], now: Millis) -> None:
-        """Put entries into the next frame of their shard, which leaves after FLUSH_MS, or when the
-        node's :class:`~p2pfleet.core.state.node.send_pacing.SendPacer` allows."""
+        """Put entries into the next frame of their shard, which leaves after ``flush_ms``, or when
+        the node's :class:`~p2pfleet.core.state.node.send_pacing.SendPacer` allows."""
         if not entries:
             return
         if self.manifest.shards == 1:
@@ -392,7 +398,14 @@ class Job(msgspec.Struct):
                 for shard, part in self._by_shard(entry):
                     self.outbox.setdefault(shard, []).append(part)
         if self.flush_at is None:
-            self.flush_at = Millis(now + FLUSH_MS)
+            self.flush_at = Millis(now + self.flush_ms)
+
+    @property
+    def flush_ms(self) -> int:
+        """How long an entry waits for others: at most a fifth of the window for commitments."""
+        unit_ms = None if self.volunteer is None else self.volunteer.mean_ms
+        longest = min(FLUSH_MAX_MS, self.sealed.manifest.trust.window_ms // 5)
+        return max(FLUSH_MS, min(longest, int(unit_ms or 0) // FLUSHES_A_UNIT))
 
     def _by_shard(self, entry: Entry) -> list[tuple[int, Entry]]:
         """An entry, in parts of one shard each; what is about blobs goes to the home shard."""
@@ -462,9 +475,27 @@ class Job(msgspec.Struct):
 
     def _knows(self, shard: int, now: Millis) -> bool:
         """Whether this node knows of a shard that it serves what others do there."""
-        if not self.shards.settled_in(shard, now):
+        if not self.shards.settled_in(shard, now) or self._lacks_reported(shard, now):
             return False
         return not self.asking.behind(shard) or now - self.shards.since.get(shard, now) >= BEHIND_MS
+
+    def _lacks_reported(self, shard: int, now: Millis) -> bool:
+        """Whether units are undecided here that were reported as decided before this node joined.
+
+        Their frames may be slow, or the report false. So the wait ends a minute after the last
+        new frame, and at once for a node that has just found such a report to be false.
+        """
+        shards = self.shards
+        reported = shards.reported_open.get(shard)
+        if reported is None:
+            return False
+        since = shards.since[shard]
+        quiet_ms = now - max(since, shards.delivered_at.get(shard, since))
+        waits = quiet_ms < CATCH_UP_MS and now - since < CATCH_UP_MAX_MS
+        if waits and self.settlement.undecided(shard) > reported:
+            return True
+        del shards.reported_open[shard]
+        return False
 
     def want(self, numbers: tuple[int, ...], here: Sequence[PeerId]) -> list[Effect]:
         """As the publisher, say which units want one more replica, to those who can see to it."""
@@ -540,10 +571,15 @@ class Job(msgspec.Struct):
         publisher, call = self.manifest.publisher, self.courier.calls(now)
         return self.shards.wants(self.id, self.settlement.undecided, publisher, call)
 
-    def tell_shards(self, peer: PeerId, now: Millis) -> list[Effect]:
+    def tell_shards(self, peer: PeerId, now: Millis, answer: bool = False) -> list[Effect]:
         """Tell a peer of the shards of this job, if it has several and this node takes part, and
-        did not do so a moment ago; and that the publisher is there."""
+        did not do so a moment ago; and that the publisher is there.
+
+        An answer is not answered, however late it comes: on a slow link that would never end.
+        """
         if self.manifest.shards == 1 or not self.joined:
+            return []
+        if answer and self.shards.asked.pop(peer, False):
             return []
         if now - self.shards.told_at.get(peer, -ANSWER_MS) < ANSWER_MS:
             return []
@@ -551,7 +587,7 @@ class Job(msgspec.Struct):
         told = self.shards.tell(self.id, settlement.undecided, settlement.at_first, now)
         if told is None:
             return [*told_of]
-        self.shards.told_at[peer] = now
+        self.shards.told_at[peer], self.shards.asked[peer] = now, not answer
         return [*told_of, Send((peer,), told)]
 
     @property

@@ -25,6 +25,7 @@ STALE_MS = 300_000
 TELL_MS = 600_000
 RECALLED_MS = 30_000
 DOUBT_MS = 60_000
+DOUBT_DOUBLINGS = 3
 OVERSTATED = 4
 MEMBERS_MAX = 256
 HELD_MAX = 64
@@ -77,7 +78,9 @@ class Shards(msgspec.Struct):
     ``spare_since`` since when there is nothing left to do at home, ``recalled`` when the publisher
     last wanted something of one that was done. ``doubted`` is the shard that this node entered
     to check what it had heard of it, with that hearsay; ``misled`` says that it was false.
-    ``delivered_at`` is when the publisher last got a new frame of a shard.
+    ``doubts`` counts the checks in a row that found nothing. ``reported_open`` is what was heard
+    of a shard that this node has joined, until it has caught up with that. ``delivered_at`` is when
+    the last new frame of a shard came. ``asked`` peers owe an answer to a ShardsSummary.
     """
 
     me: PeerId
@@ -104,6 +107,8 @@ class Shards(msgspec.Struct):
     doubt_at: Millis | None = None
     doubted: tuple[int, Heard] | None = None
     misled: bool = False
+    doubts: int = 0
+    reported_open: dict[int, int] = {}
     spare_since: Millis | None = None
     visited: list[int] = []
     visit_at: Millis = Millis(0)
@@ -111,6 +116,7 @@ class Shards(msgspec.Struct):
     delivered_at: dict[int, Millis] = {}
     turn: int = 0
     told_at: dict[PeerId, Millis] = {}
+    asked: dict[PeerId, bool] = {}
 
     @classmethod
     def create(cls, me: PeerId, manifest: Manifest, now: Millis) -> Shards:
@@ -153,6 +159,7 @@ class Shards(msgspec.Struct):
     def gone(self, peer: PeerId) -> None:
         """``peer`` is not here any more."""
         self.told_at.pop(peer, None)
+        self.asked.pop(peer, None)
         for groups, of in ((self.members, self.serves), (self.holders, self.holds)):
             for shard in list(of.get(peer, ())):
                 self._drop(groups, of, peer, shard)
@@ -213,6 +220,7 @@ class Shards(msgspec.Struct):
         for shard in self.known:
             if shard in self.served:  # who has just come does not know yet who else is there
                 knows = now - self.since.get(shard, now) >= SETTLE_IN_MS
+                knows = knows and shard not in self.reported_open
             else:
                 knows = undecided(shard) == 0
             if knows and self.speaks(shard):
@@ -339,6 +347,7 @@ class Shards(msgspec.Struct):
         before = self.served
         self.leaving = None
         self._check_hearsay(around)
+        credulous = not self.misled
         over = self.home is not None and self._over(self.home, around, now)
         self.spare_since = (self.spare_since or now) if over else None
         if self.home is None or over or self._crowded(now):
@@ -355,7 +364,10 @@ class Shards(msgspec.Struct):
         for shard in left:
             self.since.pop(shard, None)
             self.met.pop(shard, None)
+            self.reported_open.pop(shard, None)
         for shard in joined:
+            if credulous and shard in self.heard:
+                self.reported_open[shard] = self.heard[shard].open
             self.since[shard] = now
             self.known[shard] = True
         if any(not self.settled_in(shard, now) for shard in self.served):
@@ -372,7 +384,7 @@ class Shards(msgspec.Struct):
             return
         members = 1 + len(self.members.get(shard, ()))
         if around.undecided(shard) > heard.open or heard.members > OVERSTATED * members:
-            self.doubted, self.misled = None, True
+            self.doubted, self.misled, self.doubts = None, True, 0
 
     def settled_in(self, shard: int, now: Millis) -> bool:
         """Whether this node has been in a shard for long enough to know what others do there: who
@@ -445,13 +457,15 @@ class Shards(msgspec.Struct):
             return None
         if self.doubt_at is None:
             chance = int.from_bytes(rule.rank(self.salt, self.home, self.me)[-4:], "big")
-            self.doubt_at = Millis(now + DOUBT_MS + chance % DOUBT_MS)
+            pause = DOUBT_MS << min(self.doubts, DOUBT_DOUBLINGS)
+            self.doubt_at = Millis(now + pause + chance % pause)
         return self._doubt(doubtful) if self.misled or self.doubt_at <= now else None
 
     def _doubt(self, shard: int) -> int:
         heard = self.heard.get(shard)
         self.doubted = None if heard is None else (shard, heard)
         self.doubt_at, self.misled = None, False
+        self.doubts += 1
         return shard
 
     def _members(self, shard: int, now: Millis) -> int | None:

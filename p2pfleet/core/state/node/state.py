@@ -86,6 +86,7 @@ class NodeState(msgspec.Struct):
     jobs_summary_at: Millis | None = None
     announce_at: Millis | None = None
     record_at: Millis | None = None
+    record_for_all: bool = True
     turn: int = 0
     watched: tuple[PeerId, ...] = ()
     watch_at: Millis = Millis(0)
@@ -139,14 +140,16 @@ class NodeState(msgspec.Struct):
             return "its admission cannot be completed until the clocks agree"
         return reason
 
-    def sign_record(self, now: Millis) -> Sign:
-        """Say anew what this node is."""
+    def sign_record(self, now: Millis, for_all: bool = True) -> Sign:
+        """Say anew what this node is: to all peers, or only to those that it is just meeting."""
         # Milliseconds would tell one machine's clock from another's, and help nobody.
         wall = self.wall_ms(now) // 1000 * 1000
         own = self.membership.own  # a clock that was set back must not make it look outdated
         sequence = wall if own is None else max(wall, own.record.sequence + 1)
-        many = any(job.own and job.manifest.shards > 1 for job in self.jobs.values())
-        self.record_at = Millis(now + (SIGN_MS if many else RECORD_LIFE_MS // 2))
+        self.record_for_all = for_all
+        if for_all or self.record_at is None:
+            many = any(job.own and job.manifest.shards > 1 for job in self.jobs.values())
+            self.record_at = Millis(now + (SIGN_MS if many else RECORD_LIFE_MS // 2))
         return Sign(
             PeerRecord(
                 network=self.network,

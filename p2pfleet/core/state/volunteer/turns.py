@@ -18,7 +18,8 @@ from p2pfleet.core.rules.claims import ahead_of
 from p2pfleet.core.wire.messages import AuthorPosition, Sync, Synced
 
 SYNC_MIN_MS = 2_000
-SYNC_MAX_MS = 12_000
+SYNC_UNANSWERED_MS = 12_000
+SYNC_MAX_MS = 90_000
 SYNC_ROUND_TRIPS = 6
 """A sync waits for slow peers this many times as long as the quickest one took."""
 RELAYED_MIN_MS = 500
@@ -50,6 +51,7 @@ class Barrier(msgspec.Struct):
         unsent: The peers that have yet to be sent the request.
         relayed: Whether peers that cannot be asked may claim the units as well.
         round_trip_ms: How long the first answer took.
+        unanswered_ms: How long to wait for the first answer.
     """
 
     shard: int
@@ -59,16 +61,19 @@ class Barrier(msgspec.Struct):
     unsent: tuple[PeerId, ...]
     relayed: bool = False
     round_trip_ms: int | None = None
+    unanswered_ms: int = SYNC_UNANSWERED_MS
 
     @property
     def ends_at(self) -> Millis:
         """When the wait ends if nothing more arrives."""
         trip = self.round_trip_ms
         wait = 0
-        if self.relayed:
-            wait = SYNC_MAX_MS if trip is None else max(RELAYED_MIN_MS, RELAYED_ROUND_TRIPS * trip)
-        if self.awaited:
-            wait = SYNC_MAX_MS if trip is None else max(SYNC_MIN_MS, SYNC_ROUND_TRIPS * trip)
+        if trip is None:
+            wait = self.unanswered_ms if self.relayed or self.awaited else 0
+        elif self.awaited:
+            wait = max(SYNC_MIN_MS, SYNC_ROUND_TRIPS * trip)
+        elif self.relayed:
+            wait = max(RELAYED_MIN_MS, RELAYED_ROUND_TRIPS * trip)
         return Millis(self.began + min(wait, SYNC_MAX_MS))
 
 
@@ -80,6 +85,8 @@ class Turns(msgspec.Struct):
         ahead: By shard and run of units, the members that rank before this volunteer.
         barriers: The syncs in progress, by their numbers.
         silent: Peers that let a sync time out. They have no turns until they answer one.
+        unanswered_ms: How long the next sync waits for its first answer. It doubles with each sync
+            that nobody answers, since that is a sign of congestion and not of absent peers.
     """
 
     me: PeerId
@@ -88,6 +95,7 @@ class Turns(msgspec.Struct):
     barriers: dict[int, Barrier] = {}
     count: int = 0
     silent: dict[PeerId, bool] = {}
+    unanswered_ms: int = SYNC_UNANSWERED_MS
 
     def look(self, shard: int, crew: Crew) -> None:
         """Use this crew for a shard from now on."""
@@ -116,7 +124,7 @@ class Turns(msgspec.Struct):
             return False
         self.count += 1
         self.barriers[self.count] = Barrier(
-            shard, now, stolen, dict.fromkeys(awaited), asked, relayed
+            shard, now, stolen, dict.fromkeys(awaited), asked, relayed, None, self.unanswered_ms
         )
         return True
 
@@ -137,6 +145,7 @@ class Turns(msgspec.Struct):
             return
         if barrier.round_trip_ms is None:
             barrier.round_trip_ms = now - barrier.began
+            self.unanswered_ms = max(SYNC_UNANSWERED_MS, 2 * barrier.round_trip_ms)
         if answer.written is None:
             barrier.awaited.pop(peer, None)
         elif peer in barrier.awaited:
@@ -161,6 +170,8 @@ class Turns(msgspec.Struct):
                 if position is not None and has(barrier.shard, position):
                     del barrier.awaited[peer]
             if barrier.ends_at <= now:
+                if barrier.round_trip_ms is None and (barrier.awaited or barrier.relayed):
+                    self.unanswered_ms = min(SYNC_MAX_MS, 2 * barrier.unanswered_ms)
                 self.silent.update((p, True) for p, at in barrier.awaited.items() if at is None)
                 units += self.barriers.pop(number).units
         return units

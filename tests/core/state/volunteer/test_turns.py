@@ -7,7 +7,7 @@ import pytest
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.rules.claims import rank
-from p2pfleet.core.state.volunteer.turns import SYNC_MAX_MS, SYNC_MIN_MS
+from p2pfleet.core.state.volunteer.turns import SYNC_UNANSWERED_MS, SYNC_MIN_MS
 from p2pfleet.core.wire import messages as ms
 from tests.core.bench import Bench, entries, execute, executed_units, only, working
 from tests.core.samples import PAULA, SAMPLE, Voter, manifest, peer, record, seal, unseal
@@ -74,7 +74,7 @@ def test_a_thief_that_collides_with_both_owners_executes_nothing():
         answer(bench, who, 1)
     for who in (FIRST, SECOND):
         bench.hear(Voter(who, job.job).says(ms.Claim((0,))))
-    assert ms.Release((0,)) in entries(bench.wait(SYNC_MAX_MS))
+    assert ms.Release((0,)) in entries(bench.wait(SYNC_UNANSWERED_MS))
     assert executed_units(bench.effects) == []
 
 

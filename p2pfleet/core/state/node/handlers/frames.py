@@ -70,6 +70,7 @@ def _frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effect
         if connected:
             job.join(author, shard if source == author else None)
         job.settlement.leases.heard_of(author, now)
+        job.shards.delivered_at[shard] = now
         if job.logs[shard].ahead:
             effects.extend(job.asking.ask_back(job, source, frame, now))
         effects.extend(_retell(node, job, frame))
@@ -88,7 +89,6 @@ def _frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effect
     if job.publisher is not None:
         node.ledger.seen(source, job.settlement, body, now)
         if told:
-            job.shards.delivered_at[shard] = now
             effects.extend(_unserved(node, job, author))
         job.publisher.kept(
             d for entry in body.entries if type(entry) is Keep for d in entry.digests

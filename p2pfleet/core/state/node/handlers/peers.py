@@ -24,7 +24,7 @@ def _connected(node: NodeState, event: ev.PeerConnected, now: Millis) -> list[Ef
     own = node.membership.own
     if own is None or node.wall_ms(now) - own.record.issued_ms <= FRESH_MS:
         return hello
-    return [node.sign_record(now)]
+    return [node.sign_record(now, for_all=False)]
 
 
 def _disconnected(node: NodeState, event: ev.PeerDisconnected, now: Millis) -> list[Effect]:
@@ -106,7 +106,8 @@ def _record(node: NodeState, event: ev.RecordReceived, now: Millis) -> list[Effe
 def _record_signed(node: NodeState, event: ev.RecordSigned, now: Millis) -> list[Effect]:
     peers = node.membership
     peers.own = event.record
-    effects: list[Effect] = [send for peer in peers.connected for send in peers.hello(peer)]
+    told = [peer for peer, greeted in peers.connected.items() if node.record_for_all or not greeted]
+    effects: list[Effect] = [send for peer in told for send in peers.hello(peer)]
     # The clock may have been corrected. Peers that accept the new record repeat no hello.
     for hello in list(peers.untimely.values()):
         if isinstance(judge_record(hello.record.record, peers.terms, node.wall_ms(now)), Accept):
@@ -149,7 +150,7 @@ def _shards_summary(node: NodeState, event: ev.ShardsSummaryReceived, now: Milli
     if job is None or not node.membership.here(event.peer):
         return []
     job.shards.hear(event.rows, now)
-    return job.tell_shards(event.peer, now)
+    return job.tell_shards(event.peer, now, answer=True)
 
 
 HANDLERS: Table = {
