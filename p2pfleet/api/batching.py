@@ -9,15 +9,12 @@ import logging
 import math
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from typing import NamedTuple
 
 import trio
 
-from p2pfleet.adapters.inputs import Array
-from p2pfleet.api.job import TrioJob, UnitResult
-from p2pfleet.api.terms import in_python
+from p2pfleet.api.job import TrioJob
+from p2pfleet.api.pending import Outcome, PendingUnit
 from p2pfleet.core.errors import P2pfleetError
 
 log = logging.getLogger(__name__)
@@ -32,16 +29,7 @@ BYTES_MAX = 256 * 2**20
 FAULTS_IN_A_ROW = 3
 CANCEL_S = 2.0
 
-Outputs = dict[str, Array]
-Answer = Future[Outputs]
 Publish = Callable[[Sequence[bytes]], Awaitable[TrioJob]]
-
-
-class PendingUnit(NamedTuple):
-    """A submitted unit: its input bundle and the future for its outputs."""
-
-    bundle: bytes
-    answer: Answer
 
 
 class SubmitBatcher:
@@ -58,13 +46,14 @@ class SubmitBatcher:
         self._bytes = 0
         self._holders = 0
         self._filled = trio.Event()
+        self._released = trio.Event()
         self._last: TrioJob | None = None
 
-    def put(self, bundle: bytes, answer: Answer) -> None:
+    def put(self, unit: PendingUnit) -> None:
         """Queue one unit."""
         with self._lock:
-            self._pending.append(PendingUnit(bundle, answer))
-            self._bytes += len(bundle)
+            self._pending.append(unit)
+            self._bytes += len(unit.bundle)
             first = len(self._pending) == 1
         if first:
             self._soon(self._notice)
@@ -79,6 +68,10 @@ class SubmitBatcher:
         finally:
             with self._lock:
                 self._holders -= 1
+            self._soon(self._release)
+
+    def _release(self) -> None:
+        self._released.set()
 
     def _notice(self) -> None:
         self._filled.set()
@@ -99,12 +92,12 @@ class SubmitBatcher:
                     if self._pending:
                         self._filled.set()
         finally:
-            for item in self._take(math.inf):
-                item.answer.cancel()
+            for unit in self._take(math.inf):
+                unit.cancel()
             await self._forget(None)
 
     async def _gather(self) -> None:
-        """Return when no more come, or the first has waited long enough."""
+        """Return when no more come, a hold has ended, or the first has waited long enough."""
         began, count = trio.current_time(), 0
         while len(self._pending) < UNITS_MAX and self._bytes < BYTES_MAX:
             waited = trio.current_time() - began
@@ -112,8 +105,11 @@ class SubmitBatcher:
             longest = HOLD_MAX_S if self._holders or new >= BURST_UNITS else GATHER_MAX_S
             if waited >= longest or not (new or self._holders):
                 return
-            count = len(self._pending)
-            await trio.sleep(GATHER_S)
+            count, self._released = len(self._pending), trio.Event()
+            with trio.move_on_after(GATHER_S):
+                await self._released.wait()
+                if not self._holders and len(self._pending) >= BURST_UNITS:
+                    return
 
     def _take(self, most_bytes: float = BYTES_MAX) -> list[PendingUnit]:
         with self._lock:
@@ -131,57 +127,58 @@ class SubmitBatcher:
         take the others with it, unless they all fail."""
         faults = 0
         try:
-            while batch := [item for item in batch if not item.answer.cancelled()]:
+            while batch := [unit for unit in batch if not unit.cancelled]:
                 try:
-                    job = await self._publish([item.bundle for item in batch])
+                    job = await self._publish([unit.bundle for unit in batch])
                 except Exception as fault:
                     error = _as_error(fault)
                     faults += 1
                     failed = batch if faults >= FAULTS_IN_A_ROW else batch[:1]
                     batch = batch[len(failed) :]
-                    await _resolve([(item.answer, error) for item in failed])
+                    await _resolve([(unit, error) for unit in failed])
                     continue
-                nursery.start_soon(self._deliver, job, dict(enumerate(one.answer for one in batch)))
+                nursery.start_soon(self._deliver, job, dict(enumerate(batch)))
                 return
         except trio.Cancelled:
-            for item in batch:
-                item.answer.cancel()
+            for unit in batch:
+                unit.cancel()
             raise
 
-    async def _deliver(self, job: TrioJob, undecided: dict[int, Answer]) -> None:
+    async def _deliver(self, job: TrioJob, undecided: dict[int, PendingUnit]) -> None:
         """Hand out the answers as they become final. The job ends when nobody waits any more."""
         waiting, looking = trio.CancelScope(), threading.Event()
 
         def look() -> None:
             looking.clear()
-            if all(answer.cancelled() for answer in undecided.values()):
+            if all(unit.cancelled for unit in undecided.values()):
                 waiting.cancel()
 
-        def cancelled(answer: Answer) -> None:
-            if answer.cancelled() and not looking.is_set():
+        def cancelled() -> None:
+            if not looking.is_set():
                 looking.set()
                 self._soon(look)
 
-        for answer in undecided.values():
-            answer.add_done_callback(cancelled)
+        for unit in undecided.values():
+            unit.bundle, unit.on_cancel = b"", cancelled
+        look()  # some may have been cancelled while the job was being published
         try:
             with waiting:
-                async for group in job.result_groups(final=True):
+                async for group in job.result_groups(final=True, names=False):
                     new = {one.index: one for one in group if one.index in undecided}
-                    await _resolve([(undecided[unit], result) for unit, result in new.items()])
-                    for unit in new:
-                        del undecided[unit]
+                    await _resolve([(undecided[index], result) for index, result in new.items()])
+                    for index in new:
+                        del undecided[index]
                 progress = await job.progress()
                 why = progress.reason or f"it is {progress.state}"
                 error = P2pfleetError(f"the job ended before this unit was decided: {why}.")
-                await _resolve([(answer, error) for answer in undecided.values()])
+                await _resolve([(unit, error) for unit in undecided.values()])
                 undecided.clear()
         except Exception as fault:
             error = _as_error(fault)
-            await _resolve([(answer, error) for answer in undecided.values()])
+            await _resolve([(unit, error) for unit in undecided.values()])
         finally:
-            for answer in undecided.values():
-                answer.cancel()
+            for unit in undecided.values():
+                unit.cancel()
             if undecided:
                 with trio.move_on_after(CANCEL_S, shield=True), suppress(P2pfleetError):
                     await job.cancel()
@@ -204,19 +201,11 @@ def _as_error(error: Exception) -> P2pfleetError:
     return P2pfleetError(f"internal error: {error!r}.", "Please report it.")
 
 
-async def _resolve(answers: Sequence[tuple[Answer, UnitResult | P2pfleetError]]) -> None:
+async def _resolve(units: Sequence[tuple[PendingUnit, Outcome]]) -> None:
     """In a thread, because whoever waits may have given us a callback that takes its time."""
-    await trio.to_thread.run_sync(_resolve_all, answers)
 
+    def resolve() -> None:
+        for unit, outcome in units:
+            unit.resolve(outcome)
 
-def _resolve_all(answers: Sequence[tuple[Answer, UnitResult | P2pfleetError]]) -> None:
-    for answer, result in answers:
-        if not answer.set_running_or_notify_cancel():
-            continue
-        if isinstance(result, P2pfleetError):
-            answer.set_exception(in_python(result))
-            continue
-        try:
-            answer.set_result(result.answer())
-        except P2pfleetError as error:
-            answer.set_exception(in_python(error))
+    await trio.to_thread.run_sync(resolve)

@@ -33,6 +33,7 @@ from p2pfleet.api.fit import TrainStep, Volunteers, step_of
 from p2pfleet.api.generation import Completion, GeneratedRows
 from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
 from p2pfleet.api.local import local_client
+from p2pfleet.api.pending import PendingUnit
 from p2pfleet.api.tasks import Classification, Status, TaskRows
 from p2pfleet.api.terms import Terms, checked_terms, in_python, merged
 from p2pfleet.api.trio_client import Items, Job, KnownModel, TrioClient, open_client
@@ -110,7 +111,7 @@ class Client:
         self._forgotten = weakref.finalize(self, self._background.stop, 0.0)
         self._forgotten.atexit = False
         self._owner: Client | None = None
-        self._owed: set[Future[dict[str, Array]]] = set()
+        self._owed: set[PendingUnit] = set()
 
     def start(self) -> Self:
         """Start the node now instead of on first use, which takes a few seconds.
@@ -144,7 +145,7 @@ class Client:
         """Close, but first wait for all futures, as an executor does; not after an exception."""
         try:
             if kind is None:
-                wait(list(self._owed))
+                wait([unit.future() for unit in list(self._owed)])
         finally:
             self.close()
 
@@ -188,7 +189,7 @@ class Client:
         """
         with _in_python():
             known = self._know(model)
-            return self._enqueue(known, known.bundle(arrays))
+            return self._enqueue(known, known.bundle(arrays)).future()
 
     def map(
         self, model: Model, batches: Iterable[Arrays | Array], **terms: Unpack[Terms]
@@ -210,7 +211,7 @@ class Client:
         with _in_python():
             known = client._know(model)
         rest = enumerate(batches)
-        ahead: deque[Future[dict[str, Array]]] = deque()
+        ahead: deque[PendingUnit] = deque()
         # An iterator may be endless, so it is read further ahead only as results are consumed.
         window, most = AHEAD_MAX if isinstance(batches, Sized) else AHEAD, AHEAD_MAX
         signature = known.signature
@@ -237,7 +238,7 @@ class Client:
         def futures() -> Iterator[Future[dict[str, Array]]]:
             nonlocal window
             while ahead:
-                yield ahead.popleft()
+                yield ahead.popleft().future()
                 # Half a window at a time: each refill becomes a job.
                 if len(ahead) == min(window, most) // 2:
                     window = min(2 * window, AHEAD_MAX)
@@ -251,17 +252,16 @@ class Client:
         known = client.known(model, self._terms)
         return known or self._background.call(client.know, model, self._terms)
 
-    def _enqueue(self, known: KnownModel, bundle: bytes) -> Future[dict[str, Array]]:
+    def _enqueue(self, known: KnownModel, bundle: bytes) -> PendingUnit:
         self._background.start()  # which says so if the client is closed
-        answer: Future[dict[str, Array]] = Future()
-        self._owed.add(answer)
-        answer.add_done_callback(self._answered)
-        known.batcher.put(bundle, answer)
-        return answer
+        unit = PendingUnit(bundle, self._answered)
+        self._owed.add(unit)
+        known.batcher.put(unit)
+        return unit
 
-    def _answered(self, answer: Future[dict[str, Array]]) -> None:
+    def _answered(self, unit: PendingUnit) -> None:
         # This callback also makes a future keep its client alive until it is answered.
-        self._owed.discard(answer)
+        self._owed.discard(unit)
 
     # ---- whole jobs --------------------------------------------------------------------------
 

@@ -163,11 +163,14 @@ class TrioJob:
                 for result in group:
                     yield result
 
-    async def result_groups(self, *, final: bool = False) -> AsyncGenerator[list[UnitResult]]:
+    async def result_groups(
+        self, *, final: bool = False, names: bool = True
+    ) -> AsyncGenerator[list[UnitResult]]:
         """Iterate over the same results as :meth:`results`, in lists of those that arrive together.
 
         Args:
             final: Wait until each result is final.
+            names: Look up each unit's name.
 
         Yields:
             A list of one or more :class:`UnitResult`.
@@ -188,8 +191,8 @@ class TrioJob:
             cursor, over = found.cursor, is_over(found.job) and not found.more
             before = stream.delivered
             for some in portions(stream.due(found.answers, over), found.batching):
-                names = await self._names(some, found.batching)
-                if group := await trio.to_thread.run_sync(_read, stream, some, found, names):
+                named = await self._names(some, found.batching) if names else {}
+                if group := await trio.to_thread.run_sync(_read, stream, some, found, named):
                     yield group
             if not over:
                 if not is_over(found.job):

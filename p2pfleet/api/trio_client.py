@@ -24,11 +24,12 @@ from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.bundle_file import lent
 from p2pfleet.adapters.inputs.bundles import BundleEncoder
 from p2pfleet.adapters.inputs.tables import is_table, write_table_input
-from p2pfleet.api.batching import Answer, Outputs, SubmitBatcher
+from p2pfleet.api.batching import SubmitBatcher
 from p2pfleet.api.files import Arrays, Files, Model, named
 from p2pfleet.api.generation import Completion, GeneratedRows
 from p2pfleet.api.job import JobWarning, TrioJob
 from p2pfleet.api.link import EmbeddedLink, Link, open_link
+from p2pfleet.api.pending import Outputs, PendingUnit
 from p2pfleet.api.tasks import Classification, Status, TaskRows
 from p2pfleet.api.terms import Terms, checked_terms, in_python, merged, request_fields
 from p2pfleet.core.errors import ExitCode, P2pfleetError
@@ -148,10 +149,10 @@ class TrioClient:
             P2pfleetError: The model or an input is invalid, or the unit failed.
         """
         known = await self.know(model, self._terms)
-        answer: Answer = Answer()
         done = trio.Event()
-        answer.add_done_callback(lambda _: self._token.run_sync_soon(done.set))
-        known.batcher.put(known.bundle(arrays), answer)
+        unit = PendingUnit(known.bundle(arrays), lambda _: self._token.run_sync_soon(done.set))
+        answer = unit.future()
+        known.batcher.put(unit)
         try:
             await done.wait()
         finally:

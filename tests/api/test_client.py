@@ -153,7 +153,7 @@ def test_map_reads_further_ahead_only_as_small_units_are_consumed(
             seen = list(dict.fromkeys([*seen, len(read)]))
             if len(seen) == len(reads):
                 break
-    wait(list(client._owed), 60)
+    wait([unit.future() for unit in list(client._owed)], 60)
     assert seen == reads
 
 

@@ -21,10 +21,12 @@ from click.testing import CliRunner
 from onnx import TensorProto, helper
 
 from p2pfleet import Adam, Client, Job, P2pfleetError, UnitFailed, as_completed, fit_here
+from p2pfleet.api import files
 from p2pfleet.cli.main import cli
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.jobs.results.verify import verify_results
+from p2pfleet.jobs.submit.fingerprint import Fingerprint
 from tests.adapters.sandbox import models
 from tests.e2e.local import wait_until
 from tests.training.steps import LEAST_SQUARES, line, zeros
@@ -55,6 +57,17 @@ def test_hundreds_of_units_come_back_right_though_one_volunteer_lies(client: Cli
     for future in as_completed(futures, 120):
         assert future.result()["y"].tolist() == [2 * futures[future]] * 2
     assert sum(client.status()["jobs"].values()) <= 5
+
+
+def test_mapped_inputs_reach_the_node_without_a_file_or_a_fingerprint(client, monkeypatch) -> None:
+    written, marked, write = [], [], files.write_bundles
+    monkeypatch.setattr(
+        files, "write_bundles", lambda to, some: write(to, written.extend(some) or ())
+    )
+    monkeypatch.setattr(Fingerprint, "add", lambda *item: marked.append(item))
+    futures = client.map(DOUBLE, [np.full(2, number, F32) for number in range(120)])
+    assert [future.result(120)["y"][0] for future in futures] == list(range(0, 240, 2))
+    assert (written, marked) == ([], [])
 
 
 def test_local_volunteers_compute_at_normal_priority(client: Client) -> None:

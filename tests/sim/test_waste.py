@@ -55,6 +55,23 @@ def test_24_peers_of_4_links_each_take_at_most_2_2_executions_a_unit():
     assert outcome.executions <= 2.2 * 72
 
 
+def test_shards_whose_messages_take_up_to_15_seconds_do_not_repeat_each_others_work():
+    outcome = simulate(
+        world(
+            machines=[
+                {"name": "paula", "slots": 0},
+                {"name": "v", "count": 48, "unit_ms": [19_000, 21_000]},
+            ],
+            jobs=[{"publisher": "paula-0", "units": 144, "shards": 4, "crowd": 4, "at_ms": 60_000}],
+            network={"latency_ms": [3_000, 15_000], "degree": 6},
+            expect={"within_ms": 600_000},
+        ),
+        0,
+    )
+    assert (outcome.violations, outcome.settled) == ((), 144)
+    assert outcome.executions <= 2.5 * 144
+
+
 @pytest.mark.parametrize("volunteers", [4, 12])
 def test_small_jobs_begin_two_executions_a_unit_and_leave_no_volunteer_idle(begun, volunteers):
     sizes = (1, 2, 3, 5, 8, 12)

@@ -9,7 +9,7 @@ import socket
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import accumulate
+from itertools import accumulate, pairwise, repeat
 
 import msgspec
 import trio
@@ -208,14 +208,20 @@ class ChildJob:
         reply, wall_ms = await self._call(inputs)
         if not isinstance(reply, BatchReply) or len(reply.units) > len(inputs):
             raise await self._misbehaved("an unexpected reply")
-        if any(isinstance(payload, int) for payload, _ in reply.units[:-1]):
+        payloads, times_us = zip(*reply.units, strict=True)
+        outputs = [payload for payload in payloads[:-1] if type(payload) is bytes]
+        if len(outputs) < len(payloads) - 1:
             raise await self._misbehaved("an output in the arena that is not the last")
-        each_ms, left_us = math.ceil(wall_ms / len(reply.units)), wall_ms * 1000
-        done = []
-        for payload, cpu_us in reply.units:
-            done.append(Execution(await self._outputs(payload), min(cpu_us, left_us), each_ms))
-            left_us -= done[-1].cpu_us
-        return done
+        await self._check_size(max(map(len, outputs), default=0), self._terms.output_bytes)
+        try:
+            self._check_output.each(outputs)
+        except BadReply as error:
+            raise await self._misbehaved(str(error)) from error
+        outputs.append(await self._outputs(payloads[-1]))
+        if sum(times_us) > wall_ms * 1000:
+            ends_us = [min(end, wall_ms * 1000) for end in accumulate(times_us, initial=0)]
+            times_us = tuple(end - start for start, end in pairwise(ends_us))
+        return list(map(Execution, outputs, times_us, repeat(math.ceil(wall_ms / len(outputs)))))
 
     async def _call(self, payload: bytes | int | Sequence[bytes]) -> tuple[Reply, int]:
         """What the child says to units, and after how many milliseconds."""
@@ -269,8 +275,7 @@ class ChildJob:
         if isinstance(payload, int):
             limit = min(limit, self._terms.output_capacity)
         size = payload if isinstance(payload, int) else len(payload)
-        if size > limit:
-            raise await self._misbehaved(f"an output of {size} bytes where {limit} are allowed")
+        await self._check_size(size, limit)
         # A copy first: the child could change the arena between a check and its use.
         bundle = await self._arena.read(size) if isinstance(payload, int) else payload
         try:
@@ -278,6 +283,10 @@ class ChildJob:
         except BadReply as error:
             raise await self._misbehaved(str(error)) from error
         return bundle
+
+    async def _check_size(self, size: int, limit: int) -> None:
+        if size > limit:
+            raise await self._misbehaved(f"an output of {size} bytes where {limit} are allowed")
 
     async def _death(self, cpu_ms: int) -> ExecutionFault:
         """The child hung up: the fault that tells why."""

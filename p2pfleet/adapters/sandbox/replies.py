@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated, Literal
 
 import msgspec
@@ -145,6 +146,13 @@ class OutputCheck:
             if [(entry.name, entry.dtype) for entry in entries] != self._expected:
                 raise BadReply("the outputs are not those of the model")
             self._passed = entries
+
+    def each(self, bundles: Sequence[bytes]) -> None:
+        """Raise :class:`BadReply` unless all ``bundles`` pass."""
+        # The reader remembers only layouts that passed: after any other, the child is dead.
+        if not self._reader.all_alike(bundles):
+            for bundle in bundles:
+                self(bundle)
 
 
 def _tensor_specs(specs: tuple[Spec, ...]) -> tuple[TensorSpec, ...]:

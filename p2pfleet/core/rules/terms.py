@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import lru_cache
+from math import sqrt
 
 from p2pfleet.core.model.job import Confidence, StopRule
 from p2pfleet.core.rules.credibility import reaches, replicas_missing
@@ -41,15 +42,21 @@ def trusted_checks(stop: StopRule) -> int:
     return 0
 
 
-def batch_for_records(stop: StopRule, items: int, checks: Iterable[int]) -> int:
+def batch_for_records(
+    stop: StopRule, items: int, checks: Iterable[int], overhead: float = 0.0
+) -> int:
     """Return the largest batch with which volunteers that have ``checks`` earn trust cheaply.
 
     A batch earns each voter one check, and is executed twice until they are trusted. Those
-    batches should be a small part of the job.
+    batches should be a small part of the job, unless smaller ones cost more than they save: each
+    has the ``overhead`` of so many items.
     """
     trusted = trusted_checks(stop)
     twice = sum(max(0, trusted - each) for each in checks) // 2
-    return max(1, items * WARM_UP_PERCENT // (100 * twice)) if twice else items
+    if not twice:
+        return items
+    cheapest = round(sqrt(overhead * items / twice))  # of twice * size + overhead * items / size
+    return max(1, cheapest, items * WARM_UP_PERCENT // (100 * twice))
 
 
 def ringers_for(units: int) -> int:

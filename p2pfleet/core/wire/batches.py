@@ -39,12 +39,24 @@ def record_head(length: int) -> bytes:
 def encode_batch(items: Iterable[Item]) -> bytes:
     """Return the batch of ``items``. Failures must come from :func:`failure`."""
     parts: list[bytes] = []
+    length, head = 0, record_head(0)
     for item in items:
         if isinstance(item, str):
             parts += _HEAD.pack(_FAILED | len(item)), item.encode()
-        else:
-            parts += record_head(len(item)), item
+            continue
+        if len(item) != length:
+            length, head = len(item), record_head(len(item))
+        parts += head, item
     return b"".join(parts)
+
+
+def is_uniform(data: bytes, count: int) -> bool:
+    """Whether a batch is ``count`` bundles of one length, as most are. Takes no Python loop."""
+    stride, rest = divmod(len(data), count)
+    if rest or not HEAD_BYTES <= stride <= MAX_RECORD_BYTES:
+        return False
+    head = record_head(stride - HEAD_BYTES)
+    return all(data[at::stride].count(head[at]) == count for at in range(HEAD_BYTES))
 
 
 def decode_batch(data: bytes, count: int | None = None) -> list[Item]:
@@ -56,6 +68,9 @@ def decode_batch(data: bytes, count: int | None = None) -> list[Item]:
     Raises:
         Malformed: It is not a sequence of that many records.
     """
+    if count and is_uniform(data, count):
+        stride = len(data) // count
+        return [data[at + HEAD_BYTES : at + stride] for at in range(0, len(data), stride)]
     items: list[Item] = []
     position, end, most = 0, len(data), MAX_BATCH if count is None else count
     while position < end:

@@ -25,6 +25,7 @@ from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256
 from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.state.job.job import FAILURES_KEPT
+from p2pfleet.core.wire.batches import is_uniform
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
@@ -166,7 +167,9 @@ class ItemLedger:
     def _read_failures(self, batch: int, digest: Digest) -> None:
         try:
             span = self._batching.span(batch)
-            found = failures_among(items_in(self._read_output(batch, digest), len(span)), span)
+            output = self._read_output(batch, digest)
+            whole = is_uniform(output, len(span))
+            found = [] if whole else failures_among(items_in(output, len(span)), span)
         except (KeyError, Malformed, P2pfleetError) as error:
             log.warning("the output of batch %d cannot be read: %r", batch, error)
             return

@@ -20,15 +20,16 @@ BATCH_US: Final = 2_000_000
 """The CPU time of a full batch: well below the default window for commitments."""
 SHORT_BATCH_US: Final = 500_000
 """Below this, the overhead of further batches costs more than a shorter tail saves."""
-EARNING_BATCH_US: Final = 50_000
-"""The least work in a batch while volunteers earn their records by the batch."""
-BATCH_BYTES: Final = 12 * 2**20
+BUSY_UNIT_OVERHEAD_US: Final = 25_000
+"""What a protocol unit costs all nodes together when a model has displaced their caches."""
+BATCH_BYTES: Final = 15 * 2**20
 MAX_BATCH_BYTES: Final = 32 * 2**20
 """The bound on a batch's input even if all its items were the largest."""
 OUTPUT_MARGIN: Final = 16
 """A batch's output must fit the output limit, and may depend on data that the trial did not see."""
+EQUAL_INPUTS_MARGIN: Final = 4
 FIXED_OUTPUT_MARGIN: Final = 2
-BATCHES_PER_VOLUNTEER: Final = 8
+EXECUTIONS_PER_VOLUNTEER: Final = 8
 MIN_BATCHES: Final = 8
 ITEM_OVERHEAD_US: Final = 50
 UNIT_OVERHEAD_US: Final = 3_000
@@ -126,17 +127,20 @@ def _preferred(request: SubmitRequest, load: Load, audience: Audience) -> int:
     batch_us = min(BATCH_US, 1000 * window_ms(request) // 2, 1000 * lease_ms(request) // 4)
     item_bytes = max(1, load.input_bytes // load.items, load.output_bytes)
     most = min(batch_us // item_us, BATCH_BYTES // item_bytes, _fitting(request, load), MAX_BATCH)
-    earning = batch_for_records(stop_of(request), load.items, audience.checks)
-    most = min(most, max(earning, EARNING_BATCH_US // item_us))
+    stop, overhead = stop_of(request), BUSY_UNIT_OVERHEAD_US / item_us
+    most = min(most, batch_for_records(stop, load.items, audience.checks, overhead))
+    replicas = stop.quorum if isinstance(stop, FixedQuorum) else 1
     volunteers = max(4, audience.current, (request.shards or 0) * CROWD)
-    short_tail = load.items // (BATCHES_PER_VOLUNTEER * volunteers)
+    short_tail = load.items * replicas // (EXECUTIONS_PER_VOLUNTEER * volunteers)
     spread = load.items // max(MIN_BATCHES, 2 * volunteers)
-    return max(1, min(most, max(short_tail, min(spread, SHORT_BATCH_US // item_us))))
+    return max(1, min(most, spread, max(short_tail, SHORT_BATCH_US // item_us)))
 
 
 def _fitting(request: SubmitRequest, load: Load) -> int:
     limits = limits_of(request)
-    margin = FIXED_OUTPUT_MARGIN if load.fixed_outputs else OUTPUT_MARGIN
+    equal = load.input_bytes == load.items * load.largest_bytes
+    margin = EQUAL_INPUTS_MARGIN if equal else OUTPUT_MARGIN
+    margin = FIXED_OUTPUT_MARGIN if load.fixed_outputs else margin
     return min(
         min(MAX_BATCH_BYTES, limits.memory_bytes // 4) // max(1, load.largest_bytes),
         limits.output_bytes // (margin * max(64, load.output_bytes)),

@@ -75,24 +75,33 @@ class MemoryBlob:
 
     def __init__(self, ref: BlobRef) -> None:
         self.ref = ref
-        self.data = bytearray()
+        self._blocks: list[bytes] = []
+        self._present = 0
+
+    @property
+    def data(self) -> bytes:
+        """What is here. The blocks are joined once, not with every one that arrives."""
+        if len(self._blocks) != 1:
+            self._blocks = [b"".join(self._blocks)]
+        return self._blocks[0]
 
     @property
     def present(self) -> int:
         """Bytes that are here."""
-        return len(self.data)
+        return self._present
 
     def write(self, data: bytes) -> None:
         """Append."""
-        assert len(self.data) + len(data) <= self.ref.length
-        self.data += data
+        assert self._present + len(data) <= self.ref.length
+        self._blocks.append(data)
+        self._present += len(data)
 
     def pieces(self) -> None:
         """It grows from the front, and nobody else gets it."""
 
     def restart(self) -> None:
         """Throw away what is here."""
-        self.data.clear()
+        self._blocks, self._present = [], 0
 
     def finish(self) -> bool:
         """Check the hash; begin anew if it is wrong."""
@@ -122,7 +131,7 @@ async def fetch_into_memory(bulk: Bulk, ref: BlobRef, sources: Sequence[PeerId])
     """A range from the first who has it, its hash checked. Raises :class:`BlobNotFound`."""
     blob = MemoryBlob(ref)
     await bulk.fetch(blob, sources)
-    return bytes(blob.data)
+    return blob.data
 
 
 def _questions(refs: Sequence[BlobRef]) -> list[list[BlobRef]]:

@@ -161,7 +161,7 @@ class Outputs:
     ) -> str:
         mine = self._packs.read(cid_from_sha256(own))
         trio.from_thread.check_cancelled()
-        theirs = bytes(candidate.data)
+        theirs = candidate.data
         candidate.restart()
         if not theirs:  # it was here already
             theirs = self._packs.read(cid_from_sha256(candidate.ref.sha256))

@@ -67,7 +67,7 @@ class StorageChallenges:
                 await self._bulk.fetch(sample, (effect.peer,))
             except (BlobNotFound, P2pfleetError):
                 return ABSENT
-            if bytes(sample.data) == own:
+            if sample.data == own:
                 return GOOD
             return await trio.to_thread.run_sync(self._whose_fault, effect)
         return ABSENT

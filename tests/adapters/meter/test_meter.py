@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from p2pfleet.adapters.meter import MachineMeter, open_meter
+from p2pfleet.adapters.meter import MachineMeter, cpu_time, open_meter
 from p2pfleet.adapters.meter.battery import BatteryPower
 from p2pfleet.adapters.meter.cpu_time import CpuSeconds, cpu_seconds
 from p2pfleet.adapters.meter.external import ExternalMeter
@@ -318,6 +318,14 @@ def test_the_time_of_children_is_our_own_also_when_they_have_ended(
     assert running.own - before.own >= 0.4
     assert ended.own >= running.own - 0.02  # the kernel's accounts of the dead have ticks
     assert ended.busy - before.busy >= 0.4
+
+
+def test_the_nodes_of_a_local_network_are_not_our_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as child:
+        assert child.pid in cpu_time._family(os.getpid())
+        monkeypatch.setattr(cpu_time, "OTHER_NODES", {child.pid})
+        assert child.pid not in cpu_time._family(os.getpid())
+        child.communicate(b"\n")
 
 
 def test_this_machine_has_a_meter_of_some_kind(tmp_path: Path) -> None:

@@ -273,7 +273,20 @@ SEVERAL_LIES: dict[str, Any] = {
     "one for several": ["done", 1, GOOD, 1],
     "the arena twice": ["several", 1, [[INLINE_BYTES + 1, 1]] * 2],
     "another name later": ["several", 1, [[GOOD, 1], [bundle(z=np.ones(3, np.float32)), 1]]],
+    "another name first": ["several", 1, [[bundle(z=np.ones(3, np.float32)), 1], [GOOD, 1]]],
 }
+
+
+@pytest.mark.parametrize("bad", [bundle(z=np.ones(3, np.float32)), GOOD + b"\0", GOOD[:-1]])
+@guarded()
+async def test_a_known_layout_lets_no_other_output_through(bad: bytes) -> None:
+    with scripted_child() as child:
+        job = await child.loaded()
+        await child.say(["several", 1, [[GOOD, 1]] * 3])
+        assert [done.outputs for done in await job.execute_some([GOOD] * 3)] == [GOOD] * 3
+        await child.say(["several", 2, [[GOOD, 1], [bad, 1], [GOOD, 1]]])
+        with pytest.raises(ExecutionFault, match=r"^crash: the child violated"):
+            await job.execute_some([GOOD] * 3)
 
 
 @pytest.mark.parametrize("lie", SEVERAL_LIES)

@@ -21,21 +21,24 @@ def chosen(items, cpu_us=50, size=1024, largest=0, output=1024, audience=(4, 0),
     [
         (99, {}, 1),
         (78, {"size": MIB}, 9),
-        (600, {"cpu_us": 80_000, "confidence": 0.99, "audience": (4, 0, (0,) * 4)}, 1),
+        (600, {"cpu_us": 80_000, "confidence": 0.99, "audience": (4, 0, (0,) * 4)}, 2),
         (600, {"cpu_us": 80_000, "confidence": 0.99, "audience": (4, 0, (99,) * 4)}, 18),
-        (10_000, {"confidence": 0.99, "audience": (4, 0, (0,) * 4)}, 500),
+        (10_000, {"confidence": 0.99, "audience": (4, 0, (0,) * 4)}, 250),
         (10_000, {}, 1250),
         (10_000, {"audience": (100, 0)}, 50),
         (10_000, {"shards": 10}, 31),
-        (400, {"cpu_us": 80_000}, 12),
+        (400, {"cpu_us": 80_000}, 24),
+        (200, {"cpu_us": 80_000}, 12),
         (10**6, {"cpu_us": 79_950}, 25),
         (10**6, {"cpu_us": 79_950, "window_s": 0.8}, 5),
         (10**6, {"cpu_us": 79_950, "lease_s": 1.0}, 3),
         (10**6, {"cpu_us": 1_500_000}, 1),
-        (10**6, {}, 4096),
-        (10**6, {"size": MIB}, 12),
-        (10**6, {"output": MIB}, 4),
-        (10**6, {"output_mb": 1}, 64),
+        (10**6, {}, 15_360),
+        (10**6, {"largest": 2048}, 4096),
+        (10**6, {"size": MIB}, 15),
+        (10**6, {"output": MIB}, 15),
+        (10**6, {"output": MIB, "largest": 2048}, 4),
+        (10**6, {"output_mb": 1}, 256),
         (10**6, {"largest": MIB}, 32),
         (10**6, {"unit_seconds": 0.1}, 1),
         (10**6, {"batch": 1}, 1),
@@ -53,7 +56,7 @@ def test_outputs_of_a_fixed_shape_need_a_smaller_margin():
 
 
 def test_a_given_size_that_cannot_fit_is_lowered_with_a_note():
-    size, note = chosen(1000, batch=100, output=MIB)
+    size, note = chosen(1000, batch=100, output=MIB, largest=2048)
     assert size == 4
     assert "4 units instead of 100" in note
 

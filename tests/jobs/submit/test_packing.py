@@ -77,3 +77,15 @@ def test_an_input_that_the_disk_damaged_stops_the_job(packs: FilePacks, tmp_path
         file.write(b"\xff")
     with pytest.raises(P2pfleetError, match="cannot be read back"):
         packing.parted(table, SALT, 5, packs, packs.add)
+
+
+def test_a_large_input_is_a_pack_of_its_own_and_is_hashed_once(packs, monkeypatch) -> None:
+    monkeypatch.setattr(packing, "OWN_PACK_BYTES", 100)
+    monkeypatch.setattr(packing, "OWN_PACKS", 3)
+    hashed, sha256 = [], packing.sha256
+    monkeypatch.setattr(packing, "sha256", lambda data: hashed.append(data) or sha256(data))
+    given = [b"a", b"b" * 100, b"c" * 100, b"d" * 100, b"e"]
+    table = packing.pack(given, packs.add)
+    assert [unit.pack for unit in table.units] == [0, 1, 2, 3, 3]
+    assert hashed == [given[0], *given[3:]]
+    assert [packing.read_input(packs, table, number) for number in range(5)] == given

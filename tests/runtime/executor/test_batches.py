@@ -18,7 +18,13 @@ from p2pfleet.core.errors import Malformed
 from p2pfleet.core.events import JobUnavailable, UnitExecuted, UnitFaulted
 from p2pfleet.core.model.ids import JobId, PeerId, cid_from_sha256
 from p2pfleet.core.model.job import Limits, OptionsTable, RunOptions
-from p2pfleet.core.wire.batches import decode_batch, decode_inputs, encode_batch, failure
+from p2pfleet.core.wire.batches import (
+    decode_batch,
+    decode_inputs,
+    encode_batch,
+    failure,
+    is_uniform,
+)
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.tables import decode_table, with_options
 from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
@@ -58,6 +64,15 @@ def batched(packs, options, *batches, **how):
 def test_a_malformed_batch_is_refused(data):
     with pytest.raises(Malformed):
         decode_batch(data)
+
+
+@pytest.mark.parametrize(
+    "items", [[b"abc"] * 4, [b""] * 2, [b"abc", "abc", b"abc"], [b"abc", b"ab", b"abcd"]]
+)
+def test_records_that_only_look_alike_are_decoded_one_by_one(items):
+    batch = encode_batch(items)
+    assert is_uniform(batch, len(items)) == (len(set(items)) == 1)
+    assert decode_batch(batch, len(items)) == decode_batch(batch) == items
 
 
 def test_a_batch_has_exactly_its_items_and_an_input_no_failure():

@@ -7,7 +7,9 @@ without blocking its event loop.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
+from itertools import repeat
 from math import prod
 from typing import NamedTuple
 
@@ -98,6 +100,13 @@ class BundleReader:
             ]
             self._entries, self._length = entries, len(data)
         return entries
+
+    def all_alike(self, bundles: Sequence[bytes]) -> bool:
+        """Whether all ``bundles`` have the layout that was read last. Takes no Python loop."""
+        return set(map(len, bundles)) <= {self._length} and all(
+            all(map(bytes.startswith, bundles, repeat(head), repeat(start)))
+            for start, _, head in self._heads
+        )
 
 
 def bundle_head(count: int) -> bytes:

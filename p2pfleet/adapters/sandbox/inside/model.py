@@ -183,7 +183,8 @@ class Model:
         return self.inputs
 
     def _call(self, feeds: dict[str, Any]) -> list[Any]:
-        values: list[Any] = self._session.run(self._names, feeds)
+        # The wrapper's checks of the inputs repeat ours, and add a third to a tiny model's call.
+        values: list[Any] = self._session._sess.run(self._names, feeds, None)
         return values
 
 

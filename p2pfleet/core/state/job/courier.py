@@ -25,10 +25,12 @@ class Courier(msgspec.Struct):
     Attributes:
         uncollected: Certified units whose outputs have yet to be fetched.
         call_at: When to call the publisher; ``None`` while there is nothing new for it.
+        calling: Whether the network was last asked for a connection to the publisher.
     """
 
     uncollected: dict[int, bool] = {}
     call_at: Millis | None = None
+    calling: bool = False
 
     def certified(self, settlement: Settlement, numbers: Iterable[int], now: Millis) -> None:
         """Queue certified units, and plan a call in the next time slot of their shard."""
@@ -65,6 +67,17 @@ class Courier(msgspec.Struct):
                     del self.uncollected[number]
         return effects
 
+    def connected(self, shards: int, now: Millis) -> None:
+        """The publisher is connected: outputs that are still uncollected go with the next call."""
+        if not self.uncollected:
+            self.call_at = None
+        elif self.call_at is not None and self.call_at <= now:
+            self.call_at = Millis(now + 1 + (self.call_at - now - 1) % delivery_ms(shards))
+
     def calls(self, now: Millis) -> bool:
         """Whether it is time to connect to the publisher."""
         return self.call_at is not None and self.call_at <= now
+
+    def deadline(self) -> Millis | None:
+        """When the next call begins. Calls that were late would come in bursts."""
+        return None if self.calling else self.call_at

@@ -62,7 +62,7 @@ FAILURES_KEPT = 20
 REMOVED = "removed"
 BEHIND_MS = 30_000
 CATCH_UP_MS = 60_000
-CATCH_UP_MAX_MS = 240_000
+CATCH_UP_MAX_MS = 120_000
 OPENING_MS = 5_000
 """For so long after the first sight of a job, connected volunteers are expected to join it."""
 FRAME_ENTRIES_MAX = 512
@@ -402,9 +402,9 @@ class Job(msgspec.Struct):
 
     @property
     def flush_ms(self) -> int:
-        """How long an entry waits for others: at most a fifth of the window for commitments."""
-        unit_ms = None if self.volunteer is None else self.volunteer.mean_ms
-        longest = min(FLUSH_MAX_MS, self.sealed.manifest.trust.window_ms // 5)
+        """How long an entry waits for others: always a small part of the window and the lease."""
+        unit_ms, terms = None if self.volunteer is None else self.volunteer.mean_ms, self.manifest
+        longest = min(FLUSH_MAX_MS, terms.trust.window_ms // 5, terms.lease_ms // FLUSHES_A_UNIT)
         return max(FLUSH_MS, min(longest, int(unit_ms or 0) // FLUSHES_A_UNIT))
 
     def _by_shard(self, entry: Entry) -> list[tuple[int, Entry]]:
@@ -557,6 +557,7 @@ class Job(msgspec.Struct):
 
     def attend(self, present: Callable[[PeerId], bool], now: Millis) -> list[PeerTarget]:
         """With whom to be connected for this job's sake."""
+        call = self.courier.calling = self.courier.calls(now)
         if self.publisher is not None:
             settlement, since = self.settlement, Millis(now - self.shards.overdue_ms)
             lacking = self.publisher.lacking(settlement, present, since)
@@ -568,8 +569,7 @@ class Job(msgspec.Struct):
             return [PeerTarget(meeting_key(self.id, 0), 0, False, whom=voters)] if voters else []
         if self.manifest.shards == 1 or not self.joined:
             return []
-        publisher, call = self.manifest.publisher, self.courier.calls(now)
-        return self.shards.wants(self.id, self.settlement.undecided, publisher, call)
+        return self.shards.wants(self.id, self.settlement.undecided, self.manifest.publisher, call)
 
     def tell_shards(self, peer: PeerId, now: Millis, answer: bool = False) -> list[Effect]:
         """Tell a peer of the shards of this job, if it has several and this node takes part, and
@@ -601,7 +601,7 @@ class Job(msgspec.Struct):
     def deadlines(self, paused: bool) -> list[Millis | None]:
         """When this job wants to be ticked, but for frames: the first of these, ``None`` being
         never."""
-        times: list[Millis | None] = [self.relay.tell_at]
+        times: list[Millis | None] = [self.relay.tell_at, self.courier.deadline()]
         joined = False
         if self.volunteer is not None:
             times.extend(self.volunteer.deadlines(paused))

@@ -261,6 +261,8 @@ class Node(NodeState):
                     wants = job.publisher.wants(job.settlement, job.asking.turn, now, counting)
                 effects.extend(job.want(wants, here))
                 effects.extend(job.asking.in_turn(job, here, now))
+            if job.courier.calls(now) != job.courier.calling:
+                self.attend_at = now
             if job.relay.tell_at is not None and job.relay.tell_at <= now:
                 effects.extend(job.relay.tell(job.id, job.logs, self.membership.current))
             if job.joined and job.shards.look_at is not None and job.shards.look_at <= now:

@@ -197,8 +197,8 @@ def _courier_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
             first = job.shards.couriers(settlement.shard(number), around.current)[:1]
             if first == [job.shards.me]:
                 courier.certified(settlement, (number,), now)
-    if around.present(job.manifest.publisher) and not courier.uncollected:
-        courier.call_at = None
+    if around.present(job.manifest.publisher):
+        courier.connected(job.manifest.shards, now)
     if not courier.uncollected:
         return []
     return courier.collect(settlement, job.custody, neighbours(job, around, now), now)

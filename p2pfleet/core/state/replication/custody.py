@@ -292,8 +292,9 @@ class Custody(msgspec.Struct):
             self.look_at = Millis(now + LOOK_MS)
             self._presence(settlement, near, now)
             self._look(settlement, near, now)
-            effects.extend(self._probe(settlement, near, now))
-            effects.extend(self._challenge(settlement, near, now))
+            if now >= self.pacing.challenges_at:
+                effects.extend(self._probe(settlement, near, now))
+                effects.extend(self._challenge(settlement, near, now))
         while near.willing and self.todo and self.may_begin():
             effects.extend(self.fetch(settlement, self.todo.pop(), near))
         entries: list[Entry] = []

@@ -7,24 +7,29 @@ import msgspec
 from p2pfleet.core.model.ids import Millis
 
 DEFER_MS = 60_000
+QUIET_MS = 5_000
 SMALL_BYTES = 2**20
 BYTES_A_MS = 1_000
 ANNOUNCE_MS = 2_000
 
 
 class Pacing(msgspec.Struct):
-    """The next large pack may be copied at ``next_at``; with ``None``, all may be at once."""
+    """The next large pack may be copied at ``next_at``; with ``None``, all may be at once.
+
+    No keeper is challenged before ``challenges_at``: a short job is over by then.
+    """
 
     next_at: Millis | None = None
     announced_at: Millis | None = None
+    challenges_at: Millis = Millis(0)
 
     def defer(self, now: Millis) -> None:
         """Copy nothing large for a while, and slowly after that."""
-        self.next_at = Millis(now + DEFER_MS)
+        self.next_at, self.challenges_at = Millis(now + DEFER_MS), Millis(now + QUIET_MS)
 
     def hurry(self) -> None:
         """Stop pacing, because the publisher is leaving or has left."""
-        self.next_at = None
+        self.next_at, self.challenges_at = None, Millis(0)
 
     def announces(self, now: Millis) -> bool:
         """Return whether a leaving publisher is to say so again, and if so note that it did."""

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from p2pfleet.core import effects as ef
+from p2pfleet.core import events as ev
 from p2pfleet.core.rules import shards as rule
 from p2pfleet.core.state.job.shards import Shards
-from tests.core.samples import ALICE, PAULA, SAMPLE, manifest, peer
+from tests.core.bench import Bench, only
+from tests.core.samples import ALICE, BOB, PAULA, SAMPLE, manifest, peer, seal, unseal
 from tests.core.state.job.test_shards import fleet
 
 HOUR_MS = 3_600_000
@@ -41,6 +44,29 @@ def test_the_publisher_visits_only_shards_whose_deliveries_are_overdue():
     shards.delivered_at[1] = 9_000
     assert visited(10_000) == [0, 2], "shard 3 has nothing left to certify"
     assert visited(15_000, {1: [ALICE], 3: [ALICE]}) == [0, 1, 2, 3]
+
+
+def test_a_courier_calls_in_its_slot_and_not_at_the_nodes_next_look_around():
+    bench = Bench()
+    bench.meet(BOB)
+    sealed = unseal(seal(manifest(units=40, shards=4)))
+    bench.tell(ev.ManifestReceived(BOB, sealed))
+    bench.tell(ev.JobOpened(sealed.job))
+    bench.wait(3_000)
+    bench.node.attend_at = bench.now + 5_000
+    bench.node.jobs[sealed.job].courier.call_at = bench.now + 1_234
+
+    def calls(told):
+        return any(
+            PAULA in want.whom for each in only(ef.SetPeerTargets, told) for want in each.wants
+        )
+
+    assert not calls(bench.wait(1_233))
+    assert calls(bench.wait(1))
+    bench.meet(PAULA)
+    told = bench.wait(1_000)
+    assert only(ef.SetPeerTargets, told)
+    assert not calls(told)
 
 
 @pytest.mark.parametrize("count", [3, 4])

@@ -7,15 +7,19 @@ core sends it.
 from __future__ import annotations
 
 from collections import Counter
+from itertools import pairwise
 
 import msgspec
 import pytest
 
+from p2pfleet.core import effects as ef
+from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ACCEPT, Reject
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.network import NetworkTerms
 from p2pfleet.core.rules import shards as rule
 from p2pfleet.core.rules.admission import judge_frame, judge_manifest
+from p2pfleet.core.state.job.job import CATCH_UP_MS
 from p2pfleet.core.state.job.shards import (
     CALL_MORE_MS,
     CAUGHT_UP_MS,
@@ -28,9 +32,22 @@ from p2pfleet.core.state.job.shards import (
     ShardContext,
     Shards,
 )
-from p2pfleet.core.wire.messages import Claim, Frame, Release, ShardRow
+from p2pfleet.core.wire.messages import Claim, Frame, Release, ShardRow, ShardsSummary
+from tests.core.bench import Bench, executed_units, only
 from tests.core.cluster import Cluster
-from tests.core.samples import ALICE, BOB, MALLORY, NETWORK, SAMPLE, WALL_MS, manifest, peer, unseal
+from tests.core.samples import (
+    ALICE,
+    BOB,
+    MALLORY,
+    NETWORK,
+    PAULA,
+    SAMPLE,
+    WALL_MS,
+    manifest,
+    peer,
+    seal,
+    unseal,
+)
 from tests.core.test_cluster import check_ledger, finish, torment
 
 SALT = b"0123456789abcdef"
@@ -190,6 +207,55 @@ def test_whoever_is_done_goes_where_hands_are_lacking_and_looks_elsewhere_in_tim
         desk.look(at)
     assert DOUBT_MS <= at - 10_000 <= 2 * DOUBT_MS + 5_000
     assert desk.shards.home == second
+
+
+def test_checks_that_find_nothing_become_rarer() -> None:
+    desk = Desk()
+    desk.open = dict.fromkeys(range(8), 0)
+    home, moved = desk.look(0), [0]
+    for at in range(5_000, 3_000_000, 5_000):
+        desk.hear(at, members=dict.fromkeys(range(8), 16), open=desk.open)
+        if desk.look(at) != home:
+            home, moved = desk.shards.served, [*moved, at]
+    for least, (before, after) in zip((1, 2, 4, 8, 8), pairwise(moved), strict=False):
+        assert least * DOUBT_MS <= after - before <= 2 * least * DOUBT_MS + 10_000
+    assert len(moved) > 4
+
+
+def joining(reported_open):
+    """A volunteer that has heard of two shards of ten units when it opens their job."""
+    bench = Bench()
+    bench.meet(PAULA, BOB)
+    job = unseal(seal(manifest(units=20, shards=2)))
+    bench.tell(ev.ManifestReceived(PAULA, job))
+    rows = tuple(ShardRow(shard, 4, reported_open, 0) for shard in range(2))
+    bench.tell(ev.ShardsSummaryReceived(BOB, job.job, rows))
+    bench.tell(ev.JobOpened(job.job))
+    return bench, job.job
+
+
+def summaries(effects, to):
+    sends = [send for send in only(ef.Send, effects) if to in send.peers]
+    return [send.message for send in sends if isinstance(send.message, ShardsSummary)]
+
+
+def test_a_newcomer_that_lacks_reported_results_neither_claims_nor_reports_for_a_minute() -> None:
+    assert executed_units(joining(10)[0].wait(2 * SETTLE_IN_MS))
+    bench, _ = joining(3)
+    told = bench.wait(CATCH_UP_MS - 1_000)
+    assert executed_units(told) == []
+    assert {row.open for summary in summaries(told, BOB) for row in summary.rows} == {3}
+    assert executed_units(bench.wait(10_000)), "the report may have been false"
+
+
+def test_a_late_answer_to_a_summary_of_shards_is_not_answered() -> None:
+    bench, job = joining(10)
+    while not summaries(bench.wait(1_000), BOB):
+        pass
+    bench.wait(6_000)
+    theirs = ev.ShardsSummaryReceived(BOB, job, (ShardRow(0, 4, 10, 0),))
+    assert summaries(bench.tell(theirs), BOB) == []
+    assert len(summaries(bench.tell(theirs), BOB)) == 1
 
 
 def test_who_comes_to_a_shard_begins_when_it_has_heard_of_its_mates() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.state.job.job import FLUSH_MS
@@ -22,7 +24,7 @@ def volunteering(peers: int) -> Bench:
     """A volunteer in a job that so many others take part in, with the first second behind it."""
     bench = Bench()
     bench.meet(PAULA, *(peer(f"mate {number}") for number in range(peers - 1)))
-    body = unseal(seal(manifest(units=10)))
+    body = unseal(seal(manifest(units=10, lease_ms=30_000)))
     bench.tell(ev.ManifestReceived(PAULA, body))
     bench.tell(ev.JobOpened(body.job))
     (job,) = bench.node.jobs.values()
@@ -37,6 +39,18 @@ def test_a_single_word_leaves_at_once_however_many_hear_it() -> None:
     (job,) = bench.node.jobs.values()
     job.write([Release((0,))], bench.now)
     assert len(frames(bench.wait(FLUSH_MS))) == 1
+
+
+@pytest.mark.parametrize(("unit_ms", "wait_ms"), [(500, 50), (4_000, 200), (600_000, 1_000)])
+def test_entries_wait_for_each_other_for_a_twentieth_of_a_unit(unit_ms, wait_ms) -> None:
+    bench = volunteering(2)
+    (job,) = bench.node.jobs.values()
+    job.volunteer.mean_ms = unit_ms
+    job.volunteer.rescan_at, job.flush_at, job.outbox = bench.now + 10_000, None, {}
+    job.write([Release((0,))], bench.now)
+    assert frames(bench.wait(wait_ms - 1)) == []
+    job.write([Release((1,))], bench.now)
+    assert [frame.entries for frame in frames(bench.wait(1))] == [(Release((0,)), Release((1,)))]
 
 
 def test_who_writes_all_the_time_writes_fuller_frames_and_loses_no_word() -> None:

@@ -120,8 +120,17 @@ def test_who_meets_a_node_hears_a_record_that_is_fresh() -> None:
     ]
     (said,) = (unseal(each.record).record for each in hellos)
     assert bench.node.wall_ms(bench.now) - said.issued_ms <= FRESH_MS
+    assert not any(BOB in send.peers for send in only(ef.Send, told)), "it has met Bob before"
     again = bench.tell(ev.PeerConnected(peer("dave")))
     assert only(ef.Sign, again) == []  # it is fresh for the next as well
+
+
+def test_records_for_newcomers_do_not_put_off_the_one_for_everybody() -> None:
+    bench = Bench(me=ALICE)
+    due = bench.node.record_at
+    bench.wait(10 * MINUTE_MS)
+    assert only(ef.Sign, bench.tell(ev.PeerConnected(CAROL)))
+    assert bench.node.record_at == due
 
 
 def set_clock(bench: Bench, ahead_ms: int) -> list:

@@ -12,7 +12,7 @@ from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.rules import custody as rule
 from p2pfleet.core.state.replication.challenges import CHALLENGE_MS
 from p2pfleet.core.state.replication.custody import GRACE_MS, PARTED_MS, ROUND_MS
-from p2pfleet.core.state.replication.pacing import DEFER_MS
+from p2pfleet.core.state.replication.pacing import DEFER_MS, QUIET_MS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedManifest
 from tests.core.bench import Bench, entries, execute, only, restarted, working
@@ -450,3 +450,13 @@ def test_large_packs_are_copied_at_once_when_the_publisher_says_that_it_leaves()
     bench.tell(ev.PublisherLeaving(job, BOB))
     assert wanted(bench.wait(2_100)) == []
     assert wanted(bench.tell(ev.PublisherLeaving(job, PAULA)) + bench.wait(1_100)) == [blob]
+
+
+def test_keepers_are_not_challenged_in_a_jobs_first_seconds_unless_its_publisher_leaves() -> None:
+    for leaves, quiet_ms in ((False, QUIET_MS - 100), (True, 0)):
+        bench, job = keeping(options=RunOptions(full_optimization=True))
+        bench.hear(Poll(job.job)[BOB].says(ms.Keep((MODEL,))))
+        if leaves:
+            bench.tell(ev.PublisherLeaving(job.job, PAULA))
+        assert only(ef.Challenge, bench.wait(quiet_ms)) == []
+        assert only(ef.Challenge, bench.wait(1_200))

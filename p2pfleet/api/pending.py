@@ -1,0 +1,98 @@
+"""A submitted unit, whose future is made only when the caller asks for it.
+
+A future is a dozen objects. Made ahead for thousands of units, they would delay the job's start and
+make the garbage collector walk the caller's whole heap.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import CancelledError, Future
+
+from p2pfleet.adapters.inputs import Array
+from p2pfleet.api.job import UnitResult
+from p2pfleet.api.terms import in_python
+from p2pfleet.core.errors import P2pfleetError
+
+Outputs = dict[str, Array]
+Outcome = UnitResult | P2pfleetError | CancelledError
+
+_lock = threading.Lock()
+
+
+class PendingUnit:
+    """One unit from ``submit`` or ``map``. Thread-safe.
+
+    Attributes:
+        bundle: Its input, until its job is published.
+        on_cancel: Called when the caller cancels its future before it has an outcome.
+    """
+
+    __slots__ = ("_future", "_on_done", "_outcome", "bundle", "on_cancel")
+
+    def __init__(self, bundle: bytes, on_done: Callable[[PendingUnit], None]) -> None:
+        """``on_done`` is called once, in any thread, when it is resolved or cancelled."""
+        self.bundle = bundle
+        self.on_cancel: Callable[[], None] | None = None
+        self._on_done = on_done
+        self._future: Future[Outputs] | None = None
+        self._outcome: Outcome | None = None
+
+    def future(self) -> Future[Outputs]:
+        """Return the future for its outputs."""
+        with _lock:
+            if self._future is not None:
+                return self._future
+            future = self._future = Future[Outputs]()
+            outcome = self._outcome
+        if outcome is None:
+            future.add_done_callback(self._done)
+        else:
+            _complete(future, outcome)
+        return future
+
+    @property
+    def cancelled(self) -> bool:
+        """Whether it was cancelled before it had an outcome."""
+        return type(self._outcome) is CancelledError
+
+    def resolve(self, outcome: Outcome) -> None:
+        """Give it its outcome, unless it has one. Runs the callbacks of its future."""
+        with _lock:
+            if self._outcome is not None:
+                return
+            self._outcome, future = outcome, self._future
+        if future is None:
+            self._on_done(self)
+        else:
+            _complete(future, outcome)
+
+    def cancel(self) -> None:
+        """Cancel it, unless it has an outcome."""
+        self.resolve(CancelledError())
+
+    def _done(self, future: Future[Outputs]) -> None:
+        with _lock:
+            by_caller = self._outcome is None
+            self._outcome = self._outcome or CancelledError()
+            self._future = None  # it keeps this callback, and a cycle would keep the outputs
+        self._on_done(self)
+        if by_caller and future.cancelled():
+            future.set_running_or_notify_cancel()
+            if self.on_cancel is not None:
+                self.on_cancel()
+
+
+def _complete(future: Future[Outputs], outcome: Outcome) -> None:
+    if isinstance(outcome, CancelledError):
+        future.cancel()
+    if not future.set_running_or_notify_cancel():
+        return
+    try:
+        if isinstance(outcome, UnitResult):
+            future.set_result(outcome.answer())
+        elif isinstance(outcome, P2pfleetError):
+            future.set_exception(in_python(outcome))
+    except P2pfleetError as error:
+        future.set_exception(in_python(error))
