@@ -2,7 +2,9 @@
 
     python -m tests.bench.large_job ITEMS
 
-The client and the publisher's node are this process, so its peak memory is the publisher's.
+A tenth costs the processor time of all processes while that tenth is certified, and then that of
+reading its results. The client and the publisher's node are this process, so its peak memory is the
+publisher's.
 """
 
 from __future__ import annotations
@@ -13,28 +15,48 @@ import resource
 import sys
 import time
 
+import numpy as np
+
 from p2pfleet import Client, Job
 from tests.bench.accounting import cpu_s
 from tests.bench.loads import TINY
 
+LOOK_S = 0.25
+
+
+def spent_s() -> float:
+    return sum(cpu_s(os.getpid()).values())
+
 
 def measure(items: int) -> dict[str, float]:
-    tenth, marks, count = items // 10, [], 0
+    tenth, count = items // 10, 0
     with Client.local(4) as client:
         began = time.monotonic()
         job = client.publish(Job(TINY.model, TINY.items(items, 0)))
-        marks.append(sum(cpu_s(os.getpid()).values()))
+        done, spent, over = [0], [spent_s()], False
+        while not over:
+            time.sleep(LOOK_S)
+            progress = job.progress()
+            over = progress.over
+            # The last audits belong to the last tenth.
+            if (now := min(items - progress.open, items - (not over))) > done[-1]:
+                done.append(now)
+                spent.append(spent_s())
+        marks = [spent_s()]
         for count, result in enumerate(job.results(final=True), 1):
             result.answer()
             if count % tenth == 0:
-                marks.append(sum(cpu_s(os.getpid()).values()))
+                marks.append(spent_s())
         seconds = time.monotonic() - began
     if count != items:
         raise SystemExit(f"Only {count:,} of {items:,} results came.")
+    computing = np.diff(np.interp(range(0, items + 1, tenth), done, spent))
+    tenths_ms = 1000 * (computing + np.diff(marks)) / tenth
     return {
-        "first_ms": 1000 * (marks[1] - marks[0]) / tenth,
-        "fifth_ms": 1000 * (marks[5] - marks[4]) / tenth,
-        "last_ms": 1000 * (marks[10] - marks[9]) / tenth,
+        "first_ms": tenths_ms[0],
+        "early_ms": tenths_ms[1:5].mean(),
+        "late_ms": tenths_ms[5:9].mean(),
+        "last_ms": tenths_ms[9],
         "peak_mb": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e6,
         "seconds": seconds,
     }

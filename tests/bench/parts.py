@@ -173,9 +173,8 @@ def million(setting: Setting) -> list[Row]:
     """One job of a million items: its memory, and whether its end costs more than its beginning."""
     items = setting.sized(1_000_000, 20_000)
     found = _measured(setting, "large_job", items)
-    first, last, memory, seconds = (
-        tuple(each[key] for each in found) for key in ("first_ms", "last_ms", "peak_mb", "seconds")
-    )
+    keys = ("first_ms", "early_ms", "late_ms", "last_ms", "peak_mb", "seconds")
+    first, early, late, last, memory, seconds = (tuple(one[key] for one in found) for key in keys)
     beside = (Series("ms an item in the first", first), Series("seconds in all", seconds))
     what = f"{items:,} tiny items in one job"
     return [
@@ -185,6 +184,13 @@ def million(setting: Setting) -> list[Row]:
             ratios(last, first),
             Target(1.1, False, CPU_NOISE),
             peers=beside,
+        ),
+        # The first tenth also pays for work in flight, and the last one gains it.
+        Row(
+            f"{what}: CPU time of tenths 6 to 9 over tenths 2 to 5",
+            ratios(late, early),
+            Target(1.1, False, CPU_NOISE),
+            peers=(Series("ms an item in the earlier ones", early),),
         ),
     ]
 
