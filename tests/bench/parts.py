@@ -131,7 +131,7 @@ def _measured(setting: Setting, module: str, *arguments: object) -> list[dict[st
 
 def call(setting: Setting) -> list[Row]:
     """One call of ResNet-50 in a volunteer's sandbox, beside onnxruntime's defaults."""
-    found = _measured(setting, "one_call", RESNET.name, setting.sized(60, 4))
+    found = _measured(setting, "one_call", RESNET.name, setting.sized(100, 4))
     sandboxed, plain = (tuple(each[key] for each in found) for key in ("sandbox_ms", "plain_ms"))
     what = "ResNet-50: a call in the sandbox over default onnxruntime"
     limit = Series("default onnxruntime, ms", plain)

@@ -37,7 +37,7 @@ def test_false_keepers_cost_copies_when_their_trial_never_ends(
 ) -> None:
     attack = load_scenario(resource_path("testnet", "scenarios", "false-keepers.toml"))
     monkeypatch.setattr("p2pfleet.core.state.replication.custody.TRIAL_MS", 10**9)
-    assert "custody" in {violation.checker for violation in simulate(attack, 1).violations}
+    assert "custody" in {violation.checker for violation in simulate(attack, 0).violations}
 
 
 def test_who_only_says_that_it_keeps_something_is_found_out_by_challenges(

@@ -15,7 +15,6 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfleet.adapters.inputs.casting import cast, cast_note, ignore, misfit
-from p2pfleet.adapters.sandbox.inside.bundle import BundleReader
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.job import MAX_BLOB_BYTES
 from p2pfleet.core.wire.codec import encode
@@ -99,9 +98,6 @@ def bundle_from_arrays(
     return bundle
 
 
-_LITTLE_ENDIAN = {name: np.dtype(name).newbyteorder("<") for name in ITEM_BYTES}
-
-
 class BundleEncoder:
     """:func:`bundle_from_arrays` for many units of one model. Thread-safe.
 
@@ -154,23 +150,6 @@ def arrays_from_bundle(bundle: bytes, limit: int) -> dict[str, Array]:
     Little-endian, C order, writable. Raises :class:`Malformed`.
     """
     return {tensor.name: _array(tensor) for tensor in decode_bundle(bundle, limit)}
-
-
-class BundleDecoder:
-    """:func:`arrays_from_bundle` for the outputs of one model, which are mostly laid out alike."""
-
-    def __init__(self) -> None:
-        self._reader = BundleReader()
-
-    def __call__(self, bundle: bytes) -> dict[str, Array]:
-        """Return the arrays of a bundle. Raises :class:`Malformed`."""
-        try:
-            return {
-                name: np.ndarray(shape, _LITTLE_ENDIAN[dtype], bundle, start).copy()
-                for name, dtype, shape, start, _ in self._reader.read(memoryview(bundle))
-            }
-        except (ValueError, MemoryError) as error:
-            raise Malformed(str(error)) from error
 
 
 def _tensor(given: Array, spec: TensorSpec, note: Callable[[str], None]) -> Tensor:

@@ -7,14 +7,18 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
+import numpy as np
+
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.bundles import BundleDecoder
+from p2pfleet.adapters.sandbox.inside.bundle import ITEM_BYTES, BundleReader
+from p2pfleet.core.errors import Malformed
 from p2pfleet.jobs.results.batches import Batching, items_in
 from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, Answer
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
 
 READ_BYTES = 16 * 2**20
 READ_ITEMS = 4_096
+_DTYPES = {name: np.dtype(name).newbyteorder("<") for name in ITEM_BYTES}
 
 
 Value = dict[str, Array] | str
@@ -132,8 +136,19 @@ def read_items(answer: Answer, batching: Batching) -> list[Value] | None:
     if answer.key:
         lock = UnitCipher(bytes.fromhex(answer.key), bytes.fromhex(answer.salt), answer.unit)
         data = lock.open("output", data)
-    arrays_of = BundleDecoder()
+    reader = BundleReader()
     return [
-        item if isinstance(item, str) else arrays_of(item)
+        item if isinstance(item, str) else _arrays(item, reader)
         for item in (items_in(data, count) if batching.size else [data])
     ]
+
+
+def _arrays(bundle: bytes, reader: BundleReader) -> dict[str, Array]:
+    """Copy a bundle's arrays. ``reader`` parses a layout once for all items that share it."""
+    try:
+        return {
+            name: np.ndarray(shape, _DTYPES[dtype], bundle, start).copy()
+            for name, dtype, shape, start, _ in reader.read(memoryview(bundle))
+        }
+    except (ValueError, MemoryError) as error:
+        raise Malformed(str(error)) from error
