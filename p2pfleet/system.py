@@ -22,6 +22,9 @@ _MEMORY_FILES = (
     ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
 )
 
+OTHER_NODES: set[int] = set()
+"""Children of this process that run a local network. Its nodes meter themselves."""
+
 
 class Memory(NamedTuple):
     """Bytes that a process may use in all, and that it can still get without swapping."""

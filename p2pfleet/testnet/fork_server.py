@@ -28,8 +28,8 @@ from typing import IO, Final
 import msgspec
 from setproctitle import getproctitle, setproctitle
 
-from p2pfleet.adapters.meter.cpu_time import OTHER_NODES
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.system import OTHER_NODES
 
 # -P: a numpy.py in the folder that we were called from is none of our business.
 PROGRAM: Final = (sys.executable, "-P", "-m", "p2pfleet.cli.main")

@@ -11,10 +11,9 @@ from typing import NamedTuple
 
 import psutil
 
-_PROCESSES_MAX = 512
+from p2pfleet.system import OTHER_NODES
 
-OTHER_NODES: set[int] = set()
-"""Children of this process that run a local network. Its nodes meter themselves."""
+_PROCESSES_MAX = 512
 
 
 class CpuSeconds(NamedTuple):
