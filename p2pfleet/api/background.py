@@ -50,6 +50,8 @@ class Background(Generic[Resource]):
                 "Create a new client in this process.",
                 ExitCode.USAGE,
             )
+        if self._thread is not None and not self._closed:  # once for each unit
+            return
         with self._lock:
             if self._closed:
                 raise self._why()

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import json
 import os
-import resource
 import sys
 import time
+from pathlib import Path
 
 import numpy as np
 
@@ -26,6 +26,12 @@ LOOK_S = 0.25
 
 def spent_s() -> float:
     return sum(cpu_s(os.getpid()).values())
+
+
+def peak_mb() -> float:
+    """Not ``ru_maxrss``, which starts at the peak of the process that started this one."""
+    status = Path("/proc/self/status").read_text("ascii")
+    return int(status.partition("VmHWM:")[2].split()[0]) * 1024 / 1e6
 
 
 def measure(items: int) -> dict[str, float]:
@@ -57,7 +63,7 @@ def measure(items: int) -> dict[str, float]:
         "early_ms": tenths_ms[1:5].mean(),
         "late_ms": tenths_ms[5:9].mean(),
         "last_ms": tenths_ms[9],
-        "peak_mb": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e6,
+        "peak_mb": peak_mb(),
         "seconds": seconds,
     }
 

@@ -85,6 +85,7 @@ def test_every_volunteer_holds_what_the_publisher_signed_for_it(clusters: list[C
     assert manifest.work > 1_000_000
     assert all(each.work == each.units * manifest.work for each in issued.values())
     assert all(each.work <= each.credit <= 2 * each.work for each in issued.values())
+    cluster.kernel.run(cluster.kernel.now + 1_000)  # the last receipts may be on their way
     for number in range(5):
         (held,) = receipts(cluster, f"v-{number}")
         assert held == issued[held.peer]

@@ -249,7 +249,8 @@ class Outcomes:
         with trio.move_on_after(min(max(0.0, wait_s), WAIT_MAX_S)):
             while job in self._driver.node.jobs and not changed():
                 await self._driver.changed()
-                await trio.sleep(_PAUSE_S)  # so that changes arrive together
+                if job in self._driver.node.jobs:
+                    await trio.sleep(_PAUSE_S)  # so that changes arrive together
 
     # ---- single items ------------------------------------------------------------------------
 

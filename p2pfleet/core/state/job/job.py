@@ -54,6 +54,7 @@ from p2pfleet.core.wire.verified import (
 )
 
 FLUSH_MS = 50
+FLUSH_IDLE_MS = 5
 FLUSH_MAX_MS = 1_000
 FLUSHES_A_UNIT = 20
 """Entries wait for others for this part of a unit's time, so that a commitment, the next claim
@@ -397,13 +398,21 @@ class Job(msgspec.Struct):
             for entry in entries:
                 for shard, part in self._by_shard(entry):
                     self.outbox.setdefault(shard, []).append(part)
-        if self.flush_at is None:
-            self.flush_at = Millis(now + self.flush_ms)
+        at = Millis(now + self.flush_ms)
+        self.flush_at = at if self.flush_at is None else min(at, self.flush_at)
 
     @property
     def flush_ms(self) -> int:
         """How long an entry waits for others: always a small part of the window and the lease."""
-        unit_ms, terms = None if self.volunteer is None else self.volunteer.mean_ms, self.manifest
+        volunteer, terms = self.volunteer, self.manifest
+        unit_ms = None if volunteer is None else volunteer.mean_ms
+        if (
+            volunteer is not None
+            and unit_ms is not None
+            and terms.shards == 1
+            and not volunteer.held
+        ):
+            return FLUSH_IDLE_MS  # nothing more will come, and the job's end waits for this frame
         longest = min(FLUSH_MAX_MS, terms.trust.window_ms // 5, terms.lease_ms // FLUSHES_A_UNIT)
         return max(FLUSH_MS, min(longest, int(unit_ms or 0) // FLUSHES_A_UNIT))
 

@@ -9,7 +9,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.state.job.job import FLUSH_MS
 from p2pfleet.core.state.node.send_pacing import BURST_MS, MESSAGE_MS
 from p2pfleet.core.wire.messages import Deliver, Frame, Release
-from tests.core.bench import Bench, only
+from tests.core.bench import Bench, commits, execute, only, working
 from tests.core.samples import PAULA, manifest, peer, seal, unseal
 
 PEERS = 20
@@ -51,6 +51,13 @@ def test_entries_wait_for_each_other_for_a_twentieth_of_a_unit(unit_ms, wait_ms)
     assert frames(bench.wait(wait_ms - 1)) == []
     job.write([Release((1,))], bench.now)
     assert [frame.entries for frame in frames(bench.wait(1))] == [(Release((0,)), Release((1,)))]
+
+
+def test_a_volunteer_that_has_run_out_of_units_does_not_hold_back_its_last_entries() -> None:
+    bench, job = working(units=1)
+    bench.wait(1_000)
+    execute(bench, job, 0, wall_ms=4_000)
+    assert commits(bench.wait(5)) == [(0, 0)]
 
 
 def test_who_writes_all_the_time_writes_fuller_frames_and_loses_no_word() -> None:

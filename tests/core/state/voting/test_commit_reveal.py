@@ -38,7 +38,8 @@ def committed(units: int = 1, **how: Any) -> tuple[Bench, VerifiedManifest, ms.C
     """Alice has run unit 0 and committed to her answer."""
     bench, job = working(units=units, **how)
     execute(bench, job, 0)
-    (entry,) = [e for e in entries(bench.wait(FLUSH_MS)) if isinstance(e, ms.Commit)]
+    told = bench.wait(bench.node.jobs[job.job].flush_at - bench.now)
+    (entry,) = [e for e in entries(told) if isinstance(e, ms.Commit)]
     return bench, job, entry
 
 
@@ -161,7 +162,7 @@ def test_a_commitment_made_after_a_reveal_belongs_to_the_next_attempt_and_joins(
     bench.hear(mine, bob.reveals(mine))
     told = [*execute(bench, job, 0), *bench.wait(FLUSH_MS)]
     assert commits(told) == [(0, 1)]
-    told = bench.wait(FLUSH_MS)
+    told += bench.wait(FLUSH_MS)
     assert reveals(told) == [(0, 1, GOOD)], "with hers there are enough"
     assert states(told) == [(0, "certified")]
     certificate = bench.unit(0).certificate
