@@ -225,6 +225,8 @@ class Client:
                         bundle = known.bundle(named(batch, signature))
                         ahead.append(client._enqueue(known, bundle))
                     except P2pfleetError as error:
+                        for unit in ahead:  # their futures will never be handed out
+                            unit.cancel()
                         told = in_python(error)
                         told.message = f"batch {number}: {told.message}"
                         raise told from None

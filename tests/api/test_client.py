@@ -319,6 +319,7 @@ def test_arrays_that_do_not_fit_are_refused_at_once(client: Client, computer: Lo
     assert "unit 1: input 'x' at [0]" in sentence(
         client.publish, Job(DOUBLE, [{"x": np.ones(1, F32)}, {"x": too_large}])
     )
+    assert not client._owed, "the batch before a refused one is not computed"
     assert computer.new_jobs == []
 
 
