@@ -50,7 +50,7 @@ class Background(Generic[Resource]):
                 "Create a new client in this process.",
                 ExitCode.USAGE,
             )
-        if self._thread is not None and not self._closed:  # once for each unit
+        if self._thread is not None and not self._closed:  # skip the lock: every unit calls this
             return
         with self._lock:
             if self._closed:

@@ -97,7 +97,7 @@ class SubmitBatcher:
             await self._forget(None)
 
     async def _gather(self) -> None:
-        """Return when no more come, a hold has ended, or the first has waited long enough."""
+        """Return when no more come, a large hold has ended, or the first has waited long enough."""
         began, count = trio.current_time(), 0
         while len(self._pending) < UNITS_MAX and self._bytes < BYTES_MAX:
             waited = trio.current_time() - began

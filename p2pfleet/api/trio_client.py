@@ -399,10 +399,11 @@ class TrioClient:
         terms: Mapping[str, Any],
         name: str | None,
     ) -> dict[str, Any]:
-        here = bundles if isinstance(bundles, list) and isinstance(self._link, EmbeddedLink) else []
-        file = await trio.to_thread.run_sync(self._files.units, () if here else bundles)
+        embedded = isinstance(self._link, EmbeddedLink)
+        in_memory = bundles if embedded and isinstance(bundles, list) else []
+        file = await trio.to_thread.run_sync(self._files.units, () if in_memory else bundles)
         try:
-            with lent(file, here) if here else nullcontext():
+            with lent(file, in_memory) if in_memory else nullcontext():
                 return await self._ask_files(method, model, [file], terms, name)
         finally:
             self._files.remove(file.parent)

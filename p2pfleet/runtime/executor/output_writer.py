@@ -1,7 +1,7 @@
 """Make outputs durable before they are reported to the core.
 
-Outputs submitted together form one pack and share one disk sync. A stored output is not served to
-peers until the core has registered it, since only the core knows who may read it.
+Small outputs submitted together form one pack and share one disk sync. A stored output is not
+served to peers until the core has registered it, since only the core knows who may read it.
 """
 
 from __future__ import annotations

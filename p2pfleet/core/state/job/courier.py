@@ -72,7 +72,9 @@ class Courier(msgspec.Struct):
         if not self.uncollected:
             self.call_at = None
         elif self.call_at is not None and self.call_at <= now:
-            self.call_at = Millis(now + 1 + (self.call_at - now - 1) % delivery_ms(shards))
+            period = delivery_ms(shards)
+            periods = (now - self.call_at) // period + 1
+            self.call_at = Millis(self.call_at + periods * period)
 
     def calls(self, now: Millis) -> bool:
         """Whether it is time to connect to the publisher."""

@@ -347,7 +347,7 @@ class Shards(msgspec.Struct):
         before = self.served
         self.leaving = None
         self._check_hearsay(around)
-        credulous = not self.misled
+        believes_reports = not self.misled
         over = self.home is not None and self._over(self.home, around, now)
         self.spare_since = (self.spare_since or now) if over else None
         if self.home is None or over or self._crowded(now):
@@ -366,7 +366,7 @@ class Shards(msgspec.Struct):
             self.met.pop(shard, None)
             self.reported_open.pop(shard, None)
         for shard in joined:
-            if credulous and shard in self.heard:
+            if believes_reports and shard in self.heard:
                 self.reported_open[shard] = self.heard[shard].open
             self.since[shard] = now
             self.known[shard] = True

@@ -7,6 +7,7 @@ import pytest
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.rules import shards as rule
+from p2pfleet.core.state.job.courier import Courier
 from p2pfleet.core.state.job.shards import Shards
 from tests.core.bench import Bench, only
 from tests.core.samples import ALICE, BOB, PAULA, SAMPLE, manifest, peer, seal, unseal
@@ -67,6 +68,13 @@ def test_a_courier_calls_in_its_slot_and_not_at_the_nodes_next_look_around():
     told = bench.wait(1_000)
     assert only(ef.SetPeerTargets, told)
     assert not calls(told)
+
+
+@pytest.mark.parametrize(("now", "call_at"), [(999, 1_000), (1_000, 6_000), (12_345, 16_000)])
+def test_outputs_that_are_uncollected_during_a_call_go_with_the_next_slot(now, call_at):
+    courier = Courier({0: True}, call_at=1_000)
+    courier.connected(4, now)
+    assert courier.call_at == call_at
 
 
 @pytest.mark.parametrize("count", [3, 4])
