@@ -502,10 +502,12 @@ class Compare(_Effect, frozen=True, tag="Compare"):
 
 
 class CheckItems(_Effect, frozen=True, tag="CheckItems"):
-    """Execute some items of a batch and compare them with its output ``digest``, which is here.
+    """Check items of a unit's output ``digest``, which is here. A plain unit has one item.
 
-    ``items`` are positions in the batch. With ``failures``, every item that the output marks as
-    failed is executed first. The runtime answers with ItemsChecked.
+    The output is parsed, and ``items``, which are positions in it, are executed and compared. A
+    check with ``failures`` is a *screening*: it first executes every item that is marked as failed
+    or has an unexpected shape, and in a job with audits it brings the unit's input here from
+    ``sources``. The runtime answers with ItemsChecked.
     """
 
     job: JobId

@@ -431,6 +431,12 @@ class ProofReceived(_Event, frozen=True, tag="ProofReceived"):
 # ---- work ------------------------------------------------------------------------------------
 
 
+class BoundRequested(_Event, frozen=True, tag="BoundRequested"):
+    """An own job that was just published asked for an error bound instead of an audit rate."""
+
+    job: JobId
+
+
 class RingersKnown(_Event, frozen=True, tag="RingersKnown"):
     """The ringers of a job of this node's own, whose answers it computed when it published, and the
     secret that hides them in the manifest."""
@@ -471,9 +477,13 @@ class InputsKnown(_Event, frozen=True, tag="InputsKnown"):
 
 
 class JobOpened(_Event, frozen=True, tag="JobOpened"):
-    """Model and unit table are here, and agree with the manifest."""
+    """Model and unit table are here, and agree with the manifest.
+
+    Of an own job, this machine can execute ``slots`` units at once.
+    """
 
     job: JobId
+    slots: int = 1
 
 
 class JobUnavailable(_Event, frozen=True, tag="JobUnavailable"):
@@ -555,8 +565,8 @@ class ItemsChecked(_Event, frozen=True, tag="ItemsChecked"):
     """The answer to CheckItems; ``failed`` are the items marked as failed, if the output was read.
 
     ``verdict``: same, near, incomplete or different as in :class:`Compared` (different also if the
-    output is not a batch of the right size), unable (the items cannot be executed here), or lost
-    (the output is no longer here).
+    output is malformed), unable (the items cannot be executed here), unavailable (the input cannot
+    be had), or lost (the output is no longer here).
     """
 
     job: JobId
@@ -657,6 +667,7 @@ Event = (
     | JobsWanted
     | ProofReceived
     | RingersKnown
+    | BoundRequested
     | CancelRequested
     | RemovalRequested
     | InputsKnown

@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import math
-from bisect import bisect_left
-from decimal import ROUND_CEILING, Context, Decimal
 from typing import Any
 
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.job import FixedQuorum, StopRule
+from p2pfleet.core.rules import error_bound
 from p2pfleet.core.rules.audit import block_units
+from p2pfleet.core.rules.error_bound import CONFIDENCE
 from p2pfleet.core.wire.messages import Manifest
-
-CONFIDENCE = 0.95
-# A cheat sees each finding and may stop at any count, so the 5 % risk is split over all counts.
-RISK_WITHOUT_FINDING = 0.049
-RISK_WITH_FINDINGS = 0.001
 
 
 def basis_view(
@@ -31,16 +25,9 @@ def basis_view(
         holds with ``confidence`` whatever the volunteers do (``None`` if the sample is too small
         to give one); and ``sentence``, the same for people.
     """
-    unaudited = max(0, settled - tally.executed - tally.covered)
-    share: float | None = None
-    if settled and tally.executed >= settled:
-        share = 0.0
-    elif tally.covered:
-        block = min(block_units(manifest.trust.audit_ppm), items or manifest.units)
-        limit = _unfound_limit(block, tally.findings, tally.covered)
-        if limit <= tally.covered:
-            exact = Context(2, ROUND_CEILING).divide(Decimal(limit + unaudited), Decimal(settled))
-            share = float(exact)
+    unaudited = error_bound.unaudited(tally, settled)
+    block = block_units(manifest.trust.audit_ppm) if manifest.trust.audit_ppm else 1
+    share = error_bound.wrong_share_max(tally, min(block, items or manifest.units), settled)
     return {
         "settled": settled,
         "executed": tally.executed,
@@ -48,34 +35,14 @@ def basis_view(
         "wrong": tally.wrong,
         "near": tally.near,
         "findings": tally.findings,
+        "skipped": tally.skipped,
+        "ratchet": tally.ratchet,
         "covered": tally.covered,
         "unaudited": unaudited,
         "wrong_share_max": share,
         "confidence": None if share is None else CONFIDENCE,
         "sentence": _sentence(manifest.stop, tally, settled, unaudited, share),
     }
-
-
-def _unfound_limit(block: int, findings: int, most: int) -> int:
-    """Return the smallest number of wrong results that is unlikely to have escaped the sample.
-
-    Each wrong result is drawn with probability 1 / ``block`` at least. Above ``most``: none.
-    """
-    if block == 1:
-        return 1
-    risk = RISK_WITH_FINDINGS / (findings * (findings + 1)) if findings else RISK_WITHOUT_FINDING
-    drawn, missed = math.log(1 / block), math.log1p(-1 / block)
-
-    def unlikely(unfound: int) -> bool:
-        total = unfound + findings
-        terms = (
-            math.lgamma(total + 1) - math.lgamma(hits + 1) - math.lgamma(total - hits + 1)
-            + hits * drawn + (total - hits) * missed
-            for hits in range(findings + 1)
-        )  # fmt: skip
-        return sum(map(math.exp, terms)) <= risk
-
-    return bisect_left(range(most + 1), True, key=unlikely)
 
 
 def _sentence(

@@ -13,12 +13,15 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         executed: Settled results that the publisher executed.
         wrong: Certified results that such an execution overturned.
-        near: Certified results that differed from it only as numeric classes may.
+        near: Results beyond the tolerance that release 0.2.0 let pass, because their voters
+            declared another numeric class. Such a result now counts as ``wrong``.
         findings: Those of ``wrong`` that the random sample found.
         covered: Units not executed here that were settled in a lot whose sample passed.
         level: How many times the sampling rate is doubled at present.
         checked: Those of ``executed`` that were single items of a batch. The certificates of all
             others have ``audit``.
+        skipped: Drawn results that the publisher could not execute.
+        ratchet: 1 if the job asked for a bound, so that a raised sampling rate never falls.
     """
 
     executed: int = 0
@@ -28,3 +31,5 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
     covered: int = 0
     level: int = 0
     checked: int = 0
+    skipped: int = 0
+    ratchet: int = 0

@@ -10,25 +10,41 @@ In a batched job, ``units`` are its items.
 
 from __future__ import annotations
 
+from math import isqrt
+
 MILLION = 1_000_000
 BLOCK_MIN = 10
 """The default block of a small job: 10 % of the units are audited."""
-BLOCK_MAX = 50
-"""The default block of a large job: 2 % of the units are audited."""
 AUDITS_MIDSIZE = 84
-"""Audits between those two sizes: two lots that keep the expected error of the job under 1 %."""
-LOT_BLOCKS_MAX = 56
+"""Audits from 840 units on: two lots that keep the expected error of the job near 1 %."""
+BLOCK_MIDSIZE = 50
+"""From 4,200 units on, 2 % are audited."""
+AUDITS_LARGE = 300
+"""Audits from 15,000 units on, for a bound of 1 %, until the square root of the job is more."""
+LOT_BLOCKS = 56
 """37 blocks hold one attempt to 1 % of a lot; 56 also cover further attempts after a finding."""
 OPTIONAL_MIN = 16
 OPTIONAL_PERCENT = 8
+OPTIONAL_AN_AUDIT = 4
 OPTIONAL_BATCHES_MIN = 2
 QUALIFYING_PERCENT = 6
+QUALIFYING_AN_AUDIT = 3
+
+
+def default_audits(units: int) -> int:
+    """Return how many of a job's units are audited by default."""
+    large = min(units // BLOCK_MIDSIZE, max(AUDITS_LARGE, isqrt(units)))
+    return max(1, min(units // BLOCK_MIN, max(AUDITS_MIDSIZE, large)))
 
 
 def default_ppm(units: int) -> int:
     """Return the share of a job's units that is audited by default, in millionths."""
-    audits = max(1, min(units // BLOCK_MIN, max(AUDITS_MIDSIZE, units // BLOCK_MAX)))
-    return MILLION // max(BLOCK_MIN, _ceil(units, audits))
+    return MILLION // max(BLOCK_MIN, _ceil(units, default_audits(units)))
+
+
+def ppm_for_block(block: int) -> int:
+    """Return the lowest rate at which at most ``block`` results share one audit, in millionths."""
+    return MILLION // (block + 1) + 1
 
 
 def block_units(audit_ppm: int, level: int = 0) -> int:
@@ -38,25 +54,27 @@ def block_units(audit_ppm: int, level: int = 0) -> int:
 
 def has_many_lots(audit_ppm: int, units: int) -> bool:
     """Whether a job is so large that each lot meets the bound alone, at any sampling rate."""
-    return _ceil(units, block_units(audit_ppm)) > 2 * LOT_BLOCKS_MAX
+    return _ceil(units, block_units(audit_ppm)) > 2 * LOT_BLOCKS
 
 
-def lot_units(audit_ppm: int, units: int, level: int = 0) -> int:
+def lot_units(audit_ppm: int, units: int) -> int:
     """Return how many results are settled together.
 
-    A job with more than one block has at least two lots, so that results arrive while it runs.
+    Lots are equal, because a cheat gets as much through a short one as through a long one. For the
+    same reason they do not shrink when the rate rises. A job with more than one block has at least
+    two lots, so that results arrive while it runs.
     """
     block = block_units(audit_ppm)
     if block == 1:
         return 1
-    if has_many_lots(audit_ppm, units):
-        return LOT_BLOCKS_MAX * block_units(audit_ppm, level)
-    return block * _ceil(_ceil(units, block), 2)
+    blocks = _ceil(units, block)
+    return block * _ceil(blocks, max(2, blocks // LOT_BLOCKS))
 
 
 def optional_checks(units: int, batch: int = 0) -> int:
     """Return how many executions a job spends at most on doubts that fresh keys can raise."""
-    return max(OPTIONAL_MIN, units * OPTIONAL_PERCENT // 100, OPTIONAL_BATCHES_MIN * batch)
+    share = min(units * OPTIONAL_PERCENT // 100, OPTIONAL_AN_AUDIT * default_audits(units))
+    return max(OPTIONAL_MIN, share, OPTIONAL_BATCHES_MIN * batch)
 
 
 def qualifying_checks(units: int, trusted: int, crowd: int) -> int:
@@ -65,7 +83,7 @@ def qualifying_checks(units: int, trusted: int, crowd: int) -> int:
     None unless they suffice for the whole ``crowd``, at three voters each. Half a record only
     turns three votes into two, and so loses the spare votes that earn checks without the publisher.
     """
-    checks = units * QUALIFYING_PERCENT // 100
+    checks = min(units * QUALIFYING_PERCENT // 100, QUALIFYING_AN_AUDIT * default_audits(units))
     return checks if trusted and 3 * checks >= trusted * max(3, crowd) else 0
 
 

@@ -122,12 +122,18 @@ class Judge(msgspec.Struct):
     def restore(self, tally: AuditTally) -> None:
         """Continue from the tally that was saved before a restart."""
         self.tally = self.saved = tally
-        self.lots.level = tally.level
+        self.lots.level, self.lots.ratchet = tally.level, bool(tally.ratchet)
+
+    def keep_rate(self) -> None:
+        """Never lower a raised sampling rate, so that findings do not widen the bound."""
+        self.lots.ratchet = True
+        self._count(ratchet=1)
 
     def learn(self, settlement: Settlement, options: RunOptions) -> None:
         """The unit table is known. In a job that was recovered from others, that may come late."""
         if options.batch and not self.options.batch:
             self.lots = Lots(self.lots.audit_ppm, options.items, options, level=self.lots.level)
+            self.lots.ratchet = bool(self.tally.ratchet)
             settlement.touched.update(dict.fromkeys(self.reviewed, True))
             self.reviewed = {}
 

@@ -56,6 +56,7 @@ class Lots(msgspec.Struct):
     audits: int = 0
     level: int = 0
     draws: int = 0
+    ratchet: bool = False
 
     def add(self, number: int) -> None:
         """Queue a certified result."""
@@ -156,10 +157,10 @@ class Lots(msgspec.Struct):
         ppm = self.audit_ppm
         batch, final = self.options.batch or 1, self.options.unit_of(self.units - 1)
         items = len(self.passed) * batch - (final in self.passed) * (batch - self.size(final))
-        full = not ppm or items + self.audits >= plan.lot_units(ppm, self.units, self.level)
+        full = not ppm or items + self.audits >= plan.lot_units(ppm, self.units)
         if not (full or last):
             return {}
-        if full and self.level and plan.has_many_lots(ppm, self.units):
+        if full and self.level and not self.ratchet and plan.has_many_lots(ppm, self.units):
             self.level -= 1
         lot, self.passed, self.audits = self.passed, {}, 0
         return lot

@@ -68,11 +68,23 @@ def vote(bench: Bench, poll: Poll, units: range, voters=(ALICE, BOB), said=answe
     return attend(bench, bench.hear(*frames), right=answer)
 
 
-@pytest.mark.parametrize("units", [1, 4, 10, 15, 19, 25, 200, 839, 2_000, 5_000, 20_000, 10**6])
-def test_the_default_sample_is_a_tenth_at_most_and_two_per_cent_of_a_large_job(units) -> None:
-    audits = math.ceil(units / plan.block_units(plan.default_ppm(units)))
-    assert 1 <= audits <= max(1, units // 10)
-    assert units < 5_000 or audits == units // 50
+@pytest.mark.parametrize(
+    ("units", "audits"),
+    [
+        (1, 1),
+        (19, 1),
+        (200, 20),
+        (2_000, 84),
+        (5_000, 100),
+        (15_000, 300),
+        (90_000, 300),
+        (250_000, 500),
+        (10**6, 1_000),
+    ],
+)
+def test_the_default_sample_grows_like_the_square_root_of_a_large_job(units, audits) -> None:
+    assert math.ceil(units / plan.block_units(plan.default_ppm(units))) == audits
+    assert plan.optional_checks(units) <= max(plan.OPTIONAL_MIN, 4 * audits)
 
 
 @pytest.mark.parametrize(("units", "share"), [(200, 0.05), (2_000, 0.01), (100_000, 0.01)])
@@ -151,17 +163,17 @@ def test_one_passed_check_does_not_put_a_returning_key_beside_those_with_many() 
     assert [conduct.established(who) for who in (ALICE, BOB, MALLORY, DAVE)] == [1, 1, 0, 0]
 
 
-@pytest.mark.parametrize(("units", "levels"), [(10**6, [1, 0, 0]), (2_000, [2, 2, 2])])
+@pytest.mark.parametrize(("units", "levels"), [(10_000, [1, 0, 0]), (2_000, [2, 2, 2])])
 def test_a_clean_lot_lowers_a_raised_rate_only_in_a_job_of_many_lots(units, levels) -> None:
     lots = Lots(plan.default_ppm(units), units, level=2)
     found, audits = [], 0
-    for number in range(10_000):
+    for number in range(11_000):
         lots.add(number)
         if (drawn := lots.draw(b"", last=False)) is not None:
             lots.accept(drawn)
             audits += 1
         if lots.take(last=False):
-            assert audits >= plan.LOT_BLOCKS_MAX
+            assert audits >= 42 << lots.level, "a lot keeps its size"
             found, audits = [*found, lots.level], 0
     assert found[:3] == levels
 

@@ -97,6 +97,14 @@ def _ringers_known(node: NodeState, event: ev.RingersKnown, now: Millis) -> list
     return []
 
 
+def _bound_requested(node: NodeState, event: ev.BoundRequested, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is None or job.publisher is None:
+        return []
+    job.publisher.judge.keep_rate()
+    return advance(node, job, now)
+
+
 def _challenge_answered(node: NodeState, event: ev.ChallengeAnswered, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is not None:
@@ -116,6 +124,7 @@ def _blob_failed(node: NodeState, event: ev.BlobFailed, now: Millis) -> list[Eff
 
 HANDLERS: Table = {
     ev.BlobFailed: _blob_failed,
+    ev.BoundRequested: _bound_requested,
     ev.ChallengeAnswered: _challenge_answered,
     ev.InputsKnown: _inputs_known,
     ev.JobOpened: _opened,

@@ -1,0 +1,83 @@
+"""The bound on wrong results that a job's audits give (``protocol/audits.md``).
+
+Every result in the sample is drawn with probability 1 / ``block`` at least. A drawn result that is
+wrong, or that the publisher cannot execute, is a *miss*.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from decimal import ROUND_CEILING, ROUND_FLOOR, Context, Decimal
+
+from p2pfleet.core.model.audit import AuditTally
+
+CONFIDENCE = 0.95
+# A cheat sees each miss and may stop at any count, so the 5 % risk is split over all counts.
+RISK_WITHOUT_MISS = 0.049
+RISK_WITH_MISSES = 0.001
+RATCHET_BLOCKS = 4.26
+"""The bound, in blocks, where each finding doubles the rate for good.
+
+What passes after j findings is at most an exponential variable with a mean of 2^-j blocks. The sum
+of all these exceeds t with a probability below 3.463 exp(-t), which is ``RISK_WITHOUT_MISS`` here.
+"""
+
+
+def wrong_share_max(tally: AuditTally, block: int, settled: int) -> float | None:
+    """Return a bound on the share of wrong results that holds with ``CONFIDENCE``.
+
+    Args:
+        tally: The job's audit counts.
+        block: How many results share one audit at the job's lowest rate.
+        settled: How many results are settled.
+
+    Returns:
+        The share, rounded up to two digits; ``None`` if the sample is too small to give one.
+    """
+    if settled and tally.executed >= settled:
+        return 0.0
+    if not tally.covered:
+        return None
+    misses = tally.findings + tally.skipped
+    if tally.ratchet and not tally.skipped:
+        limit = min(math.ceil(RATCHET_BLOCKS * block), tally.covered)
+    else:
+        risk = RISK_WITH_MISSES / (misses * (misses + 1)) if misses else RISK_WITHOUT_MISS
+        limit = unfound_limit(block, misses, risk, tally.covered)
+    if limit > tally.covered:
+        return None
+    wrong = limit + unaudited(tally, settled)
+    return float(Context(2, ROUND_CEILING).divide(Decimal(wrong), Decimal(settled)))
+
+
+def unaudited(tally: AuditTally, settled: int) -> int:
+    """Return how many settled results neither an execution nor the sample covers."""
+    return max(0, settled - tally.executed - tally.covered)
+
+
+def block_for(max_wrong: float, items: int) -> int:
+    """Return the largest block with which a job with a ratchet stays within a share of errors."""
+    share = Context(2, ROUND_FLOOR).create_decimal(str(max_wrong))
+    return max(1, int(int(share * items) / RATCHET_BLOCKS))
+
+
+def unfound_limit(block: int, misses: int, risk: float, most: int) -> int:
+    """Return the least number of wrong results that escape with a probability of ``risk`` or less.
+
+    If that is more than ``most``, return ``most + 1``.
+    """
+    if block == 1:
+        return 1
+    drawn, passed_over = math.log(1 / block), math.log1p(-1 / block)
+
+    def unlikely(unfound: int) -> bool:
+        total = unfound + misses
+        terms = (
+            math.lgamma(total + 1) - math.lgamma(hits + 1) - math.lgamma(total - hits + 1)
+            + hits * drawn + (total - hits) * passed_over
+            for hits in range(misses + 1)
+        )  # fmt: skip
+        return sum(map(math.exp, terms)) <= risk
+
+    return bisect_left(range(most + 1), True, key=unlikely)
