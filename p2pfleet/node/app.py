@@ -23,6 +23,7 @@ from p2pfleet.adapters.control.server import serve_control
 from p2pfleet.adapters.meter import open_meter
 from p2pfleet.adapters.network import NetworkConfig, open_network
 from p2pfleet.adapters.sandbox import SandboxConfig, open_executors
+from p2pfleet.adapters.sandbox.declared_outputs import declared_outputs
 from p2pfleet.adapters.store import (
     BanFile,
     FilePacks,
@@ -297,6 +298,7 @@ async def _running(
             carry_out=carry_out,
             manifest_of=partial(_manifest_of, store),
             secret_of=signer.job_secret,
+            declared_outputs=declared_outputs,
             slots=config.slots,
             cpu_percent=config.cpu_percent,
             twist=flip if liar else None,

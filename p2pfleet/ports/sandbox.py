@@ -19,6 +19,14 @@ class TensorSpec(msgspec.Struct, frozen=True):
     shape: tuple[int | None, ...]
 
 
+class DeclaredOutput(msgspec.Struct, frozen=True):
+    """One output as the model's file declares it; ``None`` for whatever it leaves open."""
+
+    name: str
+    dtype: str | None
+    shape: tuple[int | None, ...] | None
+
+
 class ModelSignature(msgspec.Struct, frozen=True):
     """The inputs and outputs of a model, in its own order.
 

@@ -17,6 +17,7 @@ from p2pfleet.core.model.job import BlobRef, Exact, FixedQuorum, PrivateTable, U
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.ports.bulk import BlobNotFound, PartialBlob
+from p2pfleet.ports.sandbox import DeclaredOutput
 from p2pfleet.runtime.executor.executor import Executor
 from tests.runtime.fake_sandbox import LIMITS, FakeSandbox
 
@@ -25,6 +26,7 @@ ME = PeerId(b"\5" * 32)
 PUBLISHER = PeerId(b"\2" * 32)
 NETWORK = NetworkId(b"\1" * 32)
 MODEL = b"a model, as far as the node knows"
+DECLARED = (DeclaredOutput("y", "float32", (1,)),)
 T = TypeVar("T")
 
 
@@ -35,13 +37,15 @@ class Peers:
         self.shelf = {sha256(data): data for data in shelf}
         self.silent: set[bytes] = set()
         self.asked: list[bytes] = []
+        self.sources: list[PeerId] = []
         self.together: list[int] = []
         self.was_asked = trio.Event()
         self.failure: Exception | None = None
         self.on_fetch: Callable[[], None] = lambda: None
 
-    async def fetch(self, partial: PartialBlob, sources: object) -> PeerId:
+    async def fetch(self, partial: PartialBlob, sources: Sequence[PeerId]) -> PeerId:
         digest = partial.ref.sha256
+        self.sources += sources
         self.asked.append(digest)
         self.was_asked.set()
         self.on_fetch()
@@ -58,6 +62,7 @@ class Peers:
 
     async def fetch_several(self, refs: Sequence[BlobRef], source: PeerId) -> list[bytes | None]:
         await trio.lowlevel.checkpoint()
+        self.sources.append(source)
         self.together.append(len(refs))
         return [self.shelf.get(ref.sha256) for ref in refs]
 
@@ -83,7 +88,7 @@ class Bench:
             carry_out=self._told,
             manifest_of=self.known.get,
             secret_of=lambda salt: salt + salt,
-            **{"slots": 1, **options},
+            **{"slots": 1, "declared_outputs": lambda model: DECLARED, **options},
         )
         self.act = self.executor.act
 

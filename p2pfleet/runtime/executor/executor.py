@@ -66,9 +66,9 @@ from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, Batcher, fetch_together
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs, packs_known
-from p2pfleet.runtime.executor.item_checks import check_items, unable
+from p2pfleet.runtime.executor.item_checks import ItemChecker, check_items, unable
 from p2pfleet.runtime.executor.output_writer import OutputWriter, Submit, keep_together
-from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs, unchecked
+from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs, ReadOutputs, unchecked
 from p2pfleet.runtime.executor.pipeline import GONE, JobPipeline, PipelineContext, Twist
 from p2pfleet.runtime.executor.storage_challenges import UNASKED, StorageChallenges
 from p2pfleet.runtime.executor.ties import judge_tie
@@ -107,7 +107,7 @@ class Executor:
     ``secret_of`` makes the secret from the manifest's salt, if they are private. ``carry_out``
     is ``submit`` that waits until the core has taken the event in. ``manifest_of`` looks up a job
     that may not be open here; it may block, and is called in threads. Strangers' units take
-    ``turns``. ``is_quantised`` is asked about the models of this node's own jobs only.
+    ``turns``. ``declared_outputs`` and ``is_quantised`` are asked about own models only.
     Another publisher's job is refused unless ``accepts`` has all the needs that its table declares.
     """
 
@@ -124,6 +124,7 @@ class Executor:
         carry_out: Submit,
         manifest_of: ManifestOf,
         secret_of: SecretOf,
+        declared_outputs: ReadOutputs,
         slots: int,
         cpu_percent: int = 100,
         twist: Twist | None = None,
@@ -147,7 +148,7 @@ class Executor:
         # The owner's limits are on work for others; an own job would never settle under a pause.
         self._own_governor = Governor()
         self._own_children = WorkerPool(own, 1, self._own_governor)
-        self._kept = Outputs(packs, bulk, me, network, is_quantised)
+        self._kept = Outputs(packs, bulk, me, network, declared_outputs, is_quantised)
         self._samples = StorageChallenges(packs, bulk)
         self._fetches = trio.CapacityLimiter(FETCHES_AT_ONCE)
         self._fetches_small = Batcher(self._start, self._fetch_together, not_fetched)
@@ -158,6 +159,7 @@ class Executor:
             self._start, self._check, lambda each, why: unchecked(each)
         )
         self._pipelines: dict[JobId, JobPipeline] = {}
+        self._checkers: dict[JobId, ItemChecker] = {}
         self._scopes: dict[JobId, list[trio.CancelScope]] = {}
         self._leaving: set[JobId] = set()
         self.refused: dict[JobId, str] = {}
@@ -261,8 +263,7 @@ class Executor:
                     lambda why: [compared(effect, UNAVAILABLE)],
                 )
             case CheckItems(job=job):
-                pipeline = self._pipelines.get(job)
-                check = partial(check_items, effect, pipeline, self._packs, self._kept)
+                check = partial(check_items, effect, self._checkers.get(job))
                 self._start(job, partial(self._answer, check), lambda why: [unable(effect)])
             case Unlock(job=job):
                 self._start(
@@ -353,7 +354,10 @@ class Executor:
         locks = None
         if isinstance(units, PrivateTable):
             locks = await self._locks(effect.job, manifest) if own else UnitCiphers(manifest, None)
-        self._pipelines[effect.job] = JobPipeline(effect.job, manifest, inputs, locks, tools)
+        pipeline = JobPipeline(effect.job, manifest, inputs, locks, tools)
+        self._pipelines[effect.job] = pipeline
+        if own:
+            self._checkers[effect.job] = ItemChecker(pipeline, self._packs, self._kept)
         packs = await trio.to_thread.run_sync(packs_known, effect.job, manifest, units)
         await self._submit(packs)
         await self._submit(JobOpened(effect.job))
@@ -498,6 +502,7 @@ class Executor:
             batcher.forget(job)
         if job in self._pipelines:
             self._pipelines.pop(job).shut()
+        self._checkers.pop(job, None)
         self.refused.pop(job, None)
         for children in (self._children, self._own_children):
             if children.end(job, keep_warm=True):

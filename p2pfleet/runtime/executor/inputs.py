@@ -2,7 +2,7 @@
 
 An input is a range of a pack with its own hash, so it can be fetched and checked alone. A small
 pack is fetched whole, once. Small inputs of a large pack are fetched in batches, and only inputs
-too large for memory are stored.
+too large for memory are stored. A publisher that audits keeps whole packs.
 """
 
 from __future__ import annotations
@@ -19,13 +19,15 @@ from p2pfleet.core.rules.shards import shard_of
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
 from p2pfleet.core.wire.tables import needs_of, options_of
-from p2pfleet.ports.bulk import Bulk, Packs
+from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
 from p2pfleet.runtime.executor.batcher import fetch_into_memory, fetch_together
 
 WHOLE_PACK_BYTES = 2**20
 INPUT_IN_MEMORY_BYTES = 16 * 2**20
 """Covers a usual batch. A larger input arrives in a file, where its transfer can be resumed."""
 ARRIVING_AT_ONCE = 4
+ASK_AGAIN_S = 1.0
+"""A peer that did not deliver a pack is not asked for it again at once for each of its units."""
 
 Fetch = Callable[[JobId, BlobRef, Sequence[PeerId]], Awaitable[None]]
 
@@ -73,6 +75,8 @@ class Inputs:
         self._locks: dict[Cid, trio.Lock] = {}
         self._arriving = trio.CapacityLimiter(ARRIVING_AT_ONCE)
         self._sizes = pack_sizes(table)
+        self._pinned: set[Cid] = set()
+        self._failed_at: dict[tuple[Cid, PeerId], float] = {}
 
     def length(self, number: int) -> int:
         """Bytes of a unit's input."""
@@ -102,8 +106,7 @@ class Inputs:
         ref = kept = self._ref(number)
         # Who has the pack does not ask others: they would be blamed for the table's mistake.
         if self._whole(number) or await trio.to_thread.run_sync(self._packs.has, ref.cid):
-            size = self._sizes[self._table.units[number].pack]
-            kept = BlobRef(ref.cid, 0, size, cid_sha256(ref.cid))
+            kept = self._pack(number)
         elif ref.length <= INPUT_IN_MEMORY_BYTES and self._bulk is not None:
             async with self._arriving:  # else other fetches would queue behind a whole lease
                 return await fetch_into_memory(self._bulk, ref, sources)
@@ -118,6 +121,32 @@ class Inputs:
         if not await trio.to_thread.run_sync(self._packs.has, cid):
             raise KeyError(cid)
         raise Malformed(f"the input of unit {number} does not match the unit table")
+
+    async def keep(self, number: int, sources: Sequence[PeerId]) -> None:
+        """Have the pack with a unit's input durably here, pinned for the job.
+
+        Raises:
+            BlobNotFound: No source has it.
+            P2pfleetError: There is no room for it.
+        """
+        pack = self._pack(number)
+        if pack.cid in self._pinned and await trio.to_thread.run_sync(self._packs.has, pack.cid):
+            return
+        async with self._locks.setdefault(pack.cid, trio.Lock()):
+            since = trio.current_time() - ASK_AGAIN_S
+            self._failed_at = {key: at for key, at in self._failed_at.items() if at > since}
+            asked = [peer for peer in sources if (pack.cid, peer) not in self._failed_at]
+            try:
+                await self._fetch(self._job, pack, asked)
+            except BlobNotFound:
+                self._failed_at |= {(pack.cid, peer): trio.current_time() for peer in asked}
+                raise
+        self._pinned.add(pack.cid)
+
+    def _pack(self, number: int) -> BlobRef:
+        pack = self._table.units[number].pack
+        cid = self._table.packs[pack]
+        return BlobRef(cid, 0, self._sizes[pack], cid_sha256(cid))
 
     def _ref(self, number: int) -> BlobRef:
         unit = self._table.units[number]

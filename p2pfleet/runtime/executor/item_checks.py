@@ -1,4 +1,4 @@
-"""Execute single items of an own job's batch, and compare them with a stored output of it."""
+"""Screen the stored outputs of an own job, and compare single items with executions here."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.events import Event, ItemsChecked
 from p2pfleet.core.model.ids import cid_from_sha256
 from p2pfleet.core.wire.batches import Item, decode_batch, decode_inputs, encode_batch
+from p2pfleet.core.wire.generation import draft_of, with_draft
 from p2pfleet.ports.bulk import BlobNotFound, Packs
 from p2pfleet.ports.sandbox import ExecutionFault
-from p2pfleet.runtime.executor.comparison import worst
-from p2pfleet.runtime.executor.outputs import Outputs
+from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs
 from p2pfleet.runtime.executor.pipeline import JobPipeline
+from p2pfleet.runtime.executor.signature import Signature, check_answer
 
 log = logging.getLogger(__name__)
 
-AGREES = ("same", "near")
 ON_EVERY_MACHINE = ("model:", "input:", "output:")
 """Failures that do not depend on the machine. After any other, a volunteer may have a result."""
 
@@ -30,68 +30,46 @@ def unable(effect: CheckItems) -> ItemsChecked:
     return ItemsChecked(effect.job, effect.unit, effect.digest, "unable")
 
 
-async def check_items(
-    effect: CheckItems, pipeline: JobPipeline | None, packs: Packs, outputs: Outputs
-) -> list[Event]:
+async def check_items(effect: CheckItems, checker: ItemChecker | None) -> list[Event]:
     """Return the answer to ``effect``. No model is loaded unless an item has to be executed."""
-    if pipeline is None:
+    if checker is None:
         return [unable(effect)]
-    check = _Check(effect, pipeline, packs, outputs)
+    check = _Check(effect, checker)
     return [
         ItemsChecked(effect.job, effect.unit, effect.digest, await check.verdict(), check.failed)
     ]
 
 
-class _Check:
-    def __init__(
-        self, effect: CheckItems, pipeline: JobPipeline, packs: Packs, outputs: Outputs
-    ) -> None:
-        self.failed: tuple[int, ...] | None = None
-        self._effect = effect
-        self._pipeline = pipeline
-        self._packs = packs
-        self._outputs = outputs
-        self._count = len(pipeline.options.items_of(effect.unit))
-        self._lock = None if pipeline.locks is None else pipeline.locks.here(effect.unit)
+class ItemChecker:
+    """What the checks of one own job share."""
 
-    async def verdict(self) -> str:
-        effect = self._effect
-        try:
-            claimed = await trio.to_thread.run_sync(self._claimed)
-        except Malformed:
-            return "different"
-        except (KeyError, P2pfleetError):
-            return "lost"
-        failed = self.failed = tuple([n for n, item in enumerate(claimed) if isinstance(item, str)])
-        # In groups of doubling size, so that a false failure costs about one execution.
-        groups = [failed[2**n - 1 : 2 ** (n + 1) - 1] for n in range(self._count.bit_length())]
-        groups = [group for group in (*(groups if effect.failures else ()), effect.items) if group]
-        found = "same"
-        try:
-            bundles = await self._inputs() if groups else []
-            for group in groups:
-                more = await self._compare([bundles[n] for n in group], [claimed[n] for n in group])
-                found = worst(found, more) if more in AGREES else more
-                if found not in AGREES:
-                    break
-        except (ExecutionFault, BlobNotFound, P2pfleetError, Malformed, KeyError) as error:
-            log.info("items of unit %d of job %s: %s", effect.unit, effect.job.hex()[:8], error)
-            return "unable"
-        return found
+    def __init__(self, pipeline: JobPipeline, packs: Packs, outputs: Outputs) -> None:
+        self.pipeline = pipeline
+        self.packs = packs
+        self.outputs = outputs
+        self.executing = trio.CapacityLimiter(pipeline.slots + 1)
+        """Only these checks hold an output and its input in memory while they wait for a child."""
+        self._signature: Signature | None = None
 
-    def _claimed(self) -> list[Item]:
-        output = self._packs.read(cid_from_sha256(self._effect.digest))
-        if self._lock is not None:
-            output = self._lock.open("output", output)
-        return decode_batch(output, self._count)
+    def suspects(self, claimed: Sequence[Item]) -> list[int]:
+        """Return the positions of the suspect items; see :meth:`Signature.suspects`. Blocks."""
+        places = [n for n, item in enumerate(claimed) if isinstance(item, bytes)]
+        bundles = [item for item in claimed if isinstance(item, bytes)]
+        decoding = self.pipeline.options.decoding
+        if decoding is not None:
+            check_answer(bundles[0], decoding)
+            return []
+        if self._signature is None:
+            declared = self.outputs.declared(self.pipeline.manifest.model)
+            self._signature = self._signature or Signature(declared)
+        return [places[n] for n in self._signature.suspects(bundles)]
 
-    async def _inputs(self) -> list[bytes]:
-        batch = await self._pipeline.input_of(self._effect.unit, self._effect.sources)
-        return decode_inputs(batch, self._count)
-
-    async def _compare(self, bundles: Sequence[bytes], claimed: Sequence[Item]) -> str:
-        manifest = self._pipeline.manifest
-        own = await self._pipeline.run_items(self._effect.unit, bundles)
+    def compare(self, claimed: Sequence[Item], own: Sequence[Item]) -> str:
+        """Return the verdict on items that were executed here, and learn from them. Blocks."""
+        if self._signature is not None:
+            for bundle in own:
+                if isinstance(bundle, bytes):
+                    self._signature.learn(bundle)
         pairs = [
             (theirs, mine)
             for theirs, mine in zip(claimed, own, strict=True)
@@ -101,8 +79,115 @@ class _Check:
         ]
         found = "same"
         if pairs:
+            manifest = self.pipeline.manifest
             theirs, mine = (encode_batch(side) for side in zip(*pairs, strict=True))
-            found = await trio.to_thread.run_sync(
-                self._outputs.verdict, theirs, mine, manifest.comparison, manifest.model, True
-            )
-        return "unable" if found in AGREES and len(pairs) < len(own) else found
+            found = self.outputs.verdict(theirs, mine, manifest.comparison, manifest.model, True)
+        return "unable" if found == "same" and len(pairs) < len(own) else found
+
+
+class _Concluded(Exception):
+    """Ends a check early, with a verdict."""
+
+    def __init__(self, verdict: str) -> None:
+        self.verdict = verdict
+
+
+class _Check:
+    def __init__(self, effect: CheckItems, checker: ItemChecker) -> None:
+        self.failed: tuple[int, ...] | None = None
+        self._effect = effect
+        self._checker = checker
+        self._pipeline = pipeline = checker.pipeline
+        self._count = len(pipeline.options.items_of(effect.unit))
+        self._lock = None if pipeline.locks is None else pipeline.locks.here(effect.unit)
+        self._found = "same"
+
+    async def verdict(self) -> str:
+        effect, checker = self._effect, self._checker
+        try:
+            doubted = await trio.to_thread.run_sync(self._parse, limiter=checker.outputs.readers)
+            if effect.failures and self._pipeline.manifest.trust.audit_ppm:
+                await self._keep_input()
+            if doubted or effect.items:
+                async with checker.executing:
+                    await self._execute(doubted)
+        except _Concluded as concluded:
+            return concluded.verdict
+        except (ExecutionFault, P2pfleetError, Malformed, KeyError) as error:
+            self._note(error)
+            return "unable"
+        return self._found
+
+    def _note(self, error: Exception) -> None:
+        effect = self._effect
+        log.info("items of unit %d of job %s: %s", effect.unit, effect.job.hex()[:8], error)
+
+    def _claimed(self) -> list[Item]:
+        try:
+            output = self._checker.packs.read(cid_from_sha256(self._effect.digest))
+        except (KeyError, P2pfleetError):
+            raise _Concluded("lost") from None
+        if self._lock is not None:
+            output = self._lock.open("output", output)
+        return decode_batch(output, self._count) if self._pipeline.options.batch else [output]
+
+    def _parse(self) -> list[int]:
+        """Return the items that a screening executes: the failed and the suspect ones."""
+        try:
+            claimed = self._claimed()
+            self.failed = tuple([n for n, item in enumerate(claimed) if isinstance(item, str)])
+            suspects = self._checker.suspects(claimed)
+        except Malformed as error:
+            self._note(error)
+            raise _Concluded("different") from None
+        return sorted([*self.failed, *suspects]) if self._effect.failures else []
+
+    async def _keep_input(self) -> None:
+        """A request for the input at the time of the draw would tell peers what was drawn."""
+        try:
+            await self._pipeline.inputs.keep(self._effect.unit, self._effect.sources)
+        except (BlobNotFound, P2pfleetError) as error:
+            self._note(error)
+            raise _Concluded(UNAVAILABLE) from None
+
+    async def _inputs(self, claimed: Sequence[Item]) -> list[bytes]:
+        try:
+            data = await self._pipeline.input_of(self._effect.unit, self._effect.sources)
+        except (BlobNotFound, P2pfleetError, KeyError) as error:
+            self._note(error)
+            raise _Concluded(UNAVAILABLE) from None
+        if self._pipeline.options.batch:
+            return decode_inputs(data, self._count)
+        drafts = self._pipeline.drafts
+        if drafts is not None and isinstance(claimed[0], bytes):  # a tie may go either way
+            return [with_draft(data, draft_of(claimed[0]), drafts.gap_ppm)]
+        return [data]
+
+    async def _execute(self, doubted: list[int]) -> None:
+        checker = self._checker
+        claimed = await trio.to_thread.run_sync(self._claimed)
+        bundles = await self._inputs(claimed)
+
+        async def compare(group: Sequence[int]) -> None:
+            own = await self._pipeline.run_items(self._effect.unit, [bundles[n] for n in group])
+            found = await trio.to_thread.run_sync(checker.compare, [claimed[n] for n in group], own)
+            if found == "unable":  # it must not hide a later item that differs
+                self._found = found
+            elif found != "same":
+                raise _Concluded(found)
+
+        def still_doubted(numbers: list[int]) -> list[int]:
+            suspects = {numbers[n] for n in checker.suspects([claimed[n] for n in numbers])}
+            return [n for n in numbers if n in suspects or isinstance(claimed[n], str)]
+
+        size = 1  # groups double, so that a false failure costs about one execution
+        while doubted:
+            await compare(doubted[:size])
+            doubted, size = doubted[size:], 2 * size
+            if doubted:
+                try:
+                    doubted = await trio.to_thread.run_sync(still_doubted, doubted)
+                except Malformed:  # by a dtype that only the execution has shown
+                    raise _Concluded("different") from None
+        if self._effect.items:
+            await compare(self._effect.items)

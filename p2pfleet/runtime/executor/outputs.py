@@ -24,6 +24,7 @@ from p2pfleet.core.model.job import Exact
 from p2pfleet.core.rules.commitment import SEED_BYTES, commitment
 from p2pfleet.core.wire.messages import RevealItem
 from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
+from p2pfleet.ports.sandbox import DeclaredOutput
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
 from p2pfleet.runtime.executor.batcher import MemoryBlob
 from p2pfleet.runtime.executor.comparison import batch_verdict, verdict
@@ -37,6 +38,8 @@ SLOWEST_BYTES_PER_S: Final = 16 * 1024
 UNAVAILABLE: Final = "unavailable"
 LOST: Final = "the stored output is gone; the unit has to be run again"
 
+ReadOutputs = Callable[[bytes], Sequence[DeclaredOutput]]
+
 
 def unchecked(effect: CheckCommitments) -> CommitmentsChecked:
     """The answer of who cannot read the output."""
@@ -47,7 +50,8 @@ def unchecked(effect: CheckCommitments) -> CommitmentsChecked:
 class Outputs:
     """What this node, ``me`` in ``network``, does with the outputs in ``packs``.
 
-    ``is_quantised`` tells from a model's bytes whether it gets the wider allowance for *near*.
+    From the bytes of an own model, ``declared_outputs`` reads its outputs, and ``is_quantised``
+    tells whether it gets the wider allowance for *near*.
     """
 
     def __init__(
@@ -56,8 +60,11 @@ class Outputs:
         bulk: Bulk,
         me: PeerId,
         network: NetworkId,
+        declared_outputs: ReadOutputs,
         is_quantised: Callable[[bytes], bool] | None = None,
     ) -> None:
+        self._declared_outputs = declared_outputs
+        self._declared: dict[Cid, Sequence[DeclaredOutput]] = {}
         self._is_quantised = is_quantised
         self._quantised: dict[Cid, bool] = {}
         self._reading_model = threading.Lock()
@@ -65,7 +72,7 @@ class Outputs:
         self._bulk = bulk
         self._me = me
         self._network = network
-        self._readers = trio.CapacityLimiter(READERS_AT_ONCE)
+        self.readers = trio.CapacityLimiter(READERS_AT_ONCE)
         self._comparing = trio.Semaphore(COMPARED_AT_ONCE)
 
     # ---- commitments -------------------------------------------------------------------------
@@ -73,7 +80,7 @@ class Outputs:
     async def commit(self, effect: MakeCommitments) -> list[Event]:
         """The answers to an effect: commitments to what could be read (however little that is), and
         what could not."""
-        return await trio.to_thread.run_sync(self._commit, effect, limiter=self._readers)
+        return await trio.to_thread.run_sync(self._commit, effect, limiter=self.readers)
 
     def _commit(self, effect: MakeCommitments) -> list[Event]:
         job, seed = effect.job, secrets.token_bytes(SEED_BYTES)
@@ -96,7 +103,7 @@ class Outputs:
 
     async def check(self, effects: Sequence[CheckCommitments]) -> list[CommitmentsChecked]:
         """The answer to each effect, also if the output is not here (any more)."""
-        return await trio.to_thread.run_sync(self._check_all, effects, limiter=self._readers)
+        return await trio.to_thread.run_sync(self._check_all, effects, limiter=self.readers)
 
     def _check_all(self, effects: Sequence[CheckCommitments]) -> list[CommitmentsChecked]:
         outputs = self._packs.read_each([cid_from_sha256(effect.digest) for effect in effects])
@@ -147,7 +154,7 @@ class Outputs:
                         return UNAVAILABLE
                 judge = partial(self.verdict, comparison=comparison, model=model, batched=batched)
                 work = partial(self._compare, candidate, effect.own, lock, judge)
-                return await trio.to_thread.run_sync(work, limiter=self._readers)
+                return await trio.to_thread.run_sync(work, limiter=self.readers)
             except (BlobNotFound, P2pfleetError, KeyError) as error:
                 log.info("output %s is not compared: %s", ref.sha256.hex()[:16], error)
                 return UNAVAILABLE
@@ -188,6 +195,13 @@ class Outputs:
         if found == "different" and model is not None and self._model_is_quantised(model):
             return judge(theirs, mine, comparison, quantised=True)
         return found
+
+    def declared(self, model: Cid) -> Sequence[DeclaredOutput]:
+        """Return the outputs of an own model, which is read once. Raises as ``Packs.read``."""
+        with self._reading_model:
+            if model not in self._declared:
+                self._declared[model] = self._declared_outputs(self._packs.read(model))
+            return self._declared[model]
 
     def _model_is_quantised(self, model: Cid) -> bool:
         """Read each model once. Raises ``KeyError`` if it is not in the packs."""

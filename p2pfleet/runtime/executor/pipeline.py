@@ -94,6 +94,7 @@ class JobPipeline:
         self.inputs = inputs
         self.options = inputs.options
         self.locks = locks
+        self.slots = tools.children.slots
         gap_ppm = 0 if self.options.decoding is None else self.options.decoding.gap_ppm
         self.drafts = Drafts(gap_ppm, tools.own) if gap_ppm else None
         self._job = job
@@ -195,7 +196,7 @@ class JobPipeline:
         if self._shut:
             return
         # One more than there are slots: who has nobody waiting misses its turn.
-        calls = self._tools.children.slots + 1
+        calls = self.slots + 1
         while self._wanted and (self._ahead_bytes <= AHEAD_BYTES // 2 or len(self._ahead) < calls):
             self._fetch_next()
         while self._ready and self._calls < calls and self._done_bytes < DONE_BYTES:

@@ -1,0 +1,99 @@
+"""Check output bundles against the signature of an own job's model, without executing it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+from msgspec.structs import replace
+
+from p2pfleet.core.errors import Malformed
+from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
+from p2pfleet.ports.sandbox import DeclaredOutput
+from p2pfleet.runtime.executor.comparison import flat
+
+SKETCH_COLUMNS: Final = 4
+SMALL_BYTES: Final = 1024
+"""Above this size, parsing an item costs little beside reading and hashing it."""
+
+
+class Signature:
+    """What the outputs of one job look like.
+
+    Names, their order and dtypes are certain. A declared shape is not, because onnxruntime only
+    warns about a wrong one: an item that breaks it is *suspect* until an execution here decides.
+    """
+
+    def __init__(self, declared: Sequence[DeclaredOutput]) -> None:
+        self._outputs = tuple(declared)
+
+    def suspects(self, bundles: Sequence[bytes]) -> list[int]:
+        """Return the positions of the suspect bundles.
+
+        Raises:
+            Malformed: One of them cannot be an output of the model.
+        """
+        if len(bundles) > 1 and _same_layout(bundles):
+            return list(range(len(bundles))) if self._suspect(bundles[0]) else []
+        return [n for n, bundle in enumerate(bundles) if self._suspect(bundle)]
+
+    def learn(self, own: bytes) -> None:
+        """Take the dtypes of an output computed here, and drop the shapes that it breaks."""
+        self._outputs = tuple(
+            replace(output, dtype=mine.dtype, shape=output.shape if _fits(mine, output) else None)
+            for mine, output in zip(decode_bundle(own, len(own)), self._outputs, strict=True)
+        )
+
+    def _suspect(self, bundle: bytes) -> bool:
+        tensors, outputs = decode_bundle(bundle, len(bundle)), self._outputs
+        if len(tensors) != len(outputs):
+            raise Malformed(f"it has {len(tensors)} outputs instead of {len(outputs)}")
+        suspect = False
+        for tensor, output in zip(tensors, outputs, strict=True):
+            if tensor.name != output.name or output.dtype not in (tensor.dtype, None):
+                raise Malformed(f"it has another name or dtype in the place of {output.name!r}")
+            suspect = suspect or output.dtype is None or not _fits(tensor, output)
+        return suspect
+
+
+def check_answer(bundle: bytes, decoding: Decoding) -> None:
+    """Raise :class:`Malformed` unless the decoding loop can have written ``bundle``."""
+    tensors = decode_bundle(bundle, len(bundle))
+    length = tensors[0].shape[0] if tensors and tensors[0].shape else 0
+    expected = [("tokens", "int32", (length,)), ("sketch", "float32", (length, SKETCH_COLUMNS))]
+    if [(tensor.name, tensor.dtype, tensor.shape) for tensor in tensors] != expected:
+        raise Malformed("it is not tokens and their sketch")
+    if not 1 <= length <= decoding.max_tokens:
+        raise Malformed(f"it has {length} tokens; 1 to {decoding.max_tokens} are allowed")
+    if flat(tensors[0]).min() < 0:
+        raise Malformed("it has a negative token")
+
+
+def _fits(tensor: Tensor, output: DeclaredOutput) -> bool:
+    declared, shape = output.shape, tensor.shape
+    if declared is None or declared == shape:
+        return True
+    return len(declared) == len(shape) and all(
+        want in (None, have) for want, have in zip(declared, shape, strict=True)
+    )
+
+
+def _same_layout(bundles: Sequence[bytes]) -> bool:
+    """Whether small bundles differ from the first in their elements only. Takes no Python loop."""
+    first = bundles[0]
+    if len(first) > SMALL_BYTES or set(map(len, bundles)) != {len(first)}:
+        return False
+    tensors = decode_bundle(first, len(first))
+
+    def filled(number: bytes, truth: bytes) -> np.ndarray:
+        fill = [(truth if one.dtype == "bool" else number) * len(one.data) for one in tensors]
+        full = tuple(replace(one, data=data) for one, data in zip(tensors, fill, strict=True))
+        return np.frombuffer(encode_bundle(full), np.uint8)
+
+    blank = filled(b"\0", b"\0")
+    fixed = ~(blank ^ filled(b"\xff", b"\1"))  # the bits that no element can change
+    columns = np.flatnonzero(fixed)
+    rows = np.frombuffer(b"".join(bundles), np.uint8).reshape(len(bundles), -1)
+    return bool(((rows[:, columns] & fixed[columns]) == blank[columns]).all())

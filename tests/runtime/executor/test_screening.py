@@ -1,0 +1,278 @@
+"""Outputs are screened before they settle. The fake model returns its input, and declares `y`."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import trio
+from msgspec.structs import replace
+
+from p2pfleet.core.effects import CheckItems, Compare, Execute
+from p2pfleet.core.errors import Malformed
+from p2pfleet.core.events import Compared, ItemsChecked, UnitExecuted
+from p2pfleet.core.model.comparison import Tolerance
+from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.core.model.ids import Digest, cid_of, sha256
+from p2pfleet.core.model.job import RunOptions, Trust, UnitInput, UnitTable
+from p2pfleet.core.wire.codec import encode
+from p2pfleet.core.wire.generation import draft_of, prompt_bundle, with_draft
+from p2pfleet.core.wire.tables import decode_table, with_options
+from p2pfleet.ports.sandbox import DeclaredOutput, Execution, ExecutionFault
+from p2pfleet.runtime.crypto.private_jobs import JobCipher
+from p2pfleet.runtime.executor.inputs import ASK_AGAIN_S, WHOLE_PACK_BYTES
+from p2pfleet.runtime.executor.signature import Signature
+from tests.adapters.sandbox.guarded import guarded
+from tests.adapters.sandbox.models import bundle
+from tests.runtime.executor.test_item_checks import FAILED, ITEMS, batched_job, check, item, output
+from tests.runtime.fake_sandbox import FakeChild
+from tests.runtime.workbench import JOB, ME, PUBLISHER, Peers, bench, job_of, ref_to
+
+AUDITED = Trust(audit_ppm=20_000)
+CIPHER = JobCipher(b"\3" * 32, b"\3" * 16)
+KEEPER = PUBLISHER
+
+
+def with_table(packs, manifest, table):
+    data = encode(table)
+    return replace(manifest, table=packs.add(data), table_bytes=len(data))
+
+
+def own_job(packs, *inputs, options=None, **changes):
+    job = job_of(packs, *inputs, publisher=ME, comparison=Tolerance(), **changes)
+    table = decode_table(packs.read(job.table))
+    return job if options is None else with_table(packs, job, with_options(table, options))
+
+
+def recovered_job(packs, shelf, options=None):
+    """A job whose packs, each a list of inputs, are not here."""
+    units = [
+        UnitInput(number, sum(map(len, pack[:n])), len(data), Digest(sha256(data)))
+        for number, pack in enumerate(shelf)
+        for n, data in enumerate(pack)
+    ]
+    table = UnitTable(tuple(cid_of(b"".join(pack)) for pack in shelf), tuple(units))
+    job = own_job(packs, b"x", trust=AUDITED)
+    job = replace(job, units=len(units), total_bytes=sum(unit.length for unit in units))
+    return with_table(packs, job, table if options is None else with_options(table, options))
+
+
+async def screen(there, claimed, unit=0, sources=()):
+    there.packs.add(claimed)
+    there.act(CheckItems(JOB, unit, sha256(claimed), (), True, sources))
+    event = await there.next(ItemsChecked)
+    return event.verdict, event.failed
+
+
+def answer(tokens, rows=None, columns=4):
+    sketch = np.zeros((len(tokens) if rows is None else rows, columns), np.float32)
+    return bundle(tokens=np.int32(tokens), sketch=sketch)
+
+
+MALFORMED = {
+    "junk": b"junk",
+    "trailing byte": item(4) + b"\0",
+    "no outputs": bundle(),
+    "name": bundle(z=np.float32([4])),
+    "dtype": bundle(y=np.int32([4])),
+    "one more": bundle(y=np.float32([4]), z=np.float32([4])),
+}
+
+
+@pytest.mark.parametrize("bad", MALFORMED.values(), ids=MALFORMED)
+@pytest.mark.parametrize("private", [False, True])
+@guarded()
+async def test_one_malformed_item_refutes_its_batch_without_an_execution(packs, bad, private):
+    claimed = output(at1=FAILED, at3=bad)
+    async with bench(packs) as there:
+        await there.open(batched_job(packs, private))
+        sealed = CIPHER.unit(0).seal("output", claimed) if private else claimed
+        assert await check(there, sealed) == ("different", (1,), [])
+
+
+@pytest.mark.parametrize(
+    ("claimed", "verdict", "executions"),
+    [(item(9), "same", 0), (item(1, 1), "different", 1), (MALFORMED["name"], "different", 0)],
+)
+@guarded()
+async def test_a_plain_unit_is_one_item(packs, claimed, verdict, executions):
+    async with bench(packs) as there:
+        await there.open(own_job(packs, item(1)))
+        assert await screen(there, claimed) == (verdict, ())
+        assert len(there.own.calls) == executions
+
+
+TWO = Signature([DeclaredOutput("a", "bool", (None,)), DeclaredOutput("b", "uint8", (2, None))])
+
+
+def test_every_bit_of_a_uniform_batch_is_judged_as_it_is_alone():
+    good = bundle(a=np.bool_([1, 0]), b=np.uint8([[1], [2]]))
+
+    def found(bundles):
+        try:
+            return bool(TWO.suspects(bundles))
+        except Malformed:
+            return None
+
+    seen = set()
+    for bit in range(8 * len(good)):
+        changed = bytearray(good)
+        changed[bit // 8] ^= 1 << bit % 8
+        alone = found([bytes(changed)])
+        assert found([good, bytes(changed), good]) is found([bytes(changed)] * 2) is alone
+        seen.add(alone)
+    assert seen == {None, False}
+    assert TWO.suspects([good, bundle(a=np.bool_([1, 0]), b=np.uint8([[1, 2]]))]) == [1]
+
+
+def test_outputs_in_another_order_are_malformed():
+    with pytest.raises(Malformed):
+        TWO.suspects([bundle(b=np.uint8([[1], [2]]), a=np.bool_([1]))])
+
+
+@pytest.mark.parametrize("odd", [item(4, 4), bundle(y=np.float32([[4]]))], ids=["axis", "rank"])
+@guarded()
+async def test_an_item_of_an_unexpected_shape_is_executed(packs, odd):
+    async with bench(packs) as there:
+        await there.open(batched_job(packs))
+        assert await check(there, output(at3=odd)) == ("different", (), [3])
+        assert await check(there, output(at5=odd)) == ("different", (), [3, 5])
+
+
+@pytest.mark.parametrize(("dtype", "shape"), [("float32", (7, 7)), (None, None)])
+@guarded()
+async def test_a_wrong_or_missing_declaration_costs_one_execution_a_job(packs, dtype, shape):
+    reads = []
+    declared = [DeclaredOutput("y", dtype, shape)]
+    async with bench(packs, declared_outputs=lambda model: reads.append(1) or declared) as there:
+        await there.open(batched_job(packs))
+        assert await check(there, output()) == ("same", (), [0])
+        assert await check(there, output(at3=item(99))) == ("same", (), [0])
+        assert await check(there, output(at3=MALFORMED["dtype"])) == ("different", (), [0])
+    assert len(reads) == 1
+
+
+@guarded()
+async def test_a_dtype_that_the_first_execution_shows_holds_for_the_same_batch(packs):
+    async with bench(packs, declared_outputs=lambda _: [DeclaredOutput("y", None, None)]) as there:
+        await there.open(batched_job(packs))
+        assert await check(there, output(at3=MALFORMED["dtype"])) == ("different", (), [0])
+
+
+@guarded()
+async def test_a_check_stops_at_a_near_item(packs):
+    async with bench(packs, declared_outputs=lambda _: [DeclaredOutput("y", None, None)]) as there:
+        await there.open(batched_job(packs))
+        assert await check(there, output(at0=item(1.001)), (5,)) == ("near", (), [0])
+
+
+@guarded()
+async def test_an_item_that_cannot_be_executed_here_hides_no_false_failure(packs):
+    async with bench(packs) as there:
+        await there.open(batched_job(packs))
+        there.own.poison = ITEMS[1]
+        assert (await check(there, output(at1=item(2, 2))))[0] == "unable"
+        assert (await check(there, output(at1=item(2, 2), at6=FAILED)))[0] == "incomplete"
+
+
+@pytest.mark.parametrize(
+    ("claimed", "verdict"),
+    [
+        (answer([5]), "same"),
+        (answer([5, 0, 7]), "same"),
+        (answer([5, 6, 7, 8]), "different"),
+        (answer([]), "different"),
+        (answer([5, -1]), "different"),
+        (answer([5, 6], rows=1), "different"),
+        (answer([5, 6], columns=3), "different"),
+        (answer([[5, 6]]), "different"),
+        (bundle(tokens=np.int32([5])), "different"),
+        (bundle(), "different"),
+    ],
+    ids=range(10),
+)
+@guarded()
+async def test_a_generated_answer_is_screened_without_an_execution(packs, claimed, verdict):
+    async with bench(packs) as there:
+        options = RunOptions(decoding=Decoding(3))
+        await there.open(own_job(packs, prompt_bundle([1]), options=options))
+        assert await screen(there, claimed) == (verdict, ())
+        assert not there.own.started
+
+
+@guarded()
+async def test_each_pack_of_a_recovered_job_is_asked_for_once(packs):
+    inputs = [item(n) for n in range(40)]
+    shelf = [inputs[:20], inputs[20:]]
+    async with bench(packs, peers=Peers((b"".join(shelf[0]),))) as there:
+        await there.open(recovered_job(packs, shelf))
+        packs.add(item(1))
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("p2pfleet.runtime.executor.inputs.ASK_AGAIN_S", 1e6)
+            for unit in range(40):
+                there.act(CheckItems(JOB, unit, sha256(item(1)), (), True, (KEEPER,)))
+            found = {
+                e.unit: (e.verdict, e.failed)
+                for e in [await there.next(ItemsChecked) for _ in inputs]
+            }
+        assert found == {n: ("same" if n < 20 else "unavailable", ()) for n in range(40)}
+        assert there.peers.sources == [KEEPER, KEEPER]
+        assert await screen(there, b"junk", 30, (KEEPER,)) == ("different", ())
+        there.peers.shelf = Peers((b"".join(shelf[1]),)).shelf
+        await trio.sleep(ASK_AGAIN_S)
+        assert await screen(there, item(1), 30, (KEEPER,)) == ("same", ())
+        packs.remove(bytes(JOB))  # deletes what the job has pinned
+        assert not any(packs.has(cid_of(b"".join(pack))) for pack in shelf)
+
+
+@guarded()
+async def test_a_pack_that_is_here_is_pinned_and_one_that_vanishes_is_missed(packs):
+    async with bench(packs) as there:
+        await there.open(own_job(packs, item(1), item(2), trust=AUDITED))
+        assert await screen(there, item(1), sources=(KEEPER,)) == ("same", ())
+        assert there.peers.sources == []
+        packs.remove(bytes(JOB))
+        assert await screen(there, item(2), 1) == ("unavailable", ())
+
+
+@guarded()
+async def test_without_audits_only_a_failed_item_needs_the_input(packs):
+    async with bench(packs) as there:
+        await there.open(
+            replace(recovered_job(packs, [[output()]], RunOptions(8, 8)), trust=Trust())
+        )
+        assert await screen(there, output(at1=item(9)), sources=(KEEPER,)) == ("same", ())
+        assert there.peers.sources == []
+        assert await screen(there, output(at1=FAILED), sources=(KEEPER,)) == ("unavailable", (1,))
+
+
+@pytest.mark.parametrize("private", [False, True])
+@guarded()
+async def test_the_sample_of_a_screened_unit_asks_no_peer(packs, monkeypatch, private):
+    """A generation job, where a tie needs the input once more. Its pack is too large to come whole
+    for an execution."""
+
+    async def decode(child, inputs):
+        if inputs not in (prompt, with_draft(prompt, draft_of(theirs), 4_000)):
+            raise ExecutionFault("input", "another prompt")
+        return Execution(mine if inputs == prompt else theirs, 1, 1)
+
+    def seal(purpose, data):
+        return CIPHER.unit(0).seal(purpose, data) if private else data
+
+    monkeypatch.setattr(FakeChild, "execute", decode)
+    prompt, mine, theirs = prompt_bundle([1]), answer([5]), answer([6])
+    pack, claimed = [seal("input", prompt), bytes(WHOLE_PACK_BYTES)], seal("output", theirs)
+    options, chosen = RunOptions(decoding=Decoding(3)), () if private else None
+    job = own_job(packs, *pack, options=options, chosen=chosen, trust=AUDITED)
+    packs.pin(b"old folder", [cid_of(b"".join(pack))])
+    packs.remove(b"old folder")
+    async with bench(packs, peers=Peers((b"".join(pack),))) as there:
+        await there.open(job)
+        assert await screen(there, claimed, sources=(KEEPER,)) == ("same", ())
+        there.act(Execute(JOB, 0, ()))
+        own = await there.next(UnitExecuted)
+        there.act(Compare(JOB, 0, ref_to(claimed), own.digest, ()))
+        assert (await there.next(Compared)).verdict == "same"
+        there.act(CheckItems(JOB, 0, sha256(claimed), (0,), False))
+        assert (await there.next(ItemsChecked)).verdict == "same"
+        assert (len(there.peers.asked), there.peers.together) == (1, [])
