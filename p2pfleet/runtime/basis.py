@@ -13,21 +13,27 @@ from p2pfleet.core.wire.messages import Manifest
 
 
 def basis_view(
-    manifest: Manifest, tally: AuditTally, settled: int, items: int | None = None
+    manifest: Manifest,
+    tally: AuditTally,
+    settled: int,
+    items: int | None = None,
+    token_gap: float = 0.0,
 ) -> dict[str, Any]:
     """Describe what ``settled`` results of a job rest on.
 
     In a batched job, ``settled`` counts the items that have an output and ``items`` all of them.
+    In a generation job, ``token_gap`` is the gap in logits that the publisher accepts.
 
     Returns:
         The counts of ``tally``; ``unaudited``, the settled units that neither an execution nor a
-        sample covers; ``wrong_share_max``, a bound on the share of wrong settled results that
-        holds with ``confidence`` whatever the volunteers do (``None`` if the sample is too small
-        to give one); and ``sentence``, the same for people.
+        sample covers; ``block``, how many results share one audit at the job's lowest rate;
+        ``wrong_share_max``, a bound on the share of wrong settled results that holds with
+        ``confidence`` whatever the volunteers do (``None`` if the sample is too small to give
+        one); ``token_gap``; and ``sentence``, the same for people.
     """
-    unaudited = error_bound.unaudited(tally, settled)
     block = block_units(manifest.trust.audit_ppm) if manifest.trust.audit_ppm else 1
-    share = error_bound.wrong_share_max(tally, min(block, items or manifest.units), settled)
+    block = min(block, items or manifest.units)
+    share = error_bound.wrong_share_max(tally, block, settled)
     return {
         "settled": settled,
         "executed": tally.executed,
@@ -38,33 +44,70 @@ def basis_view(
         "skipped": tally.skipped,
         "ratchet": tally.ratchet,
         "covered": tally.covered,
-        "unaudited": unaudited,
+        "unaudited": error_bound.unaudited(tally, settled),
+        "block": block,
         "wrong_share_max": share,
         "confidence": None if share is None else CONFIDENCE,
-        "sentence": _sentence(manifest.stop, tally, settled, unaudited, share),
+        "token_gap": token_gap,
+        "sentence": _sentence(manifest.stop, tally, settled, share, token_gap),
     }
 
 
 def _sentence(
-    stop: StopRule, tally: AuditTally, settled: int, unaudited: int, share: float | None
+    stop: StopRule, tally: AuditTally, settled: int, share: float | None, token_gap: float
 ) -> str:
     if not settled:
         return "no result is settled yet"
-    if not tally.executed:
+    if share is None and not (tally.executed or tally.wrong or tally.skipped or tally.near):
         return f"no audit is recorded: the results rest on {_votes(stop)}"
-    found = f"{tally.wrong:,} wrong and replaced" if tally.wrong else "none wrong"
-    if tally.wrong and tally.checked:  # a refuted batch counts once
-        found = f"at least {found}"
-    if tally.near:
-        found += f", {tally.near:,} different only as processors may differ"
-    text = f"{tally.executed:,} of {settled:,} units re-executed here, {found}"
+    text = f"{tally.executed:,} of {settled:,} units re-executed here{findings_text(tally)}"
     if share == 0:
-        return f"{text}: every result is the publisher's own or was checked against it"
-    if share is None:
-        return f"{text}: too few to bound the error, so the others rest on {_votes(stop)}"
-    text += f": under {100 * share:g} % are wrong, with {100 * CONFIDENCE:g} % confidence"
-    if unaudited:
-        text += f"; that includes {unaudited:,} units that rest on {_votes(stop)}"
+        text += ": every result is the publisher's own or was checked against it"
+    elif share is None or share >= 1:
+        rest = "the others" if tally.executed else "the results"
+        text += f": too few to bound the error, so {rest} rest on {_votes(stop)}"
+    else:
+        text += f": {bound_text(share, error_bound.unaudited(tally, settled))}"
+    return text + caveats_text(tally, token_gap)
+
+
+def findings_text(tally: AuditTally) -> str:
+    """Say what the publisher's executions found. Each clause begins with a comma."""
+    text = ""
+    if tally.wrong:
+        # A refuted batch counts once, and adds no executed item.
+        least = "at least " if tally.checked or tally.wrong > tally.executed else ""
+        text += f", {least}{tally.wrong:,} wrong and replaced"
+    elif tally.executed and not tally.near:
+        text += ", none wrong"
+    if tally.near:
+        text += f", {tally.near:,} beyond the tolerance but accepted"
+    if tally.skipped:
+        text += f", {tally.skipped:,} drawn that could not be re-executed"
+    return text
+
+
+def bound_text(share: float, unchecked: int) -> str:
+    """State a bound between 0 and 1, which includes ``unchecked`` units."""
+    text = f"under {100 * share:g} % are wrong, with {100 * CONFIDENCE:g} % confidence"
+    if unchecked:
+        text += f"; that counts {unchecked:,} unchecked unit{'s' * (unchecked > 1)} as wrong"
+    return text
+
+
+def caveats_text(tally: AuditTally, token_gap: float) -> str:
+    """Say which differences the audits accept. Each clause begins with a semicolon."""
+    text = ""
+    if tally.near:
+        text += (
+            "; no bound covers the differences beyond the tolerance that release 0.2.0 accepted "
+            "from other processor types"
+        )
+    if token_gap:
+        text += (
+            f"; an answer counts as right if each token is within a gap of {token_gap:g} logits "
+            "of the best"
+        )
     return text
 
 
@@ -72,5 +115,5 @@ def _votes(stop: StopRule) -> str:
     if not isinstance(stop, FixedQuorum):
         return f"the assumption that at most {stop.faulty_ppm / 10_000:g} % of votes are faulty"
     if stop.quorum == 1:
-        return "the word of one stranger alone"
-    return f"a quorum of {stop.quorum} strangers alone"
+        return "the word of one volunteer alone"
+    return f"a quorum of {stop.quorum} volunteers alone"

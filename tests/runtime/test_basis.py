@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import pytest
 
 from p2pfleet.core.model.audit import AuditTally
@@ -13,13 +15,13 @@ from p2pfleet.runtime.basis import basis_view
 QUORUM = FixedQuorum(2, 7)
 
 
-def basis(units, tally, stop=QUORUM):
+def basis(units, tally, stop=QUORUM, **more):
     cid = cid_of(b"")
     manifest = Manifest(
         bytes(32), bytes(32), "job", cid, 1, cid, 1, units, 1, Limits(2**20, 1, 1), Exact(), stop,
         1, 1_000, 0, 1, bytes(16), Trust(audit_ppm=20_000),
     )  # fmt: skip
-    return basis_view(manifest, tally, units)
+    return basis_view(manifest, tally, units, **more)
 
 
 def test_a_clean_sample_gives_the_rule_of_three():
@@ -47,12 +49,13 @@ def test_units_that_no_sample_covers_count_as_wrong_in_the_bound():
     found = basis(20_000, AuditTally(executed=200, covered=9_800))
     assert found["unaudited"] == 10_000
     assert found["wrong_share_max"] == pytest.approx(0.51)
+    assert "counts 10,000 unchecked units as wrong" in found["sentence"]
 
 
 @pytest.mark.parametrize(
     ("units", "tally", "stop", "phrase"),
     [
-        (100, AuditTally(), QUORUM, "quorum of 2 strangers alone"),
+        (100, AuditTally(), QUORUM, "quorum of 2 volunteers alone"),
         (100, AuditTally(), Confidence(10**7, 100_000, 9), "at most 10 % of votes are faulty"),
         (4, AuditTally(executed=1, covered=3), QUORUM, "too few to bound"),
     ],
@@ -65,3 +68,31 @@ def test_without_a_bound_the_assumption_is_named(units, tally, stop, phrase):
 
 def test_a_job_that_the_publisher_executed_in_full_has_no_error():
     assert basis(3, AuditTally(executed=3))["wrong_share_max"] == 0
+
+
+def test_a_bound_of_everything_is_not_stated():
+    found = basis(20_000, AuditTally(executed=4, covered=196))
+    assert found["wrong_share_max"] == 1
+    assert "too few to bound" in found["sentence"]
+
+
+def test_generation_names_the_gap():
+    tally = AuditTally(executed=400, covered=19_600)
+    assert "gap of 0.004 logits" in basis(20_000, tally, token_gap=0.004)["sentence"]
+
+
+def test_every_combination_of_counts_gets_a_true_sentence():
+    for counts in product((0, 40, 2_000), (0, 2), (0, 3), (0, 150, 1_960), (0, 5), (0, 1)):
+        executed, wrong, near, covered, skipped, ratchet = counts
+        covered = min(covered, 2_000 - executed)
+        tally = AuditTally(executed, wrong, near, wrong, covered, 0, 0, skipped, ratchet)
+        found = basis(2_000, tally, FixedQuorum(1, 7))
+        text, share = found["sentence"], found["wrong_share_max"]
+        bounded = share is not None and 0 < share < 1
+        assert ("% are wrong" in text) == bounded, text
+        assert ("rest on the word of one volunteer" in text) == (share in (None, 1)), text
+        assert ("unchecked" in text) == (bounded and found["unaudited"] > 0), text
+        assert ("none wrong" in text) == (executed > 0 and not wrong and not near), text
+        assert ("2 wrong and replaced" in text) == bool(wrong), text
+        assert ("5 drawn that could not" in text) == bool(skipped), text
+        assert ("no bound covers the differences" in text) == bool(near), text

@@ -13,10 +13,10 @@ import msgspec
 from p2pfleet import __version__
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.wire.verified import VerifiedSnapshot
-from p2pfleet.jobs.report import evidence, format_1
+from p2pfleet.jobs.report import evidence, format_1, format_2
 from p2pfleet.jobs.report.facts import facts_of
 from p2pfleet.jobs.report.page import FIRST_FORMAT, FORMAT, FORMAT_TAG, GENERATOR, page
-from p2pfleet.jobs.results.reader import newer_format
+from p2pfleet.jobs.results.reader import newer_format, read_report
 from p2pfleet.jobs.results.verify import Examined, Verification, examine
 from p2pfleet.jobs.results.writer import REPORT
 
@@ -107,8 +107,10 @@ def _written(
 ) -> str:
     if examined.verification.problems:
         return ""  # what does not hold has no page
-    if examined.verification.signed:
-        form = FORMAT  # the first format would leave out the signed basis
+    if examined.verification.signed and not (
+        form == format_2.FORMAT and format_2.can_state(read_report(folder).fields["basis"])
+    ):
+        form = FORMAT  # an earlier format would leave out some of the signed basis
     return page(facts_of(folder, examined), element, version, form)
 
 

@@ -15,7 +15,7 @@ from p2pfleet.core.model.ids import cid_sha256, parse_peer, peer_text
 from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.rules.certificate import passed
 from p2pfleet.core.rules.credibility import credibility
-from p2pfleet.jobs.report import format_1
+from p2pfleet.jobs.report import format_1, format_2
 from p2pfleet.jobs.report.charts import bars, progress
 from p2pfleet.jobs.report.facts import Facts
 from p2pfleet.jobs.report.markup import count, moment, shown, size, span
@@ -26,7 +26,7 @@ GENERATOR: Final = '<meta name="generator" content="p2pfleet '
 FORMAT_TAG: Final = '<meta name="p2pfleet-format" content="'
 FIRST_FORMAT: Final = 1
 """Pages without a format tag. They must render exactly as released; see ``format_1``."""
-FORMAT: Final = 2
+FORMAT: Final = 3
 OPEN_ROWS: Final = 300
 ROWS_MAX: Final = 10_000
 PEERS_MAX: Final = 200
@@ -44,7 +44,7 @@ def page(facts: Facts, evidence: str, version: str = __version__, form: int = FO
     manifest = facts.examined.manifest.manifest
     first = form == FIRST_FORMAT
     body = [
-        *_head(facts, first),
+        *_head(facts, form),
         *_charts(facts),
         *_terms(facts),
         *_rests_on(facts),
@@ -81,7 +81,8 @@ def page(facts: Facts, evidence: str, version: str = __version__, form: int = FO
 # ---- at a glance ---------------------------------------------------------------------------------
 
 
-def _head(facts: Facts, first: bool) -> Iterator[str]:
+def _head(facts: Facts, form: int) -> Iterator[str]:
+    first = form == FIRST_FORMAT
     manifest, found = facts.examined.manifest.manifest, facts.examined.verification
     state = STATES[facts.noted.state]
     yield f"<h1><bdi>{shown(manifest.name)}</bdi></h1>"
@@ -95,18 +96,21 @@ def _head(facts: Facts, first: bool) -> Iterator[str]:
         f"{f', {state}' if state else ''}. {told}.</p>"
     )
     if not first:
-        yield from _basis(facts)
+        yield from _basis(facts, form)
     yield '<dl class="facts">'
     for name, value in _glance(facts):
         yield f"<div><dt>{shown(name)}</dt><dd>{shown(value)}</dd></div>"
     yield "</dl>"
 
 
-def _basis(facts: Facts) -> Iterator[str]:
+def _basis(facts: Facts, form: int) -> Iterator[str]:
     found = facts.examined.verification
     assert found.basis is not None, "only results that hold have a page"
     source = "Basis, as signed by the publisher" if found.signed else "Basis"
-    yield f"<p><strong>{source}:</strong> {shown(found.basis['sentence'])}.</p>"
+    sentence = found.basis["sentence"]
+    if form == format_2.FORMAT:
+        sentence = format_2.sentence(facts.examined.manifest.manifest.stop, found.basis)
+    yield f"<p><strong>{source}:</strong> {shown(sentence)}.</p>"
     if not found.signed:
         yield (
             "<p><strong>Not signed by the publisher.</strong> Anybody who knows the job could "

@@ -5,11 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from msgspec.structs import replace
+
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.runtime.basis import basis_view
+
+_EVENTS = ("wrong", "findings", "skipped")
+_EVENTS_ALLOWED = 1_000
+"""A unit can add to ``_EVENTS`` repeatedly, so in a small job they can outnumber the units."""
 
 
 def tally_of(basis: Mapping[str, Any] | None) -> AuditTally:
@@ -20,11 +26,18 @@ def tally_of(basis: Mapping[str, Any] | None) -> AuditTally:
     )
 
 
-def item_basis(
-    manifest: Manifest, batching: Batching, tally: AuditTally, settled: int
+def restated(
+    basis: Mapping[str, Any] | None, manifest: Manifest, batching: Batching, settled: int
 ) -> dict[str, Any]:
-    """Return the ``basis_view`` of ``settled`` items that have an output."""
-    return basis_view(manifest, tally, settled, batching.items)
+    """Return a ``basis_view`` again, for the ``settled`` items that have an output.
+
+    The tally may cover more: malformed items settle, but are failures to a reader. They were among
+    the wrong results that the bound allows for, so it holds for the rest.
+    """
+    tally = tally_of(basis)
+    covered = max(0, min(tally.covered, settled - tally.executed))
+    token_gap = (basis or {}).get("token_gap", 0.0)
+    return basis_view(manifest, replace(tally, covered=covered), settled, batching.items, token_gap)
 
 
 def checked_basis(
@@ -49,8 +62,12 @@ def checked_basis(
     tally = tally_of(claimed)
     for name in AuditTally.__struct_fields__:
         count = getattr(tally, name)
-        if type(count) is not int or not 0 <= count <= batching.items:
-            raise Malformed(f"{name!r} is not a number from 0 to {batching.items}")
+        most = max(batching.items, _EVENTS_ALLOWED * (name in _EVENTS))
+        if type(count) is not int or not 0 <= count <= most:
+            raise Malformed(f"{name!r} is not a number from 0 to {most}")
+    token_gap = claimed.get("token_gap", 0.0)
+    if type(token_gap) not in (int, float) or not 0 <= token_gap <= 1:
+        raise Malformed("'token_gap' is not a number from 0 to 1")
     if claimed.get("settled") != settled:
         raise Malformed(f"it does not refer to the {settled} settled units")
     # The items that were drawn from a batch leave no entry in its certificate.
@@ -65,7 +82,7 @@ def checked_basis(
         raise Malformed(f"it covers more than the {settled} settled units")
     if tally.covered and not manifest.trust.audit_ppm:
         raise Malformed("it claims a sample in a job without audits")
-    basis = item_basis(manifest, batching, tally, settled)
+    basis = restated(claimed, manifest, batching, settled)
     if claimed.get("wrong_share_max") != basis["wrong_share_max"]:
         raise Malformed("its error bound does not follow from its counts")
     return basis

@@ -22,6 +22,7 @@ import msgspec
 
 from p2pfleet.core.effects import SaveUnits, UnitRow
 from p2pfleet.core.errors import Malformed, P2pfleetError
+from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256
 from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.state.job.job import FAILURES_KEPT
@@ -31,10 +32,11 @@ from p2pfleet.core.wire.messages import Certificate, Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.tables import START_BYTES, has_options
 from p2pfleet.durable_file import make_folder, replace_file
-from p2pfleet.jobs.results.basis import item_basis, tally_of
+from p2pfleet.jobs.results.basis import restated
 from p2pfleet.jobs.results.batches import Batching, Failure, failures_among, items_in
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.store import Store
+from p2pfleet.runtime.executor.drafts import PUBLISHER_GAPS
 from p2pfleet.runtime.executor.unit_keys import SecretOf, own_lock
 
 log = logging.getLogger(__name__)
@@ -198,6 +200,7 @@ class JobItems:
         self._secret_of = secret_of
         self._notes = notes
         self._batchings: dict[JobId, Batching] = {}
+        self._decodings: dict[JobId, Decoding] = {}
         self._ledgers: dict[JobId, ItemLedger] = {}
         self._early: dict[JobId, dict[int, UnitRow]] = {}
 
@@ -205,7 +208,10 @@ class JobItems:
         """Return how a job is batched, or ``None`` if its unit table is not here."""
         if job not in self._batchings:
             try:
-                self._batchings[job] = Batching.of(self._options(manifest), manifest)
+                options = self._options(manifest)
+                self._batchings[job] = Batching.of(options, manifest)
+                if options.decoding is not None:
+                    self._decodings[job] = options.decoding
             except (KeyError, P2pfleetError):
                 return None
             except Malformed:  # volunteers refuse such a job
@@ -240,7 +246,7 @@ class JobItems:
 
     def forget(self, job: JobId) -> None:
         """Drop what is in memory of a job."""
-        for kept in (self._batchings, self._ledgers, self._early):
+        for kept in (self._batchings, self._decodings, self._ledgers, self._early):
             kept.pop(job, None)
 
     def view(self, job: JobId, manifest: Manifest, view: dict[str, Any]) -> dict[str, Any]:
@@ -250,6 +256,10 @@ class JobItems:
         unit table, ``batch`` is ``None`` and the counts stay those of the manifest's units.
         """
         batching = self.batching(job, manifest)
+        if batching is not None and view["basis"] and job in self._decodings:
+            gap = PUBLISHER_GAPS * self._decodings[job].gap_ppm / 10**6
+            named = {**view["basis"], "token_gap": gap}
+            view = {**view, "basis": restated(named, manifest, batching, named["settled"])}
         if batching is None or not batching.size:
             return {**view, "batch": None if batching is None else 1}
         items, completed = batching.items, view["state"] == "completed"
@@ -264,9 +274,7 @@ class JobItems:
             ledger.update(over, wait=over)
             counts, first = ledger.summary
         decided = sum(counts[state] for state in _DECIDED)
-        basis = view["basis"] and item_basis(
-            manifest, batching, tally_of(view["basis"]), counts["settled"]
-        )
+        basis = view["basis"] and restated(view["basis"], manifest, batching, counts["settled"])
         done = items if completed else decided - counts["contested"]
         return {
             **view,

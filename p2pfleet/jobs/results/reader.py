@@ -254,6 +254,9 @@ def check_files(
         problems.add(f"{REPORT} lacks valid network parameters")
         return unknown
     terms = network_terms(parameters)
+    if terms.id != unknown.id and parameters.owner and "closed" not in report["network"]:
+        # Releases 0.1.0 and 0.2.0 leave the field out. The manifest's network id confirms it.
+        terms = network_terms(msgspec.structs.replace(parameters, closed=True))
     if terms.id != manifest.manifest.network:
         problems.add(f"the network in {REPORT} is not the one that the manifest names")
         return unknown

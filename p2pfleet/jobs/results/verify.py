@@ -15,7 +15,6 @@ import msgspec
 
 from p2pfleet.adapters.inputs import outputs_path, read_outputs_file
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
-from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, FrameHash, PeerId
 from p2pfleet.core.model.job import MAX_BLOB_BYTES, Exact, FixedQuorum
 from p2pfleet.core.rules.certificate import check_certificate, passed
@@ -30,7 +29,7 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedManifest, VerifiedSnapshot
-from p2pfleet.jobs.results.basis import checked_basis, item_basis
+from p2pfleet.jobs.results.basis import checked_basis, restated
 from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.reader import (
     Problems,
@@ -235,7 +234,7 @@ def _basis(
     """Return what the settled units rest on. A tally counts only in a ``signed`` report."""
     settled = found.counts["settled"]
     if signed is None:
-        return item_basis(manifest, found.batching, AuditTally(), settled)
+        return restated(None, manifest, found.batching, settled)
     words = (line for line in found.lines if line.state == "settled" and line.audit is not None)
     audited = sum(found.answered(line.unit) for line in words)
     try:

@@ -52,7 +52,7 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.durable_file import os_errors_explained, replace_file
-from p2pfleet.jobs.results.basis import item_basis, tally_of
+from p2pfleet.jobs.results.basis import restated
 from p2pfleet.jobs.results.batches import NOT_A_BATCH, Batching, Failure, failures_among, items_in
 from p2pfleet.jobs.results.summary import course_at, opened
 from p2pfleet.ports.bulk import Packs
@@ -228,32 +228,28 @@ class FailureLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reason: str
 
 
-class NetworkText(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The normative parameters of a network in ``report.json``; the owner as a peer id."""
+class NetworkText(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The fields of :class:`NetworkParameters` in ``report.json``; the owner as a peer id."""
 
     name: str
     testnet: bool
     owner: str | None
     puzzle_bits: int
     votes_a_subnet: int
+    closed: bool = False
 
     @classmethod
     def of(cls, network: NetworkParameters) -> NetworkText:
         owner = None if network.owner is None else peer_text(network.owner)
-        return cls(
-            network.name, network.testnet, owner, network.puzzle_bits, network.votes_a_subnet
-        )
+        return cls(**{**msgspec.structs.asdict(network), "owner": owner})
 
     def parameters(self) -> NetworkParameters:
         """Back again. Raises :class:`Malformed`."""
         owner = None if self.owner is None else parse_peer(self.owner)
-        made = NetworkParameters(
-            self.name, self.testnet, owner, self.puzzle_bits, self.votes_a_subnet
-        )
         try:
-            raw = encode(made)
-        except OverflowError as error:
-            raise Malformed("a number in it is too large") from error
+            raw = encode(NetworkParameters(**{**msgspec.structs.asdict(self), "owner": owner}))
+        except (OverflowError, ValueError) as error:
+            raise Malformed(str(error)) from error
         found: NetworkParameters = decode(raw, NetworkParameters, MAX_FRAME_BYTES)
         return found
 
@@ -384,7 +380,7 @@ def write_results(
         "format": form,
         **({"batch": batching.size} if batching.size else {}),
         "job": dict(view),
-        "basis": item_basis(manifest, batching, tally_of(view.get("basis")), settled),
+        "basis": restated(view.get("basis"), manifest, batching, settled),
         "network": msgspec.to_builtins(NetworkText.of(network)),
         "course": course_at(store, stored, map(opened, frames.values()), batching),
         "retry_of": retry_of,

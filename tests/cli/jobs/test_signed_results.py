@@ -210,8 +210,8 @@ def test_a_publisher_signs_only_its_own_retry_of_that_job(made: Folder, results:
 @pytest.mark.parametrize(
     ("name", "rests_on"),
     [
-        ("results", "a quorum of 2 strangers alone"),
-        ("report.html", "a quorum of 2 strangers alone"),
+        ("results", "a quorum of 2 volunteers alone"),
+        ("report.html", "a quorum of 2 volunteers alone"),
         ("confidence.html", "the assumption that at most 20 %"),
     ],
 )
@@ -235,7 +235,7 @@ def test_damage_in_format_1_still_fails(invoke: Invoke, tmp_path: Path) -> None:
 
 def test_a_newer_format_asks_for_an_upgrade(invoke: Invoke, results: Path) -> None:
     file = page_of(invoke, results)
-    file.write_text(file.read_text().replace('format" content="2"', 'format" content="4"'))
+    file.write_text(file.read_text().replace('format" content="3"', 'format" content="4"'))
     sign(results, report_of(results) | {"format": 4})
     for path in (results, file):
         code, found = verified(invoke, path)
@@ -251,10 +251,13 @@ def test_a_version_that_is_no_number_fails(invoke: Invoke, results: Path, versio
     assert (code, found["consistent"]) == (ExitCode.FAILED, False)
 
 
-def test_a_signed_page_cannot_be_passed_off_as_format_1(invoke: Invoke, results: Path) -> None:
+@pytest.mark.parametrize("form", [1, 2])
+def test_a_signed_page_cannot_be_passed_off_as_an_earlier_format(
+    invoke: Invoke, results: Path, form: int
+) -> None:
     file = page_of(invoke, results)
     element, _ = evidence.find(file.read_text())
-    file.write_text(page(facts_of(results, examine(results, results)), element, form=1))
+    file.write_text(page(facts_of(results, examine(results, results)), element, form=form))
     assert verified(invoke, file)[0] == ExitCode.FAILED
 
 
@@ -298,6 +301,7 @@ def test_units_settled_while_the_folder_is_written_count_as_unaudited(
         ({"wrong_share_max": 0.01}, "error bound"),
         ({"findings": 10**12}, "not a number"),
         ({"wrong": "none"}, "not a number"),
+        ({"token_gap": "wide"}, "not a number"),
         (None, "missing"),
     ],
 )

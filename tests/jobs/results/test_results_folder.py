@@ -26,6 +26,7 @@ from p2pfleet.jobs.results.writer import (
     MANIFEST,
     REPORT,
     SNAPSHOTS,
+    NetworkText,
     SealedText,
 )
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
@@ -402,3 +403,14 @@ def test_somebody_elses_snapshot_does_not_weigh_the_publishers_job(tmp_path: Pat
     job.snapshot = digest_of(job.saved[0].body)
     job.settle(0)
     assert "somebody else's" in job.verified(tmp_path).problems[0]
+
+
+def test_the_report_has_every_parameter_of_a_closed_network(tmp_path: Path) -> None:
+    assert NetworkText.__struct_fields__ == NetworkParameters.__struct_fields__
+    made = Folder(parameters=NetworkParameters("lab", True, ALICE, 0, 3, closed=True))
+    made.settle(0)
+    report = made.write(tmp_path)
+    assert (report["network"]["closed"], verify_results(tmp_path).problems) == (True, ())
+    for change in ({"closed": False}, {"owner": None}):
+        sign(tmp_path, report | {"network": report["network"] | change})
+        assert "network" in verify_results(tmp_path).problems[0]
