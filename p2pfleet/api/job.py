@@ -17,7 +17,7 @@ import trio
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.api.files import Files
 from p2pfleet.api.link import Link
-from p2pfleet.api.terms import UnitFailed
+from p2pfleet.api.terms import UnitFailed, for_python, in_python
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.extras import require
 from p2pfleet.jobs.results.answers import AnswerStream, portions
@@ -50,7 +50,7 @@ class Progress:
         state: ``active``, ``completed``, ``cancelled``, ``expired`` or ``refused``.
         units: Total number of units.
         open: Units without a result.
-        certified: Units on which enough volunteers agree, but which are not final yet.
+        certified: Units on which enough volunteers agree, but which wait for their lot's audits.
         settled: Units with a final result.
         contested: Units with conflicting results that are being resolved.
         failed: Units that ended without a result.
@@ -80,6 +80,7 @@ class Progress:
     @classmethod
     def of(cls, view: Mapping[str, Any]) -> Progress:
         """Build a snapshot from ``view``, the node's description of a job."""
+        view = {**view, "reason": for_python(view["reason"])}
         return cls(**{name: view[name] for name in cls.__slots__})
 
     def __str__(self) -> str:
@@ -290,11 +291,14 @@ class TrioJob:
             self._check_volunteers(view)
 
     def _check_volunteers(self, view: Mapping[str, Any]) -> None:
-        self._timeout.check(
-            view,
-            "The job is kept and continues when a node runs in the data folder. To wait "
-            "for volunteers indefinitely, create the client with volunteer_timeout_s=None.",
-        )
+        try:
+            self._timeout.check(
+                view,
+                "The job is kept and continues when a node runs in the data folder. To wait "
+                "for volunteers indefinitely, create the client with volunteer_timeout_s=None.",
+            )
+        except P2pfleetError as error:
+            raise in_python(error) from None
 
     async def _joined(self, join: Callable[..., T]) -> T:
         """Call ``join`` on a temporary results folder, and turn its notes into warnings."""

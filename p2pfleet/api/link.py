@@ -16,6 +16,7 @@ import trio
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.config.node_file import NodeConfig, load_config
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.data_dir import DataDir, check_network, ready_folder
 from p2pfleet.node.logs import logged_aside
 
@@ -57,7 +58,12 @@ class SocketLink:
     async def call(self, method: str, **params: Any) -> Any:
         """See :meth:`Link.call`."""
         ask = partial(self._client.call, method, **params)
-        return await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
+        try:
+            return await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
+        except P2pfleetError as error:
+            if "Object contains unknown field" in error.message:
+                error.advice = "The running node is too old for that option: restart it."
+            raise
 
 
 def node_is_running(place: DataDir) -> bool:

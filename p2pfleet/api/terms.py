@@ -12,15 +12,16 @@ import msgspec
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.labels import SUBJECTS
-from p2pfleet.jobs.submit.request import make_request
-from p2pfleet.jobs.submit.submission import SubmitRequest, stop_of
+from p2pfleet.jobs.submit.request import check_max_wrong, make_request
+from p2pfleet.jobs.submit.submission import SubmitRequest, audit_ppm, stop_of
 
 
 class Terms(TypedDict, total=False):
     """Keyword options for a job. All are optional; ``p2pfleet submit --help`` lists the defaults.
 
     Attributes:
-        quorum: Volunteers that must agree on a unit (default 2). Excludes ``confidence``.
+        quorum: Volunteers that must agree on a unit (default 2). Excludes ``confidence``. 1 gives
+            the same error bound for about half the work, but lets errors through up to that bound.
         confidence: Required probability that a result is right, from 0.5 to below 1.
         assume_faulty: With ``confidence``, the assumed share of faulty volunteers (default 0.1).
         replicas_max: Executions after which a unit without agreement fails.
@@ -28,7 +29,10 @@ class Terms(TypedDict, total=False):
         tolerance: ``{"output": (absolute, relative)}`` sets tolerances by output. ``True`` is the
             default; ``False`` means ``exact=True``.
         audit: Share of units that the publisher re-executes before results settle (default 10 % of
-            a small job, falling to 2 % of a large one). 0 turns the sample off.
+            a small job, falling to about the square root of a large one). With 0 there is no error
+            bound, and volunteers of every numeric class take part.
+        max_wrong: Instead of ``audit``, the largest error bound to accept, such as ``0.001`` or
+            ``"0.1%"``. It takes about ``4.3 / max_wrong`` audits for each job.
         ringers: Number of units executed here in advance, as hidden tests of volunteers.
         model_class: Category of work under which volunteers' reputation is recorded.
         memory_mb: Memory limit per unit, in MiB (default: fitted from a trial run, at least 512).
@@ -61,6 +65,7 @@ class Terms(TypedDict, total=False):
     exact: bool
     tolerance: bool | Mapping[str, tuple[float, float]]
     audit: float
+    max_wrong: float | str
     ringers: int
     model_class: str
     memory_mb: int
@@ -86,6 +91,7 @@ class Terms(TypedDict, total=False):
 
 WORDS = frozenset(Terms.__annotations__)
 _OPTION = re.compile(r"--([a-z]+(?:-[a-z]+)*)")
+_AUDIT_VALUE = re.compile(r"--audit (?=[0-9])")
 _ARGUMENTS = {
     "window": "window_s", "split": "split", "unit-seconds": "unit_seconds", "name": "name",
     "data-dir": "data_dir", "columns": "columns", "column": "column", "top": "top",
@@ -103,6 +109,8 @@ def checked_terms(terms: Mapping[str, Any]) -> dict[str, Any]:
             meant = f"Did you mean {near[0]!r}?" if near else "See help(p2pfleet.Terms)."
             raise _wrong(f"unknown job term {word!r}.", meant)
     plain = {word: value for word, value in terms.items() if word not in ("exact", "tolerance")}
+    if isinstance(plain.get("max_wrong"), str):
+        plain["max_wrong"] = check_max_wrong(plain["max_wrong"])
     try:
         request = msgspec.convert(
             {"model": "", "inputs": [], "name": "", **plain}, SubmitRequest, strict=True
@@ -119,12 +127,16 @@ def checked_terms(terms: Mapping[str, Any]) -> dict[str, Any]:
             f"unknown subject {request.subject!r}.", f"Choose one of {', '.join(SUBJECTS)}."
         )
     stop_of(request)
+    audit_ppm(request)
     return dict(terms)
 
 
 def merged(usual: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
     """``own`` terms, and the ``usual`` ones where they say nothing else."""
-    instead = {"quorum": ("confidence", "assume_faulty"), "confidence": ("quorum",)}
+    instead = {
+        "quorum": ("confidence", "assume_faulty"), "confidence": ("quorum",),
+        "audit": ("max_wrong",), "max_wrong": ("audit",),
+    }  # fmt: skip
     dropped = {word for given in own for word in instead.get(given, ())}
     return {**{word: usual[word] for word in usual if word not in dropped}, **own}
 
@@ -180,14 +192,18 @@ def in_python(error: P2pfleetError) -> P2pfleetError:
 
     A new exception, so that its traceback begins where the program called us.
     """
+    kind = UnitFailed if isinstance(error, UnitFailed) else P2pfleetError
+    return kind(for_python(error.message), for_python(error.advice), error.code)
+
+
+def for_python(text: str) -> str:
+    """Name the command line's options in ``text`` as keyword arguments."""
 
     def argument(match: re.Match[str]) -> str:
         word = match[1].replace("-", "_")
         return word if word in WORDS else _ARGUMENTS.get(match[1], match[0])
 
-    kind = UnitFailed if isinstance(error, UnitFailed) else P2pfleetError
-    message, advice = (_OPTION.sub(argument, text) for text in (error.message, error.advice))
-    return kind(message, advice, error.code)
+    return _OPTION.sub(argument, _AUDIT_VALUE.sub("audit=", text))
 
 
 def _wrong(message: str, advice: str) -> P2pfleetError:

@@ -31,7 +31,7 @@ from p2pfleet.api.job import JobWarning, TrioJob
 from p2pfleet.api.link import EmbeddedLink, Link, open_link
 from p2pfleet.api.pending import Outputs, PendingUnit
 from p2pfleet.api.tasks import Classification, Status, TaskRows
-from p2pfleet.api.terms import Terms, checked_terms, in_python, merged, request_fields
+from p2pfleet.api.terms import Terms, checked_terms, for_python, in_python, merged, request_fields
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.tasks import Classify, Embed, Generate, Task, prepare_task
@@ -332,8 +332,8 @@ class TrioClient:
             status.clear()
         job = self._job(answer)
         for text in (*task_files.notes, *job.notes):
-            status.note(_for_python(text))
-        return job, rows, [_for_python(text) for text in (*task_files.warnings, *job.warnings)]
+            status.note(for_python(text))
+        return job, rows, [for_python(text) for text in (*task_files.warnings, *job.warnings)]
 
     async def _finish_task(self, job: TrioJob, rows: TaskRows, status: Status) -> list[str]:
         """Wait for a task's job, fill ``rows`` and return warnings. Used by ``Client``."""
@@ -432,6 +432,8 @@ class TrioClient:
             )
             fields.update(more or {})
             answer: dict[str, Any] = await self._link.call(method, **fields)
+        for kind in answer.keys() & {"warnings", "notes"}:
+            answer[kind] = [for_python(text) for text in answer[kind]]
         return answer
 
     def folder(self) -> AbstractContextManager[Path]:
@@ -494,11 +496,6 @@ def _callers_level() -> int:
     while frame is not None and frame.f_globals.get("__name__", "").startswith("p2pfleet."):
         level, frame = level + 1, frame.f_back
     return level
-
-
-def _for_python(text: str) -> str:
-    """Name the command line's options in ``text`` as keyword arguments."""
-    return in_python(P2pfleetError(text)).message
 
 
 def _path(given: str | os.PathLike[str] | None) -> Path | None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfleet.cli.output import Output, duration
 from p2pfleet.jobs.results.throughput import Throughput
-from p2pfleet.jobs.submit.no_volunteer_timeout import done_units
+from p2pfleet.jobs.submit.no_volunteer_timeout import done_units, is_over
 
 if TYPE_CHECKING:
     from rich.progress import Progress as Bar
@@ -38,11 +38,12 @@ class JobProgress:
         if sys.stderr.isatty() and os.environ.get("TERM") != "dumb":
             from rich.console import Console
             from rich.progress import BarColumn, Progress, TextColumn
+            from rich.table import Column
 
             self._bar = Progress(
                 TextColumn("{task.completed:.0f}/{task.total:.0f} units"),
-                BarColumn(),
-                TextColumn("{task.description}", markup=False),
+                BarColumn(20),
+                TextColumn("{task.description}", markup=False, table_column=Column()),
                 console=Console(stderr=True),
                 transient=True,
             )
@@ -67,6 +68,10 @@ class JobProgress:
         waiting = job.get("waiting")
         # Volunteers that are about to join are not worth a mention.
         blocked = waiting["summary"] if waiting and waiting["able"] < waiting["needed"] else ""
+        reason = job.get("reason", "") if not is_over(job) else ""
+        if waiting and reason == waiting["summary"]:
+            reason = ""
+        audits = ", plus audits" if job["certified"] else ""
         facts = [
             f"{int(job['certified'])} certified" if job["certified"] else "",
             f"{int(job['contested'])} contested" if job["contested"] else "",
@@ -74,12 +79,14 @@ class JobProgress:
             f"{int(job['running'])} replicas running" if job["running"] or not blocked else "",
             f"waiting ({blocked})" if blocked else f"{int(job['volunteers'])} volunteers",
             self.rate,
-            f"about {duration(left)} left" if left is not None and done < units else "",
+            f"about {duration(left)} left{audits}" if left is not None and done < units else "",
+            "auditing" if done == units and job.get("auditing") else "",
         ]
-        text = ", ".join(fact for fact in facts if fact)
+        text = ", ".join(fact for fact in facts if fact) + (reason and f": {reason}")
         if self._bar is not None:
             if not self._bar.task_ids:
                 self._bar.add_task("", total=units)
+            text = f"{int(job['settled'])} settled, {text}"
             self._bar.update(self._bar.task_ids[0], completed=done, description=text)
             return
         line = f"{int(job['settled'])} of {units} units settled, {text}"

@@ -168,8 +168,9 @@ class RunningNode:
             told_of([draft]),
             shortfall(draft.manifest, network, draft.options.weights_bytes),
         )
+        ratchet = request.max_wrong is not None
         return {
-            **estimate(draft.manifest, draft.first, network, draft.options),
+            **estimate(draft.manifest, draft.first, network, draft.options, ratchet),
             **told,
             "offers": lacking["offers"],
             "warnings": told["warnings"] + lacking["warnings"],

@@ -47,6 +47,7 @@ def job_view(node: Node, job: Job, now: Millis, custody: dict[str, Any]) -> dict
     return {
         **ended_view(job.ended("active", None, now)),
         "running": job.settlement.running(now),
+        "auditing": job.publisher is not None and job.publisher.judge.busy,
         "reason": job.reason or (_job_reason(node, job) if waiting is None else waiting["summary"]),
         "waiting": waiting,
         "custody": custody,
@@ -114,6 +115,7 @@ def ended_view(job: Ended) -> dict[str, Any]:
         "contested": job.counts.get("contested", 0),
         "failed": job.counts.get("failed", 0),
         "running": 0,
+        "auditing": False,
         "votes": job.votes,
         "volunteers": job.volunteers,
         **stop_view(job.manifest.stop),

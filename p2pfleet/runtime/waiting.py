@@ -60,15 +60,17 @@ _WORDS: dict[Cause, tuple[str, str, str, str]] = {
         "has",
         "have",
         "another numeric class than this node",
-        "This model's answers depend on the processor. Use its float32 export, publish from a "
-        "machine like the volunteers', or give up audits with --audit 0.",
+        "The job's results depend on the processor, so this node can audit only volunteers of its "
+        "own class. Publish from a machine like theirs, use a float32 model without --exact, or "
+        "submit the job with --audit 0, which prints no error bound.",
     ),
     "version": (
         "runs",
         "run",
-        "a p2pfleet that is too old for this model",
-        "Ask the owners to upgrade, or use a model with standard operators and at most 64 inputs "
-        "and outputs.",
+        "a p2pfleet that is too old for this job",
+        "Ask the owners to upgrade. If the job needs volunteers of release 0.1.0, submit it again "
+        "with --batch 1 while they are connected; its model must have only standard operators and "
+        "at most 64 inputs and outputs.",
     ),
     "sandbox": (
         "has",
@@ -145,6 +147,8 @@ def waiting_view(
     elif 0 < able < found.needed:
         summary += f"; a unit needs {found.needed}"
         advice.append(TOO_FEW_ADVICE)
+    if able < found.needed and found.peers("numeric_class"):
+        summary += "; --audit 0 accepts other classes, without an error bound"
     return {
         "connected": found.connected,
         "able": able,

@@ -49,7 +49,7 @@ def job(**changes: Any) -> dict[str, Any]:
         "running": 0, "votes": 0, "volunteers": 3, "quorum": 2, "replicas_max": 7,
         "seconds": 1.5, "reason": "", "failures": [], "custody": CUSTODY,
         "key_delegate": None, "energy": None, "priority": "normal", "deadline_ms": None,
-        "budget": None, **changes,
+        "budget": None, "auditing": False, **changes,
     }  # fmt: skip
 
 

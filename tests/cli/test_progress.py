@@ -7,11 +7,18 @@ import pty
 import re
 import subprocess
 import sys
+from types import SimpleNamespace
+
+from p2pfleet.cli import progress
+from p2pfleet.cli.output import Output
+from p2pfleet.cli.progress import JobProgress
+from tests.cli.fake_node import job
 
 SHOW = """
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
-job = dict(units=36, settled=0, failed=0, certified=0, contested=0, running=4, volunteers=3)
+job = dict(state="active", units=36, settled=0, failed=0, certified=0, contested=0)
+job |= dict(running=4, volunteers=3)
 with JobProgress(Output(as_json=False, debug=False)) as progress:
     for settled in (0, 12, 36):
         progress.update(job | dict(settled=settled, certified=1))
@@ -58,3 +65,34 @@ def test_the_bar_counts_results_that_wait_for_their_lot() -> None:
     code, seen = on_a_terminal(SHOW.replace("(0, 12, 36)", "(2,)").replace("fied=1", "fied=15"))
     assert code == 0, seen
     assert "17/36 units" in seen
+    assert "2 settled, 15 certified" in seen
+
+
+def lines_of(monkeypatch, capsys, *states):
+    """Show each state ten seconds after the one before."""
+    with JobProgress(Output(as_json=True, debug=False)) as shown:
+        for number, state in enumerate(states):
+            monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=(10 * number).__int__))
+            shown.update(job(**state))
+    return capsys.readouterr().err.splitlines()
+
+
+def test_the_time_left_follows_certified_results_through_a_long_lot(monkeypatch, capsys):
+    states = [{"units": 60_000, "certified": count} for count in (0, 10_000, 60_000)]
+    states[-1]["auditing"] = True
+    _, second, last = lines_of(monkeypatch, capsys, *states)
+    assert second.startswith("0 of 60000 units settled, 10000 certified")
+    assert second.endswith("about 50 s left, plus audits")
+    assert last.endswith("auditing")
+
+
+def test_the_reason_is_shown_while_the_job_waits(monkeypatch, capsys):
+    (line,) = lines_of(monkeypatch, capsys, {"reason": "nobody delivers 3 units"})
+    assert line.endswith(": nobody delivers 3 units")
+
+
+def test_a_terminal_shows_the_whole_of_a_long_reason():
+    reason = "nobody delivers the output " * 5 + "end-of-reason"
+    code, seen = on_a_terminal(SHOW.replace("running=4", f"running=4, reason={reason!r}"))
+    assert code == 0, seen
+    assert "end-of-reason" in seen

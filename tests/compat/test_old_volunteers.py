@@ -65,7 +65,7 @@ def test_volunteers_that_cannot_run_a_model_skip_its_job(
     wait_until("both skip it", lambda: skipped(gelu, released, strict))
     reason = (
         "2 connected: 1 refuses com.microsoft operators, "
-        "1 runs a p2pfleet that is too old for this model"
+        "1 runs a p2pfleet that is too old for this job"
     )
     wait_until("the job says why", lambda: owner.call("job", job=gelu)["reason"] == reason)
     default = net.volunteer()

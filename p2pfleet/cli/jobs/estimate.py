@@ -32,7 +32,7 @@ def show_estimate(output: Output, place: DataDir, request: dict[str, Any]) -> in
 
 def estimate_lines(found: dict[str, Any]) -> list[str]:
     """Format each estimate with its basis."""
-    seconds, moved = found["seconds"], found["transfer_bytes"]
+    moved = found["transfer_bytes"]
     hours, kwh = found["cpu_hours"], found["energy_kwh"]
     rows = {
         "unit_seconds": ("a unit", f"{found['unit_seconds']:.2g} s"),
@@ -41,7 +41,7 @@ def estimate_lines(found: dict[str, Any]) -> list[str]:
         "transfer_bytes": ("transfer", f"{moved / 1e6:.2g} MB" if moved < 1e9 else
                            f"{moved / 1e9:.2g} GB"),
         "energy_kwh": ("energy", f"{kwh:g} kWh" if kwh >= 0.01 else f"{kwh * 3.6e6:.2g} J"),
-        "seconds": ("time", "" if seconds is None else duration(max(1.0, seconds))),
+        "seconds": ("time", _time(found)),
     }  # fmt: skip
     reasons = found["rests_on"]
     return [
@@ -50,4 +50,32 @@ def estimate_lines(found: dict[str, Any]) -> list[str]:
             f"{name:<11}{f'about {text}' if text else 'unknown'}  ({reasons[key]})"
             for key, (name, text) in rows.items()
         ),
+        *(_audit_lines(found) if "quorums" in found else ()),  # an older node reports none
     ]
+
+
+def _audit_lines(found: dict[str, Any]) -> list[str]:
+    """Format the audits and the error bound, and compare quorum 2 with quorum 1."""
+    reasons, audits = found["rests_on"], found["audits"]
+    lines = [f"{'audits':<11}{audits}" + (f"  ({reasons['audits']})" if audits else "")]
+    basis = f"  ({reasons['wrong_share_max']})" if found["wrong_share_max"] else ""
+    lines.append(f"{'bound':<11}{_bound(found)}{basis}")
+    for one in found["quorums"]:
+        time = f"about {_time(one)}" if _time(one) else "too few volunteers"
+        line = f"quorum {one['quorum']:<4}{time}, {one['executions']} executions, {_bound(one)}"
+        if one["quorum"] == 1 and one["wrong_share_max"] != 0:
+            limit = " up to the bound" if one["wrong_share_max"] else ""
+            line += f"  (a broken machine's errors get through{limit})"
+        lines.append(line)
+    return lines
+
+
+def _time(found: dict[str, Any]) -> str:
+    return "" if found["seconds"] is None else duration(max(1.0, found["seconds"]))
+
+
+def _bound(found: dict[str, Any]) -> str:
+    share = found["wrong_share_max"]
+    if share is None:
+        return "no error bound"
+    return f"under {100 * share:g} % wrong" if share else "every result checked here"

@@ -102,7 +102,7 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     found, account = with_job_node(output, place, body)
     hidden = [
         "failures", "reason", "custody", "energy", "priority", "deadline_ms", "budget", "basis",
-        "counted", "done", "waiting",
+        "counted", "done", "waiting", "auditing",
     ]  # fmt: skip
     if not found.get("counted", True):
         hidden += ["open", "certified", "settled", "contested", "failed"]

@@ -26,6 +26,8 @@ FIND_S = 45.0
 CONNECT_S = 5.0
 """Seconds to wait for a first peer when the data folder has an answer, if an older one."""
 QUIET_S = 20.0
+AUDITING_S = 3600.0
+"""The longest wait for audits, which may change no count until a whole lot has passed."""
 LIST_S = 15.0
 SETTLE_S = 3.0
 AGAIN_S = 5.0
@@ -151,17 +153,20 @@ async def _recalling(link: Link) -> AsyncIterator[None]:
 
 
 async def _catch_up(link: Link, job: str, output: Output) -> None:
-    """Wait until the job ends, or nothing has changed for ``QUIET_S``."""
+    """Wait until the job ends, or nothing has changed or been audited for ``QUIET_S``."""
     last: tuple[int, ...] = ()
-    since = time.monotonic()
+    since = audited = time.monotonic()
 
     def done(state: Mapping[str, Any]) -> bool:
-        nonlocal last, since
+        nonlocal last, since, audited
         progress.update(state)
         seen = tuple(state[key] for key in ("certified", "settled", "failed", "votes"))
         if seen != last:
             last, since = seen, time.monotonic()
-        return is_over(state) or time.monotonic() - since >= QUIET_S
+        if state["auditing"]:
+            audited = time.monotonic()
+        now = time.monotonic()
+        return is_over(state) or now - max(since, audited) >= QUIET_S or now - since >= AUDITING_S
 
     with JobProgress(output) as progress:
         await poll(link, done, "job", job=job)

@@ -18,6 +18,7 @@ from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.job import BUDGET_MAX
 from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
+from p2pfleet.jobs.submit.request import check_max_wrong
 from p2pfleet.node.data_dir import DataDir
 
 if TYPE_CHECKING:
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
 @click.option(
     "--replicas-max", type=click.IntRange(1, 64), help="Fail a unit after this many replicas."
 )
+@click.option("--audit", metavar="SHARE", type=click.FloatRange(0, 1), help="As for submit.")
+@click.option("--max-wrong", metavar="SHARE", help="As for submit, for the retried units.")
 @click.option("--deadline", metavar="WHEN", help="As for submit (default: none).")
 @click.option(
     "--budget", type=click.IntRange(1, BUDGET_MAX), metavar="N",
@@ -74,6 +77,8 @@ def retry(
     If no node is running, this command acts as the publisher until the new job ends.
     """
     changes = {name: value for name, value in limits.items() if value is not None}
+    if "max_wrong" in changes:
+        changes["max_wrong"] = check_max_wrong(changes["max_wrong"], changes.get("audit"))
     target = None if to is None else checked_destination(to)
     check_used(place)
     submission = Submission(output=to)

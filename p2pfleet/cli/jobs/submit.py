@@ -91,9 +91,11 @@ def submit(
     sandbox. Processors round differently, so you get a warning (with --strict, an error) if the
     result changes when the input changes by a millionth.
 
-    Volunteers are untrusted. With --confidence, a unit is decided when the reputation of the
-    volunteers that agree makes its result right with that probability. The publisher checks them
-    with hidden test units and by re-executing some certified units.
+    Volunteers are untrusted. The publisher re-executes a random sample of their results and prints
+    a bound on the share of wrong ones; --max-wrong chooses that bound. A job whose results depend
+    on the processor, as with a quantised model, goes only to volunteers of this machine's numeric
+    class. With --confidence, a unit is decided when the reputation of the volunteers that agree
+    makes its result right with that probability.
 
     Submitting the same model, inputs and options again resumes the first job if it is still active.
 

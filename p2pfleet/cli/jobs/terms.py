@@ -53,7 +53,9 @@ _MODES = [
 _TERMS = [
     _option(
         "--quorum", type=click.IntRange(1, 32),
-        help="Number of volunteers that must agree on a unit (default: 2).",
+        help="Number of volunteers that must agree on a unit (default: 2). 1 is the fast choice: "
+        "the audits give the same error bound for about half the work, but a broken machine's "
+        "errors get through up to that bound.",
     ),
     _option(
         "--confidence", metavar="THETA", type=click.FloatRange(0.5, 1, max_open=True),
@@ -70,7 +72,7 @@ _TERMS = [
     _option(
         "--exact", is_flag=True,
         help="Compare outputs byte for byte (default: floats within a tolerance, integers "
-        "exactly).",
+        "exactly). Floats then need volunteers of this machine's numeric class.",
     ),
     _option(
         "--tolerance", "tolerances", metavar="[NAME=ABS,REL]", multiple=True,
@@ -80,8 +82,14 @@ _TERMS = [
     _option(
         "--audit", metavar="SHARE", type=click.FloatRange(0, 1),
         help="Fraction of units that the publisher re-executes before results are settled "
-        "(default: 10 % of a small job, falling to 2 % of a large one, with --quorum or "
-        "--confidence). 0 disables sampling.",
+        "(default: 10 % up to 840 units, 84 units up to 4,200, 2 % up to 15,000, then 300 units or "
+        "the square root of the job if that is more). With 0, no error bound is printed and "
+        "volunteers of every numeric class take part.",
+    ),
+    _option(
+        "--max-wrong", metavar="SHARE",
+        help="Instead of --audit: audit enough units for an error bound of at most SHARE, e.g. "
+        "0.1% or 0.001. That takes about 4.3 / SHARE audits, whatever the job's size.",
     ),
     _option(
         "--ringers", metavar="N", type=click.IntRange(0, RINGERS_MAX),

@@ -45,12 +45,14 @@ BUDGET_STEPS: Final = 1_000
 class Audience(NamedTuple):
     """The connected volunteers that accept run options, and those that do not.
 
-    ``checks`` has each one's number of checks in the publisher's trust snapshot.
+    ``checks`` has each one's number of checks in the publisher's trust snapshot, and ``classes``
+    the need of each one's numeric class, where it has offered one.
     """
 
     current: int = 0
     older: int = 0
     checks: tuple[int, ...] = ()
+    classes: tuple[str, ...] = ()
 
     def known(self, stop: StopRule) -> bool:
         """Whether enough volunteers are connected to judge the network by them."""

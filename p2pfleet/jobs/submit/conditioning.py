@@ -55,7 +55,8 @@ class Conditioning(msgspec.Struct, frozen=True):
 
     ``moved`` is the input that was perturbed ("" if it did not come to that). ``sentence`` says
     what was found, for the person who publishes. ``shifted`` are the floating outputs that moved
-    with the input, however little. ``warm_us`` is the CPU time of the second run.
+    with the input, however little. ``warm_us`` is the CPU time of the second run. ``unsteady`` is
+    the result for the perturbed input, if it moved too far.
     """
 
     verdict: Verdict
@@ -65,6 +66,7 @@ class Conditioning(msgspec.Struct, frozen=True):
     first: Execution
     shifted: tuple[str, ...] = ()
     warm_us: int | None = None
+    unsteady: bytes = b""
 
 
 async def examine(child: SandboxJob, inputs: bytes) -> Conditioning:
@@ -126,6 +128,7 @@ async def _perturbed(
     return Conditioning(
         "ill-conditioned", moved, verdicts,
         f"perturbing the input {moved!r} {how} changes outputs: {_named(verdicts)}", first, shifted,
+        unsteady=third.outputs,
     )  # fmt: skip
 
 

@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from decimal import ROUND_CEILING, Context, Decimal
+from functools import partial
 from typing import Any
 
 import msgspec
 
+from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import PLAIN, FixedQuorum, RunOptions
 from p2pfleet.core.model.metering import MeterConfig
-from p2pfleet.core.rules import certificate
+from p2pfleet.core.rules import audit, certificate, error_bound
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.rules.metering import cpu_w
 from p2pfleet.core.state.node.node import Node
@@ -24,6 +27,7 @@ from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.submit.sizing import COST_MS
 from p2pfleet.ports.sandbox import Execution
 from p2pfleet.runtime.waiting import waiting_view
+from p2pfleet.system import usable_cores
 
 J_A_KWH = 3_600_000
 SETTLED_A_SECOND = 30
@@ -36,7 +40,8 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
     ``slots`` has the number of slots of each volunteer that can take the job, and ``survey``
     says why the others cannot. ``publishers`` is how many others have open jobs. ``checks`` is the
     median in the publisher's trust snapshot, ``None`` without one. ``cpu_w`` is the power of a busy
-    thread, and ``told`` whether this machine's owner configured it.
+    thread, and ``told`` whether this machine's owner configured it. ``auditors`` is how many
+    audits this machine runs at once.
     """
 
     slots: tuple[int, ...]
@@ -45,6 +50,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
     cpu_w: float
     told: bool
     survey: Survey | None = None
+    auditors: int = 1
 
     @classmethod
     def of(cls, node: Node, terms: Terms, meter: MeterConfig, now: Millis) -> NetworkCapacity:
@@ -62,6 +68,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
             cpu_w(meter, os.cpu_count() or 1),
             meter.full_w is not None,
             found,
+            usable_cores(),
         )
 
     @property
@@ -100,41 +107,80 @@ def _replicas(manifest: Manifest, checks: int | None) -> int:
 
 
 def estimate(
-    manifest: Manifest, first: Execution, network: NetworkCapacity, options: RunOptions = PLAIN
+    manifest: Manifest,
+    first: Execution,
+    network: NetworkCapacity,
+    options: RunOptions = PLAIN,
+    ratchet: bool = False,
 ) -> dict[str, Any]:
     """What the job would take, if every unit is like the ``first``, which has run here.
 
     ``executions`` by volunteers, ``replicas`` of them a unit, with ``cpu_hours`` in all;
     ``transfer_bytes`` over the network; ``energy_kwh``; ``seconds`` until it is over, ``None`` if
     no connected volunteer can take it. ``rests_on`` has the assumption behind each figure.
-    Units and executions count items.
+    The publisher executes ``audits`` units; if none is wrong, the job prints the bound
+    ``wrong_share_max``, which ``ratchet`` (a bound was asked for) affects. ``quorums`` repeats
+    these figures for quorum 2 and quorum 1. Units and executions count items.
     """
     replicas = _replicas(manifest, network.checks)
-    items, batch = options.items or manifest.units, options.batch or 1
-    wanted = items * replicas
-    budget = manifest.effort.budget
-    executions = wanted if budget is None else min(budget * batch, wanted)
+    items, volunteers = options.items or manifest.units, len(network.slots)
     # A model runs on one thread, so its processor time is what a unit takes on an idle machine.
     unit_s = first.cpu_us / 1e6 if options.batch else max(1, first.cpu_ms) / 1000
-    volunteers, slots = len(network.slots), sum(network.slots)
+    course = partial(_course, manifest, network, options, unit_s, ratchet)
+    own = course(replicas)
+    executions = own["executions"]
     moved = _moved(manifest, items * len(first.outputs), executions / items, volunteers)
     moved += max(1, volunteers) * options.weights_bytes
-    seconds = None
-    if slots:
-        turns = -(-executions // (slots * batch))
-        seconds = turns * (batch * unit_s + COST_MS / 1000) * (1 + network.publishers)
-        seconds = max(seconds, manifest.units / SETTLED_A_SECOND)
+    quorums = [{"quorum": quorum, **course(quorum)} for quorum in (2, 1)]
     return {
         "units": items,
         "unit_seconds": unit_s,
         "replicas": replicas,
-        "executions": executions,
+        **own,
         "cpu_hours": _digits(executions * unit_s / 3600),
         "transfer_bytes": round(_digits(moved)),
         "energy_kwh": _digits(executions * unit_s * network.cpu_w / J_A_KWH),
-        "seconds": None if seconds is None else _digits(seconds),
         "volunteers": volunteers,
-        "rests_on": _reasons(manifest, network, wanted > executions),
+        "quorums": [
+            one if volunteers >= one["quorum"] else {**one, "seconds": None} for one in quorums
+        ],
+        "rests_on": _reasons(manifest, network, items * replicas > executions),
+    }
+
+
+def _course(
+    manifest: Manifest,
+    network: NetworkCapacity,
+    options: RunOptions,
+    unit_s: float,
+    ratchet: bool,
+    replicas: int,
+) -> dict[str, Any]:
+    """Return the executions, time, audits and bound of the job with ``replicas`` for each unit."""
+    items, batch = options.items or manifest.units, options.batch or 1
+    budget, executions = manifest.effort.budget, items * replicas
+    if budget is not None:
+        executions = min(budget * batch, executions)
+    settled, audits, bound = executions // replicas, 0, None
+    if manifest.trust.audit_ppm:
+        block = min(audit.block_units(manifest.trust.audit_ppm), items)
+        audits = -(-settled // block)
+        tally = AuditTally(executed=audits, covered=settled - audits, ratchet=ratchet)
+        bound = error_bound.wrong_share_max(tally, block, settled)
+    seconds = None
+    if slots := sum(network.slots):
+        turns = -(-executions // (slots * batch))
+        seconds = turns * (batch * unit_s + COST_MS / 1000) * (1 + network.publishers)
+        auditing = Decimal(f"{-(-audits // network.auditors) * unit_s:.6f}")
+        seconds = max(
+            _digits(max(seconds, manifest.units / SETTLED_A_SECOND)),
+            float(Context(2, ROUND_CEILING).plus(auditing)),
+        )
+    return {
+        "executions": executions,
+        "seconds": seconds,
+        "audits": audits,
+        "wrong_share_max": bound,
     }
 
 
@@ -156,7 +202,7 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
     some = f"{volunteers} of {connected}" if volunteers < connected else f"{volunteers}"
     here = (
         f"{some} volunteers connected now, {slots} units at once{busy}; includes scheduling "
-        "and settlement overhead"
+        f"and settlement overhead, and the audits here, {network.auditors} at once"
     )
     nobody = "no connected volunteer can take it" if connected else "no volunteer is connected now"
     return {
@@ -168,6 +214,9 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
         "transfer_bytes": "inputs, model, outputs the size of the first unit's, and stored copies",
         "energy_kwh": f"{network.cpu_w:g} W for a busy thread, {who}",
         "seconds": here if slots else nobody,
+        "audits": "units that this machine executes again; more if it finds a wrong result",
+        "wrong_share_max": f"with {100 * error_bound.CONFIDENCE:g} % confidence, if the audits "
+        "find no wrong result",
     }
 
 

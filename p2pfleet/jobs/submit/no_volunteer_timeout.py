@@ -49,4 +49,7 @@ class NoVolunteerTimeout:
         if waiting and waiting["connected"]:
             problem = f"no volunteer took the job {within}; {waiting['summary']}."
             remedy = waiting["advice"]
+        reason = job.get("reason")
+        if reason and not (waiting and reason == waiting["summary"]):
+            problem += f" The job waits: {reason}."
         raise P2pfleetError(problem, f"{remedy} {advice}", ExitCode.NO_PEERS)

@@ -54,7 +54,8 @@ from p2pfleet.jobs.submit.generation import trial as generation
 from p2pfleet.jobs.submit.items import InputFiles, Items, all_stored_items, pack_items
 from p2pfleet.jobs.submit.limits import MEMORY, OUTPUT, fitted
 from p2pfleet.jobs.submit.packing import parted
-from p2pfleet.jobs.submit.quantisation import quantisation_notes
+from p2pfleet.jobs.submit.pinning import pin_class
+from p2pfleet.jobs.submit.quantisation import is_quantised
 from p2pfleet.jobs.submit.request import check_seconds
 from p2pfleet.jobs.submit.retry import StoredUnits
 from p2pfleet.jobs.submit.samples import Samples
@@ -62,6 +63,7 @@ from p2pfleet.jobs.submit.sizing import measures, sized, small_units
 from p2pfleet.jobs.submit.submission import (
     LEAST_LIMITS,
     SubmitRequest,
+    audit_notes,
     audit_ppm,
     check_bounds,
     check_ringers,
@@ -104,7 +106,7 @@ class Draft(msgspec.Struct, frozen=True):
     ``ringers`` and ``ringers_secret`` are what only the publisher knows until the job ends.
     ``fingerprint`` is equal for what was asked for equally, ``inputs`` for equal inputs. ``split``
     is how these were cut. ``first`` is what the first item took here. ``needs`` is what the
-    model and the run options require of volunteers.
+    job requires of volunteers. ``max_wrong`` is the error bound that was asked for, if any.
     """
 
     manifest: Manifest
@@ -120,6 +122,7 @@ class Draft(msgspec.Struct, frozen=True):
     split: str | None = None
     first: Execution | None = None
     needs: tuple[str, ...] = ()
+    max_wrong: float | None = None
 
     @property
     def options(self) -> RunOptions:
@@ -129,7 +132,7 @@ class Draft(msgspec.Struct, frozen=True):
     def terms(self) -> dict[str, Any]:
         """What the job asks for, in plain words and numbers."""
         ringers = sum(len(self.options.items_of(one.unit)) for one in self.ringers)
-        return told(self.manifest, ringers, self.table)
+        return {**told(self.manifest, ringers, self.table), "max_wrong": self.max_wrong}
 
 
 Pin = Callable[[list[Cid]], None]
@@ -233,10 +236,10 @@ async def prepare(
         files = reading()
         source = files.read() if stored is None else stored.read(packs, secret_of)
         samples, trial = Samples(1 if stored is None else RETRY_SAMPLES), Trial(bench, request)
+        own_class = sandbox.report.capability.numeric_class
         if request.decoding is not None:
-            own_class = sandbox.report.capability.numeric_class
-            trial = generation.GenerationTrial(bench, request, bool(quantised), own_class)
-            samples, quantised = trial.prompts, ()
+            trial = generation.GenerationTrial(bench, request, quantised, own_class)
+            samples = trial.prompts
         items = Items(source, samples, bench.most_memory, request.private)
         cleanup.callback(items.close)
         await trio.to_thread.run_sync(items.read_ahead)
@@ -268,7 +271,10 @@ async def prepare(
         if size > 1:
             options = msgspec.structs.replace(options, batch=size, items=count)
             execution = msgspec.structs.replace(execution, cpu_us=trial.first_us + ITEM_OVERHEAD_US)
-        table = with_options(with_needs(table, signature.needs), options)
+        needs = (*signature.needs, *options.needs)
+        cause = await trial.class_dependence(quantised)
+        pinned, class_notes = pin_class(request, cause, own_class, audience, bool(needs))
+        table = with_options(with_needs(table, (*needs, *pinned)), options)
         raw_table = encode(table)
         if len(raw_table) > MAX_TABLE_BYTES:
             raise P2pfleetError(
@@ -276,7 +282,7 @@ async def prepare(
                 "Make larger units with --split AXIS:SIZE, or publish several jobs.",
             )
         if request.split or request.rows or files.were_cut:
-            await trial.check_rows(bool(quantised))
+            await trial.check_rows(quantised)
         fingerprint = files.marks.of(request, model_cid)
         request, chosen_limits = fitted(request, bench.usage)
         small = (
@@ -323,7 +329,13 @@ async def prepare(
         (model_cid, table_cid, *(blob.cid for blob in weights), *table.packs, *ringers.blobs),
         names,
         (*unconfined(sandbox.report), *early, *trial.warnings),
-        (*notes, *_private_notes(request), *quantised, *trial.notes),
+        (
+            *notes,
+            *_private_notes(request),
+            *class_notes,
+            *audit_notes(request, count),
+            *trial.notes,
+        ),
         ringers.ringers,
         ringers.secret if ringers.ringers else b"",
         table,
@@ -331,7 +343,8 @@ async def prepare(
         files.marks.inputs if stored is None else stored.retried.inputs,
         request.split,
         execution,
-        (*signature.needs, *options.needs),
+        (*needs, *pinned),
+        request.max_wrong,
     )
 
 
@@ -341,8 +354,8 @@ async def _load(
     model: bytes,
     spare: SpareBench | None,
     cleanup: ExitStack,
-) -> tuple[str, ...]:
-    """Load the model as volunteers will, and return the note on its quantisation, if any.
+) -> bool:
+    """Load the model as volunteers will, and return whether it is quantised.
 
     Full optimisation changes the last digits by processor, so it is kept only where a tolerance
     absorbs that. Only an admitted model can be examined for it.
@@ -350,7 +363,7 @@ async def _load(
     try:
         await bench.start(spare)
         cleanup.callback(bench.kill)
-        quantised = await trio.to_thread.run_sync(quantisation_notes, model)
+        quantised = await trio.to_thread.run_sync(is_quantised, model)
         floats = any(spec.dtype in FLOATS for spec in bench.child.signature.outputs)
         if bench.options.full_optimization and (quantised or not floats):
             bench.options = msgspec.structs.replace(bench.options, full_optimization=False)

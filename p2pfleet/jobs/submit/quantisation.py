@@ -17,23 +17,11 @@ _OPERATORS = frozenset((
 ))  # fmt: skip
 _PREFIXES = ("DynamicQuantize", "QLinear")
 
-NOTE = (
-    "the model is quantised: processors with different instruction sets may give results that "
-    "differ by several per cent. A unit then needs agreeing volunteers of one numeric class, or is "
-    "executed here, and such differences do not lower anybody's reputation. Use the float32 model "
-    "if results must agree closely on all processors"
-)
-
 
 def is_quantised(model: bytes) -> bool:
     """Tell whether an admitted model has a quantising operator, in any subgraph or function."""
     parsed = Reader(Wire(model)).model()
     return any(map(_quantises, (parsed.graph, *(one.body for one in parsed.functions))))
-
-
-def quantisation_notes(model: bytes) -> tuple[str, ...]:
-    """Return the note that ``submit`` shows for a quantised model, or nothing."""
-    return (NOTE,) if is_quantised(model) else ()
 
 
 def _rounds_activations(node: Node) -> bool:

@@ -34,6 +34,9 @@ VOLUNTEER_MEMORY_MB, VOLUNTEER_CPU_S = 2048, 3600
 """What a volunteer with the default configuration gives one unit."""
 _NUMBER = r"([0-9]{1,20}(?:\.[0-9]{0,20})?(?:[eE][+-]?[0-9]{1,3})?)"
 _TOLERANCE_TEXT = re.compile(rf"(.+)={_NUMBER},{_NUMBER}", re.ASCII)
+_SHARE_TEXT = re.compile(rf"{_NUMBER} ?(%?)", re.ASCII)
+AMBIGUOUS_SHARE = Decimal("0.1")
+"""From here on, a number without a per cent sign may well have been meant as a percentage."""
 _PEER_TEXT = re.compile(r"12D3Koo[1-9A-HJ-NP-Za-km-z]{45}")
 _SPLIT_TEXT = re.compile(r"[0-9]{1,2}(:[1-9][0-9]{0,11})?", re.ASCII)
 
@@ -98,6 +101,7 @@ def check_terms(
     deadline: str | None = None,
     unit_seconds: float | None = None,
     columns: str | None = None,
+    max_wrong: float | str | None = None,
     **limits: Any,
 ) -> dict[str, Any]:
     """Check the options of ``submit`` that do not depend on the model or the inputs.
@@ -141,6 +145,8 @@ def check_terms(
             ExitCode.USAGE,
         )
     _check_labels(purpose, licence)
+    if max_wrong is not None:
+        limits["max_wrong"] = check_max_wrong(max_wrong, limits.get("audit"))
     for key, value in (
         *limits.items(),
         ("confidence", confidence),
@@ -197,6 +203,39 @@ def check_seconds(unit_seconds: float | None, cpu_s: float | None) -> None:
             f"Set --unit-seconds to a number from 0.01 to {cpu_s / HEADROOM:g}, or raise --cpu-s.",
             ExitCode.USAGE,
         )
+
+
+def check_max_wrong(asked: float | str, audit: float | None = None) -> float:
+    """Return the share that ``--max-wrong`` names: a number, or a text such as 0.1% or 0.001.
+
+    Raises:
+        P2pfleetError: It is malformed, ambiguous or out of range, or ``audit`` is given too.
+    """
+    if audit is not None:
+        raise P2pfleetError(
+            "--max-wrong and --audit cannot be combined: the bound sets the share of audits.",
+            "Use only one of them.",
+            ExitCode.USAGE,
+        )
+    share = math.nan if isinstance(asked, str) else asked
+    if isinstance(asked, str) and (match := _SHARE_TEXT.fullmatch(asked.strip())):
+        number = Decimal(match[1])
+        if not match[2] and AMBIGUOUS_SHARE <= number < 100:
+            other = f", or {(100 * number).normalize():f}% for the fraction" if number < 1 else ""
+            raise P2pfleetError(
+                f"--max-wrong is ambiguous: {match[1]} may be a percentage or a fraction.",
+                f"Write {match[1]}%{other}.",
+                ExitCode.USAGE,
+            )
+        share = float(number / 100 if match[2] else number)
+    if not 0 < share < 1:
+        raise P2pfleetError(
+            f"--max-wrong must be a share above 0 and below 100 %, not {str(asked)[:80]!r}.",
+            "Write a percentage such as '0.1%' or a fraction such as 0.001. To check every "
+            "result, use --audit 1.",
+            ExitCode.USAGE,
+        )
+    return share
 
 
 def alone_tolerances(arguments: Sequence[str]) -> list[str]:

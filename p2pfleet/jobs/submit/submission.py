@@ -32,14 +32,16 @@ from p2pfleet.core.model.job import (
     UnitTable,
 )
 from p2pfleet.core.model.labels import OTHER
-from p2pfleet.core.rules import audit, terms
+from p2pfleet.core.model.needs import CLASS
+from p2pfleet.core.rules import audit, error_bound, terms
 from p2pfleet.core.rules.comparison import FLOATS, misplaced
 from p2pfleet.core.rules.credibility import replicas_missing
 from p2pfleet.core.rules.shards import CROWD, count_for
 from p2pfleet.core.rules.terms import ASSUME_FAULTY, QUORUM, REPLICAS_MAX
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import RINGERS_MAX, Manifest
-from p2pfleet.core.wire.tables import options_of
+from p2pfleet.core.wire.tables import needs_of, options_of
+from p2pfleet.jobs.submit.request import check_max_wrong
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.runtime.executor.comparison import suggested
 from p2pfleet.runtime.views import effort_view
@@ -77,7 +79,8 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ``lease_s`` are fitted from the trial where they are ``None``. ``rows`` is the path of a row
     index that the client made; the node copies it. ``columns`` chooses the columns of input tables.
     ``batch`` is how many units travel as one; by default it is chosen from the trial.
-    With ``decoding`` the inputs are prompts, and the job generates text.
+    With ``decoding`` the inputs are prompts, and the job generates text. ``max_wrong`` replaces
+    ``audit``: the share of wrong results that the job's error bound may state at most.
     """
 
     model: str
@@ -117,6 +120,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     columns: str | None = None
     batch: int | None = None
     decoding: Decoding | None = None
+    max_wrong: float | None = None
 
     @property
     def exact(self) -> bool:
@@ -148,11 +152,11 @@ def comparable(request: SubmitRequest) -> dict[str, Any]:
     """Return a request's fields as release 0.1.0 stored them, to compare two requests.
 
     A limit that is not given has its old default. The path of the row index is left out, and so are
-    ``columns``, ``batch`` and ``decoding`` unless they are used.
+    ``columns``, ``batch``, ``decoding`` and ``max_wrong`` unless they are used.
     """
     fields: dict[str, Any] = msgspec.to_builtins(request)
     del fields["rows"]
-    for newer in ("columns", "batch", "decoding"):
+    for newer in ("columns", "batch", "decoding", "max_wrong"):
         if fields[newer] is None:
             del fields[newer]
     return fields | {name: least for name, least in LEAST_LIMITS.items() if fields[name] is None}
@@ -261,6 +265,10 @@ def comparison_of(
 def audit_ppm(request: SubmitRequest, units: int = 1) -> int:
     """The share of a job's ``units`` that its publisher executes again, in millionths."""
     share = request.audit
+    if request.max_wrong is not None:
+        block = error_bound.block_for(check_max_wrong(request.max_wrong, share), units)
+        # Of the rates that give this block, the highest is the share that is really executed.
+        return audit.MILLION // audit.block_units(audit.ppm_for_block(block))
     if share is None:
         return audit.default_ppm(units)
     if not 0 <= share <= 1:
@@ -269,6 +277,18 @@ def audit_ppm(request: SubmitRequest, units: int = 1) -> int:
             "Give a number from 0 to 1, as in --audit 0.1.",
         )
     return _parts(Decimal(str(share)), 10**6)
+
+
+def audit_notes(request: SubmitRequest, units: int) -> tuple[str, ...]:
+    """Return a note if ``max_wrong`` makes the publisher execute half of the job or more."""
+    if request.max_wrong is None or (block := audit.block_units(audit_ppm(request, units))) > 2:
+        return ()
+    part = "all" if block == 1 else "half"
+    return (
+        f"for a bound of {100 * request.max_wrong:g} %, this machine executes {part} of the "
+        f"{units:,} units itself, so volunteers save it {'no' if block == 1 else 'little'} work; "
+        "a larger --max-wrong needs fewer audits",
+    )
 
 
 def shards_of(request: SubmitRequest, units: int, volunteers: int, unit_ms: int = 0) -> int:
@@ -403,6 +423,8 @@ def told(manifest: Manifest, ringers: int, table: UnitTable | None = None) -> di
             "assume_faulty": stop.faulty_ppm / 10**6,
         }
     tolerances = comparison.outputs if isinstance(comparison, Tolerance) else ()
+    needs = () if table is None else needs_of(table)
+    pinned = [need.removeprefix(CLASS) for need in needs if need.startswith(CLASS)]
     return {
         **decided,
         "replicas_max": stop.replicas_max,
@@ -426,6 +448,7 @@ def told(manifest: Manifest, ringers: int, table: UnitTable | None = None) -> di
         "budget": None if budget is None else budget * batch,
         "batch": batch,
         "full_optimization": options.full_optimization,
+        "numeric_class": pinned[0] if pinned else None,
         "private": private is not None,
         "volunteers": None if not chosen else [peer_text(peer) for peer in chosen],
         "key_delegate": None if delegate is None else peer_text(delegate),

@@ -21,7 +21,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId, PeerId, sha256
 from p2pfleet.core.model.job import StopRule
-from p2pfleet.core.model.needs import BATCHES
+from p2pfleet.core.model.needs import BATCHES, CLASS
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.durable_file import replace_file
@@ -110,6 +110,8 @@ class Submitter:
                     "most).",
                     ExitCode.USAGE,
                 )
+            if request.max_wrong is not None:
+                await self._driver.carry_out(ev.BoundRequested(sealed_id))
             if draft.table is not None:
                 await self._driver.submit(
                     await trio.to_thread.run_sync(
@@ -219,7 +221,9 @@ class Submitter:
         snapshot = self._driver.node.snapshot_for(model_class)
         records = () if snapshot is None else snapshot.snapshot.records
         checks = {record.peer: record.checks for record in records}
-        return Audience(current, older, tuple(checks.get(peer, 0) for peer in sorted(connected())))
+        counts = tuple(checks.get(peer, 0) for peer in sorted(connected()))
+        classes = [need for offer in offers for need in offer.accepts if need.startswith(CLASS)]
+        return Audience(current, older, counts, tuple(sorted(classes)))
 
     async def retry(
         self,
@@ -248,6 +252,8 @@ class Submitter:
             }
             # An item may have failed only because of its batch.
             over["batch"] = 1 if len(units) < LARGE_JOB else None
+            if changes.keys() & {"audit", "max_wrong"}:  # either replaces the other
+                over |= {"audit": None, "max_wrong": None}
             asked = {**note["request"], **dict.fromkeys(_fitted(note)), **over, **changes}
             known = asked["units"] or range(max(units) + 1)
             asked["units"] = [known[unit] for unit in units]

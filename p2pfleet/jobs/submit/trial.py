@@ -22,6 +22,7 @@ from p2pfleet.jobs.submit.batch_dependence import batch_dependence
 from p2pfleet.jobs.submit.conditioning import Conditioning, examine
 from p2pfleet.jobs.submit.fitting_bench import FittingBench
 from p2pfleet.jobs.submit.limits import BY_FAULT, Usage, shortfall
+from p2pfleet.jobs.submit.pinning import EXACT, QUANTISED, SENSITIVE
 from p2pfleet.jobs.submit.ringers import TIME_LIMIT_MS, Bench, Ringers, compute, how_many
 from p2pfleet.jobs.submit.samples import Sample, Samples
 from p2pfleet.jobs.submit.submission import SubmitRequest, comparison_of, limits_of
@@ -33,6 +34,7 @@ from p2pfleet.ports.sandbox import (
     SandboxReport,
 )
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
+from p2pfleet.runtime.executor.comparison import same_answer
 
 LONG_TRIAL_S = 10
 
@@ -116,6 +118,21 @@ class Trial:
         verdict = self._found.verdict
         if verdict in ("steady", "untested") or (quantised and verdict == "ill-conditioned"):
             self.warnings += await batch_warnings(self._bench, self._request, self._ran)
+
+    async def class_dependence(self, quantised: bool) -> str:
+        """Return why processors of two numeric classes may not give the same answer, or ""."""
+        if quantised:
+            return QUANTISED
+        floats = any(spec.dtype in FLOATS for spec in self._bench.child.signature.outputs)
+        if floats and isinstance(self.comparison, Exact):
+            return EXACT
+        if not self._found.unsteady:
+            return ""
+        # The conditioning test knows only the default tolerance, and the job's may be wider.
+        found = await trio.to_thread.run_sync(
+            same_answer, self._found.unsteady, self.first.outputs, self.comparison
+        )
+        return "" if found.same else SENSITIVE
 
     async def ringers(
         self,

@@ -12,7 +12,7 @@ export function jobState(job) {
   if (job.state === "active") {
     if (job.reason && !job.running) return ["paused", "Waiting"];
     if (job.done >= job.units) return ["busy", "Checking the results"];
-    return ["busy", job.left_s == null ? "Running" : `About ${duration(job.left_s)} left`];
+    return ["busy", job.left_s == null ? "Running" : `About ${duration(job.left_s)} left${job.certified ? ", plus audits" : ""}`];
   }
   if (job.state !== "completed") return ["idle", sentence(job.state).slice(0, -1)];
   return job.failed ? ["warning", `Done, ${count(job.failed, "unit")} failed`] : ["good", "Done"];
@@ -25,7 +25,8 @@ export function progressBar(job) {
 }
 
 export function progressText(job) {
-  return [`${number(job.done)} of ${count(job.units, "unit")}`, job.rate && rate(job.rate), job.volunteers && count(job.volunteers, "volunteer")]
+  const final = job.certified && `${number(job.settled)} final, ${number(job.certified)} not yet final`;
+  return [`${number(job.done)} of ${count(job.units, "unit")}`, final, job.rate && rate(job.rate), job.volunteers && count(job.volunteers, "volunteer")]
     .filter(Boolean)
     .join(" · ");
 }

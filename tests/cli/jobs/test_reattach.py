@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -65,6 +66,23 @@ def test_results_are_collected_from_the_network(
     assert result.exit_code == ExitCode.OK, result.output
     assert document(result)["job"] == DONE
     assert (tmp_path / "out" / "report.json").exists()
+
+
+@pytest.mark.parametrize(
+    ("auditing_s", "waited_s"), [(0, 20), (300, 310), (10**6, reattach.AUDITING_S)]
+)
+def test_collecting_waits_for_the_audits_of_a_lot(monkeypatch, auditing_s, waited_s):
+    clock = SimpleNamespace(now=-10)
+
+    async def call(method, **_):
+        await trio.lowlevel.checkpoint()
+        clock.now += 10
+        return job(open=0, certified=10, auditing=clock.now < auditing_s)
+
+    monkeypatch.setattr(waiting, "POLL_S", 0)
+    monkeypatch.setattr(reattach, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    trio.run(reattach._catch_up, SimpleNamespace(call=call), JOB, Output())
+    assert clock.now == waited_s
 
 
 def test_without_peers_there_are_no_results(

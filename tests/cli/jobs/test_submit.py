@@ -26,7 +26,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.comparison import OutputTolerance
 from p2pfleet.core.model.ids import PeerId, peer_text
 from tests.cli.conftest import Invoke, document
-from tests.cli.fake_node import DONE, ESTIMATE, JOB, KEPT, NETWORK, FakeNode, job, serving
+from tests.cli.fake_node import DONE, ESTIMATE, JOB, KEPT, NETWORK, FakeNode, Refusal, job, serving
 
 CHOSEN = [peer_text(PeerId(bytes([number]) * 32)) for number in (1, 2)]
 TERMS = {"stop": "quorum", "quorum": 2, "work": 7}
@@ -306,6 +306,30 @@ def test_a_dry_run_tells_estimates_and_publishes_nothing(
     assert "time       unknown  (4 volunteers)" in invoke(*arguments).stdout
     assert node.of("submit") == []
     assert {sent["unit_seconds"] for sent in node.of("estimate")} == {2}
+
+
+def test_a_bound_is_sent_only_if_it_is_asked_for(invoke: Invoke, files: Path, node: FakeNode):
+    node.answers["retry"] = lambda _: {"job": JOB}
+    assert invoke("submit", "model.onnx", "in").exit_code == 0
+    assert invoke("submit", "model.onnx", "in", "--max-wrong", "0.1%").exit_code == 0
+    assert [sent.get("max_wrong", "absent") for sent in node.of("submit")] == ["absent", 0.001]
+    assert invoke("job", "retry", JOB, "--max-wrong", "2%").exit_code == 0
+    for command in (("submit", "model.onnx", "in"), ("job", "retry", JOB)):
+        both = invoke(*command, "--max-wrong", "2%", "--audit", "0")
+        assert both.exit_code == ExitCode.USAGE
+        assert "cannot be combined" in both.stderr
+    assert [sent["changes"] for sent in node.of("retry")] == [{"max_wrong": 0.02}]
+
+
+def test_a_node_that_does_not_know_an_option_is_to_be_restarted(
+    invoke: Invoke, files: Path, node: FakeNode
+):
+    def as_release_0_2_0(_):
+        message = "The job cannot be published: Object contains unknown field `max_wrong`."
+        raise Refusal(message, "See p2pfleet submit --help.", ExitCode.USAGE)
+
+    node.answers["submit"] = as_release_0_2_0
+    assert "restart it" in invoke("submit", "model.onnx", "in", "--max-wrong", "1%").stderr
 
 
 def test_what_a_job_is_worth_is_passed_on(invoke: Invoke, files: Path, node: FakeNode) -> None:

@@ -351,7 +351,7 @@ async def test_strict_refuses_it_and_says_what_to_do(tmp_path: Path) -> None:
     assert "--tolerance" in caught.value.advice
     draft = await prepared(tmp_path, *JOBS["a classifier"][:2], strict=True, tolerance=False)
     assert draft.warnings == ()
-    (note,) = draft.notes
+    note = draft.notes[-1]
     assert "last digits of 'y'" in note, "bytes will not be equal on every machine"
     assert "--tolerance" in note
     draft = await prepared(tmp_path, *JOBS["a classifier"][:2], strict=True)

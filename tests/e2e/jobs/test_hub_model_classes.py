@@ -25,13 +25,13 @@ pytestmark = [
 ]
 
 LEVELS = ("native", "sse")
-UNITS, SENTENCES = 12, 8
+UNITS, SENTENCES = 50, 4
 
 
 @pytest.mark.parametrize(
     ("file", "each"), [(minilm.FLOAT32, 1), (minilm.QUANTISED, 2)], ids=["float32", "quantised"]
 )
-def test_minilm_completes_on_two_numeric_classes_and_nobody_is_contradicted(
+def test_minilm_completes_on_the_classes_that_it_suits_and_nobody_is_contradicted(
     packages: dict[str, Path], tmp_path: Path, file: str, each: int
 ) -> None:
     model = minilm.hub_file(file)
@@ -45,8 +45,14 @@ def test_minilm_completes_on_two_numeric_classes_and_nobody_is_contradicted(
     with masked_network(tmp_path, chosen, each) as network:
         classes = network.classes()
         assert len(set(classes.values())) == len(LEVELS)
-        job = network.run(model, tmp_path / "units", tmp_path / "results", split=None)
+        job = network.run(model, tmp_path / "units", tmp_path / "results", split=None, batch=None)
         assert (job["state"], job["settled"], job["failed"]) == ("completed", UNITS, 0), job
+        assert (job["basis"]["wrong"], job["basis"]["near"]) == (0, 0)
+        assert job["basis"]["wrong_share_max"] is not None
+        # A quorum takes two, so the job cannot do without any of these.
+        expected = network.alike() if file == minilm.QUANTISED else set(classes)
+        assert (network.voters(job), len(expected)) == (expected, 2)
+        print(f"{file}: {len(expected)} of {len(classes)} voted; {job['basis']['sentence']}")
         contradicted = network.contradicted()
         assert contradicted, "the publisher keeps records"
         assert not any(contradicted.values()), contradicted

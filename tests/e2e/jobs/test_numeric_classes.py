@@ -7,7 +7,6 @@ import os
 import platform
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -22,7 +21,7 @@ from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.jobs.results.verify import verify_results
 from p2pfleet.testnet.fork_server import ForkServer
-from tests.e2e.local import NodeProcess, finished, wait_until
+from tests.e2e.local import NodeProcess, document, finished, wait_until
 from tests.masked_cpus.package import build
 
 pytestmark = [
@@ -140,11 +139,21 @@ class Network:
     def run(self, model: Path, inputs: Path, results: Path, **terms: Any) -> dict[str, Any]:
         """Publish a job, wait for its end, fetch its results."""
         client = self.owner.client
-        terms = {"name": "layers", "split": "0:1", **terms}
-        answer = client.call("submit", model=str(model), inputs=[str(inputs)], batch=1, **terms)
+        terms = {"name": "layers", "split": "0:1", "batch": 1, **terms}
+        answer = client.call("submit", model=str(model), inputs=[str(inputs)], **terms)
         found = finished(client, answer["job"], JOB_S)
         client.call("results", job=answer["job"], output=str(results))
         return found
+
+    def alike(self) -> set[str]:
+        """The volunteers of the publisher's numeric class."""
+        own = self.owner.client.call("status")["sandbox"]["numeric_class"]
+        return {peer for peer, theirs in self.classes().items() if theirs == own}
+
+    def voters(self, job: dict[str, Any]) -> set[str]:
+        """The volunteers that voted in a job."""
+        shares = self.owner.client.call("account", job=job["id"])["shares"]
+        return {one["peer"] for one in shares} & self.classes().keys()
 
     def contradicted(self) -> dict[str, int]:
         """How often the publisher holds something against each volunteer that it has met."""
@@ -208,9 +217,7 @@ def test_honest_nodes_of_four_numeric_classes_agree_and_lose_no_reputation(
         assert len(set(classes.values())) == wanted
         assert "" not in classes.values()
 
-        begin = time.monotonic()
         job = network.run(float_model, inputs, tmp_path / "near", quorum=3)
-        near_s = time.monotonic() - begin
         assert (job["settled"], job["failed"]) == (UNITS, 0), job
         judged = network.contradicted()
         assert set(judged) == set(classes), "everybody took part"
@@ -221,18 +228,49 @@ def test_honest_nodes_of_four_numeric_classes_agree_and_lose_no_reputation(
         # In how many depends on who is quick: some classes often give equal bytes.
         assert proof.endorsed >= 5, "votes for other digests stand in certificates"
 
-        # Byte for byte, two of a class have to meet: it costs more, but nobody is blamed.
-        begin = time.monotonic()
+        # Byte for byte, only the publisher's class takes part.
         exact = network.run(float_model, few, tmp_path / "exact", quorum=2, tolerance=False)
-        exact_s = time.monotonic() - begin
-        assert exact["state"] == "completed"
-        assert exact["settled"] + exact["failed"] == EXACT_UNITS
+        assert (exact["state"], exact["settled"]) == ("completed", EXACT_UNITS)
+        assert (exact["basis"]["wrong"], exact["basis"]["near"]) == (0, 0)
+        assert network.voters(exact) <= network.alike()
         assert not any(network.contradicted().values()), network.contradicted()
         assert verify_results(tmp_path / "exact").problems == ()
         assert verify_results(tmp_path / "exact").endorsed == 0
-        print(
-            f"near: {job['votes'] / UNITS:.2f} votes a unit, {proof.endorsed} certificates with "
-            f"endorsements, {near_s:.0f} s; exact: {exact['votes'] / EXACT_UNITS:.2f} votes a "
-            f"unit, {exact['failed']} of {EXACT_UNITS} failed, {exact_s:.0f} s"
+
+
+def test_without_volunteers_of_its_class_a_job_names_the_option_that_completes_it(
+    packages: dict[str, Path], float_model: Path, tmp_path: Path
+) -> None:
+    inputs = _inputs(tmp_path / "inputs.npz", EXACT_UNITS)
+    with masked_network(tmp_path, {"sse": packages["sse"]}) as network:
+        assert not network.alike()
+        client = network.owner.client
+        submit = (
+            "submit", float_model, inputs, "--split", "0:1", "--exact",
+            "--data-dir", tmp_path / "owner",
+        )  # fmt: skip
+        (warning,) = document(*submit, "--dry-run")["warnings"]
+        assert "2 have another numeric class" in warning
+        assert "--audit 0" in warning
+
+        pinned = document(*submit)
+        own_class = client.call("status")["sandbox"]["numeric_class"]
+        assert pinned["terms"]["numeric_class"] == own_class[:24]
+        job = pinned["job"]["id"]
+        wait_until(
+            "the job says why it waits",
+            lambda: "--audit 0 accepts other classes" in client.call("job", job=job)["reason"],
         )
-        assert exact["votes"] / EXACT_UNITS > 2, "it costs more than the quorum"
+        assert document(*submit)["resumed"]
+
+        done = document(*submit, "--audit", "0", "--wait")
+        assert done["terms"]["numeric_class"] is None
+        assert (done["job"]["state"], done["job"]["settled"]) == ("completed", EXACT_UNITS)
+        assert done["job"]["basis"]["wrong_share_max"] is None
+        assert "confidence" not in done["job"]["basis"]["sentence"]
+
+        assert client.call("job", job=job)["votes"] == 0
+        client.call("cancel", job=job)
+        again = document("job", "retry", job, "--audit", "0", "--wait", *submit[-2:])
+        assert again["job"]["settled"] == EXACT_UNITS
+        assert not any(network.contradicted().values()), network.contradicted()

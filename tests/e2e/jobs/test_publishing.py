@@ -17,7 +17,6 @@ import trio
 from onnx import TensorProto, helper
 
 from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
-from p2pfleet.adapters.sandbox.inside.onnx_writer import node, write_model
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.api.terms import request_fields
 from p2pfleet.core import events as ev
@@ -96,7 +95,7 @@ def test_without_a_word_two_have_to_agree() -> None:
     assert stop_of(request(quorum=3)) == FixedQuorum(3, 9)
     assert stop_of(request(quorum=32)) == FixedQuorum(32, 64)
     assert stop_of(request(quorum=3, replicas_max=3)) == FixedQuorum(3, 3)
-    assert [audit_ppm(request(), units) for units in (200, 20_000)] == [100_000, 20_000]
+    assert [audit_ppm(request(), units) for units in (200, 20_000)] == [100_000, 14_925]
 
 
 def test_a_confidence_becomes_an_accepted_error_in_billionths() -> None:
@@ -440,15 +439,6 @@ async def test_a_job_stored_while_exact_was_the_default_is_resumed(tmp_path: Pat
 
 
 @guarded
-async def test_only_a_quantised_model_gets_the_note_on_numeric_classes(tmp_path: Path) -> None:
-    nodes = [node("DynamicQuantizeLinear", "x", "q s z"), node("DequantizeLinear", "q s z", "y")]
-    model = write_model(nodes, {"x": ROWS[:1]}, {"y": "float32"}, {})
-    for name, data, notes in (("quantised", model, 1), ("float", models.matmul(16), 0)):
-        draft = await prepared(tmp_path / name, data, {"x": ROWS[:2]})
-        assert sum("quantised" in note for note in draft.notes) == notes
-
-
-@guarded
 async def test_a_confident_job_says_all_that_it_asks_for(tmp_path: Path) -> None:
     draft = await prepared(
         tmp_path, models.matmul(16), {"x": ROWS}, confidence=0.999, tolerance=True, crowd=9,
@@ -469,6 +459,7 @@ async def test_a_confident_job_says_all_that_it_asks_for(tmp_path: Path) -> None
         "stop": "confidence", "confidence": 0.999, "assume_faulty": 0.1, "replicas_max": 11,
         "comparison": "tolerance", "tolerances": {}, "audit": 0.1, "ringers": 2,
         "model_class": "faces", "snapshot": bytes(range(32)).hex(), "crowd": 9, "work": 528,
+        "numeric_class": None, "max_wrong": None,
         "window_s": 1.25, "private": False, "volunteers": None, "key_delegate": None,
         "priority": "normal", "deadline_ms": None, "budget": None,
         "memory_mb": 512, "cpu_s": 60, "output_mb": 64, "lease_s": 30,

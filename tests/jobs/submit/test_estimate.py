@@ -5,9 +5,12 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from p2pfleet.core.model.job import Confidence, Effort, FixedQuorum, Limits
+from p2pfleet.cli.jobs.estimate import estimate_lines
+from p2pfleet.core.model.job import Confidence, Effort, FixedQuorum, Limits, Trust
 from p2pfleet.core.model.metering import MeterConfig
+from p2pfleet.core.rules.audit import default_ppm
 from p2pfleet.core.state.node.survey import Terms
+from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, shortfall
 from p2pfleet.ports.sandbox import Execution
 from tests.core.samples import ALICE, BOB, CAROL
@@ -19,6 +22,7 @@ FOUR = NetworkCapacity(slots=(1, 1, 2, 4), publishers=0, checks=None, cpu_w=10.0
 MANIFEST = msgspec.structs.replace(
     Folder().manifest,
     units=1_000, total_bytes=5_000_000, model_bytes=1_000_000, stop=FixedQuorum(2, 7),
+    trust=Trust(audit_ppm=0),
 )  # fmt: skip
 
 
@@ -31,7 +35,58 @@ def test_an_estimate_multiplies_the_first_unit() -> None:
     assert found["seconds"] == 460, "250 on each core, with 30 ms for each beside it"
     # Twice the inputs, the model to four, the outputs once, and three copies of both.
     assert found["transfer_bytes"] == 33_000_000
-    assert set(found["rests_on"]) == set(found) - {"units", "executions", "volunteers", "rests_on"}
+    unexplained = {"units", "executions", "volunteers", "quorums", "rests_on"}
+    assert set(found["rests_on"]) == set(found) - unexplained
+
+
+def audited(units: int, ppm: int | None = None) -> Manifest:
+    trust = Trust(audit_ppm=default_ppm(units) if ppm is None else ppm)
+    return msgspec.structs.replace(MANIFEST, units=units, trust=trust)
+
+
+def test_quorum_1_takes_half_the_time_for_the_same_bound() -> None:
+    found = estimate(audited(2_000), FIRST, FOUR)
+    same = {"audits": 84, "wrong_share_max": 0.036}
+    assert found["quorums"] == [
+        {"quorum": 2, "executions": 4_000, "seconds": 920, **same},
+        {"quorum": 1, "executions": 2_000, "seconds": 460, **same},
+    ]
+    assert (found["seconds"], found["wrong_share_max"]) == (920, 0.036)
+    two, one = estimate_lines(found)[-2:]
+    assert two == "quorum 2   about 15 min 20 s, 4000 executions, under 3.6 % wrong"
+    assert one.startswith("quorum 1   about 7 min 40 s, 2000 executions, under 3.6 % wrong")
+    assert "get through up to the bound" in one
+
+
+def test_one_volunteer_gives_a_time_only_for_quorum_1() -> None:
+    found = estimate(audited(2_000), FIRST, msgspec.structs.replace(FOUR, slots=(8,)))
+    assert [one["seconds"] for one in found["quorums"]] == [None, 460]
+    assert "quorum 2   too few volunteers" in estimate_lines(found)[-2]
+
+
+@pytest.mark.parametrize(("auditors", "seconds"), [(1, 160), (2, 76), (64, 67)])
+def test_no_job_is_faster_than_its_audits(auditors: int, seconds: int) -> None:
+    crowd = msgspec.structs.replace(FOUR, slots=(1,) * 500, auditors=auditors)
+    found = estimate(audited(2_000), FIRST, crowd)
+    assert [one["seconds"] for one in (found, *found["quorums"])] == [seconds] * 3
+
+
+@pytest.mark.parametrize(
+    ("ppm", "ratchet", "bound", "words"),
+    [
+        (0, False, None, "no error bound"),
+        (500, False, None, "no error bound"),
+        (10_000, False, 0.16, "under 16 % wrong"),
+        (10_000, True, 0.22, "under 22 % wrong"),
+        (1_000_000, False, 0, "every result checked here"),
+    ],
+)
+def test_the_bound_is_the_one_that_the_job_would_print(
+    ppm: int, ratchet: bool, bound: float | None, words: str
+) -> None:
+    found = estimate(audited(2_000, ppm), FIRST, FOUR, ratchet=ratchet)
+    assert found["wrong_share_max"] == bound
+    assert all(words in line for line in estimate_lines(found)[-3:])
 
 
 def test_others_who_publish_get_their_share_of_the_time() -> None:

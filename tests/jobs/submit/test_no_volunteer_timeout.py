@@ -7,9 +7,11 @@ from typing import Any
 
 import pytest
 
+from p2pfleet.api.job import Progress
 from p2pfleet.cli.hints import with_place
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
+from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout
 from p2pfleet.node.data_dir import DataDir
@@ -40,6 +42,23 @@ def test_commands_for_a_volunteer_do_not_get_the_publishers_folder(
     error = error_of(view(*publisher({BOB: made})))
     assert "'p2pfleet " in error
     assert with_place(error, DataDir(tmp_path, None)) == error
+
+
+def test_a_job_without_volunteers_of_its_class_names_the_option(capsys) -> None:
+    bench, job = publisher({ALICE: offer(), BOB: offer()})
+    bench.tell(ev.InputsKnown(job, (), needs=("class 00ff",)))
+    found = view(bench, job)
+    with JobProgress(Output(as_json=False, debug=False)) as progress:
+        progress.update(found)
+    assert capsys.readouterr().err.count("--audit 0 accepts other classes") == 1
+    assert "--audit 0, which prints no error bound" in error_of(found)
+    assert "audit=0 accepts other classes" in Progress.of(found).reason
+
+
+def test_the_error_gives_the_jobs_own_reason() -> None:
+    job = view(*publisher({}))
+    assert "The job waits" not in error_of(job)
+    assert "The job waits: nobody has it." in error_of({**job, "reason": "nobody has it"})
 
 
 def test_the_view_of_an_older_node_still_times_out() -> None:

@@ -22,7 +22,7 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import JobId, sha256
 from p2pfleet.core.model.job import Limits, PrivateTable, UnitTable
-from p2pfleet.core.model.needs import DEFAULT_ACCEPTS
+from p2pfleet.core.model.needs import accepted_needs
 from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.audit import default_ppm
 from p2pfleet.core.wire.batches import encode_batch
@@ -69,6 +69,8 @@ class Publisher:
         self.packs = FilePacks(folder / "packs", 2**30, 0)
         self.drafts: list[Draft] = []
         self.indexed_when_published: list[bool] = []
+        self.durable: list[object] = []
+        self.own_class = sandbox.report.capability.numeric_class
         self.run = run
         self.members = SimpleNamespace(volunteers=list, offers={}, older={})
         self.members.candidates = lambda: [*self.members.offers, *self.members.older]
@@ -80,7 +82,9 @@ class Publisher:
         config = SimpleNamespace(
             network=SimpleNamespace(id=bytes(32)), data_dir=self.data_dir, unit_limits=most
         )
-        driver = SimpleNamespace(node=self.node, publish=self._publish, submit=self._ignore)
+        driver = SimpleNamespace(
+            node=self.node, publish=self._publish, submit=self._ignore, carry_out=self._carry_out
+        )
         self.submitter = Submitter(
             cast("Any", config),
             cast("Any", driver),
@@ -89,8 +93,8 @@ class Publisher:
             partial(prepare, packs=self.packs, sandbox=sandbox, secret_of=sha256),
         )
 
-    def connect(self, current: int = 0, older: int = 0) -> None:
-        offer = Offer(DEFAULT_NODE, DEFAULT_ACCEPTS, True)
+    def connect(self, current: int = 0, older: int = 0, numeric_class: bytes = b"") -> None:
+        offer = Offer(DEFAULT_NODE, accepted_needs(None, numeric_class or self.own_class), True)
         self.members.offers = {bytes([number]): (0, offer) for number in range(current)}
         self.members.older = {bytes([255 - number]): True for number in range(older)}
 
@@ -101,6 +105,10 @@ class Publisher:
 
     async def _ignore(self, event: object) -> None:
         await trio.lowlevel.checkpoint()
+
+    async def _carry_out(self, event: object) -> None:
+        await trio.lowlevel.checkpoint()
+        self.durable.append(event)
 
     def index(self, job: JobId) -> Path:
         return row_index_path(self.data_dir, job.hex())
@@ -209,7 +217,7 @@ def test_the_trial_stops_at_what_the_node_and_the_machine_can_give(
 def test_integer_inputs_get_a_note_on_how_floats_are_compared(publisher: Publisher) -> None:
     (note,) = publisher.draft(HUNGRY, needing(1)).notes
     assert "compared within a tolerance" in note
-    (note,) = publisher.draft(HUNGRY, needing(1), tolerance=False).notes
+    note = publisher.draft(HUNGRY, needing(1), tolerance=False).notes[-1]
     assert "use --tolerance in place of --exact" in note
 
 

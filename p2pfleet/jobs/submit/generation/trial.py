@@ -20,9 +20,10 @@ from p2pfleet.core.model.job import Exact, RunOptions
 from p2pfleet.core.wire.generation import TOKEN_BYTES, draft_of, prompt_bundle, with_draft
 from p2pfleet.jobs.submit.fitting_bench import FittingBench
 from p2pfleet.jobs.submit.limits import CPU, Usage, shortfall
+from p2pfleet.jobs.submit.pinning import PINNED
 from p2pfleet.jobs.submit.ringers import Ringers
 from p2pfleet.jobs.submit.samples import Sample, Samples
-from p2pfleet.jobs.submit.submission import SubmitRequest, check_bounds, limits_of
+from p2pfleet.jobs.submit.submission import SubmitRequest, audit_ppm, check_bounds, limits_of
 from p2pfleet.jobs.submit.trial import Trial, explained
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
 
@@ -133,6 +134,10 @@ class GenerationTrial(Trial):
     async def check_rows(self, quantised: bool) -> None:
         """Do nothing: a unit is one prompt."""
 
+    async def class_dependence(self, quantised: bool) -> str:
+        """Return nothing: :meth:`measure` pins the job through its decoding."""
+        return ""
+
     async def ringers(self, *_: object) -> Ringers:
         """Return none: a ringer costs a whole answer, and an audit one pass."""
         return Ringers()
@@ -157,7 +162,7 @@ class GenerationTrial(Trial):
         self._estimate(whole.cpu_us, generated.cpu_us // count)
         self.first = Execution(generated.outputs, self.first_us, self.first_us // 1000)
         if why := await self._cannot_check(short, generated.outputs):
-            pinned = b"" if self._request.audit == 0 else self._own_class
+            pinned = self._own_class if audit_ppm(self._request) else b""
             self._decoding = replace(self._decoding, gap_ppm=0, numeric_class=pinned)
             self.notes = (_regenerating(why, bool(pinned)),)
         elif prompts.longest_answer > DRAFT_TOKENS_MAX:
@@ -209,12 +214,8 @@ class GenerationTrial(Trial):
 
 
 def _regenerating(why: str, pinned: bool) -> str:
-    who = (
-        "only volunteers with this machine's numeric class take part (--audit 0 admits all)"
-        if pinned
-        else "only volunteers of one numeric class can agree on an answer"
-    )
+    who = PINNED if pinned else "volunteers of one numeric class can agree on an answer"
     return (
         f"{why}. Every vote therefore generates the answer again, which doubles the cost, and "
-        f"{who}. A float32 model with the default comparison has neither limit"
+        f"only {who}. A float32 model with the default comparison has neither limit"
     )
