@@ -54,7 +54,12 @@ class GeneratedRows(TaskRows):
                 self._ids += rows.columns[CUSTOM_ID].to_pylist()
 
     def _store(self, result: UnitResult, rows: list[int], offsets: list[int]) -> None:
-        self._tokens[rows[0]] = tuple(result.outputs["tokens"].ravel().tolist())
+        tokens = tuple(result.outputs["tokens"].ravel().tolist())
+        if fault := self._decoder.fault(tokens):
+            self._fail(result.index, rows, fault)
+        else:
+            self._tokens[rows[0]] = tokens
+            self._stored = True
 
     def completions(self) -> list[Completion]:
         """Return one result per prompt."""

@@ -338,5 +338,5 @@ def _read(
         if isinstance(value, str)
         else UnitResult(index, answer.state, value, "", names.get(index, ""))
         for answer in answers
-        for index, value in stream.read(answer, found.batching)
+        for index, value in stream.read(answer, found.batching, found.expected)
     ]

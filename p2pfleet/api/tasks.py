@@ -15,6 +15,7 @@ import numpy as np
 import trio
 
 from p2pfleet.adapters.inputs import Array
+from p2pfleet.adapters.inputs.misfits import task_misfits
 from p2pfleet.adapters.inputs.row_index import read_row_index
 from p2pfleet.api.job import TrioJob, UnitResult
 from p2pfleet.api.terms import UnitFailed
@@ -105,6 +106,7 @@ class TaskRows:
         self._task: Mapping[str, Any] = {}
         self._files: list[str] = []
         self._places: dict[int, tuple[list[int], list[int]]] = {}
+        self._outputs: dict[int, tuple[Array, list[int], list[int]]] = {}
         self._values: Array | None = None
         self._classes: Array = np.empty(0)
         self._count = 0
@@ -146,6 +148,7 @@ class TaskRows:
             nursery.cancel_scope.cancel()
         if fault is not None:
             raise fault
+        await trio.to_thread.run_sync(self._arrange)
         if self._places:
             progress = await job.progress()
             why = f"the job ended early: {progress.reason or f'it is {progress.state}'}"
@@ -168,22 +171,44 @@ class TaskRows:
             return
         rows, offsets = self._places.pop(result.index)
         if result.state == "failed":
-            self.errors |= dict.fromkeys(rows, f"unit {result.index} failed: {result.reason}")
-            return
-        self._store(result, rows, offsets)
-        self._stored = True
+            self._fail(result.index, rows, result.reason)
+        else:
+            self._store(result, rows, offsets)
+
+    def _fail(self, unit: int, rows: list[int], reason: str) -> None:
+        self.errors |= dict.fromkeys(rows, f"unit {unit} failed: {reason}")
 
     def _store(self, result: UnitResult, rows: list[int], offsets: list[int]) -> None:
-        (output,) = result.outputs.values()
+        outputs = list(result.outputs.values())
+        self._outputs[result.index] = (
+            outputs[0] if len(outputs) == 1 else np.empty(0),
+            rows,
+            offsets,
+        )
+
+    def _arrange(self) -> None:
+        """Move the stored outputs to their rows. Only all of them show which are malformed."""
         labels = self._task.get("labels")
-        fits = output.ndim == 2 and len(output) > max(offsets)
-        if not fits or (labels and output.shape[1] != len(labels)):
+        shapes = {unit: output.shape for unit, (output, _, _) in self._outputs.items()}
+        heights = {unit: len(rows) for unit, (_, rows, _) in self._outputs.items()}
+        misfits = task_misfits(shapes, heights, len(labels) if labels else None)
+        if misfits and len(misfits) == len(shapes):
+            unit = min(misfits)
             raise P2pfleetError(
-                f"the model returned the shape {list(output.shape)} for {len(rows)} items"
+                f"the model returned the shape {list(shapes[unit])} for {heights[unit]} items"
                 + (f" and {len(labels)} labels." if labels else "."),
                 "Check that the model and its config.json belong together.",
             )
-        values = output[offsets]
+        while self._outputs:
+            unit, (output, rows, offsets) = self._outputs.popitem()
+            if unit in misfits:
+                self._fail(unit, rows, misfits[unit])
+            else:
+                self._place(output[offsets], rows)
+                self._stored = True
+
+    def _place(self, values: Array, rows: list[int]) -> None:
+        labels = self._task.get("labels")
         width = self._task["top"] if labels else values.shape[1]
         if self._values is None:
             self._values = np.full((self._count, width), np.nan, np.float32)

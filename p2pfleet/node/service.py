@@ -375,9 +375,9 @@ class RunningNode:
         opened = open_sealed(stored.manifest)
         assert isinstance(opened, VerifiedManifest)
         lock = await self._lock(job, opened.manifest)
-        ledger = await self.outcomes.refresh(job)
-        if view["batch"] is None:  # the table may have arrived only now
-            view = self.job(job)
+        expected, failures_of = await self.outcomes.scan(job)
+        if view["batch"] is None or view["state"] != "active":
+            view = self.job(job)  # the table may have arrived only now, or an item is malformed
         delegate = None
         if lock is not None:
             delegate = await trio.to_thread.run_sync(delegate_of, self._packs, opened.manifest)
@@ -400,7 +400,8 @@ class RunningNode:
             progress=progress,
             outputs=outputs,
             batching=self.outcomes.batching(job),
-            failures_of=None if ledger is None else ledger.current_failures,
+            failures_of=failures_of,
+            expected=expected,
             packed=packed,
             retry_of=retry_of,
             signer=self._signer,

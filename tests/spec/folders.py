@@ -72,6 +72,8 @@ class Folder:
         parameters: NetworkParameters = PARAMETERS,
         lock: JobCipher | None = None,
         table: bytes = b"table",
+        model: bytes = b"model",
+        audit_ppm: int = 0,
     ) -> None:
         self.lock = lock
         self.parameters = parameters
@@ -86,8 +88,8 @@ class Folder:
             network=network,
             publisher=PUBLISHER,
             name="forged",
-            model=cid_of(b"model"),
-            model_bytes=5,
+            model=cid_of(model),
+            model_bytes=len(model),
             table=cid_of(table),
             table_bytes=len(table),
             units=UNITS,
@@ -100,7 +102,7 @@ class Folder:
             issued_ms=1,
             expires_ms=2,
             salt=bytes(16),
-            trust=Trust(snapshot=self.snapshot, ringers=named),
+            trust=Trust(snapshot=self.snapshot, ringers=named, audit_ppm=audit_ppm),
         )
         self.sealed = SIGNERS["publisher"].seal(self.manifest)
         self.job = job_id(self.sealed)

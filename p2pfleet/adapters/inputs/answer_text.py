@@ -13,6 +13,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from typing import IO, Any
 
+from p2pfleet.adapters.inputs.misfits import MALFORMED
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.extras import require
 
@@ -43,10 +44,19 @@ class AnswerDecoder:
             ) from error
         self._ends = frozenset(task["end_tokens"])
 
+    def fault(self, tokens: Sequence[int]) -> str:
+        """Return why ``tokens`` are no answer that can be decoded; empty if they are one."""
+        if not tokens:
+            return f"{MALFORMED}: the answer has no tokens"
+        for token in sorted(set(tokens) - self._ends):
+            if not 0 <= token < 2**32 or self._tokenizer.id_to_token(token) is None:
+                return f"{MALFORMED}: the tokenizer has no token {token}"
+        return ""
+
     def decode(self, tokens: Sequence[int]) -> tuple[str, str]:
         """Return the text without special tokens, and the finish reason: stop or length."""
         stopped = not self._ends.isdisjoint(tokens[-1:])
-        said = [token for token in tokens[: len(tokens) - stopped] if token >= 0]
+        said = list(tokens[: len(tokens) - stopped])
         return self._tokenizer.decode(said), "stop" if stopped else "length"
 
 

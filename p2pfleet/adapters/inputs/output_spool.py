@@ -71,6 +71,7 @@ class SpooledOutput(Spool):
         self.units: Integers = np.zeros(0, np.int64)
         self.shapes: Integers = np.zeros((0, 0), np.int64)
         self._starts: Integers = np.zeros(0, np.int64)
+        self._ranks: Integers = np.zeros(0, np.int64)
         self._added: dict[int, tuple[int, ...]] = {}
 
     def add(self, unit: int, tensor: Tensor) -> None:
@@ -88,13 +89,25 @@ class SpooledOutput(Spool):
         """Index what was added."""
         self.file.flush()
         added, self._added = self._added, {}
+        self._ranks = np.fromiter(map(len, added.values()), np.int64)
         # A model that squeezes its output drops the batch axis in a unit of one row.
-        rank = max(map(len, added.values()))
+        rank = int(self._ranks.max())
         shapes = [(1,) * (rank - len(shape)) + shape for shape in added.values()]
         self.units = np.fromiter(added, np.int64)
         self.shapes = np.array(shapes, np.int64).reshape(len(added), rank)
         sizes = self.shapes.prod(axis=1)
         self._starts = sizes.cumsum() - sizes
+
+    def own_shapes(self) -> dict[int, list[int]]:
+        """Return each finished unit's shape with its own number of axes."""
+        found = zip(self.units.tolist(), self.shapes.tolist(), self._ranks.tolist(), strict=True)
+        return {unit: shape[len(shape) - rank :] for unit, shape, rank in found}
+
+    def keep(self, kept: Mask) -> None:
+        """Forget the finished units that are not ``kept``; one at least must be."""
+        self.units, self._starts = self.units[kept], self._starts[kept]
+        self._ranks = self._ranks[kept]
+        self.shapes = self.shapes[kept, self.shapes.shape[1] - self._ranks.max() :]
 
     def heights(self, whole: bool = False) -> Integers:
         """Return the number of rows in each finished unit; with ``whole`` a unit is one row."""

@@ -21,6 +21,7 @@ from p2pfleet.adapters.inputs.answer_text import (
     FINISH_REASON,
     AnswerDecoder,
 )
+from p2pfleet.adapters.inputs.misfits import MALFORMED, row_misfits, task_misfits
 from p2pfleet.adapters.inputs.output_spool import Cells, Integers, Mask, SpooledOutput
 from p2pfleet.adapters.inputs.reading import Refused
 from p2pfleet.adapters.inputs.row_index import IndexedRows, printable, read_row_index
@@ -48,6 +49,8 @@ class JobInputs:
         units: The number of units.
         names: The units' names; empty if they are not known.
         error_of: Why a unit has no output.
+        reject: Told of each unit whose output does not fit its rows, and why, before ``error_of``
+            is asked about it.
         row_index: The job's row index, if its input was a table.
     """
 
@@ -55,6 +58,7 @@ class JobInputs:
     names: Sequence[str] = ()
     error_of: Callable[[int], str] = "unit {} has no result".format
     row_index: Path | None = None
+    reject: Callable[[int, str], None] = lambda unit, reason: None
 
     def name_of(self, unit: int) -> str | None:
         """Return the name of ``unit``, if it is known."""
@@ -168,13 +172,16 @@ class Join:
         self._unsent = 0
         for batch in self._index():
             self._survey(batch)
+        self._reject(self._misfits())
         self._loose = np.flatnonzero(self._input_rows[:NONE] == 0)
         self.whole: set[str] = set()
         self.by_input_row = bool(self._sources)
         self._attributed = self.by_input_row
         if self.task is None:
             self._plan(parquet)
-            self.results = {name: _column(one, name in self.whole) for name, one in outputs.items()}
+            self.results = {
+                name: _column(one, name in self.whole) for name, one in self.outputs.items()
+            }
         else:
             self.results = self._plan_task(self.task)
         if not self._attributed:
@@ -216,6 +223,46 @@ class Join:
             column.values += len(array) - array.null_count
             if array.type not in column.types:
                 column.types.append(array.type)
+
+    def _misfits(self) -> dict[int, str]:
+        """Return why the outputs of some units do not fit their input rows."""
+        rows = self._input_rows[self._finished]
+        if self.task is None:
+            found: dict[int, str] = {}
+            for name, one in () if self.stack else self.outputs.items():
+                found |= row_misfits(name, self._finished, one.heights(), rows)
+            return found
+        output = self.outputs.get(_TASK_OUTPUTS[self.task["kind"]])
+        if self.task["kind"] == "generate":
+            self._decoder = AnswerDecoder(self.task)
+            return {} if output is None else dict(self._undecodable(output))
+        if output is None:
+            return {}
+        wanted = dict(zip(self._finished.tolist(), rows.tolist(), strict=True))
+        found = task_misfits(output.own_shapes(), wanted, len(self.task.get("labels", ())) or None)
+        return found if len(found) < len(wanted) else {}  # or else the row index is at fault
+
+    def _undecodable(self, output: SpooledOutput) -> Iterator[tuple[int, str]]:
+        for unit, shape in output.own_shapes().items():
+            cells = output.read(np.array([unit]), np.zeros(1, np.int64), np.ones(1, bool), True)
+            if len(shape) != 1:
+                yield unit, f"{MALFORMED}: the answer has the shape {shape}"
+            elif fault := self._decoder.fault(cells.elements.tolist()):
+                yield unit, fault
+
+    def _reject(self, reasons: Mapping[int, str]) -> None:
+        """Treat these finished units as failed."""
+        if not reasons:
+            return
+        for unit, reason in reasons.items():
+            self.done[unit] = False
+            self.job.reject(unit, reason)
+        kept = self.done[self._finished]
+        self._finished = self._finished[kept]
+        if not kept.any():
+            self.outputs = {}
+        for output in self.outputs.values():
+            output.keep(kept)
 
     def _plan(self, parquet: bool) -> None:
         """Decide which outputs are split into rows, and whether those are the input's rows."""
@@ -273,7 +320,6 @@ class Join:
         if task["kind"] == "generate":
             if self.outputs and (output is None or output.row_shape(False) != ()):
                 raise self._misfit(f"the job has no output {name!r} of the expected shape")
-            self._decoder = AnswerDecoder(task)
             text, count = ResultColumn(None), ResultColumn(np.dtype("<i8"))
             return {ANSWER: text, FINISH_REASON: text, COMPLETION_TOKENS: count}
         if self.outputs and (

@@ -30,3 +30,10 @@ def declared_outputs(model: bytes) -> tuple[DeclaredOutput, ...]:
         )
         for value in graph.outputs
     )
+
+
+def free_input_axes(model: bytes) -> int:
+    """Return the most free axes that an input of an admitted model has; 1 for an unknown shape."""
+    graph = Reader(Wire(model)).model().graph
+    shapes = (None if value.kind is None else value.kind.shape for value in graph.inputs)
+    return max((1 if shape is None else shape.count(None) for shape in shapes), default=0)

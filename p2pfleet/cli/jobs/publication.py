@@ -151,6 +151,8 @@ def publish(
             found = await (until_stored() if embedded else link.call("job", job=job))
         if to is not None and is_over(found) and (submission.first or _has_content(found, to)):
             await save(link, to)
+            if submission.saved is not None and not submission.first:
+                found = submission.saved.job  # reading the outputs can reveal malformed ones
         return found
 
     async def save(link: Link, to: Destination) -> None:

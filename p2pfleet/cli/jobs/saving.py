@@ -54,12 +54,13 @@ async def save_results(
         else:
             with scratch_folder(data_dir) as folder:
                 retries = await _write_folder(link, job, folder, packed=True)
+                rejected: set[int] = set()
                 write = partial(
                     write_results_file, folder, to.path, to.form, stack=to.stack, data_dir=data_dir,
-                    note=lambda text: output.note(f"note: {text}"),
+                    note=lambda text: output.note(f"note: {text}"), rejected=rejected,
                 )  # fmt: skip
                 units = await trio.to_thread.run_sync(write)
-                rows = await trio.to_thread.run_sync(row_counts, folder, data_dir)
+                rows = await trio.to_thread.run_sync(row_counts, folder, data_dir, rejected)
     found = await link.call("job", job=job)
     with suppress(P2pfleetError):  # the data then stays on disk, which is no reason to fail
         for one in filter(is_over, (found, *retries)):

@@ -11,9 +11,9 @@ import numpy as np
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.sandbox.inside.bundle import ITEM_BYTES, BundleReader
-from p2pfleet.core.errors import Malformed
-from p2pfleet.jobs.results.batches import Batching, items_in
+from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, Answer
+from p2pfleet.jobs.results.screening import Expected, opened_items, screened
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
 
 READ_BYTES = 16 * 2**20
@@ -74,9 +74,11 @@ class AnswerStream:
             self._held.clear()
         return due
 
-    def read(self, answer: Answer, batching: Batching) -> Iterable[tuple[int, Value]]:
+    def read(
+        self, answer: Answer, batching: Batching, expected: Expected = ()
+    ) -> Iterable[tuple[int, Value]]:
         """Return the new values of an answer's items, by index. Blocks."""
-        unit, values = answer.unit, read_items(answer, batching)
+        unit, values = answer.unit, read_items(answer, batching, expected)
         if values is None:
             self.owed[unit] = None
             return ()
@@ -85,7 +87,7 @@ class AnswerStream:
             items = [item for item in items if isinstance(item[1], str)]
         self._doubted.discard(unit)
         if answer.state == "certified" and any(isinstance(value, str) for value in values):
-            # A failure within a batch counts only when the publisher has checked it.
+            # Such a failure counts only once it is settled: the publisher may replace it.
             items = [item for item in items if not isinstance(item[1], str)]
             self._doubted.add(unit)
         self.delivered += 1
@@ -115,14 +117,13 @@ def portions(answers: Sequence[Answer], batching: Batching) -> Iterator[list[Ans
         yield some
 
 
-def read_items(answer: Answer, batching: Batching) -> list[Value] | None:
+def read_items(answer: Answer, batching: Batching, expected: Expected = ()) -> list[Value] | None:
     """Return the outputs, or the reason of failure, of each item of a unit. Blocks.
 
     Returns ``None`` if the unit's output is not on the node's disk.
     """
-    count = len(batching.span(answer.unit))
     if answer.state == "failed":
-        return [answer.reason] * count
+        return [answer.reason] * len(batching.span(answer.unit))
     if not answer.path:
         return None
     try:
@@ -133,22 +134,17 @@ def read_items(answer: Answer, batching: Batching) -> list[Value] | None:
         return None  # moved since it was located
     if hashlib.sha256(data).hexdigest() != answer.digest:
         return None
+    cipher = None
     if answer.key:
-        lock = UnitCipher(bytes.fromhex(answer.key), bytes.fromhex(answer.salt), answer.unit)
-        data = lock.open("output", data)
+        cipher = UnitCipher(bytes.fromhex(answer.key), bytes.fromhex(answer.salt), answer.unit)
+    items = screened(opened_items(data, cipher, batching, answer.unit), expected)
     reader = BundleReader()
-    return [
-        item if isinstance(item, str) else _arrays(item, reader)
-        for item in (items_in(data, count) if batching.size else [data])
-    ]
+    return [item if isinstance(item, str) else _arrays(item, reader) for item in items]
 
 
 def _arrays(bundle: bytes, reader: BundleReader) -> dict[str, Array]:
     """Copy a bundle's arrays. ``reader`` parses a layout once for all items that share it."""
-    try:
-        return {
-            name: np.ndarray(shape, _DTYPES[dtype], bundle, start).copy()
-            for name, dtype, shape, start, _ in reader.read(memoryview(bundle))
-        }
-    except (ValueError, MemoryError) as error:
-        raise Malformed(str(error)) from error
+    return {
+        name: np.ndarray(shape, _DTYPES[dtype], bundle, start).copy()
+        for name, dtype, shape, start, _ in reader.read(memoryview(bundle))
+    }

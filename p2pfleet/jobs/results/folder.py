@@ -54,7 +54,7 @@ def check_results_folder(folder: Path, job: str | None = None) -> Path:
 
 def _holds_nothing_else(folder: Path, names: list[str], job: str) -> bool:
     """Whether these are results of ``job``, perhaps cut off before the report was written."""
-    own = {*OWN_FILES, "outputs", "retry"}
+    own = {*OWN_FILES, "outputs", "malformed", "retry"}
     if not all(name in own or name.startswith(".") or name.endswith(".new") for name in names):
         return False
     report = folder / "report.json"

@@ -1,7 +1,8 @@
 """Count the items of batched jobs, for the views of a running node.
 
 The core counts batches and does not look into outputs. Which items of a settled batch failed is
-read from its output once, and saved when the job ends, because outputs may then be evicted.
+read from its output once, and saved when the job ends, because outputs may then be evicted. The
+outputs of a job without batches can be large, so they are read only on demand.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import logging
 import sys
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -23,27 +24,30 @@ import msgspec
 from p2pfleet.core.effects import SaveUnits, UnitRow
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256
+from p2pfleet.core.model.ids import Digest, JobId
 from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.state.job.job import FAILURES_KEPT
-from p2pfleet.core.wire.batches import is_uniform
+from p2pfleet.core.wire.batches import Item
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.tables import START_BYTES, has_options
 from p2pfleet.durable_file import make_folder, replace_file
 from p2pfleet.jobs.results.basis import restated
-from p2pfleet.jobs.results.batches import Batching, Failure, failures_among, items_in
+from p2pfleet.jobs.results.batches import Batching, Failure, failures_among
+from p2pfleet.jobs.results.job_outputs import JobOutputs
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.executor.drafts import PUBLISHER_GAPS
-from p2pfleet.runtime.executor.unit_keys import SecretOf, own_lock
+from p2pfleet.runtime.executor.unit_keys import SecretOf
 
 log = logging.getLogger(__name__)
 
 LETTERS = {"open": "o", "certified": "c", "settled": "s", "contested": "x", "failed": "f"}
 JOBS_KEPT = 512
 _DECIDED = ("certified", "settled", "contested", "failed")
+_Saved = tuple[dict[int, list[Failure]]] | dict[int, list[Failure]]
+"""The failures by batch. Release 0.2.0 saved the bare dictionary, without malformed items."""
 
 
 def failures_path(notes: Path, job: JobId) -> Path:
@@ -64,13 +68,13 @@ class ItemLedger:
         self,
         batching: Batching,
         stored_rows: Callable[[], list[tuple[int, str, bytes]]],
-        read_output: Callable[[int, Digest], bytes],
+        read_items: Callable[[int, Digest], list[Item]],
         file: Path,
     ) -> None:
         self.summary: tuple[Counter[str], list[Failure]] = Counter(), []
         self._batching = batching
         self._stored_rows = stored_rows
-        self._read_output = read_output
+        self._read_items = read_items
         self._file = file
         self._lock = threading.Lock()
         self._loaded = False
@@ -81,6 +85,7 @@ class ItemLedger:
         self._first: list[Failure] = []
         self._reasons: dict[int, str] = {}
         self._read: dict[int, list[Failure]] = {}
+        self._unscreened: dict[int, list[Failure]] = {}
 
     def note(self, rows: Mapping[int, UnitRow]) -> None:
         """Queue the core's newest rows, by batch."""
@@ -100,8 +105,11 @@ class ItemLedger:
         try:
             if not self._loaded:
                 with suppress(OSError, msgspec.MsgspecError):
-                    saved = self._file.read_bytes()
-                    self._read = msgspec.msgpack.decode(saved, type=dict[int, list[Failure]])
+                    saved = msgspec.msgpack.decode(self._file.read_bytes(), type=_Saved)
+                    if isinstance(saved, dict):
+                        self._unscreened = saved
+                    else:
+                        (self._read,) = saved
                 for row in self._stored_rows():
                     self._apply(*row)
                 self._loaded = True
@@ -168,20 +176,19 @@ class ItemLedger:
 
     def _read_failures(self, batch: int, digest: Digest) -> None:
         try:
-            span = self._batching.span(batch)
-            output = self._read_output(batch, digest)
-            whole = is_uniform(output, len(span))
-            found = [] if whole else failures_among(items_in(output, len(span)), span)
-        except (KeyError, Malformed, P2pfleetError) as error:
-            log.warning("the output of batch %d cannot be read: %r", batch, error)
-            return
+            found = failures_among(self._read_items(batch, digest), self._batching.span(batch))
+        except (KeyError, P2pfleetError) as error:
+            if batch not in self._unscreened:
+                log.warning("the output of batch %d cannot be read: %r", batch, error)
+                return
+            found = self._unscreened[batch]
         self._read[batch] = [Failure(item, sys.intern(reason)) for item, reason in found]
         self._unsaved = True
 
     def _save(self) -> None:
         try:
             make_folder(self._file.parent)
-            replace_file(self._file, msgspec.msgpack.encode(self._read))
+            replace_file(self._file, msgspec.msgpack.encode((self._read,)))
         except OSError as error:
             log.warning("%s cannot be written: %s", self._file, error)
         else:
@@ -202,6 +209,7 @@ class JobItems:
         self._batchings: dict[JobId, Batching] = {}
         self._decodings: dict[JobId, Decoding] = {}
         self._ledgers: dict[JobId, ItemLedger] = {}
+        self._outputs: dict[JobId, JobOutputs] = {}
         self._early: dict[JobId, dict[int, UnitRow]] = {}
 
     def batching(self, job: JobId, manifest: Manifest) -> Batching | None:
@@ -218,14 +226,28 @@ class JobItems:
                 self._batchings[job] = Batching(manifest.units)
         return self._batchings[job]
 
+    def outputs(self, job: JobId, manifest: Manifest) -> JobOutputs | None:
+        """Return the reader of an own job's outputs, or ``None`` if its unit table is not here."""
+        batching = self.batching(job, manifest)
+        if batching is not None and job not in self._outputs:
+            rows, generates = partial(self._store.units, job), job in self._decodings
+            self._outputs[job] = JobOutputs(
+                manifest, batching, generates, rows, self._packs, self._secret_of
+            )
+        return self._outputs.get(job)
+
+    def malformed(self, job: JobId) -> Mapping[int, str]:
+        """Return the malformed units that are known of an own job without batches."""
+        return self._outputs[job].malformed if job in self._outputs else {}
+
     def ledger(self, job: JobId, manifest: Manifest) -> ItemLedger | None:
         """Return the ledger of an own job, if it is batched."""
-        batching = self.batching(job, manifest)
-        if batching is None:
+        batching, outputs = self.batching(job, manifest), self.outputs(job, manifest)
+        if batching is None or outputs is None:
             return None
         early = self._early.pop(job, {})
         if batching.size and job not in self._ledgers:
-            rows, read = partial(self._store.units, job), partial(self._output, manifest)
+            rows, read = partial(self._store.units, job), outputs.items
             self._ledgers[job] = ItemLedger(batching, rows, read, failures_path(self._notes, job))
             self._ledgers[job].note(early)
         return self._ledgers.get(job)
@@ -246,7 +268,7 @@ class JobItems:
 
     def forget(self, job: JobId) -> None:
         """Drop what is in memory of a job."""
-        for kept in (self._batchings, self._decodings, self._ledgers, self._early):
+        for kept in (self._batchings, self._decodings, self._outputs, self._ledgers, self._early):
             kept.pop(job, None)
 
     def view(self, job: JobId, manifest: Manifest, view: dict[str, Any]) -> dict[str, Any]:
@@ -260,6 +282,16 @@ class JobItems:
             gap = PUBLISHER_GAPS * self._decodings[job].gap_ppm / 10**6
             named = {**view["basis"], "token_gap": gap}
             view = {**view, "basis": restated(named, manifest, batching, named["settled"])}
+        if batching is not None and (malformed := self.malformed(job)):
+            settled = view["settled"] - len(malformed)
+            failures = {one["unit"]: one["reason"] for one in view["failures"]} | dict(malformed)
+            view = {
+                **view,
+                "settled": settled,
+                "failed": view["failed"] + len(malformed),
+                "failures": _listed(sorted(failures.items())[:FAILURES_KEPT]),
+                "basis": restated(view["basis"], manifest, batching, settled),
+            }
         if batching is None or not batching.size:
             return {**view, "batch": None if batching is None else 1}
         items, completed = batching.items, view["state"] == "completed"
@@ -285,7 +317,7 @@ class JobItems:
             "running": view["running"] * items // manifest.units,
             "votes": view["votes"] * items // manifest.units,
             "budget": view["budget"] and view["budget"] * batching.size,
-            "failures": [{"unit": item, "reason": why} for item, why in first],
+            "failures": _listed(first),
             "basis": basis,
             "batch": batching.size,
         }
@@ -304,7 +336,6 @@ class JobItems:
         except (msgspec.MsgspecError, RecursionError) as error:
             raise Malformed("the table has no valid options") from error
 
-    def _output(self, manifest: Manifest, batch: int, digest: Digest) -> bytes:
-        data = self._packs.read(cid_from_sha256(digest))
-        lock = own_lock(self._packs, manifest, self._secret_of)
-        return data if lock is None else lock.unit(batch).open("output", data)
+
+def _listed(failures: Iterable[tuple[int, str]]) -> list[dict[str, Any]]:
+    return [{"unit": item, "reason": reason} for item, reason in failures]

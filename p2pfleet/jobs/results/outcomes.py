@@ -24,8 +24,9 @@ from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256, sha256
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
-from p2pfleet.jobs.results.batches import Batching, items_in
+from p2pfleet.jobs.results.batches import Batching, Failure, items_in
 from p2pfleet.jobs.results.items import LETTERS, ItemLedger, JobItems
+from p2pfleet.jobs.results.screening import Expected, screened
 from p2pfleet.jobs.results.writer import UnitLine
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.store import Store
@@ -75,6 +76,7 @@ class Changes(msgspec.Struct, frozen=True):
         job: The job's view.
         cursor: Where the next request continues.
         more: Further changes are waiting.
+        expected: The outputs that an item must have.
     """
 
     job: dict[str, Any]
@@ -82,6 +84,7 @@ class Changes(msgspec.Struct, frozen=True):
     answers: list[Answer] = []
     cursor: Cursor | None = None
     more: bool = False
+    expected: Expected = ()
 
 
 class _ChangeLog:
@@ -147,6 +150,23 @@ class Outcomes:
             await trio.to_thread.run_sync(ledger.update, over)
         return ledger
 
+    async def scan(self, job: JobId) -> tuple[Expected, Callable[[int], list[Failure]]]:
+        """Read all settled outputs of an own job, so that its view counts the malformed ones.
+
+        Returns:
+            The outputs that an item must have, and a function from a settled protocol unit to its
+            failed items.
+        """
+        ledger = await self.refresh(job)
+        outputs = self._items.outputs(job, self._manifest_of(job))
+        if outputs is None:
+            return (), lambda unit: []
+        await self._driver.durable()
+        if ledger is None:
+            await trio.to_thread.run_sync(outputs.scan)
+        expected = await trio.to_thread.run_sync(outputs.expected)
+        return expected, outputs.failures if ledger is None else ledger.current_failures
+
     async def unanswered(self, job: JobId) -> list[int]:
         """Return the items of a finished job of this node's own that have no result.
 
@@ -160,6 +180,7 @@ class Outcomes:
                 "See `p2pfleet job list --own`.",
                 ExitCode.USAGE,
             )
+        await self.scan(job)
         items = [item for item, letter in enumerate(await self.letters(job)) if letter not in "cs"]
         if not items:
             raise P2pfleetError(
@@ -212,13 +233,15 @@ class Outcomes:
         # A program may act on a result, and the power may fail.
         await self._driver.durable()
         units, manifest = {*log.units[start:end], *again}, self._manifest_of(job)
+        outputs = self._items.outputs(job, manifest)
 
-        def read() -> list[Answer]:
+        def read() -> tuple[list[Answer], Expected]:
             found = self._answers(job, manifest, units, certificates=False)
-            return found if batching.size else self._named(job, found)
+            expected = () if outputs is None else outputs.expected(_settled(found))
+            return found if batching.size else self._named(job, found), expected
 
-        answers = await trio.to_thread.run_sync(read) if units else []
-        return Changes(view, batching, answers, (log.name, end), more)
+        answers, expected = await trio.to_thread.run_sync(read) if units else ([], ())
+        return Changes(view, batching, answers, (log.name, end), more, expected)
 
     async def ended(self, job: JobId, wait_s: float) -> dict[str, Any]:
         """Return the job's view when it has ended, or after ``wait_s`` seconds."""
@@ -279,7 +302,7 @@ class Outcomes:
         await self._driver.durable()
         found = [LETTERS["open"]] * self._manifest_of(job).units
         for unit, state, _ in await trio.to_thread.run_sync(self._store.units, job):
-            found[unit] = LETTERS[state]
+            found[unit] = LETTERS["failed" if unit in self._items.malformed(job) else state]
         return "".join(found)
 
     async def answers(self, job: JobId, units: Sequence[int], outputs: bool = True) -> list[Answer]:
@@ -290,26 +313,29 @@ class Outcomes:
         await self._driver.durable()
         manifest, batching = self._manifest_of(job), self.batching(job)
         wanted = sorted({unit for unit in units if 0 <= unit < batching.items})
+        reader = self._items.outputs(job, manifest) if outputs else None
 
         def read() -> list[Answer]:
             found = self._answers(job, manifest, map(batching.batch_of, wanted), certificates=True)
             if batching.size:
+                expected = None if reader is None else reader.expected(_settled(found))
                 by_batch = {answer.unit: answer for answer in found}
                 found = [
                     answer
                     for batch, items in groupby(wanted, batching.batch_of)
                     if batch in by_batch
-                    for answer in self._of_items(by_batch[batch], batching, items, outputs)
+                    for answer in self._of_items(by_batch[batch], batching, items, expected)
                 ]
             return self._named(job, found)
 
         return await trio.to_thread.run_sync(read)
 
     def _of_items(
-        self, batch: Answer, batching: Batching, items: Iterable[int], outputs: bool
+        self, batch: Answer, batching: Batching, items: Iterable[int], expected: Expected | None
     ) -> Iterator[Answer]:
+        """Yield the answers of a batch's ``items``; without ``expected``, no output is read."""
         common = replace(batch, batch=batch.unit, path="", offset=0, length=0, key="", salt="")
-        if not outputs or not batch.path:
+        if expected is None or not batch.path:
             yield from (replace(common, unit=item) for item in items)
             return
         if batch.key:
@@ -320,7 +346,7 @@ class Outcomes:
             )
         data = self._packs.read(cid_from_sha256(Digest(bytes.fromhex(batch.digest))))
         span = batching.span(batch.unit)
-        records = items_in(data, len(span))
+        records = screened(items_in(data, len(span)), expected)
         for item in items:
             record = records[item - span.start]
             if isinstance(record, str):
@@ -373,3 +399,8 @@ class Outcomes:
         path, offset, length = place
         found = replace(found, path=str(path), offset=offset, length=length)
         return found if opener is None else replace(found, key=opener.key.hex(), salt=salt.hex())
+
+
+def _settled(answers: Iterable[Answer]) -> Iterator[tuple[int, Digest]]:
+    settled = (one for one in answers if one.state == "settled")
+    return ((one.unit, Digest(bytes.fromhex(one.digest))) for one in settled)

@@ -10,17 +10,19 @@ import errno
 import hashlib
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
 
+from p2pfleet.adapters.inputs.misfits import MALFORMED
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, Reject
 from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId, cid_of, sha256
 from p2pfleet.core.model.network import NetworkParameters, NetworkTerms, network_terms
 from p2pfleet.core.model.puzzle import fits
 from p2pfleet.core.rules.admission import judge_frame
-from p2pfleet.core.wire.batches import MAX_FAILURE_BYTES
+from p2pfleet.core.wire.batches import MAX_FAILURE_BYTES, MAX_RECORD_BYTES, Item
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import MAX_TABLE_BYTES
 from p2pfleet.core.wire.tables import decode_table, options_of
@@ -52,6 +54,7 @@ from p2pfleet.jobs.results.writer import (
     SignatureText,
     SnapshotLine,
     UnitLine,
+    malformed_path,
 )
 from p2pfleet.runtime.crypto.signing import open_sealed, signed_results
 
@@ -299,6 +302,15 @@ def read_failures(folder: Path, batching: Batching, problems: Problems) -> dict[
         else:
             last, failures[line.unit] = line.unit, reason
     return failures
+
+
+def read_failed_record(folder: Path, item: int, reason: str) -> Item:
+    """Return a failed item's record in its batch: the bytes of a malformed one, or ``reason``."""
+    path = malformed_path(folder, item)
+    if reason.startswith(f"{MALFORMED}: ") and path.is_file():
+        with suppress(OSError):  # the batch then has another digest
+            return _bounded(path, min(path.stat().st_size, MAX_RECORD_BYTES))
+    return reason
 
 
 def read_frames(

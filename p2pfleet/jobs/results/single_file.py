@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -101,6 +101,7 @@ def write_results_file(
     stack: bool = False,
     data_dir: Path | None = None,
     note: Note = lambda text: None,
+    rejected: set[int] | None = None,
 ) -> int:
     """Write the results in a results folder to one file, in input order.
 
@@ -113,6 +114,7 @@ def write_results_file(
         stack: Store each unit's outputs as one row instead of concatenating them.
         data_dir: The publisher's data folder, which has the columns of input tables.
         note: Receives remarks for the user, such as a renamed column.
+        rejected: Receives the units whose output does not fit their rows, and so count as failed.
 
     Returns:
         The number of units that have a final result.
@@ -123,7 +125,11 @@ def write_results_file(
     from p2pfleet.adapters.inputs.joined import write_joined
 
     results = _Results(folder)
-    return write_joined(path, form, results.bundles(), stack, results.inputs(data_dir, note), note)
+    units = write_joined(path, form, results.bundles(), stack, results.inputs(data_dir, note), note)
+    results.tell_rejected(note)
+    if rejected is not None:
+        rejected.update(results.rejected)
+    return units
 
 
 def results_table(folder: Path, data_dir: Path | None, note: Note = lambda text: None) -> pa.Table:
@@ -131,13 +137,17 @@ def results_table(folder: Path, data_dir: Path | None, note: Note = lambda text:
     from p2pfleet.adapters.inputs.joined import joined_table
 
     results = _Results(folder)
-    return joined_table(folder, results.bundles(), results.inputs(data_dir, note), note)
+    table = joined_table(folder, results.bundles(), results.inputs(data_dir, note), note)
+    results.tell_rejected(note)
+    return table
 
 
-def row_counts(folder: Path, data_dir: Path) -> tuple[int, int] | None:
+def row_counts(
+    folder: Path, data_dir: Path, rejected: Container[int] = ()
+) -> tuple[int, int] | None:
     """Count the rows of a job's input tables, and those of them that have no result.
 
-    Returns ``None`` if the job has no row index.
+    ``rejected`` is from :func:`write_results_file`. Returns ``None`` if the job has no row index.
     """
     from p2pfleet.adapters.inputs.row_index import read_row_index
 
@@ -148,7 +158,7 @@ def row_counts(folder: Path, data_dir: Path) -> tuple[int, int] | None:
     rows = failed = 0
     for batch in read_row_index(index):
         rows += len(batch.units)
-        failed += sum(not results.has(unit) for unit in batch.units.to_pylist())
+        failed += sum(unit in rejected or not results.has(unit) for unit in batch.units.to_pylist())
     return rows, failed
 
 
@@ -161,6 +171,7 @@ class _Results:
 
         self._files: dict[int, str] = {}
         self._reasons: dict[int, str] = {}
+        self.rejected: dict[int, str] = {}
         self._packed: list[list[tuple[Path, Sequence[int]]]] = []
         numbers: Sequence[int] | None = None
         try:
@@ -235,7 +246,18 @@ class _Results:
                 "are missing. Rows are in the order of the units. That is not the input's order "
                 "for embed, classify, or a table with ragged or unreadable rows."
             )
-        return JobInputs(report.job.units, self._names, self._error, index)
+        return JobInputs(report.job.units, self._names, self._error, index, self._reject)
+
+    def tell_rejected(self, note: Note) -> None:
+        """Mention the outputs that were left out: the job's own counts include them."""
+        if self.rejected:
+            note(
+                f"{len(self.rejected):,} of the settled units count as failed here. The first: "
+                f"{self._error(min(self.rejected))}"
+            )
+
+    def _reject(self, unit: int, reason: str) -> None:
+        self._reasons[unit] = self.rejected[unit] = reason
 
     def _lost_rows(self, data_dir: Path) -> bool:
         """Whether the job was recovered from the network, or was submitted with a row index."""

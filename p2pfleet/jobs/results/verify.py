@@ -39,6 +39,7 @@ from p2pfleet.jobs.results.reader import (
     check_signature,
     lines,
     read_batching,
+    read_failed_record,
     read_failures,
     read_frames,
     read_manifest,
@@ -365,7 +366,7 @@ def _output(
     files = []
     for item in span:
         if item in found.failures:
-            items.append(found.failures[item])
+            items.append(read_failed_record(found.place, item, found.failures[item]))
             continue
         path = outputs_path(found.place, item)
         files.append(path.name)

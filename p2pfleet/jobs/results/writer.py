@@ -7,6 +7,7 @@ certificates.jsonl   one line per decided unit, or per decided batch
 table.bin            of a batched job: the unit table, which says how items make batches
 failures.jsonl       of a batched job: one line per failed item of a settled batch
 outputs/000042.npz   the output of unit 42
+malformed/000017.bin the bytes that settled for unit 17, if they are no valid output
 report.json          for people and scripts; written last, with the hashes of the files above
 signature.json       the publisher's signature of report.json
 retry/               the results folder of the job that retried this one's unanswered units
@@ -22,7 +23,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from p2pfleet.adapters.inputs.outputs import write_many_outputs, write_outputs
+from p2pfleet.adapters.inputs.outputs import outputs_path, write_many_outputs, write_outputs
 from p2pfleet.adapters.inputs.unit_names import UnitNames
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.ids import (
@@ -36,7 +37,7 @@ from p2pfleet.core.model.ids import (
     sha256,
 )
 from p2pfleet.core.model.network import NetworkParameters
-from p2pfleet.core.wire.batches import Item
+from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import (
     Certificate,
@@ -53,7 +54,8 @@ from p2pfleet.core.wire.messages import (
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.jobs.results.basis import restated
-from p2pfleet.jobs.results.batches import NOT_A_BATCH, Batching, Failure, failures_among, items_in
+from p2pfleet.jobs.results.batches import NOT_A_BATCH, Batching, Failure, failures_among
+from p2pfleet.jobs.results.screening import Expected, opened_items, screened
 from p2pfleet.jobs.results.summary import course_at, opened
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.store import Store, StoredJob
@@ -67,6 +69,7 @@ CERTIFICATES = "certificates.jsonl"
 TABLE = "table.bin"
 FAILURES = "failures.jsonl"
 PACKED = "batches"
+MALFORMED_FOLDER = "malformed"
 REPORT = "report.json"
 SIGNATURE = "signature.json"
 RETRY = "retry"
@@ -287,6 +290,7 @@ def write_results(
     batching: Batching | None = None,
     failures_of: Callable[[int], list[Failure]] | None = None,
     packed: bool = False,
+    expected: Expected = (),
 ) -> dict[str, Any]:
     """Write everything that is decided so far into ``folder``; returns the report.
 
@@ -299,9 +303,12 @@ def write_results(
     then covers. May be called again later: files are replaced one by one, each atomically. Raises
     :class:`P2pfleetError` when the folder cannot be written or an output is damaged.
 
-    A batched job has a ``batching``; without ``outputs``, ``failures_of`` tells which items of a
-    batch failed. With ``packed``, each batch's output is one file in ``batches/`` and names are
-    abbreviated: such a folder cannot be verified, and only serves to make a single file quickly.
+    An item that does not have the ``expected`` outputs is written as a failure. Without
+    ``outputs``, ``failures_of`` tells which items of a settled protocol unit failed.
+
+    A batched job has a ``batching``. With ``packed``, each batch's output is one file in
+    ``batches/`` and names are abbreviated: such a folder cannot be verified, and only serves to
+    make a single file quickly.
     """
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -335,20 +342,24 @@ def write_results(
         span = batching.span(unit)
         if state == "settled" and outputs:
             data = _output(packs, batching.label(unit), certificate.digest)
-            if lock is not None:
-                opener = lock.unit(unit)
-                data, key = opener.open("output", data), opener.output_key.hex()
-            items: list[Item] = items_in(data, len(span)) if batching.size else [data]
+            cipher = None if lock is None else lock.unit(unit)
+            key = None if cipher is None else cipher.output_key.hex()
+            records = opened_items(data, cipher, batching, unit)
+            items = screened(records, expected)
             failed = failures_among(items, span)
             if batching.size and packed:
-                _write_packed(folder, unit, data)
+                _write_packed(folder, unit, encode_batch(items))
             else:
+                for index, _ in failed:
+                    if isinstance(record := records[index - span.start], bytes):
+                        _set_aside(folder, index, record)
                 pairs = zip(span, items, strict=True)
                 yield from ((index, item) for index, item in pairs if isinstance(item, bytes))
         elif state == "settled" and failures_of is not None:
             failed = failures_of(unit)
-        if sum(reason == NOT_A_BATCH for _, reason in failed) == len(span):
-            lines.append(kind(unit, "failed", reason=NOT_A_BATCH))  # nobody could rebuild it
+        no_batch = sum(reason == NOT_A_BATCH for _, reason in failed) == len(span)
+        if no_batch or (failed and not batching.size):
+            lines.append(kind(unit, "failed", reason=failed[0].reason))  # it has no output to prove
             return
         failures.extend(failed)
         certificates.append(certificate)
@@ -404,6 +415,19 @@ def write_results(
 def keyless(lines: Iterable[UnitLine]) -> bytes:
     """Return certificates.jsonl without a private job's output keys, as an HTML report has it."""
     return _json_lines(msgspec.structs.replace(line, key=None) for line in lines)
+
+
+def malformed_path(folder: Path, item: int) -> Path:
+    """Return the file that holds the bytes of a malformed item."""
+    return folder / MALFORMED_FOLDER / f"{item:06d}.bin"
+
+
+def _set_aside(folder: Path, item: int, record: bytes) -> None:
+    """Remove a malformed item's output file, if an earlier call wrote one, and keep its record."""
+    with os_errors_explained(folder):
+        outputs_path(folder, item).unlink(missing_ok=True)
+        (folder / MALFORMED_FOLDER).mkdir(exist_ok=True)
+        replace_file(malformed_path(folder, item), record)
 
 
 def _write_packed(folder: Path, batch: int, data: bytes) -> None:

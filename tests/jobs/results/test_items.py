@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from p2pfleet.core.effects import UnitRow
 from p2pfleet.core.model.ids import JobId, sha256
 from p2pfleet.core.wire.batches import encode_batch
@@ -14,7 +16,7 @@ from p2pfleet.jobs.results.outcomes import Answer
 from tests.spec.folders import BAD, GOOD
 
 BATCHING = Batching(items=8, size=3)
-OUTPUTS = {0: encode_batch([GOOD, "input: no", GOOD]), 2: encode_batch([GOOD, GOOD])}
+OUTPUTS = {0: [GOOD, "input: no", GOOD], 2: [GOOD, GOOD]}
 
 
 def row(batch, state):
@@ -51,11 +53,17 @@ def test_failures_are_known_after_the_outputs_were_evicted(tmp_path):
     assert moved(ledger_of(tmp_path, {}, *rows)) == ({"settled": 4, "failed": 1}, [1], "sfsoooss")
 
 
+def test_failures_that_release_0_2_0_saved_are_read_again_if_the_output_is_here(tmp_path):
+    (tmp_path / "file").write_bytes(msgspec.msgpack.encode({0: [], 2: [[7, "input: no"]]}))
+    ledger = ledger_of(tmp_path, {0: OUTPUTS[0]}, row(0, "settled"), row(2, "settled"))
+    assert moved(ledger)[1] == [1, 7]
+
+
 def test_each_output_is_read_once(tmp_path):
     outputs = dict(OUTPUTS)
     ledger = ledger_of(tmp_path, outputs)
     moved(ledger, row(0, "settled"))
-    outputs[0] = b"changed"
+    outputs[0] = ["input: changed"] * 3
     assert moved(ledger, row(0, "settled"), row(2, "settled"))[1] == [1]
     assert not ledger.behind(over=False)
 
@@ -81,6 +89,12 @@ def test_a_certified_item_comes_once_and_a_failure_only_when_it_is_settled(tmp_p
     assert news(stream, answer(tmp_path, "certified")) == {}
     assert news(stream, answer(tmp_path, "settled")) == {4: "input: no"}
     assert news(stream, answer(tmp_path, "settled")) == {}  # as after a restart of the node
+
+
+def test_a_malformed_item_fails_only_when_it_is_settled(tmp_path):
+    stream, items = AnswerStream(final=False), [b"abc", GOOD, GOOD]
+    assert news(stream, answer(tmp_path, "certified", items)) == {4: b"good", 5: b"good"}
+    assert "malformed" in news(stream, answer(tmp_path, "settled", items))[3]
 
 
 def test_an_overturned_batch_comes_again(tmp_path):

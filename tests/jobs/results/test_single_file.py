@@ -114,7 +114,7 @@ def job(tmp_path: Path) -> Job:
 def embedded(job: Job) -> Job:
     """Six scattered rows: one unreadable, one in a failed unit, one in an open unit."""
     padded = np.array([[3, 3.5], [0, 0.5], [9, 9]], F32)
-    job.units({"embedding": padded}, "out of memory", {"embedding": F32([[1, 1.5]])}, None)
+    job.units({"embedding": padded}, "out of memory", {"embedding": F32([[1, 1.5]] * 3)}, None)
     places: list[Place] = [(0, 1), (2, 0), "line 4 is cut off", (0, 0), (1, 0), (3, 0)]
     ids = {"id": ["007", "1e3", None, "a\nb", 'é,"', "x\ty"]}
     job.rows(("papers.csv", ids, places), task={"kind": "embed"})
@@ -325,6 +325,25 @@ def test_an_output_for_the_whole_unit_is_in_its_first_row(job: Job) -> None:
     assert (found["y"], found["loss"]) == ([1, 2, 3], [0.5, None, 1.5])
     assert "'loss' does not have one row per input row" in job.notes[0]
     assert job.arrays()["loss"] == [0.5, 1.5]
+
+
+@TABLES
+def test_one_unit_with_too_few_rows_does_not_cost_the_others_their_columns(
+    job: Job, form: str
+) -> None:
+    job.units({"y": [1]}, {"y": [3, 4]}, {"y": [5, 6]})
+    job.rows(("a.csv", {"id": list("abcdef")}, [divmod(row, 2) for row in range(6)]))
+    found = job.read(form, "y")
+    assert (found["id"], found["y"]) == (list("abcdef"), [None, None, 3, 4, 5, 6])
+    assert "1 rows for 2 input rows" in found["error"][0]
+    assert row_counts(job.folder, job.root, {0}) == (6, 2)
+    assert job.read(form, "y", stack=True)["y"] == [[1], [3, 4], [5, 6]]
+
+
+def test_an_output_of_one_size_is_not_held_to_the_rows_of_a_short_unit(job: Job) -> None:
+    job.units(*[{"mean": [1, 2]}] * 3)
+    job.rows(("a.csv", {"id": list("abcde")}, [divmod(row, 2) for row in range(5)]))
+    assert job.read("parquet")["error"] == [None] * 6
 
 
 def test_outputs_that_belong_to_no_input_row(job: Job) -> None:
