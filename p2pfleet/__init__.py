@@ -18,7 +18,8 @@ __version__ = "0.1.0"
 _API = (
     "SGD", "Adam", "Classification", "Client", "Fitted", "Job", "JobWarning", "P2pfleetError",
     "Progress", "PublishedJob", "Round", "Terms", "TrioClient", "TrioJob", "UnitFailed",
-    "UnitResult", "Completion", "as_completed", "fit_here", "open_client",
+    "UnitResult", "Completion", "ErrorBound", "MapFutures", "as_completed", "fit_here",
+    "open_client",
 )  # fmt: skip
 
 

@@ -14,6 +14,9 @@ from p2pfleet.api import (
     Completion as Completion,
 )
 from p2pfleet.api import (
+    ErrorBound as ErrorBound,
+)
+from p2pfleet.api import (
     Fitted as Fitted,
 )
 from p2pfleet.api import (
@@ -21,6 +24,9 @@ from p2pfleet.api import (
 )
 from p2pfleet.api import (
     JobWarning as JobWarning,
+)
+from p2pfleet.api import (
+    MapFutures as MapFutures,
 )
 from p2pfleet.api import (
     P2pfleetError as P2pfleetError,

@@ -14,10 +14,12 @@ if TYPE_CHECKING:
     from p2pfleet.api.fit import fit_here
     from p2pfleet.api.generation import Completion
     from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
+    from p2pfleet.api.mapping import MapFutures
     from p2pfleet.api.tasks import Classification
     from p2pfleet.api.terms import Terms, UnitFailed
     from p2pfleet.api.trio_client import Job, TrioClient, open_client
     from p2pfleet.core.errors import P2pfleetError
+    from p2pfleet.jobs.results.error_bound import ErrorBound
     from p2pfleet.training import SGD, Adam, Fitted, Round
 
 __all__ = [
@@ -26,9 +28,11 @@ __all__ = [
     "Classification",
     "Client",
     "Completion",
+    "ErrorBound",
     "Fitted",
     "Job",
     "JobWarning",
+    "MapFutures",
     "P2pfleetError",
     "Progress",
     "PublishedJob",
@@ -48,10 +52,12 @@ _MODULES = {
     ".fit": ("fit_here",),
     ".generation": ("Completion",),
     ".job": ("JobWarning", "Progress", "TrioJob", "UnitResult"),
+    ".mapping": ("MapFutures",),
     ".tasks": ("Classification",),
     ".terms": ("Terms", "UnitFailed"),
     ".trio_client": ("Job", "TrioClient", "open_client"),
     "..core.errors": ("P2pfleetError",),
+    "..jobs.results.error_bound": ("ErrorBound",),
     "..training": ("SGD", "Adam", "Fitted", "Round"),
 }
 

@@ -8,7 +8,9 @@ from __future__ import annotations
 import logging
 import math
 import threading
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 
 import trio
@@ -16,6 +18,7 @@ import trio
 from p2pfleet.api.job import TrioJob
 from p2pfleet.api.pending import Outcome, PendingUnit
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.jobs.results.error_bound import JobPart
 
 log = logging.getLogger(__name__)
 
@@ -28,6 +31,7 @@ UNITS_MAX = 65_536
 BYTES_MAX = 256 * 2**20
 FAULTS_IN_A_ROW = 3
 CANCEL_S = 2.0
+BASIS_S = 10.0
 
 Publish = Callable[[Sequence[bytes]], Awaitable[TrioJob]]
 
@@ -160,12 +164,23 @@ class SubmitBatcher:
 
         for unit in undecided.values():
             unit.bundle, unit.on_cancel = b"", cancelled
+        calls = {
+            id(unit.parts): unit.parts for unit in undecided.values() if unit.parts is not None
+        }
+        parts = {call: Future[JobPart]() for call in calls}
+        for call, part in parts.items():
+            calls[call].append(part)
+        delivered: Counter[tuple[int, str]] = Counter()
         look()  # some may have been cancelled while the job was being published
         try:
             with waiting:
                 async for group in job.result_groups(final=True, names=False):
                     new = {one.index: one for one in group if one.index in undecided}
-                    await _resolve([(undecided[index], result) for index, result in new.items()])
+                    outcomes = [(undecided[index], result) for index, result in new.items()]
+                    await _resolve(outcomes)
+                    delivered.update(
+                        (id(unit.parts), one.state) for unit, one in outcomes if not unit.cancelled
+                    )
                     for index in new:
                         del undecided[index]
                 progress = await job.progress()
@@ -182,6 +197,14 @@ class SubmitBatcher:
             if undecided:
                 with trio.move_on_after(CANCEL_S, shield=True), suppress(P2pfleetError):
                     await job.cancel()
+            basis = None
+            try:
+                with trio.move_on_after(BASIS_S, shield=True), suppress(P2pfleetError):
+                    basis = await job._basis() if parts else None
+            finally:
+                for call, part in parts.items():
+                    counts = delivered[call, "settled"], delivered[call, "certified"]
+                    part.set_result(JobPart(basis, *counts))
             await self._forget(job)  # however this ended: all have heard what there is to hear
 
     async def _forget(self, over: TrioJob | None) -> None:

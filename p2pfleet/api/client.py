@@ -15,7 +15,7 @@ import os
 import warnings
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sized
 from concurrent.futures import Future, wait
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import partial
@@ -33,11 +33,13 @@ from p2pfleet.api.fit import TrainStep, Volunteers, step_of
 from p2pfleet.api.generation import Completion, GeneratedRows
 from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
 from p2pfleet.api.local import local_client
-from p2pfleet.api.pending import PendingUnit
+from p2pfleet.api.mapping import MapFutures
+from p2pfleet.api.pending import Parts, PendingUnit
 from p2pfleet.api.tasks import Classification, Status, TaskRows
 from p2pfleet.api.terms import Terms, checked_terms, in_python, merged
 from p2pfleet.api.trio_client import Items, Job, KnownModel, TrioClient, open_client
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.jobs.results.error_bound import ErrorBound, error_bound_of
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.tasks import Classify, Embed, Generate, Task
 from p2pfleet.ports.sandbox import ModelSignature
@@ -193,7 +195,7 @@ class Client:
 
     def map(
         self, model: Model, batches: Iterable[Arrays | Array], **terms: Unpack[Terms]
-    ) -> Iterator[Future[dict[str, Array]]]:
+    ) -> MapFutures:
         """Submit one unit per batch, up to 4,096 ahead of the consumer (32,768 if they are small).
 
         Args:
@@ -202,7 +204,8 @@ class Client:
             **terms: :class:`Terms` that override the client's defaults.
 
         Returns:
-            An iterator of futures like those of ``submit``, in input order.
+            An iterator of futures like those of ``submit``, in input order. Its method
+            ``error_bound`` tells how many of the results can be wrong.
 
         Raises:
             P2pfleetError: The model, the terms or a batch is invalid.
@@ -212,6 +215,8 @@ class Client:
             known = client._know(model)
         rest = enumerate(batches)
         ahead: deque[PendingUnit] = deque()
+        parts: Parts = []
+        owed = client._owed
         # An iterator may be endless, so it is read further ahead only as results are consumed.
         window, most = AHEAD_MAX if isinstance(batches, Sized) else AHEAD, AHEAD_MAX
         signature = known.signature
@@ -223,7 +228,7 @@ class Client:
                 for number, batch in rest:
                     try:
                         bundle = known.bundle(named(batch, signature))
-                        ahead.append(client._enqueue(known, bundle))
+                        ahead.append(client._enqueue(known, bundle, parts))
                     except P2pfleetError as error:
                         for unit in ahead:  # their futures will never be handed out
                             unit.cancel()
@@ -237,7 +242,7 @@ class Client:
                     if len(ahead) >= min(window, most):
                         return
 
-        def futures() -> Iterator[Future[dict[str, Array]]]:
+        def futures() -> Generator[Future[dict[str, Array]], None, None]:
             nonlocal window
             while ahead:
                 yield ahead.popleft().future()
@@ -246,17 +251,21 @@ class Client:
                     window = min(2 * window, AHEAD_MAX)
                     fill()
 
+        def bound() -> ErrorBound:
+            wait([unit.future() for unit in list(owed) if unit.parts is parts])
+            return error_bound_of([part.result() for part in parts])
+
         fill()
-        return futures()
+        return MapFutures(futures(), bound)
 
     def _know(self, model: Model) -> KnownModel:
         client = self._background.resource()
         known = client.known(model, self._terms)
         return known or self._background.call(client.know, model, self._terms)
 
-    def _enqueue(self, known: KnownModel, bundle: bytes) -> PendingUnit:
+    def _enqueue(self, known: KnownModel, bundle: bytes, parts: Parts | None = None) -> PendingUnit:
         self._background.start()  # which says so if the client is closed
-        unit = PendingUnit(bundle, self._answered)
+        unit = PendingUnit(bundle, self._answered, parts)
         self._owed.add(unit)
         known.batcher.put(unit)
         return unit
@@ -320,6 +329,7 @@ class Client:
         pooling: str | None = None,
         prefix: str = "",
         progress: bool | None = None,
+        on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
     ) -> Array:
         """Compute one embedding per text on the volunteer network.
@@ -336,6 +346,7 @@ class Client:
             pooling: ``"mean"``, ``"cls"``, ``"max"`` or ``"last"``. The default follows the model.
             prefix: Text to put before each text, such as ``"query: "`` for E5 models.
             progress: Show progress on standard error. The default does in terminals and notebooks.
+            on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
             **terms: :class:`Terms` that override the client's defaults.
 
         Returns:
@@ -349,7 +360,7 @@ class Client:
         """
         with _in_python():
             task = Embed(column, normalize, max_tokens, pooling, prefix)
-            return self._run_task(task, model, texts, progress, terms).embeddings()
+            return self._run_task(task, model, texts, progress, on_bound, terms).embeddings()
 
     def classify(
         self,
@@ -360,6 +371,7 @@ class Client:
         top: int = 1,
         max_tokens: int | None = None,
         progress: bool | None = None,
+        on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
     ) -> list[Classification]:
         """Find the most probable labels of each text or picture on the volunteer network.
@@ -375,6 +387,7 @@ class Client:
             top: Number of labels per item.
             max_tokens: Truncate texts to this many tokens instead of the model's limit.
             progress: Show progress on standard error. The default does in terminals and notebooks.
+            on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
             **terms: :class:`Terms` that override the client's defaults.
 
         Returns:
@@ -388,7 +401,7 @@ class Client:
         """
         with _in_python():
             task = Classify(column, top, max_tokens)
-            return self._run_task(task, model, items, progress, terms).classifications()
+            return self._run_task(task, model, items, progress, on_bound, terms).classifications()
 
     def generate(
         self,
@@ -403,6 +416,7 @@ class Client:
         system: str = "",
         raw: bool = False,
         progress: bool | None = None,
+        on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
     ) -> list[Completion]:
         """Answer each prompt with a language model on the volunteer network.
@@ -423,6 +437,7 @@ class Client:
             system: A system message for the prompts that have none.
             raw: Continue each text as it is, without the chat template.
             progress: Show progress on standard error. The default does in terminals and notebooks.
+            on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
             **terms: :class:`Terms` that override the client's defaults.
 
         Returns:
@@ -436,7 +451,7 @@ class Client:
         """
         with _in_python():
             task = Generate(column, max_tokens, temperature, top_p, seed, system, raw)
-            rows = self._run_task(task, model, prompts, progress, terms)
+            rows = self._run_task(task, model, prompts, progress, on_bound, terms)
             assert isinstance(rows, GeneratedRows)
             return rows.completions()
 
@@ -446,6 +461,7 @@ class Client:
         model: str | os.PathLike[str],
         items: Items,
         progress: bool | None,
+        on_bound: Callable[[ErrorBound], object] | None,
         terms: Mapping[str, Any],
     ) -> TaskRows:
         # Two calls, so that warnings come from the caller's thread, the first ones before the wait.
@@ -454,8 +470,11 @@ class Client:
         job, rows, concerns = call(client._publish_task, task, model, items, terms, status)
         for text in concerns:
             warnings.warn(text, JobWarning, stacklevel=3)
-        for text in call(client._finish_task, job, rows, status):
+        bound, concerns = call(client._finish_task, job, rows, status)
+        for text in concerns:
             warnings.warn(text, JobWarning, stacklevel=3)
+        if on_bound is not None:
+            on_bound(bound)
         return rows
 
     # ---- training ----------------------------------------------------------------------------
@@ -553,6 +572,14 @@ class PublishedJob:
         """Return the job's current :class:`Progress`."""
         with _in_python():
             return self._call(self._job.progress)
+
+    def error_bound(self) -> ErrorBound:
+        """Return the :class:`ErrorBound` of the results that are settled now.
+
+        It does not cover results that are only certified, or those of a ``job retry``.
+        """
+        with _in_python():
+            return self._call(self._job.error_bound)
 
     def results(self, *, final: bool = False) -> Iterator[UnitResult]:
         """Iterate over results as they arrive, until the job ends.

@@ -59,7 +59,6 @@ class GeneratedRows(TaskRows):
             self._fail(result.index, rows, fault)
         else:
             self._tokens[rows[0]] = tokens
-            self._stored = True
 
     def completions(self) -> list[Completion]:
         """Return one result per prompt."""

@@ -22,6 +22,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.extras import require
 from p2pfleet.jobs.results.answers import AnswerStream, portions
 from p2pfleet.jobs.results.batches import Batching
+from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
 from p2pfleet.jobs.results.failures import failure_text
 from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, NAMES_MAX, Answer, Changes
@@ -146,6 +147,10 @@ class TrioJob:
     async def progress(self) -> Progress:
         """Return the job's current :class:`Progress`."""
         return Progress.of(await self._link.call("job", job=self.id))
+
+    async def error_bound(self) -> ErrorBound:
+        """Return the :class:`ErrorBound` of the results that are settled now."""
+        return error_bound_of([JobPart.of(await self._link.call("job", job=self.id))])
 
     async def results(self, *, final: bool = False) -> AsyncGenerator[UnitResult]:
         """Iterate over results as they arrive, until the job ends.
@@ -284,6 +289,10 @@ class TrioJob:
     async def remove(self) -> None:
         """Delete the finished job and its results. See :meth:`PublishedJob.remove`."""
         await self._link.call("remove", jobs=[self.id], unfetched=True)
+
+    async def _basis(self) -> Mapping[str, Any] | None:
+        """Return what the settled results rest on, if the node reports it."""
+        return JobPart.of(await self._link.call("job", job=self.id)).basis
 
     async def _ended(self) -> None:
         """Wait until the job ends, without reading its outputs."""

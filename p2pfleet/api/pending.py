@@ -14,9 +14,12 @@ from p2pfleet.adapters.inputs import Array
 from p2pfleet.api.job import UnitResult
 from p2pfleet.api.terms import in_python
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.jobs.results.error_bound import JobPart
 
 Outputs = dict[str, Array]
 Outcome = UnitResult | P2pfleetError | CancelledError
+Parts = list[Future[JobPart]]
+"""One call's results in each job that has units of it; known when the job's delivery ends."""
 
 _lock = threading.Lock()
 
@@ -27,13 +30,17 @@ class PendingUnit:
     Attributes:
         bundle: Its input, until its job is published.
         on_cancel: Called when the caller cancels its future before it has an outcome.
+        parts: Shared by the units of a call that offers an error bound.
     """
 
-    __slots__ = ("_future", "_on_done", "_outcome", "bundle", "on_cancel")
+    __slots__ = ("_future", "_on_done", "_outcome", "bundle", "on_cancel", "parts")
 
-    def __init__(self, bundle: bytes, on_done: Callable[[PendingUnit], None]) -> None:
+    def __init__(
+        self, bundle: bytes, on_done: Callable[[PendingUnit], None], parts: Parts | None = None
+    ) -> None:
         """``on_done`` is called once, in any thread, when it is resolved or cancelled."""
         self.bundle = bundle
+        self.parts = parts
         self.on_cancel: Callable[[], None] | None = None
         self._on_done = on_done
         self._future: Future[Outputs] | None = None

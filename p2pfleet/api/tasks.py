@@ -20,6 +20,7 @@ from p2pfleet.adapters.inputs.row_index import read_row_index
 from p2pfleet.api.job import TrioJob, UnitResult
 from p2pfleet.api.terms import UnitFailed
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
 from p2pfleet.jobs.results.token_rate import TokenRate
 from p2pfleet.node.data_dir import folder_option
 
@@ -101,7 +102,7 @@ class TaskRows:
     counts_tokens = False
 
     def __init__(self, index: Path) -> None:
-        self._stored = False
+        self._states: dict[int, str] = {}
         self.errors: dict[int, str] = {}
         self._task: Mapping[str, Any] = {}
         self._files: list[str] = []
@@ -159,12 +160,17 @@ class TaskRows:
         reason = self.errors[lost[0]].rstrip(".")
         advice = f"While its data folder exists, see: p2pfleet job show {job.id[:12]}"
         advice += folder_option(data_dir)
-        if not self._stored:
+        if not self._states:
             raise UnitFailed(f"no item has a result: {reason}.", advice)
         return [
             f"{len(lost):,} of {self._count:,} items have no result; the first is item "
             f"{lost[0]}: {reason}. {advice}"
         ]
+
+    async def error_bound(self, job: TrioJob) -> ErrorBound:
+        """Return the bound for the units whose results ``collect`` took from ``job``."""
+        settled = sum(state == "settled" for state in self._states.values())
+        return error_bound_of([JobPart(await job._basis(), settled, len(self._states) - settled)])
 
     def _take(self, result: UnitResult) -> None:
         if result.index not in self._places:
@@ -173,9 +179,11 @@ class TaskRows:
         if result.state == "failed":
             self._fail(result.index, rows, result.reason)
         else:
+            self._states[result.index] = result.state
             self._store(result, rows, offsets)
 
     def _fail(self, unit: int, rows: list[int], reason: str) -> None:
+        self._states.pop(unit, None)
         self.errors |= dict.fromkeys(rows, f"unit {unit} failed: {reason}")
 
     def _store(self, result: UnitResult, rows: list[int], offsets: list[int]) -> None:
@@ -205,7 +213,6 @@ class TaskRows:
                 self._fail(unit, rows, misfits[unit])
             else:
                 self._place(output[offsets], rows)
-                self._stored = True
 
     def _place(self, values: Array, rows: list[int]) -> None:
         labels = self._task.get("labels")

@@ -33,6 +33,7 @@ from p2pfleet.api.pending import Outputs, PendingUnit
 from p2pfleet.api.tasks import Classification, Status, TaskRows
 from p2pfleet.api.terms import Terms, checked_terms, for_python, in_python, merged, request_fields
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.jobs.results.error_bound import ErrorBound
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.tasks import Classify, Embed, Generate, Task, prepare_task
 from p2pfleet.node.data_dir import DataDir
@@ -234,12 +235,13 @@ class TrioClient:
         pooling: str | None = None,
         prefix: str = "",
         progress: bool | None = None,
+        on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
     ) -> Array:
         """Compute one embedding per text, exactly like :meth:`Client.embed`."""
         with self._plain():
             task = Embed(column, normalize, max_tokens, pooling, prefix)
-        return (await self._run_task(task, model, texts, progress, terms)).embeddings()
+        return (await self._run_task(task, model, texts, progress, on_bound, terms)).embeddings()
 
     async def classify(
         self,
@@ -250,12 +252,15 @@ class TrioClient:
         top: int = 1,
         max_tokens: int | None = None,
         progress: bool | None = None,
+        on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
     ) -> list[Classification]:
         """Find the labels of each text or picture, exactly like :meth:`Client.classify`."""
         with self._plain():
             task = Classify(column, top, max_tokens)
-        return (await self._run_task(task, model, items, progress, terms)).classifications()
+        return (
+            await self._run_task(task, model, items, progress, on_bound, terms)
+        ).classifications()
 
     async def generate(
         self,
@@ -270,12 +275,13 @@ class TrioClient:
         system: str = "",
         raw: bool = False,
         progress: bool | None = None,
+        on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
     ) -> list[Completion]:
         """Answer each prompt with a language model, exactly like :meth:`Client.generate`."""
         with self._plain():
             task = Generate(column, max_tokens, temperature, top_p, seed, system, raw)
-        rows = await self._run_task(task, model, prompts, progress, terms)
+        rows = await self._run_task(task, model, prompts, progress, on_bound, terms)
         assert isinstance(rows, GeneratedRows)
         return await trio.to_thread.run_sync(rows.completions)
 
@@ -285,14 +291,18 @@ class TrioClient:
         model: AnyPath,
         items: Items,
         progress: bool | None,
+        on_bound: Callable[[ErrorBound], object] | None,
         terms: Mapping[str, Any],
     ) -> TaskRows:
         terms, status = merged(self._terms, checked_terms(terms)), Status(progress)
         job, rows, concerns = await self._publish_task(task, model, items, terms, status)
         for text in concerns:
             warnings.warn(text, JobWarning, stacklevel=3)
-        for text in await self._finish_task(job, rows, status):
+        bound, concerns = await self._finish_task(job, rows, status)
+        for text in concerns:
             warnings.warn(text, JobWarning, stacklevel=3)
+        if on_bound is not None:
+            on_bound(bound)
         return rows
 
     async def _publish_task(
@@ -335,14 +345,18 @@ class TrioClient:
             status.note(for_python(text))
         return job, rows, [for_python(text) for text in (*task_files.warnings, *job.warnings)]
 
-    async def _finish_task(self, job: TrioJob, rows: TaskRows, status: Status) -> list[str]:
-        """Wait for a task's job, fill ``rows`` and return warnings. Used by ``Client``."""
+    async def _finish_task(
+        self, job: TrioJob, rows: TaskRows, status: Status
+    ) -> tuple[ErrorBound, list[str]]:
+        """Wait for a task's job and fill ``rows``; return their bound and any warnings."""
         try:
             concerns = await rows.collect(job, status, self._files.data_dir)
         finally:
             status.clear()
+        bound = await rows.error_bound(job)
+        status.note(bound.sentence)
         await self._link.call("fetched", job=job.id)
-        return concerns
+        return bound, concerns
 
     # ---- requests ----------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ import trio
 from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import NetworkId, PeerId, cid_from_sha256, cid_of, cid_sha256, sha256
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.tables import options_of
@@ -30,6 +31,7 @@ from p2pfleet.jobs.submit.submission import limits_of
 from p2pfleet.jobs.submit.submitter import answer, request_of, told_of
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
+from p2pfleet.runtime.basis import basis_view
 from p2pfleet.runtime.executor.batches import run_batch
 
 CONFIG = SandboxConfig(idle=False, nice=0)
@@ -59,12 +61,13 @@ class LoneJob:
 
 
 class LoneComputer:
-    """``volunteers`` is what jobs say of them."""
+    """``volunteers`` is what jobs say of them, and ``tally`` of the audits of so many results."""
 
     def __init__(self, packs: FilePacks, sandbox: Sandbox, nursery: trio.Nursery) -> None:
         self.jobs: dict[str, LoneJob] = {}
         self.earlier = 0
         self.volunteers = 1
+        self.tally: Callable[[int], AuditTally] = lambda settled: AuditTally(executed=settled)
         self._go_on = trio.Event()
         self._go_on.set()
         self._packs = packs
@@ -172,6 +175,10 @@ class LoneComputer:
         return {
             "id": job, "state": found.state, "units": len(found.letters), **counts, "running": 0,
             "volunteers": self.volunteers, "seconds": 1.0, "reason": "", "failures": [],
+            "basis": basis_view(
+                found.draft.manifest, self.tally(counts["settled"]), counts["settled"],
+                found.batching.items,
+            ),
         }  # fmt: skip
 
     async def _job(self, job: str) -> Any:

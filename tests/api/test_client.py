@@ -24,6 +24,7 @@ from p2pfleet import Client, Job, P2pfleetError, UnitFailed, as_completed, open_
 from p2pfleet.api import batching
 from p2pfleet.api.files import Files
 from p2pfleet.api.terms import Terms, in_python
+from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.jobs.submit.submission import SubmitRequest
 from tests.adapters.sandbox import models
 from tests.api.lone_computer import LoneComputer, lone_link
@@ -475,3 +476,39 @@ def wait_until(holds: Any) -> None:
     while not holds():
         assert time.monotonic() < deadline
         time.sleep(0.02)
+
+
+# ---- the error bound -------------------------------------------------------------------------
+
+
+def test_a_map_over_several_jobs_has_one_bound_for_its_own_results(
+    computers: list[LoneComputer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batching, "UNITS_MAX", 100)
+    with Client(audit=0.25) as client:
+        client.start()
+        computers[-1].tally = lambda settled: AuditTally(
+            settled // 4, covered=settled - settled // 4
+        )
+        futures = client.map(DOUBLE, [np.full(3, number, F32) for number in range(300)])
+        other = client.map(DOUBLE, [np.zeros(3, F32)] * 100)
+        early = futures.error_bound()
+        assert [future.result()["y"][0] for future in futures] == list(range(0, 600, 2))
+    assert futures.error_bound() == early
+    assert (early.units, early.jobs, early.executed, early.confidence) == (300, 3, 75, 0.95)
+    # 0.75 ** 15 is the first power below a third of the risk.
+    assert early.wrong_share_max == 3 * 15 / 300
+    assert (other.error_bound().units, other.error_bound().wrong_share_max) == (100, 0.11)
+
+
+def test_the_futures_of_a_map_are_a_generator(client: Client) -> None:
+    futures = client.map(DOUBLE, [np.zeros(3, F32)] * 2)
+    assert next(futures).result()["y"].tolist() == [0, 0, 0]
+    futures.close()
+    assert list(futures) == []
+
+
+def test_a_published_job_has_a_bound(client: Client) -> None:
+    job = client.publish(Job(DOUBLE, [np.zeros(3, F32)] * 2))
+    job.wait()
+    assert (job.error_bound().units, job.error_bound().wrong_share_max) == (2, 0)

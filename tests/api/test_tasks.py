@@ -45,8 +45,9 @@ def model(tmp_path: Path) -> Path:
 def test_embed_returns_vectors_in_input_order_and_warns_of_gaps(
     client: Client, computers: list[LoneComputer], model: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    bounds = []
     with pytest.warns(JobWarning, match="item 4: the text is empty") as caught:
-        found = client.embed(model, [*TEXTS, ""], quorum=3, progress=True)
+        found = client.embed(model, [*TEXTS, ""], quorum=3, progress=True, on_bound=bounds.append)
     assert caught[0].filename == __file__
     assert found.dtype == np.float32
     np.testing.assert_allclose(found, [*VECTORS, [np.nan] * 4], atol=1e-5)
@@ -54,7 +55,11 @@ def test_embed_returns_vectors_in_input_order_and_warns_of_gaps(
     assert (job.draft.manifest.name, job.draft.terms()["quorum"]) == ("embed tiny", 3)
     assert job.draft.names[0] == "batch 000000, row 2"
     assert job.fetched, "or its disk space would never be reclaimed"
-    assert "5 items read" in capsys.readouterr().err
+    told = capsys.readouterr().err
+    assert "5 items read" in told
+    (bound,) = bounds
+    assert (bound.units, bound.executed, bound.wrong_share_max) == (4, 4, 0)
+    assert bound.sentence in told
 
 
 def test_a_failed_unit_is_reported_and_the_others_are_kept(client: Client, model: Path) -> None:
@@ -85,9 +90,14 @@ def test_the_trio_client_has_both_tasks(computers: list[LoneComputer], tmp_path:
     async def main() -> tuple[Any, Any]:
         async with open_client() as opened:
             frame = pd.DataFrame({"text": TEXTS})
-            return await opened.embed(encoder, frame), await opened.classify(classifier, TEXTS)
+            return (
+                await opened.embed(encoder, frame, on_bound=bounds.append),
+                await opened.classify(classifier, TEXTS, on_bound=bounds.append),
+            )
 
+    bounds = []
     vectors, classes = trio.run(main)
+    assert [(bound.units, bound.confidence) for bound in bounds] == [(4, 0.95)] * 2
     np.testing.assert_allclose(vectors, VECTORS, atol=1e-5)
     assert [one.label for one in classes] == ["abcd"[tokens_of(t)[1].argmax()] for t in TEXTS]
 

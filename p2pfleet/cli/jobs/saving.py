@@ -89,6 +89,11 @@ def tell_missing(output: Output, saved: Saved) -> None:
 def saved_lines(saved: Saved, place: DataDir | None) -> list[str]:
     """Say where the results are and how to check them. ``place`` is ``None`` if it is deleted."""
     lines = [f"results: {saved.path}"]
+    if saved.retries:
+        from p2pfleet.jobs.results.error_bound import JobPart, error_bound_of
+
+        together = error_bound_of([JobPart.of(job) for job in (saved.job, *saved.retries)])
+        lines.insert(0, f"basis of all results: {together}")
     if saved.units is None:
         publisher = saved.job["publisher"] if place is None else None
         lines.append(f"check them: {verify_command(saved.path, place, publisher)}")

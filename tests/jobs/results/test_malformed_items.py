@@ -177,11 +177,17 @@ def test_answers_that_cannot_be_decoded_fail_alone(tmp_path, monkeypatch):
         bundle(tokens=np.array(tokens, np.int32), sketch=np.zeros((len(tokens), 4), F32))
         for tokens in ([70_000], hello, [*hello, -1], [], [hello], hello)
     ]
-    job = store_job(data, items, options=RunOptions(decoding=Decoding(8)))
+    job, bounds = store_job(data, items, options=RunOptions(decoding=Decoding(8))), []
     with resuming(data, job, monkeypatch) as client:
         with pytest.warns(JobWarning, match="4 of 6 items have no result.*no token 70000"):
-            found = client.generate(write_model(tmp_path / "model"), ["Hi"] * 6, max_tokens=8)
+            found = client.generate(
+                write_model(tmp_path / "model"), ["Hi"] * 6, max_tokens=8, on_bound=bounds.append
+            )
         rows = saved_rows(client, tmp_path / "all.jsonl")
+        folder = client.publish(Job(doubler(), [np.zeros((1, 4), F32)])).save(tmp_path / "results")
+    assert bounds[0].units == 2
+    for sentence in (bounds[0].sentence, verify_results(folder).basis["sentence"]):
+        assert "gap of 0.004 logits" in sentence
     answers = [None, "Hello", None, None, None, "Hello"]
     assert [one.text for one in found] == [row["answer"] for row in rows] == answers
     assert ["malformed" in (row["error"] or "") for row in rows] == [not one for one in answers]
