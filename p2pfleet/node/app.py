@@ -76,6 +76,7 @@ from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
 from p2pfleet.runtime.recording import Recorder
 from p2pfleet.runtime.restore import restore
+from p2pfleet.system import usable_cores, usable_memory
 
 STOP_S = 1.5
 M_ARENA_MAX = -8  # malloc.h
@@ -300,6 +301,8 @@ async def _running(
             secret_of=signer.job_secret,
             declared_outputs=declared_outputs,
             slots=config.slots,
+            own_cores=usable_cores(),
+            own_memory_bytes=usable_memory().total // 2,
             cpu_percent=config.cpu_percent,
             twist=flip if liar else None,
             slow_s=config.slow_s,

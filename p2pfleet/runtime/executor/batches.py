@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import math
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Final
+
+import trio
 
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.job import Limits
@@ -25,8 +29,9 @@ After a fault other than ``input`` and ``output`` has left the context, that chi
 
 CALL_ITEMS: Final = 256
 OVERFLOW: Final = failure("output", "its batch exceeds the output limit; retry it")
+WALL_TRIES: Final = 3
+"""How often an item exceeds the wall limit alone in a new child before its publisher fails it."""
 
-_OF_THE_MACHINE: Final = ("killed", "wall")
 _OF_THE_FIRST: Final = ("model", "input", "output")
 _MAYBE_OF_EARLIER_ITEMS: Final = ("memory", "crash")
 
@@ -44,7 +49,9 @@ def fault_reason(fault: ExecutionFault, limits: Limits) -> str:
     return f"the unit exceeds the job's limit of {limit}; retry with a higher {option}"
 
 
-async def run_batch(batch: bytes, count: int, lend: Lend, limits: Limits) -> Execution:
+async def run_batch(
+    batch: bytes, count: int, lend: Lend, limits: Limits, own_slots: int = 0
+) -> Execution:
     """Run an input batch of ``count`` items, and return its output batch and what it cost.
 
     Raises:
@@ -54,37 +61,86 @@ async def run_batch(batch: bytes, count: int, lend: Lend, limits: Limits) -> Exe
         bundles = decode_inputs(batch, count)
     except Malformed as error:
         raise ExecutionFault("input", str(error)) from None
-    run = _Run(bundles, limits, limits.output_bytes)
-    await run.finish(lend)
+    run = await _spread(bundles, lend, limits, limits.output_bytes, own_slots)
     output = encode_batch(run.items)
     if len(output) > limits.output_bytes:
         raise ExecutionFault("output", "not even the failures of its items fit")
     return Execution(output, run.cpu_us, run.wall_ms)
 
 
-async def run_items(bundles: Sequence[bytes], lend: Lend, limits: Limits) -> tuple[list[Item], int]:
+async def run_items(
+    bundles: Sequence[bytes], lend: Lend, limits: Limits, own_slots: int = 0
+) -> tuple[list[Item], int]:
     """Return the output bundle or the failure of each item, and their CPU microseconds.
 
+    Args:
+        own_slots: At the job's publisher, how many children may share the items; 0 at a volunteer.
+            A publisher cannot leave a slow item to others, so there it fails alone.
+
     Raises:
-        ExecutionFault: The model does not load, or this machine stopped the child or was too slow.
+        ExecutionFault: The model does not load, this machine stopped the child, or a volunteer's
+            machine was too slow.
     """
-    run = _Run(bundles, limits, None)
-    await run.finish(lend)
+    run = await _spread(bundles, lend, limits, None, own_slots)
     return run.items, run.cpu_us
+
+
+async def _spread(
+    bundles: Sequence[bytes], lend: Lend, limits: Limits, room: int | None, own_slots: int
+) -> _Run:
+    """Run consecutive parts of ``bundles`` concurrently. The result is that of one run."""
+    whole = _Run(bundles, limits, room, own_slots > 0)
+    size = math.ceil(len(bundles) / max(1, own_slots))
+    if size == len(bundles):
+        await whole.finish(lend)
+        return whole
+    starts = range(0, len(bundles), size)
+    parts = [_Run(bundles[at : at + size], limits, room, own=True) for at in starts]
+    errors: list[Exception] = []
+
+    async def finish(part: _Run) -> None:
+        try:
+            await part.finish(lend)
+        except Exception as error:  # callers expect one error, not a group
+            errors.append(error)
+            nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        for part in parts:
+            nursery.start_soon(finish, part)
+    if errors:
+        raise errors[0]
+    for part in parts:
+        whole.extend(part)
+    return whole
 
 
 class _Run:
     """Works through ``bundles``. With ``room``, items fail once the batch would exceed it."""
 
-    def __init__(self, bundles: Sequence[bytes], limits: Limits, room: int | None) -> None:
+    def __init__(
+        self, bundles: Sequence[bytes], limits: Limits, room: int | None, own: bool
+    ) -> None:
         self.items: list[Item] = []
         self.cpu_us = 0
         self.wall_ms = 0
         self._bundles = bundles
         self._limits = limits
         self._room = room
+        self._fatal = ("killed",) if own else ("killed", "wall")
+        self._timeouts: Counter[int] = Counter()
         self._alone_until = 0
         self._asked = 0  # the items of the call in progress
+
+    def extend(self, part: _Run) -> None:
+        """Take over the next items from a run that had the whole room to itself."""
+        self.cpu_us += part.cpu_us
+        self.wall_ms += part.wall_ms
+        if len(self.items) < len(self._bundles):
+            fitted = [item for item in part.items if item is not OVERFLOW]
+            self._add(fitted)
+            if len(fitted) < len(part.items):
+                self.items += [OVERFLOW] * (len(self._bundles) - len(self.items))
 
     async def finish(self, lend: Lend) -> None:
         new = False
@@ -94,7 +150,7 @@ class _Run:
                 async with lend(new) as child:
                     await self._turn(child)
             except ExecutionFault as fault:
-                if not self._asked or fault.kind in _OF_THE_MACHINE:
+                if not self._asked or fault.kind in self._fatal:
                     raise
                 new = self._blame(fault, unused=new and len(self.items) == start)
             else:
@@ -121,6 +177,10 @@ class _Run:
             return True
         if fault.kind in _MAYBE_OF_EARLIER_ITEMS and not unused:
             return True
+        if fault.kind == "wall":
+            self._timeouts[len(self.items)] += unused
+            if self._timeouts[len(self.items)] < WALL_TRIES:
+                return True
         self._add([failure(fault.kind, fault_reason(fault, self._limits))])
         return False
 

@@ -100,8 +100,8 @@ ManifestOf = Callable[[JobId], Manifest | None]
 
 
 class Executor:
-    """Runs units of all jobs in at most ``slots`` children at once, and besides them, one at a time
-    and without a slot, units of jobs that ``me`` published.
+    """Runs units of all jobs in at most ``slots`` children at once, and besides them units of jobs
+    that ``me`` published, in up to ``own_cores`` children that share ``own_memory_bytes``.
 
     ``sandbox`` is for strangers' models, ``own`` for those of this node's own jobs, of which
     ``secret_of`` makes the secret from the manifest's salt, if they are private. ``carry_out``
@@ -126,6 +126,8 @@ class Executor:
         secret_of: SecretOf,
         declared_outputs: ReadOutputs,
         slots: int,
+        own_cores: int = 1,
+        own_memory_bytes: int = 0,
         cpu_percent: int = 100,
         twist: Twist | None = None,
         slow_s: float = 0.0,
@@ -147,7 +149,7 @@ class Executor:
         self._children = WorkerPool(sandbox, slots, self._governor, turns)
         # The owner's limits are on work for others; an own job would never settle under a pause.
         self._own_governor = Governor()
-        self._own_children = WorkerPool(own, 1, self._own_governor)
+        self._own_children = WorkerPool(own, own_cores, self._own_governor, None, own_memory_bytes)
         self._kept = Outputs(packs, bulk, me, network, declared_outputs, is_quantised)
         self._samples = StorageChallenges(packs, bulk)
         self._fetches = trio.CapacityLimiter(FETCHES_AT_ONCE)
@@ -360,7 +362,7 @@ class Executor:
             self._checkers[effect.job] = ItemChecker(pipeline, self._packs, self._kept)
         packs = await trio.to_thread.run_sync(packs_known, effect.job, manifest, units)
         await self._submit(packs)
-        await self._submit(JobOpened(effect.job))
+        await self._submit(JobOpened(effect.job, pipeline.slots if own else 1))
 
     async def fetch(self, job: JobId, ref: BlobRef, sources: Sequence[PeerId]) -> None:
         """Have a range durably here, pinned for the job. Raises BlobNotFound, P2pfleetError."""

@@ -32,6 +32,7 @@ from p2pfleet.runtime.executor.drafts import Drafts
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs
 from p2pfleet.runtime.executor.output_writer import Finished, OutputWriter, Submit
+from p2pfleet.runtime.executor.ramp import Ramp
 from p2pfleet.runtime.executor.unit_keys import UnitCiphers, sealed_within
 from p2pfleet.runtime.executor.worker_pool import WarmChildFault, WorkerPool
 from p2pfleet.runtime.power.metering import Metering
@@ -94,7 +95,8 @@ class JobPipeline:
         self.inputs = inputs
         self.options = inputs.options
         self.locks = locks
-        self.slots = tools.children.slots
+        self.slots = tools.children.slots_for(manifest.limits)
+        self._ramp = Ramp(self.slots) if tools.own else None
         gap_ppm = 0 if self.options.decoding is None else self.options.decoding.gap_ppm
         self.drafts = Drafts(gap_ppm, tools.own) if gap_ppm else None
         self._job = job
@@ -364,6 +366,7 @@ class JobPipeline:
             options=self.options,
             # A private job's inputs must not stay in memory after it has ended.
             shared=manifest.model if self.locks is None else None,
+            ramp=self._ramp,
         )
 
     async def input_of(self, unit: int, sources: Sequence[PeerId]) -> bytes:
@@ -379,7 +382,7 @@ class JobPipeline:
         first = self.options.items_of(unit).start
         run = None if metering is None else metering.began(self._job, first)
         try:
-            items, cpu_us = await run_items(bundles, self.child, self.manifest.limits)
+            items, cpu_us = await run_items(bundles, self.child, self.manifest.limits, self.slots)
             return items
         finally:
             if metering is not None and run is not None:
@@ -387,6 +390,7 @@ class JobPipeline:
 
     async def _run_batch(self, step: _Step, unit: int, batch: bytes) -> Execution:
         metering, count = self._tools.metering, len(self.options.items_of(unit))
+        own_slots = self.slots if self._tools.own else 0
         run: int | None = None
 
         @asynccontextmanager
@@ -398,11 +402,11 @@ class JobPipeline:
                     run = metering.began(self._job, self.options.items_of(unit).start)
                 yield child
                 if self._tools.slow_s:
-                    await trio.sleep(self._tools.slow_s * count)
+                    await trio.sleep(self._tools.slow_s * count / max(1, min(own_slots, count)))
 
         done = None
         try:
-            done = await run_batch(batch, count, lend, self.manifest.limits)
+            done = await run_batch(batch, count, lend, self.manifest.limits, own_slots)
             return done
         finally:
             if metering is not None and run is not None:

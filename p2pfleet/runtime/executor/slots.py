@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
+from fractions import Fraction
 from typing import Final
 
 import trio
@@ -15,8 +16,9 @@ NOBODY: Final = PeerId(b"")
 
 
 class _Waiter:
-    def __init__(self, job: JobId) -> None:
+    def __init__(self, job: JobId, size: Fraction | int) -> None:
         self.job = job
+        self.size = size
         self.called = trio.Event()
 
 
@@ -45,7 +47,7 @@ class Slots:
     def __init__(self, count: int, turns: FairShare, warm: Callable[[], Collection[JobId]]) -> None:
         self.turns = turns
         self._warm = warm
-        self._free = count
+        self._free: Fraction | int = count
         self._waiting: dict[PeerId, dict[_Waiter, bool]] = {}
         self._stood_ms = 0.0
         self._stands_since: float | None = None
@@ -64,18 +66,20 @@ class Slots:
             self._stands_since = None
 
     @asynccontextmanager
-    async def slot(self, publisher: PeerId, job: JobId) -> AsyncIterator[Slot]:
-        """A slot for one unit, as soon as it is its turn."""
+    async def slot(
+        self, publisher: PeerId, job: JobId, size: Fraction | int = 1
+    ) -> AsyncIterator[Slot]:
+        """A slot for one unit, as soon as it is its turn. It counts as ``size`` slots."""
         self.turns.enter(publisher)
         try:
-            await self._called(publisher, _Waiter(job))
+            await self._called(publisher, _Waiter(job, size))
             run = self.turns.begin(publisher)
             slot = Slot(self, run)
             try:
                 yield slot
             finally:
                 self.turns.end(run, slot.used_ms)
-                self._free += 1
+                self._free += size
                 self._call()
         finally:
             self.turns.leave(publisher)
@@ -87,10 +91,10 @@ class Slots:
             await waiter.called.wait()
         except trio.Cancelled:
             if waiter.called.is_set():
-                self._free += 1
-                self._call()
+                self._free += waiter.size
             else:
                 self._take(publisher, waiter)
+            self._call()
             raise
 
     def _call(self) -> None:
@@ -99,8 +103,10 @@ class Slots:
             warm = self._warm()
             ready = [peer for peer, waiter in first.items() if waiter.job in warm]
             publisher = self.turns.next(first.keys(), ready)
+            if first[publisher].size > self._free:
+                return
             self._take(publisher, first[publisher])
-            self._free -= 1
+            self._free -= first[publisher].size
             first[publisher].called.set()
 
     def _take(self, publisher: PeerId, waiter: _Waiter) -> None:

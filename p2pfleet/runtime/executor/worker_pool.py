@@ -8,7 +8,8 @@ while, and serves the same publisher's next job with the same model.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
+from fractions import Fraction
 from typing import Final, NamedTuple
 
 import msgspec
@@ -19,7 +20,8 @@ from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox, SandboxJob
 from p2pfleet.runtime.executor.governor import Governor
-from p2pfleet.runtime.executor.slots import NOBODY, Slots
+from p2pfleet.runtime.executor.ramp import Ramp
+from p2pfleet.runtime.executor.slots import NOBODY, Slot, Slots
 
 KEEP_WARM_S: Final = 60.0
 
@@ -37,6 +39,11 @@ class _Idle(NamedTuple):
     job: JobId
     child: SandboxJob
     loaded: Loaded | None
+    memory_bytes: int
+    load_s: float
+
+    def serves(self, job: JobId, loaded: Loaded | None) -> bool:
+        return self.job == job or (loaded is not None and self.loaded == loaded)
 
 
 class WarmChildFault(ExecutionFault):
@@ -47,11 +54,22 @@ class WarmChildFault(ExecutionFault):
 
 
 class WorkerPool:
-    """Lends children to units, publishers in ``turns``; ends those that nobody will want again."""
+    """Lends children to units, publishers in ``turns``; ends those that nobody will want again.
+
+    With ``memory_bytes``, the memory limits of all children add up to no more, unless there is
+    only one.
+    """
 
     def __init__(
-        self, sandbox: Sandbox, slots: int, governor: Governor, turns: FairShare | None = None
+        self,
+        sandbox: Sandbox,
+        slots: int,
+        governor: Governor,
+        turns: FairShare | None = None,
+        memory_bytes: int | None = None,
     ) -> None:
+        self._memory_bytes = memory_bytes
+        self._lent_bytes = 0
         self._sandbox = sandbox
         self._governor = governor
         self._slots = Slots(max(1, slots), turns or FairShare(), self._warm)
@@ -62,6 +80,12 @@ class WorkerPool:
         self._go = trio.Event()
         self._go.set()
         self._next = 0
+
+    def slots_for(self, limits: Limits) -> int:
+        """Return how many children with these limits can run at once."""
+        if self._memory_bytes is None:
+            return self.slots
+        return max(1, min(self.slots, self._memory_bytes // limits.memory_bytes))
 
     @asynccontextmanager
     async def child(
@@ -74,36 +98,47 @@ class WorkerPool:
         new: bool = False,
         options: RunOptions = PLAIN,
         shared: Cid | None = None,
+        ramp: Ramp | None = None,
     ) -> AsyncIterator[SandboxJob]:
         """A child with the job's model loaded, for one call. Raises ExecutionFault.
 
         A child goes back to the pool only if the unit went well; every fault and every
         cancellation ends it. With ``new``, the child has run nothing before. With ``shared``,
-        the model's name, it may come from, and go on to, another job of the publisher.
+        the model's name, it may come from, and go on to, another job of the publisher. With
+        ``ramp``, the call first waits for its turn there.
         """
         same = msgspec.structs.replace(options, batch=0, items=0)
         loaded = None if shared is None else Loaded(publisher, shared, limits, same)
-        async with self._slots.slot(publisher, job) as slot:
-            await self._unpaused()
-            child = self._take(job, loaded)
-            if new and child is not None:
-                child.kill()
-                child = None
-            fresh = child is None
-            if child is None:
+        async with (
+            nullcontext() if ramp is None else ramp.turn(),
+            self._room(publisher, job, limits) as slot,
+        ):
+            idle = self._take(job, loaded)
+            if new and idle is not None:
+                idle.child.kill()
+                idle = None
+            fresh, began = idle is None, trio.current_time()
+            if idle is None:
+                self._evict()
                 data = await trio.to_thread.run_sync(model)
                 await self._unpaused()
                 child = await self._sandbox.start(data, limits, options)
                 del data
+            else:
+                child = idle.child
             key = self._next
             self._next += 1
             self._busy[key] = (job, child)
             self._governor.take(child)
-            healthy = False
+            healthy, load_s = False, 0.0
             try:
                 if fresh:
                     await child.load()
                     slot.loaded()
+                load_s = trio.current_time() - began if idle is None else idle.load_s
+                if ramp is not None:
+                    busy = sum(owner == job for owner, _ in self._busy.values())
+                    ramp.ready(load_s, busy + sum(one.serves(job, loaded) for one in self._idle))
                 yield child
                 healthy = True
             except ExecutionFault as fault:
@@ -116,11 +151,30 @@ class WorkerPool:
                 known = self._busy.pop(key, None)
                 if healthy and known is not None:
                     child.freeze()
-                    self._idle.append(_Idle(job, child, loaded))
+                    self._idle.append(_Idle(job, child, loaded, limits.memory_bytes, load_s))
                     while len(self._idle) > self.slots:
                         self._idle.pop(0).child.kill()
                 else:
                     child.kill()
+
+    @asynccontextmanager
+    async def _room(self, publisher: PeerId, job: JobId, limits: Limits) -> AsyncIterator[Slot]:
+        """Take a slot, and more than one for a child that needs the memory of several."""
+        size = Fraction(self.slots, self.slots_for(limits))
+        async with self._slots.slot(publisher, job, size) as slot:
+            await self._unpaused()
+            self._lent_bytes += limits.memory_bytes
+            try:
+                yield slot
+            finally:
+                self._lent_bytes -= limits.memory_bytes
+
+    def _evict(self) -> None:
+        """End the idle children whose memory a new one needs."""
+        if self._memory_bytes is not None:
+            room = self._memory_bytes - self._lent_bytes
+            while self._idle and sum(idle.memory_bytes for idle in self._idle) > room:
+                self._idle.pop(0).child.kill()
 
     def _warm(self) -> list[JobId]:
         return [idle.job for idle in self._idle]
@@ -129,10 +183,10 @@ class WorkerPool:
         while not self._go.is_set():
             await self._go.wait()
 
-    def _take(self, job: JobId, loaded: Loaded | None) -> SandboxJob | None:
+    def _take(self, job: JobId, loaded: Loaded | None) -> _Idle | None:
         for place, idle in enumerate(self._idle):
-            if idle.job == job or (loaded is not None and idle.loaded == loaded):
-                return self._idle.pop(place).child
+            if idle.serves(job, loaded):
+                return self._idle.pop(place)
         return None
 
     def set_paused(self, paused: bool) -> None:
