@@ -29,6 +29,7 @@ After a fault other than ``input`` and ``output`` has left the context, that chi
 
 CALL_ITEMS: Final = 256
 OVERFLOW: Final = failure("output", "its batch exceeds the output limit; retry it")
+WITHHELD: Final = "details are withheld, because the job is private"
 WALL_TRIES: Final = 3
 """How often an item exceeds the wall limit alone in a new child before its publisher fails it."""
 
@@ -36,15 +37,18 @@ _OF_THE_FIRST: Final = ("model", "input", "output")
 _MAYBE_OF_EARLIER_ITEMS: Final = ("memory", "crash")
 
 
-def fault_reason(fault: ExecutionFault, limits: Limits) -> str:
-    """Say why a unit failed; for a limit, name its value and the option that raises it."""
+def fault_reason(fault: ExecutionFault, limits: Limits, confidential: bool = False) -> str:
+    """Say why a unit failed; for a limit, name its value and the option that raises it.
+
+    A ``confidential`` reason depends only on the kind and the limits: onnxruntime quotes inputs.
+    """
     exceeded = {
         "memory": (f"{limits.memory_bytes / 2**20:,.0f} MiB of memory", "--memory-mb"),
         "cpu": (f"{limits.cpu_ms / 1000:g} s of CPU time", "--cpu-s"),
         "output": (f"{limits.output_bytes / 2**20:,.0f} MiB of output", "--output-mb"),
     }
     if fault.kind not in exceeded:
-        return fault.reason[:300]
+        return WITHHELD if confidential else fault.reason[:300]
     limit, option = exceeded[fault.kind]
     return f"the unit exceeds the job's limit of {limit}; retry with a higher {option}"
 

@@ -8,6 +8,7 @@ the node.
 from __future__ import annotations
 
 import logging
+import traceback
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -64,6 +65,7 @@ from p2pfleet.ports.sandbox import Sandbox
 from p2pfleet.runtime.crypto.private_jobs import KeyBox
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, Batcher, fetch_together
+from p2pfleet.runtime.executor.batches import WITHHELD
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs, packs_known
 from p2pfleet.runtime.executor.item_checks import ItemChecker, check_items, unable
@@ -288,14 +290,14 @@ class Executor:
         scope = trio.CancelScope()
         scopes = self._scopes.setdefault(job, [])
         scopes.append(scope)
+        confidential = job in self._pipelines and self._pipelines[job].confidential
 
         async def run() -> None:
             try:
                 with scope:
                     await work()
             except Exception as error:
-                log.exception("unexpected error in job %s", job.hex()[:8])
-                for event in failed(f"{type(error).__name__}: {error}"[:300]):
+                for event in failed(log_unexpected(job, error, confidential)):
                     await self._submit(event)
             finally:
                 scopes.remove(scope)
@@ -538,6 +540,17 @@ class Executor:
                 return
             else:
                 return
+
+
+def log_unexpected(job: JobId, error: Exception, confidential: bool) -> str:
+    """Log an error and return its description; if ``confidential``, both without its message."""
+    kind = type(error).__name__
+    if confidential:
+        frames = "".join(traceback.format_tb(error.__traceback__))
+        log.error("unexpected %s in private job %s\n%s", kind, job.hex()[:8], frames)
+        return f"{kind}: {WITHHELD}"
+    log.error("unexpected error in job %s", job.hex()[:8], exc_info=error)
+    return f"{kind}: {error}"[:300]
 
 
 def not_fetched(effect: Fetch, why: str) -> BlobFailed:

@@ -95,6 +95,8 @@ class JobPipeline:
         self.inputs = inputs
         self.options = inputs.options
         self.locks = locks
+        self.confidential = locks is not None and not tools.own
+        """Whether error texts, which may quote an input, must stay out of events and logs."""
         self.slots = tools.children.slots_for(manifest.limits)
         self._ramp = Ramp(self.slots) if tools.own else None
         gap_ppm = 0 if self.options.decoding is None else self.options.decoding.gap_ppm
@@ -228,7 +230,8 @@ class JobPipeline:
                 with step.scope:
                     await work(step)
             except ExecutionFault as fault:
-                events = ended(UnitFaulted, fault.kind, fault_reason(fault, self.manifest.limits))
+                reason = fault_reason(fault, self.manifest.limits, self.confidential)
+                events = ended(UnitFaulted, fault.kind, reason)
             except (BlobNotFound, P2pfleetError, Malformed) as error:
                 events = ended(UnitUnavailable, str(error)[:300])
             except KeyError:

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from onnx import TensorProto, helper
 
 from p2pfleet.adapters.store import load_or_create_identity
 from p2pfleet.core.errors import ExitCode
@@ -19,6 +20,7 @@ from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.results.reader import read_manifest
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.crypto.signing import Signer
+from tests.adapters.sandbox.models import model
 from tests.e2e.local import (
     NodeProcess,
     affine_model,
@@ -111,6 +113,28 @@ def test_only_the_chosen_volunteers_can_read_a_private_job(net: SmallNetwork) ->
             assert not any(key in data for key in keys), f"a key is in {path}"
     for path, data in written(net.owner.data_dir / "packs"):  # what it gives to others
         assert not any(secret in data for secret in hidden), f"{path} can be read"
+
+
+@pytest.mark.parametrize("batch", [1, UNITS])
+def test_an_input_that_onnxruntime_quotes_reaches_only_the_publisher(net, batch):
+    secret, lookup = 987_654_321, net.folder / "lookup.onnx"
+    x, y = (("x", TensorProto.INT64, [1]),), (("y", TensorProto.INT64, [1]),)
+    gather = helper.make_node("Gather", ["table", "x"], ["y"])
+    lookup.write_bytes(model([gather], x, y, {"table": np.arange(UNITS)}))
+    files = [net.folder / f"{number}.npz" for number in range(UNITS)]
+    for number, file in enumerate(files):
+        np.savez(file, x=[secret if number == 3 else number])
+    job = net.submit(lookup, files, cpu_s=20, private=True, batch=batch)
+    (failure,) = finished(net.owner.client, job)["failures"]
+    assert (failure["unit"], f"idx={secret}" in failure["reason"]) == (3, True)
+
+    seen = b""
+    for one in net.volunteers:
+        seen += repr((one.status(), one.client.call("jobs"))).encode()
+        one.node.stop()
+        seen += b"".join(data for _, data in written(one.node.data_dir))
+    assert b"%d" % secret not in seen
+    assert (b"model: details are withheld" in seen) == (batch == 1)
 
 
 @pytest.mark.parametrize("lost", [False, True])

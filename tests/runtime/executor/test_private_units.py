@@ -21,6 +21,7 @@ from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, cid_from_sha256, sha256
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
+from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.crypto.private_jobs import JobCipher, sealed_length
 from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.workbench import JOB, ME, PUBLISHER, Bench, bench, job_of, ref_to
@@ -96,6 +97,24 @@ async def test_an_output_that_encryption_makes_too_large_fails_the_unit(packs: F
         there.act(Execute(JOB, 0, ()))
         unlock(there, 0)
         assert (await there.next(UnitFaulted)).kind == "output"
+
+
+@pytest.mark.parametrize("kind", ["model", "input", "crash", "wall", "memory", "unexpected"])
+@pytest.mark.parametrize("own", [False, True])
+@guarded()
+async def test_only_the_publisher_learns_more_than_the_kind_of_a_failure(packs, caplog, kind, own):
+    caplog.set_level("DEBUG")
+    quoted = SECRETS[0].decode()
+    async with bench(packs) as there:
+        fault = ValueError(quoted) if kind == "unexpected" else ExecutionFault(kind, quoted)
+        there.sandbox.unit_fault = there.own.unit_fault = fault
+        await there.open(job_of(packs, *SEALED, chosen=(), publisher=ME if own else PUBLISHER))
+        there.act(Execute(JOB, 0, ()))
+        unlock(there, 0)
+        event = await there.next(UnitUnavailable if kind == "unexpected" else UnitFaulted)
+    assert (quoted in event.reason) == (quoted in caplog.text) == (own and kind != "memory")
+    assert ("--memory-mb" in event.reason) == (kind == "memory")
+    assert "ValueError" in caplog.text if kind == "unexpected" else event.kind == kind
 
 
 @guarded()
