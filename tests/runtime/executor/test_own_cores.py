@@ -108,6 +108,15 @@ async def test_an_own_job_is_opened_with_the_slots_that_its_memory_allows(packs,
         assert await opened(there, job_of(packs, b"x", publisher=ME, limits=limits)) == slots
 
 
+@guarded()
+async def test_a_job_that_is_shorter_than_a_load_gets_one_child(packs, monkeypatch):
+    monkeypatch.setattr("p2pfleet.runtime.executor.ramp.LEAST_LOAD_S", 1e6)
+    async with bench(packs, own_cores=4, own_memory_bytes=8 * MEMORY) as there:
+        await opened(there, batched_job(packs))
+        assert (await check(there, output(), tuple(range(8))))[0] == "same"
+        assert len(there.own.started) == 1
+
+
 @pytest.mark.parametrize("work", ["units", "batch", "check"])
 @guarded()
 async def test_units_and_the_items_of_a_batch_or_a_check_overlap(packs, monkeypatch, work):

@@ -24,7 +24,7 @@ from p2pfleet.runtime.executor.signature import Signature
 from tests.adapters.sandbox.guarded import guarded
 from tests.adapters.sandbox.models import bundle
 from tests.runtime.executor.test_item_checks import FAILED, ITEMS, batched_job, check, item, output
-from tests.runtime.fake_sandbox import FakeChild
+from tests.runtime.fake_sandbox import FOREVER, FakeChild
 from tests.runtime.workbench import JOB, ME, PUBLISHER, Peers, bench, job_of, ref_to
 
 AUDITED = Trust(audit_ppm=20_000)
@@ -156,6 +156,21 @@ async def test_a_dtype_that_the_first_execution_shows_holds_for_the_same_batch(p
     async with bench(packs, declared_outputs=lambda _: [DeclaredOutput("y", None, None)]) as there:
         await there.open(batched_job(packs))
         assert await check(there, output(at3=MALFORMED["dtype"])) == ("different", (), [0])
+
+
+@guarded()
+async def test_few_checks_hold_their_data_and_none_keeps_a_screening_waiting(packs):
+    async with bench(packs) as there:
+        await there.open(own_job(packs, *ITEMS))
+        there.own.unit_s = FOREVER
+        packs.add(ITEMS[0])
+        for unit in range(7):
+            there.act(CheckItems(JOB, unit, sha256(ITEMS[0]), (0,), False))
+        executing = there.executor._checkers[JOB].executing
+        while executing.statistics().tasks_waiting < 5:  # noqa: ASYNC110
+            await trio.sleep(0.002)
+        assert executing.borrowed_tokens == 2
+        assert await screen(there, ITEMS[7], 7) == ("same", ())
 
 
 @guarded()
