@@ -18,6 +18,7 @@ from p2pfleet.core.state.job.job import Ended, Job
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.node.survey import job_survey
 from p2pfleet.core.state.peers.reputation import ReputationTable
+from p2pfleet.core.state.publisher.stalls import STRANDED_MS
 from p2pfleet.core.wire.names import PROTOCOL_VERSION
 from p2pfleet.core.wire.versions import upgrade_sentence
 from p2pfleet.ports.network import Ban
@@ -44,11 +45,12 @@ def job_view(node: Node, job: Job, now: Millis, custody: dict[str, Any]) -> dict
     found = job_survey(node, job, now)
     limits, weights = job.manifest.limits, job.options.weights_bytes
     waiting = None if found is None else waiting_view(found, limits, weights_bytes=weights)
+    reason = _job_reason(node, job) if waiting is None else waiting["summary"]
     return {
         **ended_view(job.ended("active", None, now)),
         "running": job.settlement.running(now),
         "auditing": job.publisher is not None and job.publisher.judge.busy,
-        "reason": job.reason or (_job_reason(node, job) if waiting is None else waiting["summary"]),
+        "reason": job.reason or _stranded_reason(job) or reason,
         "waiting": waiting,
         "custody": custody,
         "key_delegate": delegate_view(job),
@@ -172,6 +174,18 @@ def works_on(node: Node) -> list[dict[str, Any]]:
     """The jobs of which units are claimed here now."""
     held = [job for job in node.jobs.values() if job.volunteer is not None and job.volunteer.held]
     return [work_view(node, job) for job in held]
+
+
+def _stranded_reason(job: Job) -> str:
+    stranded = () if job.publisher is None else job.publisher.judge.stalls.stranded
+    if not stranded:
+        return ""
+    count = sum(len(job.options.items_of(number)) for number in stranded)
+    return (
+        f"no connected peer delivers the output of {count:,} of its units, and this node lacks "
+        f"their input or cannot run them. They fail after {STRANDED_MS // 60_000} minutes; while a "
+        "volunteer that may have them is offline, they wait until the job expires"
+    )
 
 
 def _job_reason(node: Node, job: Job) -> str:

@@ -1,21 +1,25 @@
-"""What the items of simulated batches hold. A digest stands for an output, as everywhere here."""
+"""What the items of simulated outputs hold. A digest stands for an output, as everywhere here."""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection
+from typing import Literal
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core.model.ids import Digest, JobId
 from p2pfleet.core.model.job import PLAIN, RunOptions
 
+Lie = Literal["different", "near", "incomplete", "malformed"]
+"""How an item is wrong: far off, just beyond the tolerance, marked as failed, or unreadable."""
+
 
 class Batches:
-    """The batch sizes of all jobs, and how each wrong output differs from the right one."""
+    """The run options of all jobs, and how each wrong output differs from the right one."""
 
     def __init__(self) -> None:
         self._jobs: dict[JobId, tuple[RunOptions, float]] = {}
-        self._lies: dict[Digest, tuple[int, bool]] = {}
+        self._lies: dict[Digest, tuple[int, Lie]] = {}
+        self.needs: dict[JobId, tuple[str, ...]] = {}
 
     def add(self, job: JobId, options: RunOptions, failing: float) -> None:
         """Note a job, of whose items the share ``failing`` fails on every machine."""
@@ -29,38 +33,47 @@ class Batches:
         """Return how many items a unit has."""
         return len(self.options(job).items_of(unit))
 
-    def lie(self, digest: Digest, items: int, as_failures: bool) -> None:
-        """Note that a wrong output falsifies only so many items (0: all), or marks them failed."""
-        self._lies[digest] = (items, as_failures)
+    def lie(self, digest: Digest, items: int, how: Lie) -> None:
+        """Note that a wrong output falsifies so many items (0: all), and how."""
+        self._lies[digest] = (items, how)
+
+    def how(self, job: JobId, digest: Digest) -> Lie:
+        """Return how the falsified items of a wrong output are wrong."""
+        how = self._lies.get(digest, (0, "different"))[1]
+        return "different" if how == "incomplete" and not self.options(job).batch else how
 
     def falsified(self, job: JobId, unit: int, digest: Digest) -> set[int]:
         """Return the wrong items of a wrong output."""
-        failing = self._failing(job, unit)
+        failing = self.failing(job, unit)
         sound = [item for item in range(self.size(job, unit)) if item not in failing]
-        count = self._lies.get(digest, (0, False))[0] or len(sound)
+        count = self._lies.get(digest, (0, ""))[0] or len(sound)
         sound.sort(key=lambda item: hashlib.sha256(digest + item.to_bytes(4)).digest())
         return set(sound[:count])
 
     def mismatch(self, job: JobId, digest: Digest) -> str:
         """Return the verdict on a wrong output."""
-        marks = self.options(job).batch and self._lies.get(digest, (0, False))[1]
-        return "incomplete" if marks else "different"
+        how = self.how(job, digest)
+        return "different" if how == "malformed" else how
 
-    def check(
-        self, effect: ef.CheckItems, right: Collection[Digest]
-    ) -> tuple[str, tuple[int, ...], int]:
-        """Return the verdict of a check, the items marked as failed, and how many it executes."""
+    def check(self, effect: ef.CheckItems, verdict: str) -> tuple[str, tuple[int, ...], int]:
+        """Check some items of an output that has this ``verdict`` as a whole.
+
+        Returns:
+            The verdict of the check, the items marked as failed, and how many it executes.
+        """
         job, unit, digest = effect.job, effect.unit, effect.digest
-        wrong = set() if digest in right else self.falsified(job, unit, digest)
-        verdict = self.mismatch(job, digest)
-        failed = sorted(self._failing(job, unit) | (wrong if verdict == "incomplete" else set()))
+        wrong = set() if verdict == "same" else self.falsified(job, unit, digest)
+        failed = sorted(self.failing(job, unit) | (wrong if verdict == "incomplete" else set()))
+        if self.how(job, digest) == "malformed":
+            return verdict, tuple(failed), 0
         for done, item in enumerate(failed if effect.failures else (), 1):
             if item in wrong:
                 return verdict, tuple(failed), done
         executed = len(effect.items) + len(failed) * effect.failures
         return "same" if wrong.isdisjoint(effect.items) else verdict, tuple(failed), executed
 
-    def _failing(self, job: JobId, unit: int) -> set[int]:
+    def failing(self, job: JobId, unit: int) -> set[int]:
+        """Return the items of a unit that fail on every machine."""
         options, share = self._jobs.get(job, (PLAIN, 0.0))
         if not share:
             return set()

@@ -8,9 +8,10 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, JobId, cid_of
 from p2pfleet.core.model.job import Confidence, Exact, FixedQuorum, Limits, StopRule, Trust
+from p2pfleet.core.model.needs import class_need
 from p2pfleet.core.model.permission import FREE, LEAVING, PAUSED
 from p2pfleet.core.model.record import MILLI, Record
-from p2pfleet.core.rules import audit, terms
+from p2pfleet.core.rules import audit, error_bound, terms
 from p2pfleet.core.rules.admission import ringers_hash
 from p2pfleet.core.wire.messages import RINGERS_MAX, Manifest, OpenRingers, Ringer
 from p2pfleet.core.wire.verified import VerifiedManifest
@@ -30,6 +31,7 @@ OUTPUT_LIMIT_BYTES = 10_000
 MODEL_CLASS = "any"
 RETRY_MS = 1_000
 JUDGED_MS = 1_000
+DETACH_MS = 1_000
 
 
 class Cluster:
@@ -136,6 +138,7 @@ class Cluster:
             holder.disk.inputs[job], holder.disk.packs[job] = inputs, whole
         machine.disk.pack_sizes[job] = told_of(packs)
         machine.disk.options[job] = plan.options
+        machine.disk.needs[job] = self.world.batches.needs[job] = _needs(plan, machine)
         self.world.batches.add(job, plan.options, plan.failing)
         self.world.divergent[job] = plan.divergent
         self.world.salts[job] = salt
@@ -148,8 +151,28 @@ class Cluster:
         story = self.trace.story
         if story is not None and story.number == number:
             story.job = job
-        self._tell(machine, verified)
-        self.kernel.later(5 * RETRY_MS, self._republish, job, verified, plan)
+        self._tell(machine, verified, plan)
+        if plan.collected_ms:
+            self.world.detached = True
+            self.kernel.later(DETACH_MS, machine.stop)
+            self.kernel.later(max(2 * DETACH_MS, plan.collected_ms), self._collect, job, plan)
+        else:
+            self.kernel.later(5 * RETRY_MS, self._republish, job, verified, plan)
+
+    def _collect(self, job: JobId, plan: JobPlan) -> None:
+        """Start a detached job's publisher with an empty disk, once volunteers lost some inputs."""
+        publisher, chance = self.publisher(job), self.kernel.random
+        packs = publisher.packs(job)
+        lost = {digest for digest in packs if chance.random() < plan.evicted}
+        units = {unit for digest in lost for unit in packs[digest][1]}
+        for disk in (machine.disk for machine in self.machines if machine.honest):
+            disk.packs[job] = {each: True for each in disk.packs.get(job, ()) if each not in lost}
+            disk.inputs[job] = {
+                each: True for each in disk.inputs.get(job, ()) if each not in units
+            }
+        publisher.crash()
+        publisher.disk = Disk()
+        publisher.start()
 
     def _ringers(self, machine: Machine, plan: JobPlan, salt: bytes) -> OpenRingers | None:
         """Units whose answers the publisher computes before it publishes."""
@@ -168,8 +191,10 @@ class Cluster:
         )
 
     @staticmethod
-    def _tell(machine: Machine, verified: VerifiedManifest) -> None:
+    def _tell(machine: Machine, verified: VerifiedManifest, plan: JobPlan) -> None:
         machine.tell(ev.ManifestReceived(machine.peer, verified))
+        if plan.max_wrong is not None:
+            machine.tell(ev.BoundRequested(verified.job))
         machine.tell(machine.disk.inputs_known(verified.job))
         known = machine.disk.ringers.get(verified.job)
         if known is not None:
@@ -179,7 +204,7 @@ class Cluster:
         """A crash may have lost the job before it was durable: it is submitted again."""
         machine = self.by_name[plan.publisher]
         if job not in machine.disk.jobs:
-            self._tell(machine, verified)
+            self._tell(machine, verified, plan)
             self.kernel.later(5 * RETRY_MS, self._republish, job, verified, plan)
 
     # ---- faults ------------------------------------------------------------------------------
@@ -279,7 +304,15 @@ class Cluster:
         )
 
 
+def _needs(plan: JobPlan, publisher: Machine) -> tuple[str, ...]:
+    disagree = bool(plan.divergent and not plan.tolerance and _audit_ppm(plan))
+    pinned = disagree if plan.pinned is None else plan.pinned
+    return (*plan.options.needs, *([class_need(publisher.numeric_class)] * pinned))
+
+
 def _audit_ppm(plan: JobPlan) -> int:
+    if plan.max_wrong is not None:
+        return audit.ppm_for_block(error_bound.block_for(plan.max_wrong, plan.units))
     return audit.default_ppm(plan.units) if plan.audit is None else round(plan.audit * 1_000_000)
 
 

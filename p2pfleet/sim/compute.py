@@ -7,6 +7,7 @@ machine without the output on disk can neither commit to it nor check commitment
 from __future__ import annotations
 
 import hashlib
+import heapq
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Protocol
@@ -16,7 +17,9 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.events import KnownPacks
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, JobId, NetworkId, PeerId
+from p2pfleet.core.model.needs import accepted_needs
 from p2pfleet.core.rules.commitment import SEED_BYTES, commitment
+from p2pfleet.core.rules.consent import unaccepted
 from p2pfleet.core.rules.shards import units_of
 from p2pfleet.core.wire.messages import Manifest, RevealItem
 from p2pfleet.core.wire.verified import VerifiedManifest
@@ -85,6 +88,7 @@ class Host(Protocol):
     """What the sandbox needs of its machine."""
 
     peer: PeerId
+    numeric_class: bytes
     kind: MachineKind
     disk: Disk
     life: int
@@ -121,6 +125,10 @@ class Host(Protocol):
         """What is committed to for an output that is not here; honestly: nothing."""
         ...
 
+    def right(self, job: JobId, unit: int) -> Digest:
+        """What an honest machine of this numeric class gets."""
+        ...
+
     def right_digests(self, job: JobId, unit: int) -> Collection[Digest]:
         """What honest machines get for a unit, those of every numeric class in the world."""
         ...
@@ -151,7 +159,7 @@ Order = (
 class Compute:
     """Runs what the core asks for in ``slots`` children; all of it ends with the power.
 
-    Units of jobs that this machine publishes take no slot: they run beside, one at a time.
+    Units of jobs that this machine publishes take no slot: they run beside, on ``cores``.
     ``executed`` counts items, and ``audited`` those of own jobs.
     """
 
@@ -165,7 +173,8 @@ class Compute:
         """The machine went off."""
         self.paused = False
         self.drafts: dict[Task, bytes] = {}
-        self._tokens = self._checks_until = 0
+        self._tokens = 0
+        self._cores_free_at = [0] * self.host.kind.cores
         self._open: dict[JobId, bool] = {}
         self._own: dict[JobId, bool] = {}
         self._shuts: dict[JobId, int] = {}
@@ -254,17 +263,19 @@ class Compute:
             job in near.models for near in self.host.reach(effect.sources)
         ):
             disk.models[job] = True
-        if job in disk.models:
-            self._open[job] = True
-            self._own[job] = effect.manifest.publisher == self.host.peer
+        own, needs = effect.manifest.publisher == self.host.peer, self.batches.needs.get(job, ())
+        refusal = "" if own else unaccepted(needs, accepted_needs(None, self.host.numeric_class))
+        if job not in disk.models:
+            self.host.tell(ev.JobUnavailable(job, "nobody here has the model", final=False))
+        elif refusal:
+            self.host.tell(ev.JobUnavailable(job, refusal, final=True))
+        else:
+            self._open[job], self._own[job] = True, own
             packs = self.host.packs(job)
             if packs:
                 options = self.batches.options(job)
-                needs = options.needs
                 self.host.tell(ev.InputsKnown(job, told_of(packs), needs=needs, options=options))
-            self.host.tell(ev.JobOpened(job))
-        else:
-            self.host.tell(ev.JobUnavailable(job, "nobody here has the model", final=False))
+            self.host.tell(ev.JobOpened(job, self.host.kind.cores))
 
     def _fetched(self, effect: ef.Fetch) -> None:
         job, ref = effect.job, effect.ref
@@ -356,38 +367,52 @@ class Compute:
 
     def _compare(self, effect: ef.Compare) -> None:
         job, unit, candidate = effect.job, effect.unit, Digest(effect.candidate.sha256)
-        manifest = self._manifest(job)
+        verdict = "unavailable"
         if (
-            manifest is None
-            or effect.own not in self.host.disk.outputs.get(job, {})
-            or not self._can_be_had(job, candidate, effect.candidate.length, effect.sources)
+            job in self.host.disk.jobs
+            and effect.own in self.host.disk.outputs.get(job, {})
+            and self._can_be_had(job, candidate, effect.candidate.length, effect.sources)
         ):
-            verdict = "unavailable"
-        elif candidate == effect.own:
-            verdict = "same"
-        elif {candidate, effect.own} <= set(self.host.right_digests(job, unit)):
-            verdict = "same" if isinstance(manifest.comparison, Tolerance) else "near"
-        else:
-            verdict = self.batches.mismatch(job, candidate)
+            verdict = self.verdict(job, unit, candidate, effect.own)
         self.host.tell(ev.Compared(job, unit, candidate, effect.own, verdict))
+
+    def verdict(self, job: JobId, unit: int, candidate: Digest, own: Digest | None = None) -> str:
+        """Compare an output with ``own``, by default the right one of this machine's class."""
+        own = self.host.right(job, unit) if own is None else own
+        if candidate == own:
+            return "same"
+        if not {candidate, own} <= set(self.host.right_digests(job, unit)):
+            return self.batches.mismatch(job, candidate)
+        manifest = self._manifest(job)
+        return "same" if manifest and isinstance(manifest.comparison, Tolerance) else "near"
 
     def _check_items(self, effect: ef.CheckItems) -> None:
         job, unit, digest = effect.job, effect.unit, effect.digest
         if digest not in self.host.disk.outputs.get(job, {}):
             self.host.tell(ev.ItemsChecked(job, unit, digest, "lost"))
             return
-        verdict, failed, count = self.batches.check(effect, self.host.right_digests(job, unit))
+        verdict, failed, count = self.batches.check(effect, self.verdict(job, unit, digest))
+        wait_ms = 0
+        if unit not in self.host.disk.inputs.get(job, {}) and (count or verdict == "same"):
+            manifest = self._manifest(job)
+            if count or (effect.failures and manifest and manifest.trust.audit_ppm):
+                wait_ms = self.kernel.draw(FETCH_MS)
+                if not self._has_input((job, unit), effect.sources):
+                    verdict, count = "unavailable", 0
         self.executed += count
         self.audited += count
-        wait_ms = 0
-        if count:  # one after the other
+        if count:
             if self.kernel.chance(self.host.kind.fails):
                 verdict = "unable"
-            start = max(self.kernel.now, self._checks_until)
-            self._checks_until = start + count * self.host.unit_ms()
-            wait_ms = self._checks_until - self.kernel.now
+            wait_ms += self._on_a_core(count * self.host.unit_ms())
         answer = ev.ItemsChecked(job, unit, digest, verdict, failed)
         self._for_job(job, (wait_ms, wait_ms), self.host.tell, answer)
+
+    def _on_a_core(self, work_ms: int) -> int:
+        """Queue work for an own job on the core that is free first; return how long it takes."""
+        done_at = max(self.kernel.now, self._cores_free_at[0]) + work_ms
+        heapq.heapreplace(self._cores_free_at, done_at)
+        return done_at - self.kernel.now
 
     def _manifest(self, job: JobId) -> Manifest | None:
         stored = self.host.disk.jobs.get(job)
@@ -404,7 +429,7 @@ class Compute:
 
     def _work(self) -> None:
         for own, queue in self._queues.items():
-            slots = 1 if own else self.host.kind.slots
+            slots = self.host.kind.cores if own else self.host.kind.slots
             while queue and (own or not self.paused):
                 if sum(self._is_own(task) is own for task in self._under_way) >= slots:
                     break
@@ -425,7 +450,8 @@ class Compute:
             return
         effort = self.host.effort(*task, self.drafts.get(task, b""))
         wall_ms = max(1, round(self.host.unit_ms() * effort)) * self.batches.size(*task)
-        self._later((wall_ms, wall_ms), self._finish, task, token, wall_ms)
+        takes_ms = self._on_a_core(wall_ms) if self._is_own(task) else wall_ms
+        self._later((takes_ms, takes_ms), self._finish, task, token, wall_ms)
 
     def _finish(self, task: Task, token: int, wall_ms: int = 1) -> None:
         if self._under_way.get(task) != token:

@@ -90,6 +90,7 @@ class Disk:
         self.packs: dict[JobId, dict[Digest, bool]] = {}
         self.pack_sizes: dict[JobId, KnownPacks] = {}
         self.options: dict[JobId, RunOptions] = {}
+        self.needs: dict[JobId, tuple[str, ...]] = {}
         self.outputs: dict[JobId, dict[Digest, int]] = {}
         self.unsynced: Sequence[ef.Write] = ()
         self.syncs = 0
@@ -132,6 +133,7 @@ class Disk:
             "models",
             "pack_sizes",
             "options",
+            "needs",
             "jobs_records",
         ):
             setattr(kept, name, dict(getattr(self, name)))
@@ -274,8 +276,8 @@ class Disk:
 
     def inputs_known(self, job: JobId) -> ev.InputsKnown:
         """What the table of an own job says."""
-        options = self.options.get(job, PLAIN)
-        return ev.InputsKnown(job, self.pack_sizes[job], needs=options.needs, options=options)
+        options, needs = self.options.get(job, PLAIN), self.needs.get(job, ())
+        return ev.InputsKnown(job, self.pack_sizes[job], needs=needs, options=options)
 
     def frame_range(self, effect: ef.SendFrames) -> list[Sealed]:
         """The frames that an answer to a summary sends, by number."""

@@ -23,7 +23,7 @@ from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedFrame
 from p2pfleet.sim import generation
-from p2pfleet.sim.batches import Batches
+from p2pfleet.sim.batches import Batches, Lie
 from p2pfleet.sim.clocks import Clock
 from p2pfleet.sim.compute import NETWORK, Answer, Compute, packs_of, right_digest, right_digests
 from p2pfleet.sim.disk import Disk
@@ -64,7 +64,7 @@ class Witness(Protocol):
 class World:
     """What all machines share. ``divergent`` is the share of units by job, see ``right_digest``;
     ``salts`` are those of the jobs' manifests, which the right answers follow from. ``by_peer``
-    keeps the identities that a machine once had."""
+    keeps the identities that a machine once had. ``detached`` tells whether any job is."""
 
     def __init__(self, kernel: Kernel, network: Network, trace: Trace) -> None:
         self.kernel, self.network, self.trace = kernel, network, trace
@@ -80,6 +80,7 @@ class World:
         self.drift_ppm = 0
         self.core_events = 0
         self.dropped = 0
+        self.detached = False
 
 
 class Machine:
@@ -90,6 +91,7 @@ class Machine:
     ) -> None:
         self.world, self.number, self.name, self.kind = world, number, name, kind
         self.peer = peer_of(name)
+        self.numeric_class = hashlib.sha256(kind.numeric_class.encode()).digest()
         self.skew, self.drift = skew, drift
         self.disk = Disk()
         self.compute = Compute(world.kernel, self, world.batches)
@@ -136,8 +138,7 @@ class Machine:
         self.clock = Clock(kernel.random.randrange(10**9), self.skew, self.drift)
         publishes = self.peer in self.world.publishers
         roles = (("volunteer",) if self.kind.slots else ()) + (("publisher",) if publishes else ())
-        numeric = hashlib.sha256(self.kind.numeric_class.encode()).digest()
-        consent = Consent(Capability("A", numeric, "1.32.0"))
+        consent = Consent(Capability("A", self.numeric_class, "1.32.0"))
         self.node = Node.create(self.peer, NETWORK, self.kind.slots, roles, consent)
         wall_ms = self.clock.wall(kernel.now)
         incarnation = self.disk.next_incarnation(wall_ms)
@@ -409,6 +410,10 @@ class Machine:
         """How long the next execution takes."""
         return max(1, self.behaviour.unit_ms(self.world.kernel.draw(self.kind.unit_ms)))
 
+    def right(self, job: JobId, unit: int) -> Digest:
+        """What an honest machine of this numeric class gets."""
+        return self.behaviour.right(job, unit)
+
     def right_digests(self, job: JobId, unit: int) -> frozenset[Digest]:
         """What honest machines get for a unit, those of every numeric class in the world."""
         classes = {machine.kind.numeric_class for machine in self.world.machines}
@@ -510,7 +515,8 @@ class Behaviour:
         """The wrong answer of ``who``: always the same for one unit."""
         digest = Digest(hashlib.sha256(b"wrong" + who + self.right(job, unit)).digest())
         kind = self.machine.kind
-        self.machine.world.batches.lie(digest, kind.items, kind.as_failures)
+        how: Lie = "incomplete" if kind.as_failures else "different"
+        self.machine.world.batches.lie(digest, kind.items, how)
         return digest
 
 

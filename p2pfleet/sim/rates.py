@@ -1,13 +1,45 @@
-"""Check the mean share of wrong settled results over the seeds of a scenario."""
+"""Check what holds only over many runs: the mean share of wrong results, and the printed bound."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import msgspec
 
+from p2pfleet.core.rules.error_bound import CONFIDENCE
 from p2pfleet.sim.run import Outcome
 from p2pfleet.sim.scenario import Scenario
+
+SIGNIFICANCE = 0.001
+
+
+class BoundRate(msgspec.Struct, frozen=True):
+    """How many jobs ``printed`` an error bound, and in how many of them it ``missed``."""
+
+    scenario: str
+    printed: int
+    missed: int
+    held: bool
+
+    def __str__(self) -> str:
+        verdict = "held" if self.held else f"too often for {CONFIDENCE:.0%} confidence: FAILED"
+        return f"The printed bound missed in {self.missed} of {self.printed} jobs: {verdict}."
+
+
+def bound_rate(outcomes: Sequence[Outcome]) -> BoundRate:
+    """Test whether the bounds of these runs miss more often than their confidence allows."""
+    bounds = [bound for outcome in outcomes for bound in outcome.bounds]
+    count, missed = len(bounds), sum(bound.missed for bound in bounds)
+    fewer = math.fsum(
+        math.exp(
+            math.log(math.comb(count, some))
+            + some * math.log(1 - CONFIDENCE)
+            + (count - some) * math.log(CONFIDENCE)
+        )
+        for some in range(missed)
+    )
+    return BoundRate(outcomes[0].scenario, count, missed, held=1 - fewer >= SIGNIFICANCE)
 
 
 class WrongRate(msgspec.Struct, frozen=True):

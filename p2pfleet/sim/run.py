@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import msgspec
 
 from p2pfleet.core import effects as ef
+from p2pfleet.sim.checkers.bound import Bound, PrintedBound
 from p2pfleet.sim.checkers.checker import Checker, Violation
 from p2pfleet.sim.checkers.credit import Credit
 from p2pfleet.sim.checkers.custody import Custody
@@ -32,6 +33,7 @@ class Outcome(msgspec.Struct, frozen=True):
     ``core_events`` what cores took in; ``ended_ms`` is simulated time. ``executions`` counts units
     that were run, by anybody, for the ``units`` there are, ``audits`` those of them that publishers
     ran of their own jobs, and ``ringers`` those that they ran before. All of these count items.
+    ``bounds`` are the error bounds that its jobs print.
     """
 
     scenario: str
@@ -52,6 +54,7 @@ class Outcome(msgspec.Struct, frozen=True):
     jobs: tuple[str, ...]
     violations: tuple[Violation, ...]
     ringers: int = 0
+    bounds: tuple[PrintedBound, ...] = ()
 
     @property
     def held(self) -> bool:
@@ -69,6 +72,7 @@ class Panel:
         self.credit = Credit(cluster)
         self.evidence = Evidence(cluster)
         self.custody = Custody(cluster)
+        self.bound = Bound(cluster)
         self.all: tuple[Checker, ...] = (
             self.safety,
             self.durability,
@@ -77,6 +81,7 @@ class Panel:
             self.credit,
             self.evidence,
             self.custody,
+            self.bound,
         )
         self.stepped = self.invariants.stepped  # no other looks at steps, and there are many
         self._looking: dict[type, list[Checker]] = {}
@@ -91,9 +96,11 @@ class Panel:
 
     def acting(self, machine: Machine, act: ef.Act) -> None:
         self.durability.acting(machine, act)
+        self.bound.acting(machine, act)
 
     def restored(self, machine: Machine) -> None:
         self.durability.restored(machine)
+        self.safety.restored(machine)
 
     def died(self, machine: Machine) -> None:
         self.custody.died(machine)
@@ -157,6 +164,7 @@ def simulate(scenario: Scenario, seed: int, story: Story | None = None) -> Outco
         lost=cluster.network.lost + cluster.world.dropped,
         jobs=tuple(job.hex() for job in cluster.published),
         violations=panel.found(),
+        bounds=tuple(panel.bound.printed),
         ringers=sum(
             sizes.size(job, ringer.unit)
             for job in cluster.published

@@ -57,6 +57,7 @@ Adversary = Literal[
     "early-stopper",
     "quantiser",
     "rubber-stamp",
+    "fuzzer",
 ]
 FaultKind = Literal["crash", "restart", "pause", "leave", "partition", "backup", "die"]
 
@@ -113,7 +114,7 @@ class MachineKind(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     kind) agree on what they lie. ``history`` is how many checks the publishers know that they have
     passed before. ``keys`` is how many a forger writes frames for. A wrong batch has ``items``
     wrong items (0: all of them), which with ``as_failures`` are marked as failed. A ``greedy``
-    machine ignores turns and claims whatever it can.
+    machine ignores turns and claims whatever it can. A publisher audits on ``cores`` at once.
     """
 
     name: Name
@@ -131,6 +132,7 @@ class MachineKind(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     items: Annotated[int, Meta(ge=0, le=UNITS_MAX)] = 0
     as_failures: bool = False
     greedy: bool = False
+    cores: Annotated[int, Meta(ge=1, le=1_024)] = 1
 
 
 class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -148,6 +150,11 @@ class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     With ``batch``, so many of the ``units`` are the items of one protocol unit, and the share
     ``failing`` of them fails everywhere. Everything that is counted in units then counts items.
     With ``generation`` its answers are checked by draft.
+
+    A ``pinned`` job is only for the publisher's numeric class; by default it is one with audits
+    whose classes disagree. With ``max_wrong`` it asks for that bound instead of an audit rate. With
+    ``collected_ms`` it is detached: its publisher leaves at once, and returns so much later with
+    only its key. By then honest volunteers have lost the share ``evicted`` of the inputs.
     """
 
     publisher: Annotated[str, Meta(max_length=40)]
@@ -172,6 +179,10 @@ class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     batch: Annotated[int, Meta(ge=0, le=4_096)] = 0
     failing: Share = 0.0
     generation: bool = False
+    pinned: bool | None = None
+    max_wrong: Annotated[float, Meta(gt=0, lt=1)] | None = None
+    collected_ms: Time = 0
+    evicted: Share = 0.0
 
     @property
     def options(self) -> RunOptions:
@@ -247,7 +258,7 @@ class Scenario(msgspec.Struct, frozen=True):
     def calm_ms(self) -> int:
         """When the last fault is over and the last job is published."""
         ends = [fault.until_ms + fault.for_ms[1] for fault in self.faults]
-        return max([*ends, *(job.at_ms for job in self.jobs)])
+        return max([*ends, *(job.at_ms + job.collected_ms for job in self.jobs)])
 
 
 def is_simulation(path: Path) -> bool:
@@ -372,6 +383,8 @@ def _contradictions(scenario: Scenario) -> list[str]:
             mistakes.append(f"jobs[{number}].publisher: no machine is called {job.publisher!r}")
         if job.replicas_max is not None and job.replicas_max < job.quorum:
             mistakes.append(f"jobs[{number}].replicas_max: is less than the quorum")
+        if job.max_wrong is not None and job.audit is not None:
+            mistakes.append(f"jobs[{number}].max_wrong: cannot be combined with audit")
         if job.generation and job.batch:
             mistakes.append(f"jobs[{number}].batch: a generation job has no batches")
     for number, fault in enumerate(scenario.faults):

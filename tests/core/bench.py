@@ -48,7 +48,8 @@ class Bench:
 
     Unless it is told not to (``prompt``), it makes and opens commitments and finds the frames of
     proofs at once, as a runtime would that holds every output. Its peers answer syncs at once,
-    while ``synced`` is set. ``restore`` is told between the start and its end.
+    while ``synced`` is set, and plain outputs pass their screening while ``screens`` is.
+    ``restore`` is told between the start and its end.
     """
 
     def __init__(
@@ -65,7 +66,7 @@ class Bench:
         self.now = Millis(5_000)
         self.effects: list[ef.Effect] = []
         self.prompt = prompt
-        self.synced = True
+        self.synced = self.screens = True
         self.seeds = 0
         self.incarnation = incarnation
         self.tell(ev.Started(incarnation, WALL_MS, "test", (), COIN))
@@ -81,16 +82,19 @@ class Bench:
 
     def _handle(self, event: ev.Event) -> list[Any]:
         told: list[Any] = []
-        for effect in self.node.handle(event, self.now):
+        own = self.node.handle(event, self.now)
+        for effect in own:
             told.append(effect)
             if isinstance(effect, ef.Sign):
                 told += self._handle(received(self.node.me, seal(effect.body)))
         if self.prompt:
-            for effect in list(told):
+            for effect in own:
                 if isinstance(effect, ef.MakeCommitments):
                     told += self._handle(self.committed(effect))
                 elif isinstance(effect, ef.CheckCommitments):
                     told += self._handle(self.checked(effect))
+                elif (answer := self.screened(effect)) is not None:
+                    told += self._handle(answer)
                 elif isinstance(effect, ef.Send) and isinstance(effect.message, ms.Sync):
                     answer = ms.Synced(effect.message.job, effect.message.number, None)
                     for other in effect.peers if self.synced else ():
@@ -99,6 +103,17 @@ class Bench:
                     for proof in self.proofs(effect, told):
                         told += self._handle(proof)
         return told
+
+    def screened(self, effect: Any) -> ev.Event | None:
+        """What a runtime answers when a sound plain output is screened, and the job opened."""
+        job = (
+            self.node.jobs.get(effect.job) if type(effect) in (ef.OpenJob, ef.CheckItems) else None
+        )
+        if not self.screens or job is None or job.publisher is None or job.options.batch:
+            return None
+        if isinstance(effect, ef.CheckItems):
+            return ev.ItemsChecked(job.id, effect.unit, effect.digest, "same", ())
+        return ev.JobOpened(job.id) if job.publisher.judge.items.unsent else None
 
     def committed(self, effect: ef.MakeCommitments) -> ev.CommitmentsMade:
         """What a runtime answers that holds the outputs."""
@@ -295,7 +310,7 @@ def arrive(bench: Bench, job: JobId) -> list[Any]:
     """Everything that the publisher wants to fetch comes."""
     told: list[Any] = []
     asked = [each.ref for each in only(ef.Fetch, bench.effects)]
-    here = bench.publisher().judge.here if job in bench.node.jobs else {}
+    here = bench.publisher().judge.outputs.here if job in bench.node.jobs else {}
     for ref in asked:
         if Digest(ref.sha256) not in here:
             told += bench.tell(ev.BlobArrived(job, ref))

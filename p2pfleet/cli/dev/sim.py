@@ -107,7 +107,8 @@ def sim(
     SCENARIO is a file, the name of one in testnet/scenarios, or 'all'. The same scenario and seed
     give the same run and trace hash. If a check fails, the command prints the events that led to
     it and how to reproduce them, and exits with 1. A bound on the mean share of wrong results
-    passes only with as many --seeds as the scenario requires.
+    passes only with as many --seeds as the scenario requires. The error bound that each job prints
+    is compared with the true share of wrong results.
 
     A scenario of kind "fleet" runs a statistical model of parked cars instead of the simulator.
     """
@@ -135,7 +136,7 @@ def sim(
         raise click.UsageError("--vehicles needs a fleet model, such as: sim fleet.")
     import msgspec
 
-    from p2pfleet.sim.rates import wrong_rate
+    from p2pfleet.sim.rates import bound_rate, wrong_rate
     from p2pfleet.sim.run import simulate
 
     # A run makes much and leaves no cycles until it ends: looking for them often is a twentieth of
@@ -146,7 +147,7 @@ def sim(
     runs: list[dict[str, Any]] = []
     lines: list[str] = []
     hashes: list[str] = []
-    rates = []
+    rates, bounds = [], []
     events = core_events = 0
     spent = 0.0
     plans = _scenarios(scenario, output)
@@ -174,10 +175,13 @@ def sim(
         if (wrong := wrong_rate(plan, outcomes)) is not None:
             rates.append(wrong)
             lines.append(str(wrong))
+        bounds.append(bound_rate(outcomes))
+        lines += [str(bounds[-1])] if bounds[-1].printed else []
     if traces is not None:
         _write(traces, hashes)
     rate = events / max(spent, 1e-9)
     held = all(run["held"] for run in runs) and all(each.held is not False for each in rates)
+    held = held and all(each.held for each in bounds)
     lines += [
         "",
         f"{len(runs)} runs, {events} simulated events ({core_events} core events) in "
@@ -186,6 +190,7 @@ def sim(
     ]
     document = {"held": held, "runs": runs, "events": events, "events_a_second": round(rate)}
     document["rates"] = msgspec.to_builtins(rates)
+    document["bounds"] = msgspec.to_builtins(bounds)
     output.result(document, lines[1:] if lines[0] == "" else lines)
     if not held:
         raise SystemExit(ExitCode.FAILED)
@@ -327,7 +332,7 @@ def _document(outcome: Outcome) -> dict[str, Any]:
         for violation in outcome.violations
     ]
     plain = {
-        field: getattr(outcome, field)
+        field: msgspec.to_builtins(getattr(outcome, field))
         for field in msgspec.structs.asdict(outcome)
         if field != "violations"
     }

@@ -11,6 +11,7 @@ from p2pfleet.sim.adversaries.equivocator import Equivocator
 from p2pfleet.sim.adversaries.false_keeper import FalseKeeper
 from p2pfleet.sim.adversaries.forger import Failer, Forger, Intruder, Squatter, Staller
 from p2pfleet.sim.adversaries.free_rider import FreeRider
+from p2pfleet.sim.adversaries.fuzzer import Fuzzer
 from p2pfleet.sim.adversaries.generation import EarlyStopper, Quantiser, RubberStamp, TokenChanger
 from p2pfleet.sim.adversaries.hoarder import Hoarder
 from p2pfleet.sim.adversaries.job_flooder import JobFlooder
@@ -51,4 +52,5 @@ ADVERSARIES: dict[str, type[Behaviour]] = {
     "early-stopper": EarlyStopper,
     "quantiser": Quantiser,
     "rubber-stamp": RubberStamp,
+    "fuzzer": Fuzzer,
 }

@@ -75,7 +75,7 @@ class Durability(Checker):
             }
             if saved.moves != moves:
                 self.violated(machine.name, "its reputation moves are not on disk", job_id)
-            if job.publisher is not None and job.publisher.judge.tally != saved.audits:
+            if job.publisher is not None and job.publisher.judge.settling.tally != saved.audits:
                 self.violated(machine.name, "its audit counts differ from those on disk", job_id)
             for number, unit in job.settlement.units.items():
                 row = saved.units.get(number)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
+from p2pfleet.core.model.needs import CLASS, class_need
 from p2pfleet.core.rules.shards import SERVED_MAX
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.node import Node
@@ -52,6 +53,8 @@ class Invariants(Checker):
                 job = node.jobs[effect.job]
                 for row in effect.rows:
                     self._unit(machine, job, row.unit, job.settlement.units[row.unit])
+                    if row.state == "settled" and job.own:
+                        self._pinned(machine, node, job, row.unit)
         count = self._steps[machine.number] = self._steps.get(machine.number, 0) + 1
         if count % RECOUNT_STEPS == 0:
             self.recount(machine, node)
@@ -96,6 +99,14 @@ class Invariants(Checker):
             both = sorted(set(job.volunteer.held) & set(job.volunteer.answers.known))
             if both:
                 self.violated(machine.name, "claims a unit that it answered", job.id, both[0])
+
+    def _pinned(self, machine: Machine, node: Node, job: Job, number: int) -> None:
+        """No result of a job for one numeric class rests on a voter that declares another."""
+        unit = job.settlement.units[number]
+        if unit.audit is None and any(need.startswith(CLASS) for need in job.needs):
+            classes = {node.membership.numeric_class(peer) for peer in unit.voters_for} - {b""}
+            if any(class_need(each) not in job.needs for each in classes):
+                self.violated(machine.name, "counted a vote of another class", job.id, number)
 
     def _shards(self, machine: Machine, job: Job) -> None:
         """Decided units are counted by shard, and of shards that it never served it has nothing."""

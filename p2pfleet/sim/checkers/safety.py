@@ -44,6 +44,12 @@ class Safety(Checker):
             for row in write.rows:
                 self._row(machine, write.job, row)
 
+    def restored(self, machine: Machine) -> None:
+        """A publisher that has lost its data folder settles its job anew."""
+        for key in list(self.settled):
+            if self.cluster.publisher(key[0]) is machine and key[0] not in machine.disk.jobs:
+                del self.settled[key]
+
     def _row(self, machine: Machine, job: JobId, row: ef.UnitRow) -> None:
         key = (job, row.unit)
         earlier = self.settled.get(key)
@@ -73,8 +79,11 @@ class Safety(Checker):
             items = batches.options(job).items_of(row.unit)
             for place in sorted(batches.falsified(job, row.unit, certificate.digest)):
                 self.wrong[job, items[place]] = True
-            if batches.mismatch(job, certificate.digest) == "incomplete":
+            how = batches.how(job, certificate.digest)
+            if how == "incomplete" and row.unit in machine.disk.inputs.get(job, {}):
                 self.violated(machine.name, "a false failure was settled", job, row.unit)
+            if how == "malformed" and job in machine.disk.models:
+                self.violated(machine.name, "a malformed output was settled", job, row.unit)
             allows = self.cluster.scenario.expect.allows
             if allows(before) and not allows(len(self.wrong)):
                 self.violated(machine.name, "a wrong result was settled", job, row.unit)

@@ -221,7 +221,7 @@ class Job(msgspec.Struct):
             failures=tuple(
                 (number, self.settlement.units[number].reason) for number in failed[:FAILURES_KEPT]
             ),
-            audits=AuditTally() if self.publisher is None else self.publisher.judge.tally,
+            audits=AuditTally() if self.publisher is None else self.publisher.judge.settling.tally,
         )
 
     def prune(self, uncredited: Container[int]) -> None:
@@ -253,7 +253,7 @@ class Job(msgspec.Struct):
         commit to in the next attempt. Who has revealed an answer has no second one.
         """
         if self.publisher is not None:
-            return digest in self.publisher.judge.here or digest in self.publisher.wanted
+            return digest in self.publisher.judge.outputs.here or digest in self.publisher.wanted
         volunteer = self.volunteer or self.retired
         numbers = None if volunteer is None else volunteer.answers.outputs.get(digest)
         if numbers is None and self.custody.withholds(self.manifest, digest):
@@ -620,6 +620,7 @@ class Job(msgspec.Struct):
         if self.publisher is not None:
             times.append(self.publisher.deadline())
             times.append(self.publisher.ending.deadline())
+            times.append(self.publisher.judge.items.look_at)
             if self.private is not None:
                 times.append(self.private.delegation.deadline())
             joined = True

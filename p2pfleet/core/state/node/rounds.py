@@ -18,7 +18,7 @@ from p2pfleet.core.rules.reputation import PROVED
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.job.private import PATIENCE_MS
 from p2pfleet.core.state.peers.reputation import ReputationTable
-from p2pfleet.core.state.publisher.judge import Context
+from p2pfleet.core.state.publisher.context import Context
 from p2pfleet.core.state.replication.custody import Neighbours
 from p2pfleet.core.state.voting import decision, drafts
 from p2pfleet.core.state.voting.settlement import Counts, Outcome
@@ -80,20 +80,19 @@ def publisher_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         job.custody.certified(settlement, touched)
         for number in touched:
             effects.extend(judge.review(settlement, number, context))
-        effects.extend(judge.compare_answers(settlement, context))
-        for number in judge.ripe():
-            job.write(judge.conclude(settlement, number, context), now)
-            settlement.touched[number] = True
+        entries, comparisons = judge.conclude(settlement, context)
+        job.write(entries, now)
+        effects.extend(comparisons)
         effects.extend(_move(job, around, now))
         if not settlement.touched:
             effects.extend(drafts.attach(settlement, judge.advance(settlement, context), counting))
             effects.extend(_move(job, around, now))
         if not settlement.touched:
             break
-    effects.extend(judge.save(settlement))
+    effects.extend(judge.settling.save(settlement))
     settlement.stirred.clear()  # a volunteer's concern
     if publisher.complete(settlement):
-        job.write(judge.open_ringers(), now)
+        job.write(judge.ringers.open(), now)
     if job.private is not None:
         salt, delegation = job.manifest.salt, job.private.delegation
         effects.extend(delegation.hand_over(job.id, salt, around.present, now))
@@ -108,7 +107,7 @@ def last_lot(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
     assert job.publisher is not None
     judge = job.publisher.judge
     effects = judge.settle_lot(job.settlement, _context(job, around, now), last=True)
-    return [*effects, *_move(job, around, now), *judge.save(job.settlement)]
+    return [*effects, *_move(job, around, now), *judge.settling.save(job.settlement)]
 
 
 def _context(job: Job, around: RoundContext, now: Millis) -> Context:
@@ -117,7 +116,11 @@ def _context(job: Job, around: RoundContext, now: Millis) -> Context:
     def checks(peer: PeerId) -> int:
         return around.standing.record(peer, job.manifest.trust.model_class).checks
 
-    return Context(now, counting, around.present, around.numeric_class, around.sources, checks)
+    def keeper_away() -> bool:
+        return not all(map(around.present, filter(counting, job.custody.custodians)))
+
+    me, present, class_of = job.manifest.publisher, around.present, around.numeric_class
+    return Context(me, now, counting, present, class_of, around.sources, checks, keeper_away)
 
 
 def _ended_early(job: Job, around: RoundContext, now: Millis, counting: Counts) -> Outcome:
@@ -171,14 +174,14 @@ def keep_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
 def _move(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
     """Move records, and exclude from the job whoever the moves expose."""
     assert job.publisher is not None
-    judge, standing = job.publisher.judge, around.standing
-    if not judge.moves:
+    conduct, standing = job.publisher.judge.conduct, around.standing
+    if not (conduct.moves or conduct.barred):
         return []
     earlier = standing.moves[job.id]
-    moves = [m for m in judge.moves if earlier.get(m.peer, {}).get(m.unit) not in PROVED]
-    judge.moves = []
+    moves = [m for m in conduct.moves if earlier.get(m.peer, {}).get(m.unit) not in PROVED]
+    exposed, conduct.moves, conduct.barred = conduct.barred, [], []
     standing.move(job.id, moves)
-    exposed = [move.peer for move in moves if judge.conduct.note(move.peer, move.kind)]
+    exposed += [move.peer for move in moves if conduct.note(move.peer, move.kind)]
     effects: list[Effect] = [SaveMoves(job.id, tuple(moves))] if moves else []
     excluded = job.settlement.excluded
     if any(peer not in excluded for peer in exposed):

@@ -2,21 +2,53 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection, Iterable
+
 import msgspec
 
+from p2pfleet.core.effects import Move
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.model.needs import CLASS, class_need
 from p2pfleet.core.rules.reputation import DIFFERED, EXECUTED, PROVED
+from p2pfleet.core.state.voting.settlement import Settlement
 
 MISMATCHES_FREE = 2
 """Mismatches that prove nothing are tolerated this often, and once more for each check passed."""
 
 
 class Conduct(msgspec.Struct):
-    """Checks passed and mismatches, by peer. Rebuilt from the job's moves after a restart."""
+    """Checks passed and mismatches, by peer. Rebuilt from the job's moves after a restart.
+
+    Attributes:
+        moves: Moves that the next round applies.
+        pinned: The need that names the only numeric class of the job's volunteers, if it has one.
+        barred: Peers of another class, which the next round excludes.
+    """
 
     passes: dict[PeerId, int] = {}
     mismatches: dict[PeerId, int] = {}
     most_passes: int = 0
+    moves: list[Move] = []
+    pinned: str = ""
+    barred: list[PeerId] = []
+
+    def pin(self, needs: Collection[str]) -> None:
+        """Note the numeric class that the job's needs name, if any."""
+        self.pinned = next((need for need in needs if need.startswith(CLASS)), "")
+
+    def admits(
+        self, settlement: Settlement, peers: Iterable[PeerId], class_of: Callable[[PeerId], bytes]
+    ) -> bool:
+        """Bar those ``peers`` that declare another class than the job's; return whether none does.
+
+        A peer that has never been connected declares none. Its results are audited like all others.
+        """
+        before = len(self.barred)
+        for peer in peers if self.pinned else ():
+            declared = class_of(peer)
+            if declared and class_need(declared) != self.pinned and peer not in settlement.excluded:
+                self.barred.append(peer)
+        return len(self.barred) == before
 
     def note(self, peer: PeerId, kind: str) -> bool:
         """Count one move; return whether it excludes the peer from the job."""

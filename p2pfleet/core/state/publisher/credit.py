@@ -122,11 +122,7 @@ class Dues(msgspec.Struct):
         self, settlement: Settlement, judge: Judge, kinds: Kinds, now: Millis, ending: bool = False
     ) -> list[Effect]:
         """Credit settled units about which no comparison is under way (``ending``: all of them)."""
-        ready = [
-            number
-            for number in sorted(self.settled)
-            if ending or not (number in judge.trials or number in judge.executing)
-        ]
+        ready = [number for number in sorted(self.settled) if ending or not judge.tries(number)]
         rows: list[Earning] = []
         for number in ready:
             del self.settled[number]

@@ -1,86 +1,131 @@
-"""The publisher's checks of single items in certified batches (``protocol/audits.md``).
+"""The publisher's checks of single items in certified outputs (``protocol/audits.md``).
 
-Every certified batch is *screened* before it joins a lot: its records are counted, and each item
-that it marks as failed is executed. The sample then draws single items of it.
+Every certified output is *screened* before it joins a lot: it is parsed, each item that it marks as
+failed is executed, and its input is brought here. The sample then draws single items of a batch.
 """
 
 from __future__ import annotations
+
+from itertools import islice
 
 import msgspec
 
 from p2pfleet.core.effects import CheckItems
 from p2pfleet.core.events import ItemsChecked
-from p2pfleet.core.model.ids import Digest
+from p2pfleet.core.model.ids import Digest, Millis, PeerId
+from p2pfleet.core.rules.backoff import backoff
 
-SCREENS_AT_ONCE = 4
+SCREENS_AT_ONCE = 8
 TRIES_MAX = 3
+FETCHES_MAX = 6
+"""Screenings that find no input before an output counts as unchecked. They span a minute."""
+FETCH_AGAIN_MS = 2_000
+FETCH_AGAIN_MAX_MS = 30_000
 
 
-class Batch(msgspec.Struct):
-    """What is known of one batch's output ``digest``. Items are positions in the batch.
+class Output(msgspec.Struct):
+    """What is known of one unit's output ``digest``. Items are positions in it.
 
     Attributes:
         screened: Its screening is over, or cannot be done here.
-        refuted: An item differs from the publisher's, so this output must not be settled.
+        checkable: Its input is here, so an audit needs nothing from any peer.
+        refuted: It is malformed or an item differs from the publisher's; it must not be settled.
         credited: Its voters have earned the one check that a batch can give.
         failed: The items that it marks as failed; ``None`` if it could not be read.
         passed: The items that were executed here and agreed.
+        fetches: How many screenings found no input.
     """
 
     digest: Digest
     screened: bool = False
+    checkable: bool = True
     refuted: bool = False
     credited: bool = False
     failed: tuple[int, ...] | None = None
     passed: frozenset[int] = frozenset()
+    fetches: int = 0
 
 
 class ItemChecks(msgspec.Struct):
     """The item checks of one job.
 
     Attributes:
-        batches: By unit, until it is settled.
+        outputs: By unit, until it is settled.
         unscreened: Units that wait for their turn to be screened.
+        postponed: When to screen again the units whose input could not be had.
+        look_at: The first of those times.
         running: The checks that are under way, by unit.
+        screenings: Those of them that are screenings. The others are audits of the sample.
         unsent: Those of them that wait for the job to be opened.
         tries: How often each of them could not be carried out.
+        finished: Answers that the next round concludes.
     """
 
-    batches: dict[int, Batch] = {}
+    outputs: dict[int, Output] = {}
     unscreened: dict[int, bool] = {}
+    postponed: dict[int, Millis] = {}
+    look_at: Millis | None = None
     running: dict[int, CheckItems] = {}
+    screenings: dict[int, bool] = {}
     unsent: list[int] = []
     tries: dict[int, int] = {}
+    finished: list[ItemsChecked] = []
 
-    def batch(self, number: int, digest: Digest) -> Batch:
+    def output(self, number: int, digest: Digest) -> Output:
         """Return what is known of a unit's output, and forget any other output of the unit."""
-        known = self.batches.get(number)
+        known = self.outputs.get(number)
         if known is None or known.digest != digest:
-            known = self.batches[number] = Batch(digest)
+            known = self.outputs[number] = Output(digest)
         return known
 
     def refuted(self, number: int, digest: Digest) -> bool:
-        """Whether an item of this output is known to differ."""
-        known = self.batches.get(number)
+        """Whether this output is known to be wrong."""
+        known = self.outputs.get(number)
         return known is not None and known.digest == digest and known.refuted
 
-    @property
-    def room(self) -> int:
-        """How many more screenings may begin."""
-        return max(0, SCREENS_AT_ONCE - len(self.running))
+    def may_screen(self, number: int) -> bool:
+        """Return whether a unit's screening can begin. If not, ``due`` or its check returns it."""
+        if number in self.running or number in self.postponed:
+            return False
+        if len(self.screenings) >= SCREENS_AT_ONCE:
+            self.unscreened[number] = True
+            return False
+        return True
 
-    def start(self, check: CheckItems) -> None:
+    def due(self, now: Millis) -> list[int]:
+        """Return the units whose screening can begin now."""
+        if self.look_at is not None and self.look_at <= now:
+            for number in [n for n, at in self.postponed.items() if at <= now]:
+                del self.postponed[number]
+                self.unscreened[number] = True
+            self.look_at = min(self.postponed.values(), default=None)
+        numbers = list(islice(self.unscreened, max(0, SCREENS_AT_ONCE - len(self.screenings))))
+        for number in numbers:
+            del self.unscreened[number]
+        return numbers
+
+    def start(self, check: CheckItems, screening: bool) -> None:
         """Queue a check of a unit that has none under way."""
         assert check.unit not in self.running
         self.running[check.unit] = check
         self.unsent.append(check.unit)
+        if screening:
+            self.screenings[check.unit] = True
 
-    def send(self) -> list[CheckItems]:
-        """Return the checks that were queued, now that the job is open."""
+    def send(self, sources: tuple[PeerId, ...]) -> list[CheckItems]:
+        """Return the checks that were queued. Only a screening may ask ``sources`` for anything."""
         numbers, self.unsent = self.unsent, []
-        return [self.running[number] for number in numbers]
+        return [
+            msgspec.structs.replace(self.running[n], sources=sources * (n in self.screenings))
+            for n in numbers
+        ]
 
-    def finish(self, event: ItemsChecked) -> CheckItems | None:
+    def not_opened(self) -> None:
+        """Answer the queued checks, because model or table could not be had."""
+        for check in self.send(()):
+            self.finished.append(ItemsChecked(check.job, check.unit, check.digest, "unavailable"))
+
+    def finish(self, event: ItemsChecked, now: Millis) -> CheckItems | None:
         """Return the check that ``event`` ends; ``None`` if it is stale or is tried again."""
         number = event.unit
         check = self.running.get(number)
@@ -91,4 +136,16 @@ class ItemChecks(msgspec.Struct):
             self.tries[number] = tries
             self.unsent.append(number)
             return None
-        return self.running.pop(number)
+        del self.running[number]
+        output = self.output(number, check.digest)
+        if self.screenings.pop(number, False) and event.verdict == "unavailable":
+            output.fetches += 1
+            if output.fetches < FETCHES_MAX:
+                delay = backoff(FETCH_AGAIN_MS, FETCH_AGAIN_MAX_MS, output.fetches - 1)
+                at = self.postponed[number] = Millis(now + delay)
+                self.look_at = at if self.look_at is None else min(at, self.look_at)
+                return None
+            output.checkable = False
+        output.screened = output.screened or event.verdict != "lost"
+        output.failed = output.failed if event.failed is None else event.failed
+        return check

@@ -1,7 +1,8 @@
 """Acceptance sampling of certified results: which to audit, and when a lot may be settled.
 
-The plan and its bound are in ``rules/audit``. The draw is made only when a block is complete, so
-the votes in it are fixed before anybody, the publisher included, knows which one is audited.
+The plan is in ``rules/audit``. The draw is made only when a block is complete, so the results in it
+are fixed before anybody, the publisher included, knows which one is audited. Nothing cancels a
+draw, and blocks pass in the order of their draws: delaying one audit lets no later block through.
 
 In a batched job, blocks and lots count items. A block holds as many whole batches as fit, one at
 least. Its items are cut into runs of the block size, and one place of each run is drawn; a place
@@ -18,19 +19,31 @@ from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.rules import audit as plan
 
-DRAWS_MAX = 3
-"""Draws from one block that the publisher cannot execute before it gives up on that block."""
-
 
 class Block(msgspec.Struct):
-    """Results that share one audit, and how many draws from them could not be executed.
+    """Results that share one audit.
 
-    ``items`` are the positions that were drawn in a batch.
+    Attributes:
+        units: Those that have not been removed since the draw.
+        covered: Whether the audit passed or could not be carried out; ``None`` while it runs.
     """
 
     units: dict[int, bool]
-    failed_draws: int = 0
-    items: tuple[int, ...] = ()
+    covered: bool | None = None
+
+
+class Draw(msgspec.Struct):
+    """An audit that is under way.
+
+    Attributes:
+        block: The number of its block, which another finding may have dissolved since.
+        items: The positions that were drawn in the unit.
+        requeue: The unit joins a new block when the audit is over.
+    """
+
+    block: int
+    items: tuple[int, ...]
+    requeue: bool = False
 
 
 class Lots(msgspec.Struct):
@@ -39,73 +52,76 @@ class Lots(msgspec.Struct):
     Attributes:
         units: The job's items.
         waiting: Results in no block yet, in order of arrival.
-        drawn: Blocks whose audit is under way, by the unit that was drawn.
-        redraw: Blocks whose drawn unit could not serve as the sample.
-        passed: Results of the current lot; ``False`` where their block could not be audited.
-        audits: Audits passed in the current lot.
+        blocks: Blocks that have not joined the lot, by their numbers, which grow.
+        block_of: The number of each unit's block.
+        drawn: The audits that are under way, by the unit that was drawn.
+        passed: Results of the current lot; ``False`` where the sample does not cover them.
+        audits: Plain units that left the current lot because they were drawn.
         level: How many times the sampling rate is doubled.
+        ratchet: Whether a raised rate stays raised.
     """
 
     audit_ppm: int = 0
     units: int = 1
     options: RunOptions = PLAIN
     waiting: dict[int, bool] = {}
-    drawn: dict[int, Block] = {}
-    redraw: list[Block] = []
+    blocks: dict[int, Block] = {}
+    block_of: dict[int, int] = {}
+    drawn: dict[int, Draw] = {}
     passed: dict[int, bool] = {}
     audits: int = 0
     level: int = 0
     draws: int = 0
     ratchet: bool = False
 
-    def add(self, number: int) -> None:
-        """Queue a certified result."""
-        if self.audit_ppm:
-            self.waiting[number] = True
-        else:
+    def add(self, number: int, checkable: bool = True) -> None:
+        """Queue a certified result. One that is not ``checkable`` stays outside the sample."""
+        if not (self.audit_ppm and checkable):
             self.passed[number] = False
+        elif number in self.drawn:
+            self.drawn[number].requeue = True
+        else:
+            self.waiting[number] = True
 
     def remove(self, number: int) -> None:
-        """Take out a result that has lost its certificate or is executed for another reason."""
+        """Take out a result that is no longer to be settled with a lot. Its audit goes on."""
         self.waiting.pop(number, None)
         self.passed.pop(number, None)
+        if number in self.block_of:
+            del self.blocks[self.block_of.pop(number)].units[number]
         if number in self.drawn:
-            self.redraw.append(self.drawn.pop(number))
-        for block in (*self.drawn.values(), *self.redraw):
-            block.units.pop(number, None)
+            self.drawn[number].requeue = False
 
     def draw(self, secret: bytes, last: bool) -> int | None:
         """Return the unit to audit for the next block; only the ``last`` block may be short."""
-        self.redraw = [block for block in self.redraw if block.units]
-        if self.redraw:
-            return self._draw_from(self.redraw.pop(), secret, blanks=False)
         while self.waiting:
             size = plan.block_units(self.audit_ppm, self.level)
             size = max(1, size // (self.options.batch or 1))
             if len(self.waiting) < size and not last:
                 return None
-            block = Block(dict.fromkeys(islice(self.waiting, size), True))
-            for number in block.units:
+            block, units = self.draws, dict.fromkeys(islice(self.waiting, size), True)
+            self.blocks[block] = Block(units)
+            for number in units:
                 del self.waiting[number]
+                self.block_of[number] = block
             drawn = self._draw_from(block, secret, blanks=bool(self.waiting) or not last)
             if drawn is not None:
                 return drawn
-            self.passed.update(block.units)
+            self._close(block, covered=True)
         return None
 
-    def _draw_from(self, block: Block, secret: bytes, blanks: bool) -> int | None:
+    def _draw_from(self, block: int, secret: bytes, blanks: bool) -> int | None:
         """Draw a block's items, which lie in one unit; without ``blanks``, at least one."""
-        size = plan.block_units(self.audit_ppm, self.level)
-        total = sum(map(self.size, block.units))
+        size, units = plan.block_units(self.audit_ppm, self.level), self.blocks[block].units
+        total = sum(map(self.size, units))
         span = size if blanks else min(size, total)
         places = [start + self.chance(secret, span) for start in range(0, total, size)]
         first = 0
-        for number in block.units:
+        for number in units:
             end = first + self.size(number)
-            block.items = tuple(place - first for place in places if first <= place < end)
-            if block.items:
-                del block.units[number]
-                self.drawn[number] = block
+            items = tuple(place - first for place in places if first <= place < end)
+            if items:
+                self.drawn[number] = Draw(block, items)
                 return number
             first = end
         return None
@@ -120,37 +136,54 @@ class Lots(msgspec.Struct):
         return len(self.options.items_of(number))
 
     def accept(self, number: int) -> None:
-        """The audit of ``number`` agreed: its block joins the lot."""
-        self.passed.update(self.drawn.pop(number).units)
-        if self.options.batch:
-            self.passed[number] = True  # its other items rest on the sample too
-        else:
-            self.audits += 1
+        """Pass the block of a drawn unit whose audit agreed."""
+        block = self._end_audit(number)
+        if not self.options.batch:  # it is settled on its own
+            self.remove(number)
+            self.audits += block in self.blocks
+        self._close(block, covered=True)
 
-    def reject(self, number: int) -> list[int]:
-        """The audit of ``number`` found a wrong result: sample the lot anew at twice the rate.
+    def skip(self, number: int) -> bool:
+        """Leave the block of a drawn unit unchecked; return whether it was not dissolved."""
+        return self._close(self._end_audit(number), covered=False)
+
+    def reject(self, number: int) -> bool:
+        """Sample the lot anew at twice the rate, because a drawn unit is wrong.
 
         Returns:
-            The units whose audits are under way and no longer belong to a block.
+            Whether this is a finding. It is not if an earlier one has dissolved the block.
         """
-        blocks = [*self.drawn.values(), *self.redraw]
-        others = [each for each in self.drawn if each != number]
-        again = [*self.passed, *(each for block in blocks for each in block.units), *self.waiting]
-        self.waiting = dict.fromkeys(again, True)
-        self.drawn, self.redraw, self.passed = {}, [], {}
-        self.audits = 0
+        block = self._end_audit(number)
+        self.remove(number)
+        if block not in self.blocks:
+            return False
+        covered = [each for each, covers in self.passed.items() if covers]
+        again = [*covered, *self.block_of, *self.waiting]
+        self.passed = {each: False for each, covers in self.passed.items() if not covers}
+        self.waiting, self.blocks, self.block_of, self.audits = {}, {}, {}, 0
+        for each in again:
+            self.add(each)
         self.level += plan.block_units(self.audit_ppm, self.level) > 1
-        return others
+        return True
 
-    def skip(self, number: int) -> None:
-        """The publisher cannot execute ``number``: it stays unaudited, and another is drawn."""
-        block = self.drawn.pop(number)
-        block.failed_draws += 1
-        self.passed[number] = False
-        if block.failed_draws < DRAWS_MAX:
-            self.redraw.append(block)
-        else:
-            self.passed.update(dict.fromkeys(block.units, False))
+    def _end_audit(self, number: int) -> int:
+        draw = self.drawn.pop(number)
+        if draw.requeue:
+            self.waiting[number] = True
+        return draw.block
+
+    def _close(self, block: int, covered: bool) -> bool:
+        if block not in self.blocks:
+            return False
+        self.blocks[block].covered = covered
+        for each, first in list(self.blocks.items()):
+            if first.covered is None:
+                break
+            del self.blocks[each]
+            for number in first.units:
+                del self.block_of[number]
+                self.passed[number] = first.covered
+        return True
 
     def take(self, last: bool) -> dict[int, bool]:
         """Return the lot if it is full or the ``last``: by unit, whether the sample covers it."""
@@ -173,4 +206,4 @@ class Lots(msgspec.Struct):
     @property
     def sampled(self) -> bool:
         """Whether every result is in a block whose audit is over."""
-        return not (self.waiting or self.drawn or self.redraw)
+        return not (self.waiting or self.drawn)

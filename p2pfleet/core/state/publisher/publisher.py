@@ -66,7 +66,7 @@ class Publisher(msgspec.Struct):
             if unit.state != "certified" or unit.certificate is None:
                 continue
             digest = unit.certificate.digest
-            if digest in self.judge.here:
+            if digest in self.judge.outputs.here:
                 continue
             units = self.wanted.setdefault(digest, [])
             self.ready[digest] = True
@@ -88,8 +88,9 @@ class Publisher(msgspec.Struct):
         if self.retry_at and self.look_at <= now:
             self._again([digest for digest, at in self.retry_at.items() if at <= now])
             self.look_at = min(self.retry_at.values(), default=now)
-        if self.ready and (not self.judge.executing or self.checked != len(self.judge.audited)):
-            self.unchecked_bytes, self.checked = sum(self.lengths.values()), len(self.judge.audited)
+        audited = len(self.judge.audited)
+        if self.ready and (not self.judge.executions.running or self.checked != audited):
+            self.unchecked_bytes, self.checked = sum(self.lengths.values()), audited
         for digest in list(self.ready):
             if len(self.fetching) >= FETCHES_MAX or self.unchecked_bytes >= UNCHECKED_BYTES:
                 break
@@ -158,7 +159,7 @@ class Publisher(msgspec.Struct):
         self.lengths.pop(digest, None)
         self.failures.pop(digest, None)
         self.unreached.pop(digest, None)
-        self.judge.here[digest] = True
+        self.judge.outputs.here[digest] = ref.length
         return self.wanted.pop(digest, [])
 
     def lost(self, digest: Digest, numbers: list[int], now: Millis) -> None:
@@ -248,7 +249,7 @@ class Publisher(msgspec.Struct):
 
     def complete(self, settlement: Settlement) -> bool:
         """Whether every unit is settled or failed, and nothing more will be learnt of a peer."""
-        if self.judge.busy or self.judge.checking:
+        if self.judge.busy or self.judge.outputs.checking:
             return False
         return settlement.count("settled") + settlement.count("failed") == settlement.manifest.units
 

@@ -1,7 +1,8 @@
 """Stalled units, which volunteers will not decide and the publisher executes instead.
 
 It does so only while no volunteer works on the job, so a peer cannot make it execute a job that is
-progressing.
+progressing. A stalled unit that it cannot execute fails. If a peer may yet deliver the output or
+the input, the unit is *stranded* first: it waits, and no longer holds up the job's last lot.
 """
 
 from __future__ import annotations
@@ -13,17 +14,30 @@ import msgspec
 
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import FixedQuorum
+from p2pfleet.core.state.publisher.context import Context
+from p2pfleet.core.state.publisher.executions import UNAVAILABLE, Fault
 from p2pfleet.core.state.voting.settlement import Counts, Settlement
 
 STALLED_MS = 10_000
 LOOK_MS = 1_000
 QUEUE_MAX = 1_024
+STRANDED_MS = 300_000
+RETRY_MS = 30_000
+GONE = "no peer delivered its output or its input"
+
+
+class Stranded(msgspec.Struct):
+    """Since when a unit waits for a peer to deliver, and when it was last tried here."""
+
+    since: Millis
+    tried_at: Millis
 
 
 class Stalls(msgspec.Struct):
-    """The units to take over, the next one last."""
+    """The units to take over, the next one last, and those that are stranded."""
 
     queue: list[int] = []
+    stranded: dict[int, Stranded] = {}
     look_at: Millis = Millis(0)
 
     def look(
@@ -52,24 +66,47 @@ class Stalls(msgspec.Struct):
         if any(settlement.flying(number, now, counts) for number in settlement.begun):
             settlement.active_at = now
             return
-        found = {*lost(), *(n for n in settlement.begun if _hopeless(settlement, n))}
-        found.update(n for n in settlement.begun if _given_up(settlement, n, now, counts))
+        # A late claim also marks a certified unit as begun.
+        units = settlement.units
+        begun = [n for n in settlement.begun if n not in units or units[n].state != "certified"]
+        found = {*lost(), *(n for n in begun if _hopeless(settlement, n))}
+        found.update(n for n in begun if _given_up(settlement, n, now, counts))
         if not found and deserted():
-            units = settlement.units
             left = range(settlement.manifest.units)
             untouched = (n for n in left if n not in units or units[n].state == "open")
             found = set(islice(untouched, QUEUE_MAX))
         self.queue = sorted(found, reverse=True)
 
-    def next(
-        self, settlement: Settlement, now: Millis, allowed: Callable[[int], bool]
-    ) -> int | None:
-        """Return the next unit to execute, unless volunteers have gone back to work."""
+    def next(self, settlement: Settlement, now: Millis) -> int | None:
+        """Return the next unit to take over, unless volunteers have gone back to work."""
         while self.queue and now - settlement.active_at >= STALLED_MS:
             number = self.queue.pop()
-            if allowed(number) and not settlement.unit(number).final:
+            if not settlement.unit(number).final:
                 return number
         return None
+
+    def failure(self, settlement: Settlement, number: int, fault: Fault, context: Context) -> str:
+        """Return why a stalled unit with this fault fails now; empty if it is stranded.
+
+        It stays stranded while a voter or keeper is offline, at most until the job expires.
+        """
+        unit, now = settlement.unit(number), context.now
+        if unit.state != "certified" and fault.kind != UNAVAILABLE:
+            return str(fault)
+        if now - self.stranded.setdefault(number, Stranded(now, now)).since < STRANDED_MS:
+            return ""
+        voters = filter(context.counts, unit.votes if unit.state == "certified" else ())
+        if not all(map(context.present, voters)) or context.keeper_away():
+            return ""
+        return GONE if fault.kind == UNAVAILABLE else str(fault)
+
+    def retries(self, number: int, fault: Fault, now: Millis) -> bool:
+        """Return whether to look for a stranded unit's input again now."""
+        stranded = self.stranded[number]
+        if fault.kind != UNAVAILABLE or now - stranded.tried_at < RETRY_MS:
+            return False
+        stranded.tried_at = now
+        return True
 
 
 def _given_up(settlement: Settlement, number: int, now: Millis, counts: Counts) -> bool:

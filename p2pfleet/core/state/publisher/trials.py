@@ -2,25 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import msgspec
 
 from p2pfleet.core.model.ids import Digest, PeerId
 from p2pfleet.core.rules.reputation import DIFFERED
+from p2pfleet.core.state.publisher.context import Context
 from p2pfleet.core.state.voting.units import Unit
 
 DISSENT = "dissent"
-AGREES = ("same", "near")
-UNEXPLAINED = "unexplained"
-"""Near, but from the publisher's own numeric class, where no processor accounts for it."""
-
-NumericClass = Callable[[PeerId], bytes]
-
-
-def is_foreign(peer: PeerId, me: PeerId, numeric_class: NumericClass) -> bool:
-    """Whether a peer says that it has another numeric class than this node."""
-    return numeric_class(peer) not in (b"", numeric_class(me))
 
 
 class Trial(msgspec.Struct):
@@ -41,39 +32,38 @@ class Trial(msgspec.Struct):
     certified: Digest | None = None
 
     def verdict(self, digest: Digest) -> str:
-        """Return how an answer compares: same, near, different or unavailable."""
+        """Return how an answer compares: same, near, incomplete, different or unavailable."""
         return "same" if digest == self.digest else self.verdicts.get(digest, "unavailable")
 
-    def explain(self, unit: Unit, me: PeerId, numeric_class: NumericClass) -> None:
-        """Mark the near verdicts for which no difference of numeric class accounts."""
-        own = numeric_class(me)
-        for digest, verdict in self.verdicts.items():
-            classes = {numeric_class(peer) for peer, _ in unit.holders(digest)}
-            if verdict == "near" and own and classes == {own}:
-                self.verdicts[digest] = UNEXPLAINED
+    def compared(self, candidate: Digest, own: Digest, verdict: str) -> None:
+        """Note the result of a comparison, if it is one that this trial waits for."""
+        if own == self.digest and self.waiting.pop(candidate, False):
+            self.verdicts[candidate] = verdict
 
     def outcomes(
-        self, unit: Unit, me: PeerId, numeric_class: NumericClass
+        self, unit: Unit, context: Context, any_class: bool
     ) -> Iterator[tuple[PeerId, str]]:
-        """Yield everybody who answered a unit that was executed here, with its move or ``near``.
+        """Yield the move of everybody who answered a unit that was executed here.
 
         A mismatch proves a fault only within the publisher's own numeric class, where the bytes
         have to be equal. Elsewhere it may be the processor's doing, and a failure report may be
-        the machine's.
+        the machine's. With ``any_class``, what another processor explains is no mismatch.
         """
         for peer, votes in sorted(unit.votes.items()):
             if any(unit.opened.get((peer, vote.attempt)) is False for vote in votes):
                 continue  # caught already: it had not committed to these bytes
-            digest = votes[0].digest
+            digest, declared = votes[0].digest, context.numeric_class(peer)
             verdict = self.verdict(digest)
-            if verdict in AGREES:
-                yield peer, self.kind if verdict == "same" else verdict
+            if verdict == "same":
+                yield peer, self.kind
             elif digest not in self.verdicts:
                 continue  # it came too late, or counts for nothing and was not fetched
+            elif verdict == "near" and any_class and declared != context.numeric_class(context.me):
+                continue
             elif (
-                is_foreign(peer, me, numeric_class)
-                or verdict in (UNEXPLAINED, "incomplete")
-                or (verdict == "unavailable" and not numeric_class(peer))
+                context.is_foreign(peer)
+                or verdict in ("near", "incomplete")
+                or (verdict == "unavailable" and not declared)
             ):
                 yield peer, DIFFERED
             else:

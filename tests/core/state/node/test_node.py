@@ -120,12 +120,12 @@ def test_the_scenes_have_something_of_everything() -> None:
     assert volunteer.settlement().pending
     assert volunteer.settlement().weights
     assert volunteer.node.proofs
-    assert judge.here
-    assert judge.lots.drawn
-    assert judge.lots.waiting
+    assert judge.outputs.here
+    assert judge.settling.lots.drawn
+    assert judge.settling.lots.waiting
     assert judge.trials
-    assert judge.executing
-    assert judge.ringers
+    assert judge.executions.running
+    assert judge.ringers.answers
 
 
 def test_who_has_moved_signs_a_new_record_and_tells_everybody_who_is_connected() -> None:

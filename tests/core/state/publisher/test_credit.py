@@ -214,7 +214,7 @@ class Table:
     def __init__(self, body: ms.Manifest = MANIFEST) -> None:
         self.settlement = Settlement.create(JOB, body, Millis(0), judge=True)
         self.dues = Dues(JOB, body)
-        self.judge = Judge(PAULA, bytes(32))
+        self.judge = Judge.create(bytes(32), body)
         self.kinds: dict[PeerId, dict[int, str]] = {}
 
     def settle(self, number: int, *voters: PeerId, late: tuple[PeerId, ...] = ()) -> ef.SaveUnits:

@@ -129,7 +129,11 @@ def test_a_wrong_item_is_a_finding_that_excludes_its_voters():
     assert 3 * 2 < len(again) <= 3 * 4, "twice the rate, without the items that have passed"
     assert not {(c.unit, item) for c in before for item in c.items} & set(again)
     tally = AuditTally(wrong=1, findings=1, level=1)
-    assert bench.publisher().judge.tally == restarted(bench).publisher().judge.tally == tally
+    assert (
+        bench.publisher().judge.settling.tally
+        == restarted(bench).publisher().judge.settling.tally
+        == tally
+    )
 
 
 def test_a_peer_that_is_caught_in_a_batch_that_had_passed_loses_its_later_checks_too():
@@ -150,7 +154,7 @@ def test_a_batch_that_differs_on_another_processor_is_executed_whole():
     told = vote(bench, poll, [0], said=lambda _: BAD, check=lie("different"))
     assert (executed_units(told), set(kinds(told).values())) == ([0], {"differed"})
     assert bench.settlement().units[0].certificate.digest == answer(0)
-    assert bench.publisher().judge.tally == AuditTally(BATCH, wrong=1, findings=1, level=1)
+    assert bench.publisher().judge.settling.tally == AuditTally(BATCH, wrong=1, findings=1, level=1)
 
 
 def test_false_failures_make_the_publisher_execute_only_two_batches():
@@ -170,7 +174,7 @@ def test_a_batch_whose_items_cannot_be_executed_here_is_not_covered():
     bench, job, poll = batched(1)
     told = vote(bench, poll, [0], check=lambda asked: ("unable" if asked.items else "same", ()))
     assert len([check for check in only(ef.CheckItems, told) if check.items]) == 3
-    assert bench.node.ended[job].audits == AuditTally()
+    assert bench.node.ended[job].audits == AuditTally(skipped=1)
 
 
 def test_a_lost_output_is_fetched_and_screened_again():

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
+from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.comparison import Tolerance
+from p2pfleet.core.model.job import Trust
+from p2pfleet.core.model.needs import class_need
 from p2pfleet.core.model.record import MILLI, Record
 from p2pfleet.core.rules.audit import optional_checks
 from p2pfleet.core.rules.certificate import check_certificate
@@ -31,6 +36,7 @@ from tests.core.samples import (
     BAD,
     BOB,
     CAROL,
+    CONSENT,
     DAVE,
     GOOD,
     MALLORY,
@@ -85,7 +91,7 @@ def test_before_anybody_is_blamed_the_answers_are_compared() -> None:
     told = bench.tell(ev.UnitExecuted(job, 0, GOOD, OUTPUT_BYTES, 100))
     (compare,) = only(ef.Compare, told)
     assert (compare.candidate.sha256, compare.own) == (BAD, GOOD)
-    assert sorted(compare.sources) == sorted((ALICE, MALLORY))
+    assert compare.sources == (), "it is here, and nobody learns that it was drawn"
     assert moves([*told, *bench.wait(60_000)]) == []
     assert moves(bench.tell(ev.Compared(job, 0, BAD, GOOD, "different"))) != []
 
@@ -99,25 +105,40 @@ def test_an_audit_within_the_tolerance_confirms_the_answer_that_the_volunteers_g
     assert bench.state(0) == "settled"
 
 
-def test_answers_that_are_near_move_nothing() -> None:
-    bench, _, poll = court(trust=ALL)
+@pytest.mark.parametrize(("audit_ppm", "move"), [(1_000_000, "differed"), (0, None)])
+def test_a_near_answer_of_another_class_lowers_no_record(audit_ppm, move) -> None:
+    bench, _, poll = court(trust=Trust(audit_ppm=audit_ppm))
     foreigner(bench, CAROL)
-    said = {who: {0: GOOD} for who in (ALICE, BOB, DAVE)} | {CAROL: {0: UGLY}}
+    said = {CAROL: {0: UGLY}} | {who: {0: GOOD} for who in (ALICE, BOB, DAVE)}
     told = bench.hear(*poll.closed(said), source=ALICE)
     told = attend(bench, told, verdict=lambda one, two: "near")
-    assert kinds(told) == {(0, who): "audited" for who in (ALICE, BOB, DAVE)}
+    assert (kinds(told)[0, ALICE], kinds(told).get((0, CAROL))) == ("audited", move)
     assert bench.node.standing.record(CAROL) == Record()
 
 
-def test_a_near_result_passes_an_audit_only_if_it_comes_from_another_class() -> None:
-    for foreign in (True, False):
-        bench, _, poll = court(trust=ALL)
-        foreigner(bench, *((ALICE, BOB) if foreign else ()))
-        told = bench.hear(*poll.closed({ALICE: {0: UGLY}, BOB: {0: UGLY}}))
-        attend(bench, told, verdict=lambda one, two: "near")
-        tally = bench.publisher().judge.tally
-        assert (tally.near, tally.findings) == ((1, 0) if foreign else (0, 1))
-        assert bench.node.standing.record(ALICE) == Record()
+@pytest.mark.parametrize("foreign", [True, False])
+def test_a_near_result_is_replaced_and_counts_whatever_its_voters_class(foreign) -> None:
+    bench, _, poll = court(trust=ALL)
+    foreigner(bench, *((ALICE, BOB) if foreign else ()))
+    told = bench.hear(*poll.closed({ALICE: {0: UGLY}, BOB: {0: UGLY}}))
+    attend(bench, told, verdict=lambda one, two: "near")
+    assert bench.publisher().judge.settling.tally == AuditTally(executed=1, wrong=1, findings=1)
+    assert bench.unit(0).certificate.digest == GOOD
+    assert bench.node.standing.record(ALICE) == Record()
+
+
+@pytest.mark.parametrize("declared_first", [True, False])
+def test_a_job_for_one_class_counts_no_voter_that_declares_another(declared_first) -> None:
+    bench, job, poll = publishing(votes=(), trust=Trust(audit_ppm=100_000), units=100)
+    need = class_need(CONSENT.capability.numeric_class)
+    bench.tell(ev.InputsKnown(job, (), needs=(need,)))
+    foreigner(bench, *((DAVE,) if declared_first else ()))
+    attend(bench, bench.hear(*poll.closed({who: {0: GOOD} for who in (ALICE, DAVE)}), source=ALICE))
+    assert bench.state(0) == ("open" if declared_first else "certified")
+    foreigner(bench, DAVE)
+    bench.wait(60)
+    assert (bench.state(0), list(bench.settlement().excluded)) == ("open", [DAVE])
+    assert bench.node.standing.record(DAVE) == Record()
 
 
 def test_a_mismatch_is_a_penalty_only_within_the_publishers_own_numeric_class() -> None:
@@ -170,14 +191,15 @@ def test_an_output_that_is_gone_when_commitments_are_opened_is_fetched_again() -
     (check,) = only(ef.CheckCommitments, arrive(bench, job))
     asked = tuple((item.unit, item.attempt, item.peer) for item in check.items)
     told = bench.tell(ev.CommitmentsChecked(job, GOOD, (), (), asked))
-    assert bench.publisher().judge.checking == {}
+    assert bench.publisher().judge.outputs.checking == {}
     assert only(ef.Fetch, told) == [], "not at once: it may be the disk's fault"
     (fetch,) = only(ef.Fetch, bench.wait(5_000))
     assert (fetch.ref.sha256, sorted(fetch.sources)) == (GOOD, sorted((ALICE, BOB)))
     (check,) = only(ef.CheckCommitments, bench.tell(ev.BlobArrived(job, fetch.ref)))
+    bench.prompt = True
     bench.tell(bench.checked(check))
     assert bench.state(0) == "settled"
-    assert bench.publisher().judge.checking == {}
+    assert bench.publisher().judge.outputs.checking == {}
 
 
 def test_a_peer_that_is_not_served_wins_its_vote_back_by_right_answers() -> None:

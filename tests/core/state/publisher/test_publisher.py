@@ -63,6 +63,7 @@ def test_nothing_is_settled_before_the_commitments_behind_it_are_opened() -> Non
     (check,) = only(ef.CheckCommitments, told)
     assert sorted(item.peer for item in check.items) == sorted((ALICE, BOB))
     assert states([*told, *bench.wait(60_000)]) == []
+    bench.prompt = True
     assert states(bench.tell(bench.checked(check))) == [(0, "settled")]
 
 

@@ -123,7 +123,7 @@ def test_the_draw_is_uniform_and_depends_on_the_publishers_secret() -> None:
     samples = set()
     for coin in (b"a" * 32, b"b" * 32):
         bench, _, poll = sampled(100)
-        bench.publisher().judge.coin = coin
+        bench.publisher().judge.settling.coin = coin
         samples.add(tuple(executed_units(vote(bench, poll, range(90)))))
     assert len(samples) == 2
 
@@ -141,8 +141,8 @@ def test_a_finding_has_the_whole_lot_sampled_anew_at_twice_the_rate() -> None:
     assert len([unit for unit in executed_units(told) if unit < 30]) == 27 // 5
     assert bench.settlement().count("open") == 169
     tally = AuditTally(executed=9, wrong=1, findings=1, level=1)
-    assert bench.publisher().judge.tally == tally
-    again = restarted(bench).publisher().judge
+    assert bench.publisher().judge.settling.tally == tally
+    again = restarted(bench).publisher().judge.settling
     assert (again.tally, again.lots.level) == (tally, 1)
 
 
@@ -152,7 +152,7 @@ def test_after_a_finding_further_fresh_keys_are_checked_without_raising_the_samp
     bench.meet(*pair)
     told = vote(bench, poll, range(40, 42), pair, lambda unit: BAD)
     assert executed_units(told) == [40]
-    assert (bench.state(41), bench.publisher().judge.lots.level) == ("open", 1)
+    assert (bench.state(41), bench.publisher().judge.settling.lots.level) == ("open", 1)
 
 
 def test_one_passed_check_does_not_put_a_returning_key_beside_those_with_many() -> None:
@@ -183,8 +183,7 @@ def drawn_from_junk() -> tuple[Bench, JobId, Poll, int]:
     bench, job, poll = sampled(100)
     bench.meet(DAVE, MALLORY)
     bench.hear(*poll.closed({who: dict.fromkeys(range(10), BAD) for who in (DAVE, MALLORY)}))
-    arrive(bench, job)
-    (unit,) = executed_units(bench.tell(ev.JobOpened(job)))
+    (unit,) = executed_units(arrive(bench, job))
     return bench, job, poll, unit
 
 
@@ -194,7 +193,7 @@ def test_a_drawn_result_cannot_be_retracted_once_it_is_being_compared() -> None:
     told += bench.hear(*poll.closed({who: {unit: GOOD} for who in (ALICE, BOB)}, attempt=1))
     assert bench.state(unit) == "contested"
     attend(bench, told)
-    assert bench.publisher().judge.tally.findings == 1
+    assert bench.publisher().judge.settling.tally.findings == 1
 
 
 @pytest.mark.parametrize(
@@ -203,7 +202,7 @@ def test_a_drawn_result_cannot_be_retracted_once_it_is_being_compared() -> None:
 def test_a_result_for_a_unit_that_the_model_refuses_is_wrong(kind, state, findings) -> None:
     bench, job, _, unit = drawn_from_junk()
     bench.tell(ev.UnitFaulted(job, unit, kind, "no"))
-    assert (bench.state(unit), bench.publisher().judge.tally.findings) == (state, findings)
+    assert (bench.state(unit), bench.publisher().judge.settling.tally.findings) == (state, findings)
 
 
 def test_a_restarted_publisher_finds_fetched_outputs_on_its_disk_without_their_voters() -> None:
@@ -225,13 +224,16 @@ def test_without_a_sample_results_are_settled_at_once_and_nothing_is_executed() 
     bench, _, poll = publishing(votes=(), units=100)
     assert executed_units(vote(bench, poll, range(5))) == []
     assert bench.settlement().count("settled") == 5
-    assert bench.publisher().judge.tally == AuditTally()
+    assert bench.publisher().judge.settling.tally == AuditTally()
 
 
 def test_a_publisher_that_cannot_execute_settles_by_the_votes_and_claims_no_cover() -> None:
     bench, job, poll = sampled(8)
+    bench.screens = False
     bench.hear(*poll.closed({who: dict.fromkeys(range(8), GOOD) for who in (ALICE, BOB)}))
     unable(bench, arrive(bench, job))
+    for _ in range(70):
+        unable(bench, bench.wait(1_000))
     assert bench.node.ended[job].counts == {"settled": 8}
     assert bench.node.ended[job].audits == AuditTally()
 
@@ -262,6 +264,13 @@ def test_the_publisher_takes_nothing_over_while_volunteers_work() -> None:
         bench.hear(poll[BOB].says(ms.Claim((1,))))
         assert only(ef.OpenJob, bench.wait(8_000)) == []
     assert executed_units(attend(bench, bench.wait(3 * STALLED_MS))) == [0]
+
+
+def test_a_late_claim_does_not_make_the_publisher_execute_a_certified_unit() -> None:
+    bench, _, poll = sampled(100)
+    vote(bench, poll, range(4))
+    bench.hear(poll[MALLORY].says(ms.Claim((0, 1, 2, 3))))
+    assert executed_units(attend(bench, bench.wait(10 * STALLED_MS))) == []
 
 
 def test_a_quorum_waits_for_a_second_volunteer_but_not_for_two_that_disagree() -> None:

@@ -186,6 +186,7 @@ def test_a_publisher_that_slept_through_the_deadline_first_hears_what_others_kno
 
 def test_an_output_that_nobody_has_an_hour_after_the_deadline_holds_up_no_job() -> None:
     bench, job, _ = publishing(effort=Effort(deadline_ms=WALL_MS + 10_000), units=1)
+    bench.tell(ev.PeerDisconnected(ALICE))  # she may come back with it
     told = list(bench.effects)
     while job in bench.node.jobs:
         for fetch in only(ef.Fetch, told):

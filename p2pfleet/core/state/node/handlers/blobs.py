@@ -20,7 +20,7 @@ def _opened(node: NodeState, event: ev.JobOpened, now: Millis) -> list[Effect]:
     job_id = event.job
     job = node.jobs.get(job_id)
     if job is not None and job.publisher is not None:
-        job.publisher.judge.job_opened()
+        job.publisher.judge.executions.job_opened(event.slots)
         return advance(node, job, now)
     if job is not None:
         node.openings.end(job.manifest.publisher, job_id)
@@ -45,7 +45,8 @@ def _opened(node: NodeState, event: ev.JobOpened, now: Millis) -> list[Effect]:
 def _unavailable(node: NodeState, event: ev.JobUnavailable, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is not None and job.publisher is not None:
-        return job.publisher.judge.not_opened(job.settlement) + advance(node, job, now)
+        effects = job.publisher.judge.not_opened(job.settlement, event.reason)
+        return effects + advance(node, job, now)
     if job is not None:
         node.openings.end(job.manifest.publisher, job.id)
         node.openings.fail(job.manifest.publisher, now)
@@ -68,7 +69,7 @@ def _inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list[E
         # A unit that is claimed before its draft is heard of would be generated a second time.
         job.volunteer.listens_until = Millis(now + LISTEN_MS)
     if job.publisher is not None:
-        job.publisher.judge.learn(job.settlement, event.options)
+        job.publisher.judge.learn(job.settlement, event.options, event.needs)
     if event.chosen is not None:
         job.private = job.private or Private()
         job.private.opened(event.chosen, event.delegate, own=job.publisher is not None)
@@ -101,7 +102,7 @@ def _bound_requested(node: NodeState, event: ev.BoundRequested, now: Millis) -> 
     job = node.jobs.get(event.job)
     if job is None or job.publisher is None:
         return []
-    job.publisher.judge.keep_rate()
+    job.publisher.judge.settling.keep_rate()
     return advance(node, job, now)
 
 

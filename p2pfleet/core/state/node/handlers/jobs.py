@@ -57,7 +57,7 @@ def new_job(node: NodeState, sealed: VerifiedManifest, own: bool, now: Millis) -
     )
     if own:
         many = sealed.manifest.shards > 1  # not everybody will be connected with this node
-        judge = Judge.create(node.me, node.coin, sealed.manifest)
+        judge = Judge.create(node.coin, sealed.manifest)
         job.publisher = Publisher(judge, REACH_MS if many else 0)
         node.record_at = now if many else node.record_at
         node.standing.open(job.id, sealed.manifest.trust.model_class)

@@ -65,7 +65,12 @@ def _greet(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect
     """Take in a hello whose record was accepted; the first one makes the peer present."""
     for job in node.jobs.values():
         job.hear_of(event.record, event.peer, now, node.wall_ms(now))
-    if not node.membership.greet(event.peer, event.record.record, event.offers):
+    first = node.membership.greet(event.peer, event.record.record, event.offers)
+    for job in node.jobs.values():  # its votes may have come before its class
+        if job.publisher is not None and event.peer in job.settlement.answered:
+            conduct = job.publisher.judge.conduct
+            conduct.admits(job.settlement, (event.peer,), node.membership.numeric_class)
+    if not first:
         return []
     node.openings.forgive(event.peer)
     for known in node.jobs.values():

@@ -31,7 +31,7 @@ def _requested(node: NodeState, event: ev.KeysRequested, now: Millis) -> list[Ef
         return []  # it is not private
     if job.private is None or job.private.chosen is None:
         # Only others remembered the job, and its table is not here yet: it says who may have keys.
-        return job.publisher.judge.open_job(job.settlement, node.sources(job))
+        return job.publisher.judge.executions.open_job(job.settlement, node.sources(job))
     counting = counts(job, node.standing)
     effects = job.private.give(
         job.settlement, event.peer, event.recipient, event.units, now, counting

@@ -45,7 +45,7 @@ def _job_restored(node: NodeState, event: ev.JobRestored, now: Millis) -> list[E
         job.volunteer.answers.restore(event.seeds)
     if job.publisher is not None:
         judge = job.publisher.judge
-        judge.restore(event.audits)
+        judge.settling.restore(event.audits)
         waiting = [u.certificate for u in job.settlement.units.values() if u.state == "certified"]
         job.publisher.stored = {each.digest: True for each in waiting if each is not None}
         exposed = [move.peer for move in event.moves if judge.conduct.note(move.peer, move.kind)]

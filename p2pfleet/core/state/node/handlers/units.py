@@ -11,6 +11,8 @@ from p2pfleet.core.state.node.handlers import Table
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.rounds import counts, rows
 from p2pfleet.core.state.node.state import NodeState
+from p2pfleet.core.state.publisher import verdicts
+from p2pfleet.core.state.publisher.executions import UNAVAILABLE, Fault
 from p2pfleet.core.state.voting import decision, drafts
 
 
@@ -35,7 +37,7 @@ def _several(node: NodeState, event: ev.EventBatch | ev.UnitNews, now: Millis) -
 
 def _executed(node: NodeState, job: Job, event: ev.UnitExecuted, now: Millis) -> None:
     if job.publisher is not None:
-        job.publisher.judge.executed(event.unit, event.digest)
+        job.publisher.judge.executed(event.unit, event.digest, event.length)
     elif job.volunteer is not None:
         job.volunteer.executed_unit(
             job.settlement, event.unit, event.digest, event.length, event.wall_ms
@@ -57,8 +59,8 @@ def _not_executed(
     """A unit failed in the sandbox, or did not get there."""
     job, unit = node.jobs.get(event.job), event.unit
     if job is not None and job.publisher is not None:
-        kind = event.kind if isinstance(event, ev.UnitFaulted) else "unavailable"
-        effects = job.publisher.judge.faulted(job.settlement, unit, kind, event.reason)
+        kind = event.kind if isinstance(event, ev.UnitFaulted) else UNAVAILABLE
+        effects = job.publisher.judge.faulted(job.settlement, unit, Fault(kind, event.reason))
         return effects + advance(node, job, now)
     if job is None or job.volunteer is None:
         return []
@@ -84,9 +86,8 @@ def _commitments_made(node: NodeState, event: ev.CommitmentsMade, now: Millis) -
 def _checked(node: NodeState, job: Job, event: ev.CommitmentsChecked, now: Millis) -> list[Effect]:
     """Somebody's commitments were held against bytes that are here."""
     if job.publisher is not None:
-        job.publisher.judge.commitments_checked(job.settlement, event.good, event.bad)
+        job.publisher.judge.commitments_checked(job.settlement, event)
         if event.lost:
-            job.publisher.judge.commitments_lost(event.digest, event.lost)
             units = sorted({number for number, _, _ in event.lost})
             job.publisher.lost(event.digest, units, now)
     else:
@@ -108,7 +109,9 @@ def _compared(node: NodeState, event: ev.Compared, now: Millis) -> list[Effect]:
     if job is None:
         return []
     if job.publisher is not None:
-        job.publisher.judge.compared(event.unit, event.candidate, event.verdict)
+        verdicts.compared(
+            job.publisher.judge, event.unit, event.candidate, event.own, event.verdict
+        )
     elif job.volunteer is not None:
         entries = job.volunteer.answers.compared_with(
             job.settlement, event.unit, event.candidate, event.verdict, now
@@ -124,7 +127,7 @@ def _items_checked(node: NodeState, event: ev.ItemsChecked, now: Millis) -> list
         return []
     if event.verdict == "lost":
         job.publisher.lost(event.digest, [event.unit], now)
-    job.publisher.judge.checked.append(event)
+    job.publisher.judge.items.finished.append(event)
     return advance(node, job, now)
 
 

@@ -1,0 +1,34 @@
+"""What the parts of the publisher's judge need to know of the node and its peers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.state.voting.settlement import Counts
+
+
+class Context(msgspec.Struct, frozen=True):
+    """The node's view during one round of a job.
+
+    Attributes:
+        numeric_class: The class that a peer declares; empty if it is not known.
+        sources: Returns the peers that may have the job's inputs.
+        checks: A peer's current record, which the trust snapshot follows only after a while.
+        keeper_away: Returns whether a peer that keeps blobs of the job is not connected.
+    """
+
+    me: PeerId
+    now: Millis
+    counts: Counts
+    present: Callable[[PeerId], bool]
+    numeric_class: Callable[[PeerId], bytes]
+    sources: Callable[[], tuple[PeerId, ...]]
+    checks: Callable[[PeerId], int]
+    keeper_away: Callable[[], bool]
+
+    def is_foreign(self, peer: PeerId) -> bool:
+        """Whether a peer declares another numeric class than this node's."""
+        return self.numeric_class(peer) not in (b"", self.numeric_class(self.me))

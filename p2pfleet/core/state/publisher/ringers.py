@@ -1,0 +1,25 @@
+"""Ringers: units whose answers the publisher computed before it published the job."""
+
+from __future__ import annotations
+
+import msgspec
+
+from p2pfleet.core.model.ids import Digest
+from p2pfleet.core.wire.messages import Entry, OpenRingers, Ringer
+
+
+class Ringers(msgspec.Struct):
+    """The known ``answers`` by unit, and the ``secret`` that hides them in the manifest's hash."""
+
+    secret: bytes = b""
+    answers: dict[int, Digest] = {}
+    opened: bool = False
+
+    def open(self) -> list[Entry]:
+        """Say once, when the job is over, which units were ringers."""
+        if self.opened or not self.answers:
+            return []
+        self.opened = True
+        return [
+            OpenRingers(self.secret, tuple(Ringer(*each) for each in sorted(self.answers.items())))
+        ]

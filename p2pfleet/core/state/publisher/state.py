@@ -1,0 +1,56 @@
+"""The parts of a job's judge, which ``judge`` and ``verdicts`` work on."""
+
+from __future__ import annotations
+
+import msgspec
+
+from p2pfleet.core.state.publisher.conduct import Conduct
+from p2pfleet.core.state.publisher.disputes import Disputes
+from p2pfleet.core.state.publisher.executions import Executions
+from p2pfleet.core.state.publisher.items import ItemChecks
+from p2pfleet.core.state.publisher.outputs import LocalOutputs
+from p2pfleet.core.state.publisher.ringers import Ringers
+from p2pfleet.core.state.publisher.settling import Settling
+from p2pfleet.core.state.publisher.stalls import Stalls
+from p2pfleet.core.state.publisher.trials import Trial
+
+
+class JudgeState(msgspec.Struct):
+    """After a restart this is rebuilt from frames, moves and the tally.
+
+    Attributes:
+        draws: Comparisons of drawn plain units with the publisher's answers.
+        trials: Comparisons of all answers to a unit.
+        audited: Units whose ``Audit`` entry is written.
+    """
+
+    settling: Settling
+    outputs: LocalOutputs = msgspec.field(default_factory=LocalOutputs)
+    items: ItemChecks = msgspec.field(default_factory=ItemChecks)
+    executions: Executions = msgspec.field(default_factory=Executions)
+    disputes: Disputes = msgspec.field(default_factory=Disputes)
+    conduct: Conduct = msgspec.field(default_factory=Conduct)
+    stalls: Stalls = msgspec.field(default_factory=Stalls)
+    ringers: Ringers = msgspec.field(default_factory=Ringers)
+    draws: dict[int, Trial] = {}
+    trials: dict[int, Trial] = {}
+    audited: dict[int, bool] = {}
+
+    @property
+    def busy(self) -> bool:
+        """Whether something is under way that may still move a record."""
+        executing = self.executions.running or self.executions.answers or self.items.running
+        return bool(executing or self.draws or self.trials or self.disputes.doubted)
+
+    def tries(self, number: int) -> bool:
+        """Whether a unit is queued for execution here, executing, or being compared."""
+        return (
+            number in self.disputes.doubted
+            or number in self.settling.drawn
+            or number in self.items.running
+            or self.under_way(number)
+        )
+
+    def under_way(self, number: int) -> bool:
+        """Whether a unit is executed outside the sample, or its answers are being compared."""
+        return number in self.disputes.checking or number in self.trials

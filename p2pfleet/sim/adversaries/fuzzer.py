@@ -1,0 +1,250 @@
+"""An adversary that draws its behaviour at random from the moves that the protocol allows.
+
+Each run enables a random half of the moves (swarm testing), so that rare combinations get whole
+runs to themselves. It uses up to ``keys`` fresh keys and then stops. It may even see which results
+the publisher has drawn, which stands for any side channel.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import islice
+from typing import get_args
+
+import msgspec
+
+from p2pfleet.core import events as ev
+from p2pfleet.core.model.ids import Digest, JobId, PeerId
+from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.wire import messages as ms
+from p2pfleet.core.wire.verified import VerifiedRecord
+from p2pfleet.sim.adversaries.forger import TURN_MS, Forger
+from p2pfleet.sim.batches import Lie
+from p2pfleet.sim.compute import OUTPUT_BYTES
+from p2pfleet.sim.machine import Machine
+from p2pfleet.sim.signatures import peer_of, seal, unseal
+
+MOVES = {
+    "declare": 0.9,  # another numeric class, or none
+    "redeclare": 0.1,  # after its votes
+    "delay": 0.2,  # its reveals
+    "stall": 0.1,  # never reveal
+    "squat": 0.1,  # never commit
+    "fail": 0.1,  # report a failure instead
+    "withhold output": 0.1,  # for a while, or for good
+    "withhold input": 1.0,  # of the units that it lied about
+    "dissent": 0.2,  # vote on units that others have answered
+    "endorse": 0.3,  # another key's answer
+    "withdraw": 0.05,  # any result, by a contradiction or by rival votes
+    "withdraw drawn": 1.0,  # a wrong result that the publisher has drawn
+    "false length": 0.1,
+    "false commitment": 0.1,
+    "false draft": 0.5,
+    "leave": 0.1,  # and mostly return
+}
+"""How often each move is made when it is enabled."""
+UNITS_A_TURN = 4
+"""A fresh key may claim no more."""
+WAIT_MS = (500, 40_000)
+
+
+class Fuzzer(Forger):
+    """Answers a few units at each turn, with as many keys as certify them."""
+
+    def started(self) -> None:
+        chance = self._chance = self.machine.world.kernel.random
+        self._moves = {move: rate for move, rate in MOVES.items() if chance.random() < 0.5}
+        self._lies = chance.sample(get_args(Lie), chance.choice((1, 1, 2, 4)))
+        self._rate = chance.choice((0.03, 0.1, 0.3, 0.5, 1.0))
+        self._items = chance.choice((0, 1, 3))
+        self._loyalty = chance.choice((0.0, 0.5, 0.95))
+        self._sequences, self._answered = {}, {}
+        self._classes: dict[PeerId, bytes] = {}
+        self._group: list[PeerId] = []
+        self._reveals: dict[tuple[JobId, int, Digest], list[tuple[PeerId, ms.Reveal]]] = {}
+        self._withheld: set[Digest] = set()
+        self._met: dict[PeerId, int] = {}
+        self._records = 0
+        self.machine.world.kernel.later(TURN_MS, self._turn, self.machine.life)
+
+    def gives(self, output: Digest) -> bool:
+        return output not in self._withheld
+
+    def _does(self, move: str) -> bool:
+        return self._chance.random() < self._moves.get(move, 0.0)
+
+    def _later(self, act: Callable[..., None], *what: object) -> None:
+        kernel = self.machine.world.kernel
+        kernel.later(kernel.draw(WAIT_MS), act, *what)
+
+    def _turn(self, life: int) -> None:
+        machine, world = self.machine, self.machine.world
+        if life != machine.life or machine.node is None:
+            return
+        for job_id, manifest in world.manifests.items() if self.active else ():
+            publisher = world.by_peer[manifest.publisher]
+            if job_id not in machine.disk.inputs:  # any volunteer can fetch them
+                machine.disk.inputs[job_id] = dict.fromkeys(range(manifest.units), True)
+            if publisher.on and self._met.get(publisher.peer) != publisher.life:
+                self._met[publisher.peer] = publisher.life
+                for key in self._classes:
+                    self._connect(publisher, key)
+            # Frames are public, so it knows what any participant knows.
+            views = (m.node.jobs.get(job_id) for m in (publisher, *world.machines) if m.node)
+            job = next((view for view in views if view is not None and view.joined), None)
+            if job is not None and machine.node.membership.own is not None:
+                self._withdraw(job, publisher)
+                self._work(job, publisher)
+        world.kernel.later(TURN_MS, self._turn, life)
+
+    # ---- keys --------------------------------------------------------------------------------
+
+    def _keys_for(self, job: Job, publisher: Machine, fresh: bool = False) -> list[PeerId]:
+        """Return as many keys as certify a unit; none once they are used up."""
+        settlement, machine = job.settlement, self.machine
+        spent = not settlement.excluded.keys().isdisjoint(self._group)
+        if self._group and not (fresh or spent) and self._chance.random() < self._loyalty:
+            return self._group
+        if len(self._classes) + settlement.of_newcomers > machine.kind.keys:
+            return [] if fresh or spent else self._group
+        self._group = []
+        for _ in range(settlement.of_newcomers):
+            key = peer_of(f"{machine.name}, key {len(self._classes)}")
+            machine.world.by_peer[key] = machine.world.network.by_peer[key] = machine
+            self._group.append(key)
+            self._declare(publisher, key, self._does("declare"))
+        return self._group
+
+    def _declare(self, publisher: Machine, key: PeerId, another: bool) -> None:
+        classes = (bytes(32), bytes(32), bytes(32), b"") if another else (publisher.numeric_class,)
+        self._classes[key] = self._chance.choice(classes)
+        self._connect(publisher, key)
+
+    def _connect(self, publisher: Machine, key: PeerId) -> None:
+        node = self.machine.node
+        if node is None or node.membership.own is None:
+            return
+        self._records += 1
+        own = node.membership.own.record
+        capability = msgspec.structs.replace(own.capability, numeric_class=self._classes[key])
+        record = msgspec.structs.replace(
+            own, peer=key, capability=capability, sequence=own.sequence + self._records
+        )
+        verified = unseal(seal(record))
+        assert isinstance(verified, VerifiedRecord)
+        if publisher.node is not None and key not in publisher.node.membership.connected:
+            publisher.hear(ev.PeerConnected(key))
+        publisher.hear(ev.HelloReceived(key, verified))
+
+    # ---- answers -----------------------------------------------------------------------------
+
+    def _work(self, job: Job, publisher: Machine) -> None:
+        settlement, units = job.settlement, job.settlement.units
+        by_peer = self.machine.world.by_peer
+        if self._does("dissent"):
+            voted = [n for n, unit in units.items() if unit.votes and not unit.final]
+            numbers = self._chance.sample(voted, min(len(voted), UNITS_A_TURN))
+        else:
+            free = (
+                n
+                for n in range(job.manifest.units)
+                if (n not in units or (units[n].state == "open" and not units[n].votes_for))
+                and not any(by_peer[peer].honest for peer in settlement.leases.units.get(n, ()))
+            )
+            numbers = list(islice(free, UNITS_A_TURN))
+        keys = self._keys_for(job, publisher) if numbers else []
+        numbers = [n for n in numbers if n not in units or units[n].commits.keys().isdisjoint(keys)]
+        if keys and numbers:
+            self._vote(job, keys, {n: self._output(job.id, n) for n in sorted(numbers)})
+        for key in keys:
+            if self._does("redeclare"):
+                self._later(self._declare, publisher, key, True)
+            if self._does("leave"):
+                publisher.hear(ev.PeerDisconnected(key))
+                # A publisher without its inputs rightly waits for a voter until the job expires.
+                if self._chance.random() < 0.8 or self.machine.world.detached:
+                    self._later(self._connect, publisher, key)
+
+    def _output(self, job: JobId, number: int, lie: bool = False) -> Digest:
+        disk, digest = self.machine.disk, self.right(job, number)
+        if lie or self._chance.random() < self._rate:
+            digest = Digest(self._chance.randbytes(32))
+            self.machine.world.batches.lie(digest, self._items, self._chance.choice(self._lies))
+            if self._does("withhold input"):
+                disk.inputs[job].pop(number, None)
+        if self._does("withhold output"):
+            self._withheld.add(digest)
+            if self._chance.random() < 0.5:
+                self._later(self._withheld.discard, digest)
+        disk.outputs.setdefault(job, {})[digest] = OUTPUT_BYTES
+        return digest
+
+    def _vote(self, job: Job, keys: Sequence[PeerId], digests: dict[int, Digest]) -> None:
+        units = job.settlement.units
+        for key in keys:
+            self._say(job.id, key, ms.Claim(tuple(digests)))
+            if job.settlement.drafting and self._does("false draft"):
+                self._say(job.id, key, *(ms.Draft(n, self._chance.randbytes(64)) for n in digests))
+        if self._does("squat"):
+            return
+        if self._does("fail"):
+            for key in keys:
+                self._say(job.id, key, *(ms.Failure(n, 0, "model: no") for n in digests))
+            return
+        attempts = {n: units[n].attempt if n in units else 0 for n in digests}
+        said, made = [], []
+        for key in keys:
+            own = digests
+            if said and job.settlement.soft and self._does("endorse"):
+                own = {n: self._output(job.id, n, lie=True) for n in digests}
+            length = OUTPUT_BYTES + self._does("false length")
+            items = tuple(ms.RevealItem(n, attempts[n], own[n], length) for n in own)
+            held = items
+            if self._does("false commitment"):
+                held = tuple(
+                    msgspec.structs.replace(one, digest=Digest(bytes(32))) for one in items
+                )
+            said.append(items)
+            made.append(self._commit(job.id, key, held))
+        seen = tuple(sorted(frame for frame, _ in made))
+        for key, items, (frame, seed) in zip(keys, said, made, strict=True):
+            reveal = ms.Reveal(frame, 0, seed, items, seen)
+            if self._does("delay"):
+                self._later(self._reveal, job.id, key, reveal, digests)
+            elif not self._does("stall"):
+                self._reveal(job.id, key, reveal, digests)
+
+    def _reveal(
+        self, job: JobId, key: PeerId, reveal: ms.Reveal, digests: dict[int, Digest]
+    ) -> None:
+        if self.machine.node is None:
+            return
+        frame = self._say(job, key, reveal)
+        for place, item in enumerate(reveal.items):
+            digest = digests[item.unit]
+            self._reveals.setdefault((job, item.unit, digest), []).append((key, reveal))
+            if item.digest != digest:
+                own = ms.VoteRef(frame, 0, place)
+                self._say(job, key, ms.Endorse(item.unit, item.attempt, own, digest))
+
+    def _withdraw(self, job: Job, publisher: Machine) -> None:
+        drawn = {} if job.publisher is None else job.publisher.judge.settling.drawn
+        chosen = [
+            (job.id, number, digest)
+            for number, digest in drawn.items()
+            if digest != self.right(job.id, number) and self._does("withdraw drawn")
+        ]
+        if self._reveals and self._does("withdraw"):
+            chosen.append(self._chance.choice(list(self._reveals)))
+        for job_id, number, digest in chosen:
+            reveals = self._reveals.pop((job_id, number, digest), [])
+            if reveals and job_id == job.id and self._chance.random() < 0.2:
+                rivals = self._keys_for(job, publisher, fresh=True)
+                self._vote(job, rivals, {number: self._output(job_id, number, lie=True)})
+                continue
+            for key, reveal in reveals[:1]:
+                other = msgspec.structs.replace(reveal.items[0], digest=Digest(bytes(32)))
+                self._say(
+                    job_id, key, msgspec.structs.replace(reveal, items=(other, *reveal.items[1:]))
+                )
+                self._group = []

@@ -1,0 +1,105 @@
+"""Check the error bound that a job prints against the true number of wrong settled results."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from p2pfleet.core import effects as ef
+from p2pfleet.core.model.ids import JobId
+from p2pfleet.core.rules import error_bound
+from p2pfleet.core.rules.audit import block_units
+from p2pfleet.core.wire.codec import decode
+from p2pfleet.core.wire.messages import Certificate, Manifest
+from p2pfleet.core.wire.names import MAX_FRAME_BYTES
+from p2pfleet.sim.checkers.checker import Checker
+
+if TYPE_CHECKING:
+    from p2pfleet.sim.machine import Machine
+
+IMPOSSIBLE = 1e-6
+"""A bound may miss in one job of twenty, but not by so much that luck explains it this rarely."""
+
+
+class PrintedBound(msgspec.Struct, frozen=True):
+    """A job's ``wrong_share_max`` beside its settled results and the wrong ones among them."""
+
+    wrong_share_max: float
+    settled: int
+    wrong: int
+
+    @property
+    def missed(self) -> bool:
+        """Whether more results are wrong than the bound says."""
+        return self.wrong > self.wrong_share_max * self.settled
+
+
+class Bound(Checker):
+    """Collects the ``printed`` bounds; ``sim/rates`` judges how often they miss.
+
+    A result is wrong if it differs from the publisher's own beyond the job's tolerance. It is also
+    a violation if an audit needs anything from a peer, who would learn what was drawn.
+    """
+
+    name = "bound"
+
+    def __init__(self, *what: object) -> None:
+        super().__init__(*what)  # type: ignore[arg-type]
+        self.printed: list[PrintedBound] = []
+
+    def acting(self, machine: Machine, act: ef.Act) -> None:
+        if not isinstance(act, ef.Execute | ef.CheckItems | ef.Compare) or machine.node is None:
+            return
+        job = machine.node.jobs.get(act.job)
+        judge = None if job is None or job.publisher is None else job.publisher.judge
+        if judge is None or act.unit not in judge.settling.drawn:
+            return
+        if isinstance(act, ef.Compare):
+            # Dissenting answers are compared with the certified one, whether it is drawn or not.
+            by_own = act.unit in judge.draws and not judge.trials.get(act.unit)
+            asks = by_own and act.candidate.sha256 not in machine.disk.outputs.get(act.job, {})
+        else:
+            asks = act.unit not in machine.disk.inputs.get(act.job, {})
+        if asks:
+            self.violated(machine.name, "needs a peer to audit a drawn result", act.job, act.unit)
+
+    def at_end(self) -> None:
+        for job, manifest in self.cluster.published.items():
+            machine = self.cluster.publisher(job)
+            if machine.honest and job in machine.disk.jobs:
+                self._check(machine, job, manifest)
+
+    def _check(self, machine: Machine, job: JobId, manifest: Manifest) -> None:
+        settled, wrong = self._count(machine, job)
+        tally, ppm = machine.disk.jobs[job].audits, manifest.trust.audit_ppm
+        items = self.cluster.world.batches.options(job).items or manifest.units
+        block = min(block_units(ppm), items) if ppm else 1
+        share = error_bound.wrong_share_max(tally, block, settled)
+        if share is None:
+            return
+        printed = PrintedBound(share, settled, wrong)
+        self.printed.append(printed)
+        misses = tally.findings + tally.skipped
+        lucky = error_bound.unfound_limit(block, misses, IMPOSSIBLE, tally.covered)
+        if printed.missed and wrong > min(lucky, tally.covered) + error_bound.unaudited(
+            tally, settled
+        ):
+            text = f"{wrong} of {settled} results are wrong, but the printed bound is {share:.2%}"
+            self.violated(machine.name, text, job)
+
+    def _count(self, machine: Machine, job: JobId) -> tuple[int, int]:
+        """Return how many settled items have a result, and how many of these are wrong."""
+        batches, settled, wrong = self.cluster.world.batches, 0, 0
+        for number, row in machine.disk.jobs[job].units.items():
+            if row.state != "settled":
+                continue
+            digest = decode(row.detail, Certificate, MAX_FRAME_BYTES).digest
+            settled += batches.size(job, number) - len(batches.failing(job, number))
+            verdict = machine.compute.verdict(job, number, digest)
+            falsified = 0 if verdict == "same" else len(batches.falsified(job, number, digest))
+            if verdict == "incomplete":
+                settled -= falsified
+            else:
+                wrong += falsified
+        return settled, wrong
