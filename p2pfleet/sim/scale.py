@@ -4,6 +4,8 @@ Units and shards grow with the network, and there are no faults. The counts cove
 receive and send. CPU time covers the cores alone, without sandbox, store or cryptography. The
 network is sparse: each node has a few random neighbours plus the peers its jobs need, and at most
 50 connections. A run may be cut short, so costs are per unit certified within its shard.
+
+A unit is a batch of items. The publisher has four cores, each as fast as a volunteer.
 """
 
 from __future__ import annotations
@@ -19,7 +21,9 @@ import msgspec
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.model.job import MAX_UNITS
 from p2pfleet.core.rules.shards import CROWD, size_of
+from p2pfleet.core.rules.terms import QUORUM
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Message, Sealed
 from p2pfleet.sim import signatures
@@ -40,10 +44,8 @@ from p2pfleet.sim.trace import Trace
 UNITS_A_NODE = 2
 NEIGHBOURS = 16
 UNIT_MS = (2_000, 6_000)
-AUDIT_MS = 225
-AUDITOR_SHARE = 50
-"""The publisher computes as fast as one in so many volunteers together, since it audits 2 % of a
-large job: one processor alone would fall behind whatever the protocol does."""
+BATCH_MAX = 100
+PUBLISHER_CORES = 4
 SETTLED_WITHIN_MS = 30_000
 LOOK_MS = 1_000
 TELL_MS = 10_000
@@ -68,7 +70,9 @@ class Cost(msgspec.Struct, frozen=True):
     fewer than nodes) what a volunteer got, or its core's processor time; the ``publisher``'s is by
     units of the job.
     ``doubled_a_unit`` are frames that were there already. ``process_s`` is the processor time of
-    the simulation as a whole.
+    the simulation as a whole. ``speed_up`` is the time that one core needs for the job, over the
+    time from publishing to the last settled result, and ``efficiency`` is its share of what the
+    volunteers could compute at this quorum; both are ``None`` if the run was cut short.
     """
 
     nodes: int
@@ -92,6 +96,8 @@ class Cost(msgspec.Struct, frozen=True):
     lookups_a_node: float
     process_s: float
     settled_in_time: float | None = None
+    speed_up: float | None = None
+    efficiency: float | None = None
 
 
 class Meter:
@@ -182,10 +188,11 @@ class _Nobody:
     synced = acting = restored = died = stepped
 
 
-def plan(nodes: int, units_a_node: int = UNITS_A_NODE) -> Scenario:
+def plan(nodes: int, units_a_node: int = UNITS_A_NODE, quorum: int = QUORUM) -> Scenario:
     """One publisher and ``nodes`` volunteers that have all inputs; 16 of them a shard."""
     units = units_a_node * nodes
-    audit_ms = min(AUDIT_MS, sum(UNIT_MS) // 2 * AUDITOR_SHARE // nodes)
+    batch = max(1, min(BATCH_MAX, MAX_UNITS // units))
+    item_ms = (UNIT_MS[0] // batch, UNIT_MS[1] // batch)
     return Scenario(
         name="scale",
         about="",
@@ -193,13 +200,15 @@ def plan(nodes: int, units_a_node: int = UNITS_A_NODE) -> Scenario:
         disk=DiskQuality(),
         clocks=ClockQuality(),
         machines=(
-            MachineKind("paula", slots=0, unit_ms=(audit_ms // 4, audit_ms * 7 // 4)),
-            MachineKind("v", count=nodes, unit_ms=UNIT_MS),
+            MachineKind("paula", slots=0, unit_ms=item_ms, cores=PUBLISHER_CORES),
+            MachineKind("v", count=nodes, unit_ms=item_ms),
         ),
         jobs=(
             JobPlan(
                 "paula-0",
-                units,
+                units * batch,
+                quorum,
+                batch=batch,
                 crowd=nodes,
                 shards=max(1, nodes // CROWD),
                 custodians=nodes,
@@ -211,11 +220,9 @@ def plan(nodes: int, units_a_node: int = UNITS_A_NODE) -> Scenario:
     )
 
 
-def measure(
-    nodes: int, seed: int, tell: Callable[[str], None], units_a_node: int, end_ms: int = END_MS
-) -> Cost:
+def measure(scenario: Scenario, seed: int, tell: Callable[[str], None], end_ms: int) -> Cost:
     """Run the job of one size to its end, or until ``end_ms``."""
-    scenario = plan(nodes, units_a_node)
+    nodes = scenario.machines[1].count
     meter = Meter(nodes + 1)
     kernel = Kernel(seed)
     began = time.process_time()
@@ -229,7 +236,7 @@ def measure(
         if not kernel.now % TELL_MS:
             spent = time.process_time() - began
             tell(
-                f"{nodes} nodes: {_settled(cluster)} of {scenario.jobs[0].units} units "
+                f"{nodes} nodes: {_settled(cluster)} of {scenario.jobs[0].batches} units "
                 f"settled after {kernel.now / 1000:.0f} simulated seconds and {spent:.0f} s "
                 "of CPU time"
             )
@@ -255,7 +262,7 @@ def _decided(cluster: Cluster) -> int:
     if job is None:
         return 0
     if cluster.over():
-        return cluster.scenario.jobs[0].units
+        return cluster.scenario.jobs[0].batches
     least: dict[int, int] = {}
     for machine in cluster.machines:
         known = None if machine.node is None else machine.node.jobs.get(job)
@@ -264,15 +271,19 @@ def _decided(cluster: Cluster) -> int:
                 open_ones = known.settlement.undecided(shard)
                 least[shard] = min(open_ones, least.get(shard, open_ones))
     terms = cluster.scenario.jobs[0]
-    return sum(size_of(terms.units, terms.shards, shard) - n for shard, n in least.items())
+    return sum(size_of(terms.batches, terms.shards, shard) - n for shard, n in least.items())
 
 
 def _cost(cluster: Cluster, meter: Meter, process_s: float) -> Cost:
     job = cluster.scenario.jobs[0]
-    units, nodes = job.units, len(cluster.machines) - 1
+    units, nodes = job.batches, len(cluster.machines) - 1
     decided = _decided(cluster)
     own = decided / job.shards
-    executed = sum(machine.compute.executed for machine in cluster.machines)
+    executed = sum(machine.compute.executed for machine in cluster.machines) / job.batch
+    speed_up = None
+    if len(meter.settled_at) == units:
+        alone_ms = job.units * statistics.fmean(cluster.scenario.machines[1].unit_ms)
+        speed_up = alone_ms / (max(meter.settled_at.values()) - job.at_ms)
 
     def spread(values: list[int], scale: float) -> Spread:
         mine = values[1:]
@@ -306,6 +317,8 @@ def _cost(cluster: Cluster, meter: Meter, process_s: float) -> Cost:
         lookups_a_node=each(cluster.network.lookups, nodes),
         process_s=round(process_s, 1),
         settled_in_time=meter.in_time(None if cluster.over() else cluster.kernel.now),
+        speed_up=speed_up and round(speed_up, 1),
+        efficiency=speed_up and round(speed_up * job.quorum / nodes, 3),
     )
 
 
@@ -315,12 +328,13 @@ def scale(
     tell: Callable[[str], None],
     units_a_node: int = UNITS_A_NODE,
     end_ms: int = END_MS,
+    quorum: int = QUORUM,
 ) -> list[Cost]:
     """Measure each size, the smallest first; ``tell`` hears how far it is."""
     found = []
     for nodes in sorted(sizes):
         with uncollected():
-            found.append(measure(nodes, seed, tell, units_a_node, end_ms))
+            found.append(measure(plan(nodes, units_a_node, quorum), seed, tell, end_ms))
             signatures.unseal.cache_clear()
     return found
 
@@ -328,7 +342,7 @@ def scale(
 HEADINGS = (
     "nodes", "shards", "units", "decided", "settled", "s", "runs/unit", "msgs/unit", "KiB/unit",
     "doubled/unit", "events/unit", "msgs/node", "worst", "us/node", "worst", "publ. msgs",
-    "publ. us", "conns", "in 30 s",
+    "publ. us", "conns", "in 30 s", "speed-up", "efficiency",
 )  # fmt: skip
 
 
@@ -340,7 +354,7 @@ def row(cost: Cost) -> tuple[Any, ...]:
         cost.events_a_unit, cost.messages_a_node.median, cost.messages_a_node.worst,
         round(cost.cpu_us_a_node.median), round(cost.cpu_us_a_node.worst),
         cost.publisher_messages, round(cost.publisher_cpu_us), cost.connections_max,
-        "-" if cost.settled_in_time is None else cost.settled_in_time,
+        *("-" if x is None else x for x in (cost.settled_in_time, cost.speed_up, cost.efficiency)),
     )  # fmt: skip
 
 
@@ -352,5 +366,6 @@ def legend() -> list[str]:
         "Per node and decided unit of a shard: messages and core microseconds of the "
         "median and the worst volunteer. The publisher's figures are per unit of the job. "
         "conns: the most connections of any node. in 30 s: the share of certified units that the "
-        "publisher settled within 30 s.",
+        "publisher settled within 30 s. speed-up: of the whole job, over one core. efficiency: its "
+        "share of what the volunteers could compute at this quorum.",
     ]

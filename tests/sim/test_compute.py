@@ -91,6 +91,11 @@ class Machine:
     def committed_bytes(self, digest: Digest) -> bytes | None:
         return self.junk
 
+    numeric_class = b"a"
+
+    def right(self, job, unit):
+        return right_digest(job, unit, self.kind.numeric_class, ALL_DIVERGE)
+
     def right_digests(self, job: JobId, unit: int) -> Collection[Digest]:
         return right_digests(job, unit, ("a", "b", "c"), ALL_DIVERGE)
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from p2pfleet.core.state.publisher.executions import Fault
 from p2pfleet.core.state.publisher.judge import Judge
 from p2pfleet.resources import resource_path
 from p2pfleet.sim.rates import wrong_rate
@@ -56,7 +57,7 @@ def test_the_failer_scenario_fails_if_the_publisher_believes_failure_reports(
     review = Judge.review
 
     def credulous(self, settlement, number, context):
-        self.unable.update(dict.fromkeys(settlement.stuck, True))
+        self.executions.unable.update(dict.fromkeys(settlement.stuck, Fault("cpu", "")))
         return review(self, settlement, number, context)
 
     monkeypatch.setattr(Judge, "review", credulous)

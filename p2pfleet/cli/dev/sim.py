@@ -55,6 +55,12 @@ ALL = "all"
     help="Stop each --scale run after S simulated seconds.",
 )
 @click.option(
+    "--quorum",
+    type=click.IntRange(1, 8),
+    metavar="N",
+    help="The quorum of the job in a --scale run (default: 2).",
+)
+@click.option(
     "--seed",
     type=click.IntRange(0, 2**63 - 1),
     default=0,
@@ -99,8 +105,8 @@ ALL = "all"
 @click.pass_obj
 def sim(
     output: Output, scenario: str | None, table_name: str | None, quick: bool, check: bool,
-    sizes: str | None, units: int | None, seconds: int | None, seed: int, seeds: int,
-    vehicles: int | None, story: int | None, job: int, traces: Path | None,
+    sizes: str | None, units: int | None, seconds: int | None, quorum: int | None, seed: int,
+    seeds: int, vehicles: int | None, story: int | None, job: int, traces: Path | None,
 ) -> None:  # fmt: skip
     """Run a scenario in the deterministic simulator.
 
@@ -120,10 +126,10 @@ def sim(
         (_cross_check if check else _credibility)(output, seed, quick)
         return
     if sizes is not None:
-        _scale(output, sizes, seed, units, seconds)
+        _scale(output, sizes, seed, units, seconds, quorum)
         return
-    if units is not None or seconds is not None:
-        raise click.UsageError("--units and --seconds need --scale.")
+    if units is not None or seconds is not None or quorum is not None:
+        raise click.UsageError("--units, --seconds and --quorum need --scale.")
     if scenario is None:
         raise click.UsageError("name a SCENARIO, 'all', --table credibility, or --scale.")
     fleet = _fleet_path(scenario)
@@ -216,9 +222,17 @@ def _cross_check(output: Output, seed: int, quick: bool) -> None:
         raise SystemExit(ExitCode.FAILED)
 
 
-def _scale(output: Output, sizes: str, seed: int, units: int | None, seconds: int | None) -> None:
+def _scale(
+    output: Output,
+    sizes: str,
+    seed: int,
+    units: int | None,
+    seconds: int | None,
+    quorum: int | None,
+) -> None:
     import msgspec
 
+    from p2pfleet.core.rules.terms import QUORUM
     from p2pfleet.sim.scale import (
         END_MS,
         HEADINGS,
@@ -237,10 +251,13 @@ def _scale(output: Output, sizes: str, seed: int, units: int | None, seconds: in
         raise click.UsageError(f"--scale takes sizes from 2 to {NODES_MAX} nodes.")
     units = UNITS_A_NODE if units is None else units
     end_ms = END_MS if seconds is None else 1_000 * seconds
-    found = scale(wanted, seed, output.note, units, end_ms)
+    quorum = quorum or QUORUM
+    if quorum > min(wanted):
+        raise click.UsageError(f"a quorum of {quorum} needs at least as many nodes in --scale.")
+    found = scale(wanted, seed, output.note, units, end_ms, quorum)
     done = seconds is not None or all(cost.settled == cost.units for cost in found)
     lines = [*table(HEADINGS, [row(cost) for cost in found]), "", *legend()]
-    terms = {"seed": seed, "units_a_node": units, "seconds": seconds}
+    terms = {"seed": seed, "units_a_node": units, "seconds": seconds, "quorum": quorum}
     document = {"done": done, **terms, "sizes": msgspec.to_builtins(found)}
     output.result(document, lines)
     if not done:

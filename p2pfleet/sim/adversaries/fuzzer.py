@@ -192,7 +192,8 @@ class Fuzzer(Forger):
                 self._say(job.id, key, *(ms.Failure(n, 0, "model: no") for n in digests))
             return
         attempts = {n: units[n].attempt if n in units else 0 for n in digests}
-        said, made = [], []
+        said: list[tuple[ms.RevealItem, ...]] = []
+        made = []
         for key in keys:
             own = digests
             if said and job.settlement.soft and self._does("endorse"):
