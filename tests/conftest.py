@@ -35,6 +35,7 @@ SLOW = ("packaging", "e2e")
 # Parallel workers take the opposite order and begin with these files, so that they end together.
 LONGEST = (
     "e2e/test_main_job.py",
+    "e2e/test_documented_commands.py",
     "packaging/test_release.py",
     "e2e/jobs/test_hostile_models.py",
     "e2e/test_api.py",

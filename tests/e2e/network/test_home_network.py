@@ -14,9 +14,10 @@ import numpy as np
 import pytest
 
 from p2pfleet.resources import resource_path
-from p2pfleet.testnet.netns import Host, Internet
+from p2pfleet.testnet.netns import Internet
 from tests.e2e.hosts import Tag, wants_hosts
-from tests.e2e.local import COMMAND, NodeProcess, wait_until
+from tests.e2e.local import NodeProcess, wait_until
+from tests.e2e.machine import Machine
 from tests.e2e.upnp_router import PUBLIC, Daemon, upnp_daemon
 
 pytestmark = [pytest.mark.e2e, wants_hosts]
@@ -37,39 +38,6 @@ async def main():
 
 trio.run(main)
 """
-
-
-class Machine:
-    """A host with its own default data folder, that counts the commands typed on it."""
-
-    def __init__(self, host: Host, folder: Path, stack: ExitStack) -> None:
-        self.host = host
-        self.folder = folder / host.name
-        self.typed: list[str] = []
-        self._stack = stack
-
-    def _command(self, *arguments: str | Path) -> list[str]:
-        self.typed.append(" ".join(map(str, arguments[:2])))
-        variable = f"P2PFLEET_DATA_DIR={self.folder}"
-        return self.host.command(["env", variable, *COMMAND, *arguments])
-
-    def type(self, *arguments: str | Path) -> Any:
-        done = subprocess.run(
-            self._command(*arguments, "--json"),
-            capture_output=True, text=True, timeout=300, check=False,
-        )  # fmt: skip
-        assert done.returncode == 0, done.stderr
-        return json.loads(done.stdout)
-
-    def run(self) -> NodeProcess:
-        # With the profile's energy policy, a volunteer pauses while other tests use the CPU.
-        config = self.folder / "node.toml"
-        config.write_text(config.read_text().replace('based_on = "home"', 'based_on = "none"'))
-        node = NodeProcess(self.folder)
-        node._arguments = self._command("run")
-        self._stack.callback(node.stop)
-        node.start()
-        return node
 
 
 class Street:

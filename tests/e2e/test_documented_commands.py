@@ -1,0 +1,177 @@
+"""Run the command blocks of the README and of docs/networks.md, on hosts in network namespaces.
+
+The commands are read from the pages. The tests fill in placeholders, put tiny models in the place
+of published ones, and give consent with ``--agree``. ``tests/e2e/test_api.py`` runs the README's
+Python.
+"""
+
+from __future__ import annotations
+
+import csv
+import json
+import re
+import shlex
+import shutil
+import urllib.request
+from contextlib import ExitStack
+from http.cookiejar import CookieJar
+from pathlib import Path
+
+import numpy as np
+import pyarrow.parquet as pq
+import pytest
+from PIL import Image
+
+from p2pfleet.testnet.netns import Internet
+from tests.e2e.hosts import Tag, wants_hosts
+from tests.e2e.local import wait_until
+from tests.e2e.machine import Machine
+from tests.generation.tiny_model import write_model
+from tests.jobs.tasks.tiny import picture_model, text_model
+
+pytestmark = [pytest.mark.e2e, wants_hosts]
+
+ROOT = Path(__file__).parents[2]
+README, NETWORKS = ROOT / "README.md", ROOT / "docs" / "networks.md"
+DIGITS = ROOT / "testnet" / "jobs" / "digits"
+INVITATION = "p2pfleet-invitation-1:..."
+ASKS_CONSENT = (["network", "new"], ["network", "join"], ["init"], ["service", "install"])
+
+
+def blocks(page):
+    """Return the indented blocks of a page by heading, each as a list of commands in words."""
+    text = re.sub(r"(?ms)^```.*?^```$", "", page.read_text("utf-8")).replace("\\\n", "")
+    _, *parts = re.split(r"(?m)^#+ (.+)$", text)
+    found = {
+        title: [
+            [shlex.split(line, comments=True) for line in block.splitlines()]
+            for block in re.findall(r"(?m)(?<=\n\n)(?:^    \S.*\n)+", body)
+        ]
+        for title, body in zip(parts[::2], parts[1::2], strict=True)
+    }
+    return {title: some for title, some in found.items() if some}
+
+
+def filled(command, placeholders=None):
+    """Return the arguments of a ``p2pfleet`` command. A placeholder maps to a list of words."""
+    program, *words = command
+    assert program == "p2pfleet"
+    consent = ["--agree"] * any(words[: len(start)] == start for start in ASKS_CONSENT)
+    return [str(one) for word in words for one in (placeholders or {}).get(word, [word])] + consent
+
+
+def type_in(machine, block, placeholders=None):
+    """Run a block on a machine. Return each command's output, node or dashboard address."""
+    results = []
+    for command in block:
+        words = filled(command, placeholders)
+        if words[0] == "run":
+            results.append(machine.run(*words))
+        elif words[0] == "ui" or "--ui" in words:
+            results.append(machine.serve(*words))
+        else:
+            results.append(machine.enter(*words))
+    return results
+
+
+def shows_dashboard(machine, address):
+    cookies = urllib.request.HTTPCookieProcessor(CookieJar())
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), cookies)
+    with machine.host.inside(), opener.open(address, timeout=60) as page:
+        return b"<title>" in page.read()
+
+
+@pytest.fixture
+def machine(tmp_path, monkeypatch):
+    """Make machines on one LAN. They share a working folder that has the clone's examples."""
+    (tmp_path / "clone").mkdir()
+    (tmp_path / "clone" / "testnet").symlink_to(ROOT / "testnet")
+    monkeypatch.chdir(tmp_path / "clone")
+    for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER"):
+        monkeypatch.delenv(name, raising=False)
+    tag = Tag(monkeypatch)
+    with Internet(seed=3) as internet, ExitStack() as stack:
+        router = internet.router("home")
+        yield lambda name: Machine(internet.host(name, behind=router), tmp_path, stack)
+    assert not tag.in_hosts()
+
+
+def test_every_block_of_both_pages_has_a_test_here():
+    assert {title: len(some) for title, some in (blocks(README) | blocks(NETWORKS)).items()} == {
+        "Install and try it": 1, "Publish a job": 2, "Volunteer a machine": 1, "A first network": 2,
+        "A first job": 1, "As a service": 1, "Closed networks": 1, "Open networks": 1,
+        "A network on one machine": 1,
+    }  # fmt: skip
+
+
+def test_the_demos_of_the_readme(machine):
+    ((install, *demos),) = blocks(README)["Install and try it"]
+    assert install == ["make", "install"], "tests/packaging/test_release.py runs it"
+    laptop = machine("laptop")
+    told, address = type_in(laptop, demos)
+    assert "36 of 36 units settled" in told
+    assert shows_dashboard(laptop, address)
+
+
+def test_the_tasks_of_the_readme(machine):
+    tasks, (install,) = blocks(README)["Publish a job"]
+    assert install[:3] == ["uv", "pip", "install"], "it downloads, so only its file is checked"
+    assert (ROOT / install[install.index("--overrides") + 1]).is_file()
+    Path("papers.csv").write_text("title,abstract\nOne,red cat\nTwo,blue dog\n")
+    Path("prompts.jsonl").write_text('{"prompt": "Hello"}\n')
+    Path("photos").mkdir()
+    Image.new("RGB", (8, 8), (0, 128, 255)).save("photos/sky.png")
+    picture_model(Path("resnet50"))
+    write_model(Path("smollm2"))
+    type_in(machine("laptop"), tasks, {"hf:Xenova/all-MiniLM-L6-v2": [text_model(Path("minilm"))]})
+    papers = pq.read_table("vectors.parquet").to_pylist()
+    assert [(row["title"], len(row["embedding"])) for row in papers] == [("One", 4), ("Two", 4)]
+    (photo,) = csv.DictReader(Path("labels.csv").read_text().splitlines())
+    assert (photo["label"], photo["label_3"]) == ("blue", "red")
+    assert json.loads(Path("answers.jsonl").read_text())["completion_tokens"] > 0
+
+
+def test_a_closed_network_from_nothing_to_verified_results_and_its_members(machine):
+    page = blocks(NETWORKS)
+    first, second, third, fourth = map(machine, ("first", "second", "third", "fourth"))
+    create, join = page["A first network"]
+    invitation, _ = type_in(first, create)
+    invited = {INVITATION: [invitation.strip()]}
+    type_in(second, join, invited)
+    *_, address = type_in(third, *blocks(README)["Volunteer a machine"], invited)
+    assert shows_dashboard(third, address)
+
+    *_, verified = type_in(second, *page["A first job"])
+    assert "36: 36 certified, 36 of them settled" in verified
+    assert "every certificate and every output holds" in verified
+
+    # Installing would change this machine's services; tests/cli/node/test_service.py has stand-ins.
+    printing = {"install": ["install", "--user", "--print"]}
+    (unit,) = type_in(first, *page["As a service"], printing)
+    assert str(first.folder) in unit
+
+    peer = fourth.type("init", "--profile", "publisher")["peer"]
+    *_, listed, removed = type_in(first, *page["Closed networks"], {"12D3Koo...": [peer]})
+    assert (peer in listed, "LAB-PC-7" in listed, "LAB-PC-7" in removed) == (True, True, True)
+
+
+def test_an_open_network_takes_a_participant(machine):
+    type_in(machine("server"), *blocks(NETWORKS)["Open networks"])
+    prose = re.search(r"Each participant runs `(.+?)`.*?`(.+?)`", NETWORKS.read_text(), re.DOTALL)
+    _, node = type_in(machine("participant"), map(shlex.split, prose.groups()))
+    assert "/tcp/4741/p2p/" in Path("open.toml").read_text()
+    wait_until("it is connected", lambda: node.client.call("peers"))
+
+
+def test_a_network_on_one_machine(machine):
+    Path("inputs").mkdir()
+    for number, images in enumerate(np.split(np.load(DIGITS / "digits.npz")["image"][:4], 2)):
+        np.savez(f"inputs/{number}.npz", image=images)
+    shutil.copy(DIGITS / "digits.onnx", "MODEL.onnx")
+    laptop, placeholders = machine("laptop"), {"inputs/*.npz": sorted(Path("inputs").iterdir())}
+    ((up, *rest, down),) = blocks(NETWORKS)["A network on one machine"]
+    try:
+        type_in(laptop, [up, *rest], placeholders)
+    finally:
+        type_in(laptop, [down])
+    assert np.load("results/outputs/000001.npz")["label"].tolist() == [2, 3]
