@@ -111,3 +111,24 @@ def test_a_mixed_network_gets_batches_once_the_current_volunteers_can_do_the_job
     assert run(3)["batch"] > 1
     assert released.status()["executed"] == executed
     assert all(contradicted == 0 for _, contradicted in net.records().values())
+
+
+def test_an_exact_job_is_pinned_only_once_it_can_do_without_the_release(
+    net: small.SmallNetwork, old: Path, tmp_path: Path
+) -> None:
+    owner, files = net.owner.client, inputs(tmp_path / "in", UNITS)
+    relu = model(tmp_path / "relu.onnx", "Relu")
+
+    def run(connected: int) -> None:
+        wait_until("all are connected", lambda: len(owner.call("peers")) == connected)
+        over = finished(owner, net.submit(relu, files, tolerance=False))
+        assert (over["settled"], over["volunteers"]) == (UNITS, 1)
+
+    released = released_volunteer(net, old)
+    run(1)
+    executed = released.status()["executed"]
+    assert executed >= UNITS
+    net.volunteer()
+    run(2)
+    assert released.status()["executed"] == executed
+    assert all(contradicted == 0 for _, contradicted in net.records().values())

@@ -241,6 +241,20 @@ def test_a_job_goes_from_zero_to_done_and_its_liar_is_marked(fleet, page, tmp_pa
     assert page.locator("main img").count() == 0
 
 
+def test_results_that_wait_for_their_lot_are_counted_apart(fleet, page):
+    page.goto(fleet.url)
+    job = {"state": "active", "units": 900, "done": 500, "settled": 100, "certified": 400}
+    text, (_, state) = page.evaluate(
+        """async (job) => {
+            const { progressText, jobState } = await import("/jobs.js");
+            return [progressText(job), jobState(job)];
+        }""",
+        {**job, "left_s": 30},
+    )
+    assert text == "500 of 900 units · 100 final, 400 not yet final"
+    assert state.endswith("left, plus audits")
+
+
 def test_a_job_is_cancelled_and_retried_from_the_page(fleet, page):
     with paused(fleet, 0, 1, LIAR):
         job = submit(fleet, "small", 2)

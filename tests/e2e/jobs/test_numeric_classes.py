@@ -217,8 +217,10 @@ def test_honest_nodes_of_four_numeric_classes_agree_and_lose_no_reputation(
         assert len(set(classes.values())) == wanted
         assert "" not in classes.values()
 
-        job = network.run(float_model, inputs, tmp_path / "near", quorum=3)
+        job = network.run(float_model, inputs, tmp_path / "near", quorum=3, max_wrong=0.1)
         assert (job["settled"], job["failed"]) == (UNITS, 0), job
+        assert job["basis"]["ratchet"]
+        assert 0 < job["basis"]["wrong_share_max"] <= 0.1
         judged = network.contradicted()
         assert set(judged) == set(classes), "everybody took part"
         assert not any(judged.values()), judged
