@@ -27,7 +27,7 @@ from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.submit.sizing import COST_MS
 from p2pfleet.ports.sandbox import Execution
 from p2pfleet.runtime.waiting import waiting_view
-from p2pfleet.system import usable_cores
+from p2pfleet.system import usable_cores, usable_memory
 
 J_A_KWH = 3_600_000
 SETTLED_A_SECOND = 30
@@ -61,6 +61,8 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
         checks = [] if snapshot is None else [one.checks for one in snapshot.snapshot.records]
         middle = _middle(checks) if snapshot is not None else None
         found = survey(node, terms, _replicas(terms.manifest, middle), now)
+        # The node gives its own executions half of the memory.
+        fitting = usable_memory().total // 2 // terms.manifest.limits.memory_bytes
         return cls(
             tuple(max(1, records[peer].slots) for peer in found.peers(*ABLE)),
             len(others),
@@ -68,7 +70,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
             cpu_w(meter, os.cpu_count() or 1),
             meter.full_w is not None,
             found,
-            usable_cores(),
+            max(1, min(usable_cores(), fitting)),
         )
 
     @property

@@ -13,6 +13,7 @@ from p2pfleet.core.state.node.survey import Terms
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, shortfall
 from p2pfleet.ports.sandbox import Execution
+from p2pfleet.system import Memory
 from tests.core.samples import ALICE, BOB, CAROL
 from tests.core.state.node.test_offers import offer, publisher
 from tests.spec.folders import Folder
@@ -69,6 +70,16 @@ def test_no_job_is_faster_than_its_audits(auditors: int, seconds: int) -> None:
     crowd = msgspec.structs.replace(FOUR, slots=(1,) * 500, auditors=auditors)
     found = estimate(audited(2_000), FIRST, crowd)
     assert [one["seconds"] for one in (found, *found["quorums"])] == [seconds] * 3
+
+
+@pytest.mark.parametrize(("memory_gib", "auditors"), [(1, 1), (6, 3), (64, 8)])
+def test_audits_use_the_cores_that_memory_allows(monkeypatch, memory_gib, auditors):
+    module = "p2pfleet.jobs.submit.estimate"
+    monkeypatch.setattr(f"{module}.usable_cores", lambda: 8)
+    monkeypatch.setattr(f"{module}.usable_memory", lambda: Memory(memory_gib * 2**30, 0))
+    bench, _ = publisher({})
+    terms = Terms(msgspec.structs.replace(MANIFEST, limits=Limits(2**30, 1_000, 1_000)))
+    assert NetworkCapacity.of(bench.node, terms, MeterConfig(), bench.now).auditors == auditors
 
 
 @pytest.mark.parametrize(
