@@ -49,7 +49,7 @@ def job_view(node: Node, job: Job, now: Millis, custody: dict[str, Any]) -> dict
     return {
         **ended_view(job.ended("active", None, now)),
         "running": job.settlement.running(now),
-        "auditing": job.publisher is not None and job.publisher.judge.busy,
+        "auditing": _auditing(job),
         "reason": job.reason or _stranded_reason(job) or reason,
         "waiting": waiting,
         "custody": custody,
@@ -174,6 +174,14 @@ def works_on(node: Node) -> list[dict[str, Any]]:
     """The jobs of which units are claimed here now."""
     held = [job for job in node.jobs.values() if job.volunteer is not None and job.volunteer.held]
     return [work_view(node, job) for job in held]
+
+
+def _auditing(job: Job) -> bool:
+    """Whether the publisher is checking results. Retrying stranded units is no progress."""
+    if job.publisher is None:
+        return False
+    judge = job.publisher.judge
+    return bool(judge.settling.drawn) or (judge.busy and not judge.stalls.stranded)
 
 
 def _stranded_reason(job: Job) -> str:

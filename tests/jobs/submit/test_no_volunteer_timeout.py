@@ -13,6 +13,7 @@ from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.state.publisher.stalls import Stranded
 from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout
 from p2pfleet.node.data_dir import DataDir
 from tests.core.samples import ALICE, BOB
@@ -53,6 +54,18 @@ def test_a_job_without_volunteers_of_its_class_names_the_option(capsys) -> None:
     assert capsys.readouterr().err.count("--audit 0 accepts other classes") == 1
     assert "--audit 0, which prints no error bound" in error_of(found)
     assert "audit=0 accepts other classes" in Progress.of(found).reason
+
+
+def test_retrying_a_stranded_unit_does_not_count_as_auditing() -> None:
+    bench, job = publisher({})
+    judge = bench.node.jobs[job].publisher.judge
+    assert not view(bench, job)["auditing"]
+    judge.executions.start(0)
+    assert view(bench, job)["auditing"]
+    judge.stalls.stranded[0] = Stranded(bench.now, bench.now)
+    found = view(bench, job)
+    assert not found["auditing"]
+    assert "no connected peer delivers the output of 1 of its units" in error_of(found)
 
 
 def test_the_error_gives_the_jobs_own_reason() -> None:
