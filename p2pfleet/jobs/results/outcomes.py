@@ -313,7 +313,8 @@ class Outcomes:
         await self._driver.durable()
         manifest, batching = self._manifest_of(job), self.batching(job)
         wanted = sorted({unit for unit in units if 0 <= unit < batching.items})
-        reader = self._items.outputs(job, manifest) if outputs else None
+        own = manifest.publisher == self._driver.node.me  # another's model is never parsed here
+        reader = self._items.outputs(job, manifest) if outputs and own else None
 
         def read() -> list[Answer]:
             found = self._answers(job, manifest, map(batching.batch_of, wanted), certificates=True)
