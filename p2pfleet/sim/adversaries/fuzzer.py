@@ -1,8 +1,8 @@
 """An adversary that draws its behaviour at random from the moves that the protocol allows.
 
-Each run enables a random half of the moves (swarm testing), so that rare combinations get whole
-runs to themselves. It uses up to ``keys`` fresh keys and then stops. It may even see which results
-the publisher has drawn, which stands for any side channel.
+Each run enables a random subset of the moves (swarm testing), because most moves expose the keys
+that make them and would hide what the others achieve. It uses up to ``keys`` fresh keys. It may
+even see which results the publisher has drawn, which stands for any side channel.
 """
 
 from __future__ import annotations
@@ -43,6 +43,8 @@ MOVES = {
     "leave": 0.1,  # and mostly return
 }
 """How often each move is made when it is enabled."""
+QUIET = ("declare", "withhold input", "withdraw drawn")
+"""Moves that expose no key before an audit does. Half of the runs have each."""
 UNITS_A_TURN = 4
 """A fresh key may claim no more."""
 WAIT_MS = (500, 40_000)
@@ -53,9 +55,16 @@ class Fuzzer(Forger):
 
     def started(self) -> None:
         chance = self._chance = self.machine.world.kernel.random
-        self._moves = {move: rate for move, rate in MOVES.items() if chance.random() < 0.5}
-        self._lies = chance.sample(get_args(Lie), chance.choice((1, 1, 2, 4)))
-        self._rate = chance.choice((0.03, 0.1, 0.3, 0.5, 1.0))
+        share = chance.choice((0.0, 0.1, 0.5))
+        self._moves = {
+            move: rate
+            for move, rate in MOVES.items()
+            if chance.random() < (0.5 if move in QUIET else share)
+        }
+        self._lies: Sequence[Lie] = chance.choice(
+            (("different",), ("near",), chance.sample(get_args(Lie), 2), get_args(Lie))
+        )
+        self._rate = chance.choice((0.05, 0.15, 0.3, 0.5, 1.0))
         self._items = chance.choice((0, 1, 3))
         self._loyalty = chance.choice((0.0, 0.5, 0.95))
         self._sequences, self._answered = {}, {}

@@ -142,6 +142,7 @@ def _ended_early(job: Job, around: RoundContext, now: Millis, counting: Counts) 
     )
     if outcome.rows:
         job.reason = outcome.rows[0].detail.decode()
+        job.settlement.touched.update((row.unit, True) for row in outcome.rows)
     return outcome
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.model.job import Trust
+from p2pfleet.core.model.job import Effort, Trust
 from p2pfleet.core.state.publisher.stalls import GONE, STRANDED_MS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.runtime.views import job_view
 from tests.core.bench import only, publishing
-from tests.core.samples import ALICE, BAD, BOB, GOOD
+from tests.core.samples import ALICE, BAD, BOB, GOOD, WALL_MS
 
 
 def run(bench, job, for_ms, fault):
@@ -75,3 +75,21 @@ def test_such_a_unit_waits_for_a_voter_that_is_offline_and_is_executed_when_its_
         bench.tell(ev.Compared(job, 0, BAD, compare.own, "unavailable"))
     bench.wait(1_000)
     assert bench.node.ended[job].counts == {"settled": 10}
+
+
+def test_a_stranded_unit_that_the_deadline_fails_does_not_hold_up_a_late_result():
+    effort = Effort(deadline_ms=WALL_MS + 60_000)
+    bench, job, poll = publishing(votes=(), units=2, trust=Trust(audit_ppm=100_000), effort=effort)
+    for _ in range(3):
+        bench.hear(*(poll[who].says(ms.Claim((0,))) for who in (ALICE, BOB)))
+        bench.hear(*(poll[who].says(ms.Release((0,))) for who in (ALICE, BOB)))
+    fault = ev.UnitUnavailable(job, 0, "nobody has the input")
+    run(bench, job, 30_000, fault)
+    assert list(bench.publisher().judge.stalls.stranded) == [0]
+    bench.hear(*poll.closed({who: {1: GOOD} for who in (ALICE, BOB)}))
+    (fetch,), bench.served = only(ef.Fetch, bench.effects), len(bench.effects)
+    run(bench, job, 90_000, fault)
+    assert bench.state(0) == "failed"
+    bench.tell(ev.BlobArrived(job, fetch.ref))
+    run(bench, job, 1_000, fault)
+    assert bench.node.ended[job].counts == {"failed": 1, "settled": 1}

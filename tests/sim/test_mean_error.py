@@ -1,0 +1,46 @@
+"""The sampling rule alone: the best cheat's mean, and the bound of a job that asks for one."""
+
+from __future__ import annotations
+
+from statistics import fmean
+
+import pytest
+
+from p2pfleet.core.model.audit import AuditTally
+from p2pfleet.core.rules import audit, error_bound
+from tests.sim.mean_error import best_cheat, optimum, play
+
+
+def test_the_best_cheat_gets_at_most_one_per_cent_through_from_2000_items_on():
+    sizes = [*range(2_000, 16_000, 21), 2_609, 3_953, 100_000, 250_000, 1_000_000]
+    assert max(map(optimum, sizes)) <= 0.01
+    assert optimum(200) == pytest.approx(0.036, abs=0.0005)
+
+
+@pytest.mark.parametrize(("items", "batch", "jobs"), [(100_000, 79, 40), (10**6, 1_000, 20)])
+def test_on_the_publishers_code_it_gets_about_what_it_expects(items, batch, jobs):
+    best = best_cheat(items)
+    share = fmean(play(items, batch, seed, best)[0] for seed in range(jobs)) / items
+    assert 0.004 < share < 0.009
+
+
+@pytest.mark.parametrize("asked", [0.05, 0.0125, 0.001])
+@pytest.mark.parametrize("items", [2_000, 77_777, 10**6])
+def test_a_job_that_asks_for_a_bound_prints_it_whatever_is_found(asked, items):
+    block = audit.block_units(audit.ppm_for_block(error_bound.block_for(asked, items)))
+    for findings in (0, 1, 5):
+        executed = min(items, -(-items // block) << findings)
+        tally = AuditTally(executed, findings, 0, findings, items - executed, ratchet=1)
+        assert error_bound.wrong_share_max(tally, block, items) <= asked
+
+
+@pytest.mark.parametrize(("ratchet", "holds"), [(True, True), (False, False)])
+def test_that_bound_is_true_only_because_the_rate_never_falls(ratchet, holds):
+    items, block, jobs = 12_000, 16, 100
+
+    def one_block(lots, level):
+        return 0, max(1, block >> level)
+
+    runs = [play(items, 16, n, one_block, 10**6 // block, ratchet) for n in range(jobs)]
+    missed = sum(wrong > error_bound.RATCHET_BLOCKS * block for wrong, _, _ in runs)
+    assert (missed <= 0.05 * jobs) == holds
