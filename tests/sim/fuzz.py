@@ -50,13 +50,15 @@ def scenario(seed):
         terms |= {"generation": True}
     if kind != "detached" and chance.random() < 0.2:
         terms |= {"max_wrong": 0.2 if terms["units"] < 1_000 else 0.05}
+    elif terms["units"] < 1_000 and chance.random() < 0.5:  # a tight bound is easier to break
+        terms |= {"audit": 0.25}
     ms = 1_000 // terms.get("batch", 1)
     machines = (
         MachineKind(name="publisher", slots=0, unit_ms=(400, 600), cores=chance.choice((1, 4))),
         MachineKind(name="honest", count=3, unit_ms=(ms // 4, ms)),
         MachineKind(name="other", numeric_class="b", unit_ms=(ms // 4, ms)),
         MachineKind(
-            name="faulty", slots=0, adversary="fuzzer", keys=chance.choice((8, 40, 200, 200))
+            name="faulty", slots=0, adversary="fuzzer", keys=chance.choice((8, 40, 250, 250))
         ),
     )
     failed = terms["units"] if terms.get("evicted") else 0

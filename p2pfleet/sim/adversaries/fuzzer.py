@@ -18,7 +18,7 @@ from p2pfleet.core.model.ids import Digest, JobId, PeerId
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedRecord
-from p2pfleet.sim.adversaries.forger import TURN_MS, Forger
+from p2pfleet.sim.adversaries.forger import Forger
 from p2pfleet.sim.batches import Lie
 from p2pfleet.sim.compute import OUTPUT_BYTES
 from p2pfleet.sim.machine import Machine
@@ -35,7 +35,8 @@ MOVES = {
     "withhold input": 1.0,  # of the units that it lied about
     "dissent": 0.2,  # vote on units that others have answered
     "endorse": 0.3,  # another key's answer
-    "withdraw": 0.05,  # any result, by a contradiction or by rival votes
+    "withdraw": 0.05,  # any result, by contradicting itself
+    "outvote": 0.5,  # withdraw by rival votes instead
     "withdraw drawn": 1.0,  # a wrong result that the publisher has drawn
     "false length": 0.1,
     "false commitment": 0.1,
@@ -45,6 +46,7 @@ MOVES = {
 """How often each move is made when it is enabled."""
 QUIET = ("declare", "withhold input", "withdraw drawn")
 """Moves that expose no key before an audit does. Half of the runs have each."""
+TURN_MS = 100
 UNITS_A_TURN = 4
 """A fresh key may claim no more."""
 WAIT_MS = (500, 40_000)
@@ -66,7 +68,8 @@ class Fuzzer(Forger):
         )
         self._rate = chance.choice((0.05, 0.15, 0.3, 0.5, 1.0))
         self._items = chance.choice((0, 1, 3))
-        self._loyalty = chance.choice((0.0, 0.5, 0.95))
+        self._pace = chance.choice((0.3, 1.0, 1.0))
+        self._loyalty = chance.choice((0.0, 0.0, 0.9))
         self._sequences, self._answered = {}, {}
         self._classes: dict[PeerId, bytes] = {}
         self._group: list[PeerId] = []
@@ -103,7 +106,8 @@ class Fuzzer(Forger):
             job = next((view for view in views if view is not None and view.joined), None)
             if job is not None and machine.node.membership.own is not None:
                 self._withdraw(job, publisher)
-                self._work(job, publisher)
+                if self._chance.random() < self._pace:
+                    self._work(job, publisher)
         world.kernel.later(TURN_MS, self._turn, life)
 
     # ---- keys --------------------------------------------------------------------------------
@@ -248,7 +252,7 @@ class Fuzzer(Forger):
             chosen.append(self._chance.choice(list(self._reveals)))
         for job_id, number, digest in chosen:
             reveals = self._reveals.pop((job_id, number, digest), [])
-            if reveals and job_id == job.id and self._chance.random() < 0.2:
+            if reveals and job_id == job.id and self._does("outvote"):
                 rivals = self._keys_for(job, publisher, fresh=True)
                 self._vote(job, rivals, {number: self._output(job_id, number, lie=True)})
                 continue

@@ -202,6 +202,7 @@ class Publisher(msgspec.Struct):
         Those whose output could not be had from anybody who voted for it, and those that got
         answers and wait for more: others may count votes and failures that the publisher does not.
         Where the replicas are used up, it is endorsements and further attempts that are missing.
+        In a job that stands still, any open unit may have answers that only volunteers have heard.
         """
         waiting = [
             number
@@ -215,6 +216,8 @@ class Publisher(msgspec.Struct):
                 or settlement.missing(number, settlement.flying(number, now, counts), now)
             )
         ]
+        if settlement.votes and now - settlement.active_at > max(PATIENCE_MS, self.reach_ms):
+            waiting += settlement.open_units(WANTED_MAX)
         units = sorted({*self.lost_units(), *waiting})
         start = turn * WANTED_MAX % max(1, len(units))
         return tuple(sorted((units[start:] + units[:start])[:WANTED_MAX]))

@@ -8,7 +8,6 @@ the input, the unit is *stranded* first: it waits, and no longer holds up the jo
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from itertools import islice
 
 import msgspec
 
@@ -72,9 +71,7 @@ class Stalls(msgspec.Struct):
         found = {*lost(), *(n for n in begun if _hopeless(settlement, n))}
         found.update(n for n in begun if _given_up(settlement, n, now, counts))
         if not found and deserted():
-            left = range(settlement.manifest.units)
-            untouched = (n for n in left if n not in units or units[n].state == "open")
-            found = set(islice(untouched, QUEUE_MAX))
+            found = set(settlement.open_units(QUEUE_MAX))
         self.queue = sorted(found, reverse=True)
 
     def next(self, settlement: Settlement, now: Millis) -> int | None:

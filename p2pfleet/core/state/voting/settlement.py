@@ -12,6 +12,7 @@ and ``budget`` limits further executions.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Sequence
+from itertools import islice
 
 import msgspec
 
@@ -181,6 +182,12 @@ class Settlement(msgspec.Struct):
         if state == "open":
             return self.manifest.units - sum(self.tally.values())
         return self.tally.get(state, 0)
+
+    def open_units(self, most: int) -> list[int]:
+        """Return the first units that are open, ``most`` at most."""
+        units, numbers = self.units, range(self.manifest.units)
+        found = (n for n in numbers if n not in units or units[n].state == "open")
+        return list(islice(found, min(most, self.count("open"))))
 
     def shard(self, number: int) -> int:
         """Which shard a unit belongs to."""

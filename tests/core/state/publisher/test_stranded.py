@@ -55,6 +55,17 @@ def test_a_unit_that_is_too_slow_everywhere_fails():
     assert bench.node.ended[job].failures == ((0, "wall: it took too long"),)
 
 
+def test_a_unit_whose_answers_only_volunteers_have_heard_is_asked_for():
+    bench, job, _ = nine_of_ten()
+
+    def wanted(for_ms):
+        sent = (each.message for each in only(ef.Send, bench.wait(for_ms)))
+        return {message for message in sent if isinstance(message, ms.Wanted)}
+
+    assert wanted(29_000) == set()
+    assert wanted(10_000) == {ms.Wanted(job, (0,))}
+
+
 def test_a_unit_whose_output_and_input_are_gone_gives_a_reason_and_then_fails():
     bench, job, fault = lost()
     run(bench, job, 30_000, fault)
