@@ -82,6 +82,11 @@ def usable_memory(pid: int = 0) -> Memory:
     return Memory(total, available)
 
 
+def memory_for_own_jobs() -> int:
+    """Return the bytes that a node may give to executions of its own jobs."""
+    return usable_memory().total // 2
+
+
 def memory_limits_ignored() -> bool:
     """Return whether the kernel has cgroups without a memory controller, as Raspberry Pi OS has."""
     controllers = _words(CGROUPS / "cgroup.controllers")

@@ -18,7 +18,7 @@ from p2pfleet.core.model.metering import (
     MeterConfig,
     Method,
 )
-from p2pfleet.core.rules.metering import UJ_A_J, wear
+from p2pfleet.core.rules.energy.metering import UJ_A_J, wear
 from p2pfleet.ports.meter import EnergyLedger, EnergyRow, MeterState
 
 DAYS_MAX: Final = 1000

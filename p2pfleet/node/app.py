@@ -24,6 +24,7 @@ from p2pfleet.adapters.meter import open_meter
 from p2pfleet.adapters.network import NetworkConfig, open_network
 from p2pfleet.adapters.sandbox import SandboxConfig, open_executors
 from p2pfleet.adapters.sandbox.declared_outputs import declared_outputs
+from p2pfleet.adapters.sandbox.quantisation import is_quantised
 from p2pfleet.adapters.store import (
     BanFile,
     FilePacks,
@@ -49,7 +50,6 @@ from p2pfleet.core.wire.tensors import decode_bundle, encode_bundle
 from p2pfleet.core.wire.verified import VerifiedAdmission, VerifiedManifest
 from p2pfleet.jobs.submit.fitting_bench import SpareBench
 from p2pfleet.jobs.submit.prepare import SubmitRequest, prepare, read_signature
-from p2pfleet.jobs.submit.quantisation import is_quantised
 from p2pfleet.jobs.submit.submitter import SUBMITTED
 from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.own_machines import OwnMachines, Reporter
@@ -76,7 +76,7 @@ from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
 from p2pfleet.runtime.recording import Recorder
 from p2pfleet.runtime.restore import restore
-from p2pfleet.system import usable_cores, usable_memory
+from p2pfleet.system import memory_for_own_jobs, usable_cores
 
 STOP_S = 1.5
 M_ARENA_MAX = -8  # malloc.h
@@ -302,7 +302,7 @@ async def _running(
             declared_outputs=declared_outputs,
             slots=config.slots,
             own_cores=usable_cores(),
-            own_memory_bytes=usable_memory().total // 2,
+            own_memory_bytes=memory_for_own_jobs(),
             cpu_percent=config.cpu_percent,
             twist=flip if liar else None,
             slow_s=config.slow_s,

@@ -15,7 +15,7 @@ from p2pfleet.adapters.network import OpenNetwork
 from p2pfleet.adapters.store.machine_file import MAX_MACHINES
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
-from p2pfleet.core.rules.metering import UJ_A_J
+from p2pfleet.core.rules.energy.metering import UJ_A_J
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.own_machines import MAX_REPORT_BYTES, MachineReport

@@ -11,7 +11,7 @@ from p2pfleet.core.model.ids import JobId, Millis, PeerId, peer_text
 from p2pfleet.core.model.job import PRIORITIES, Effort, FixedQuorum, StopRule
 from p2pfleet.core.model.labels import Labels
 from p2pfleet.core.rules.custody import COPIES
-from p2pfleet.core.rules.metering import UJ_A_J
+from p2pfleet.core.rules.energy.metering import UJ_A_J
 from p2pfleet.core.rules.reputation import score, served
 from p2pfleet.core.rules.spending import energy_uj
 from p2pfleet.core.state.job.job import Ended, Job

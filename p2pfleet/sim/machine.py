@@ -16,7 +16,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256
-from p2pfleet.core.rules.metering import UJ_A_J
+from p2pfleet.core.rules.energy.metering import UJ_A_J
 from p2pfleet.core.rules.spending import told_step
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from p2pfleet.core.model.ids import JobId, Millis
 from p2pfleet.core.model.metering import Circumstances, Interval, MeterConfig
-from p2pfleet.core.rules.metering import own_uj, priced, split
+from p2pfleet.core.rules.energy.metering import own_uj, priced, split
 from p2pfleet.core.state.energy.metering import Accounts
 
 JOBS = [JobId(bytes([number]) * 32) for number in range(2)]

@@ -10,7 +10,7 @@ import re
 from pathlib import Path
 
 from p2pfleet.adapters.meter.readings import read_number, read_word
-from p2pfleet.core.rules.metering import rise
+from p2pfleet.core.rules.energy.metering import rise
 
 POWERCAP = Path("/sys/class/powercap")
 _DOMAIN = re.compile(r"intel-rapl:[0-9]{1,4}")

@@ -22,7 +22,7 @@ from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.core.rules.metering import cpu_w
+from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.node.data_dir import DataDir, folder_option
 
 if TYPE_CHECKING:

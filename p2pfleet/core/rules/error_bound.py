@@ -43,12 +43,16 @@ def wrong_share_max(tally: AuditTally, block: int, settled: int) -> float | None
     if tally.ratchet and not tally.skipped:
         limit = min(math.ceil(RATCHET_BLOCKS * block), tally.covered)
     else:
-        risk = RISK_WITH_MISSES / (misses * (misses + 1)) if misses else RISK_WITHOUT_MISS
-        limit = unfound_limit(block, misses, risk, tally.covered)
+        limit = unfound_limit(block, misses, risk_at(misses), tally.covered)
     if limit > tally.covered:
         return None
     wrong = limit + unaudited(tally, settled)
     return float(Context(2, ROUND_CEILING).divide(Decimal(wrong), Decimal(settled)))
+
+
+def risk_at(misses: int) -> float:
+    """Return the share of the 5 % risk that the bound after so many misses may take."""
+    return RISK_WITH_MISSES / (misses * (misses + 1)) if misses else RISK_WITHOUT_MISS
 
 
 def unaudited(tally: AuditTally, settled: int) -> int:

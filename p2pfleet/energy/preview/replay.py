@@ -25,7 +25,7 @@ from p2pfleet.core.model.energy import (
 )
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.metering import UJ_A_KWH, Amount, Interval
-from p2pfleet.core.rules import metering
+from p2pfleet.core.rules.energy import metering
 from p2pfleet.core.rules.energy.battery import PLAN_LAPSES_MS
 from p2pfleet.core.rules.energy.missing_sensors import lacking
 from p2pfleet.core.rules.energy.week import first_trip, next_departure

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from p2pfleet.config.preferences import OwnerPreferences
 from p2pfleet.core.model.metering import GUESSED_CPU_W
-from p2pfleet.core.rules.metering import cpu_w
+from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.energy.preview.replay import Pace, Preview, Span
 from p2pfleet.energy.usage import amount_view
 

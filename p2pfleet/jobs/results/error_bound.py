@@ -9,12 +9,7 @@ from decimal import ROUND_CEILING, Context, Decimal
 from typing import Any, NamedTuple
 
 from p2pfleet.core.model.audit import AuditTally
-from p2pfleet.core.rules.error_bound import (
-    CONFIDENCE,
-    RISK_WITH_MISSES,
-    RISK_WITHOUT_MISS,
-    unfound_limit,
-)
+from p2pfleet.core.rules.error_bound import CONFIDENCE, risk_at, unfound_limit
 from p2pfleet.jobs.results.basis import tally_of
 from p2pfleet.runtime.basis import bound_text, caveats_text, findings_text
 
@@ -117,8 +112,7 @@ def _unfound(basis: Mapping[str, Any], jobs: int) -> int:
         limit = math.floor(Decimal(str(share)) * basis["settled"]) - basis["unaudited"]
     else:
         misses = tally.findings + tally.skipped
-        risk = RISK_WITH_MISSES / (misses * (misses + 1)) if misses else RISK_WITHOUT_MISS
-        limit = unfound_limit(basis["block"], misses, risk / jobs, tally.covered)
+        limit = unfound_limit(basis["block"], misses, risk_at(misses) / jobs, tally.covered)
     return int(min(limit, tally.covered))
 
 

@@ -20,14 +20,14 @@ from p2pfleet.core.model.job import PLAIN, FixedQuorum, RunOptions
 from p2pfleet.core.model.metering import MeterConfig
 from p2pfleet.core.rules import audit, certificate, error_bound
 from p2pfleet.core.rules.custody import COPIES
-from p2pfleet.core.rules.metering import cpu_w
+from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.node.survey import ABLE, Survey, Terms, survey
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.submit.sizing import COST_MS
 from p2pfleet.ports.sandbox import Execution
 from p2pfleet.runtime.waiting import waiting_view
-from p2pfleet.system import usable_cores, usable_memory
+from p2pfleet.system import memory_for_own_jobs, usable_cores
 
 J_A_KWH = 3_600_000
 SETTLED_A_SECOND = 30
@@ -61,8 +61,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
         checks = [] if snapshot is None else [one.checks for one in snapshot.snapshot.records]
         middle = _middle(checks) if snapshot is not None else None
         found = survey(node, terms, _replicas(terms.manifest, middle), now)
-        # The node gives its own executions half of the memory.
-        fitting = usable_memory().total // 2 // terms.manifest.limits.memory_bytes
+        fitting = memory_for_own_jobs() // terms.manifest.limits.memory_bytes
         return cls(
             tuple(max(1, records[peer].slots) for peer in found.peers(*ABLE)),
             len(others),

@@ -20,6 +20,7 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.models import store_model
+from p2pfleet.adapters.sandbox.quantisation import is_quantised
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import Cid, Digest, JobId, NetworkId, PeerId, cid_of
 from p2pfleet.core.model.job import (
@@ -55,7 +56,6 @@ from p2pfleet.jobs.submit.items import InputFiles, Items, all_stored_items, pack
 from p2pfleet.jobs.submit.limits import MEMORY, OUTPUT, fitted
 from p2pfleet.jobs.submit.packing import parted
 from p2pfleet.jobs.submit.pinning import pin_class
-from p2pfleet.jobs.submit.quantisation import is_quantised
 from p2pfleet.jobs.submit.request import check_seconds
 from p2pfleet.jobs.submit.retry import StoredUnits
 from p2pfleet.jobs.submit.samples import Samples

@@ -16,9 +16,9 @@ from p2pfleet.adapters.models import resolve_model
 from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.adapters.sandbox.inside.model import Model, ModelError
 from p2pfleet.adapters.sandbox.inside.terms import MAX_REASON_CHARS
+from p2pfleet.adapters.sandbox.quantisation import is_quantised
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.needs import ALL_CONTRIB_OPS, CONTRIB_OPS, MANY_TENSORS
-from p2pfleet.jobs.submit.quantisation import is_quantised
 from tests.hostile.building import FLOAT, STRING, model, node, proto, value
 
 from .guarded import guarded

@@ -18,7 +18,7 @@ from p2pfleet.core.model.metering import (
     Interval,
     MeterConfig,
 )
-from p2pfleet.core.rules import metering as rules
+from p2pfleet.core.rules.energy import metering as rules
 from p2pfleet.core.state.energy.metering import ENDED_MAX, Accounts, circumstances
 
 JOB, OTHER = JobId(b"\1" * 32), JobId(b"\2" * 32)

@@ -15,7 +15,7 @@ import msgspec
 from p2pfleet.core.model.energy import Sensors, Tariff
 from p2pfleet.core.model.ids import JobId, Millis
 from p2pfleet.core.model.metering import Circumstances, Entry, Interval, MeterConfig
-from p2pfleet.core.rules import metering as rules
+from p2pfleet.core.rules.energy import metering as rules
 from p2pfleet.core.rules.energy import supply
 from p2pfleet.core.rules.energy.readings import Readings
 

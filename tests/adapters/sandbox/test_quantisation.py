@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from onnx import GraphProto, helper
 
-from p2pfleet.jobs.submit.quantisation import is_quantised
+from p2pfleet.adapters.sandbox.quantisation import is_quantised
 
 
 def graph_of(op: str, **attributes: GraphProto) -> GraphProto:
