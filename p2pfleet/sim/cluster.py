@@ -31,7 +31,7 @@ OUTPUT_LIMIT_BYTES = 10_000
 MODEL_CLASS = "any"
 RETRY_MS = 1_000
 JUDGED_MS = 1_000
-DETACH_MS = 1_000
+DETACH_MS = (1_000, 4_000)
 
 
 class Cluster:
@@ -154,8 +154,9 @@ class Cluster:
         self._tell(machine, verified, plan)
         if plan.collected_ms:
             self.world.detached = True
-            self.kernel.later(DETACH_MS, machine.stop)
-            self.kernel.later(max(2 * DETACH_MS, plan.collected_ms), self._collect, job, plan)
+            self.kernel.later(self.kernel.draw(DETACH_MS), machine.stop)
+            away_ms = max(DETACH_MS[1] + RETRY_MS, plan.collected_ms)
+            self.kernel.later(away_ms, self._collect, job, plan)
         else:
             self.kernel.later(5 * RETRY_MS, self._republish, job, verified, plan)
 
@@ -172,6 +173,7 @@ class Cluster:
             }
         publisher.crash()
         publisher.disk = Disk()
+        self.world.witness.recovered(job)
         publisher.start()
 
     def _ringers(self, machine: Machine, plan: JobPlan, salt: bytes) -> OpenRingers | None:

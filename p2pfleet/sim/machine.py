@@ -60,6 +60,10 @@ class Witness(Protocol):
         """A machine broke for good."""
         ...
 
+    def recovered(self, job: JobId) -> None:
+        """A job's publisher starts with an empty disk."""
+        ...
+
 
 class World:
     """What all machines share. ``divergent`` is the share of units by job, see ``right_digest``;

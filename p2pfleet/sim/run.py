@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import msgspec
 
 from p2pfleet.core import effects as ef
+from p2pfleet.core.model.ids import JobId
 from p2pfleet.sim.checkers.bound import Bound, PrintedBound
 from p2pfleet.sim.checkers.checker import Checker, Violation
 from p2pfleet.sim.checkers.credit import Credit
@@ -100,10 +101,13 @@ class Panel:
 
     def restored(self, machine: Machine) -> None:
         self.durability.restored(machine)
-        self.safety.restored(machine)
 
     def died(self, machine: Machine) -> None:
         self.custody.died(machine)
+
+    def recovered(self, job: JobId) -> None:
+        for checker in self.all:
+            checker.recovered(job)
 
     def found(self) -> tuple[Violation, ...]:
         """What all of them found, in the order of time."""

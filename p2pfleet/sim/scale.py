@@ -185,7 +185,7 @@ class _Nobody:
     def stepped(self, *what: Any) -> None:
         """Nothing."""
 
-    synced = acting = restored = died = stepped
+    synced = acting = restored = died = recovered = stepped
 
 
 def plan(nodes: int, units_a_node: int = UNITS_A_NODE, quorum: int = QUORUM) -> Scenario:

@@ -153,7 +153,7 @@ class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     A ``pinned`` job is only for the publisher's numeric class; by default it is one with audits
     whose classes disagree. With ``max_wrong`` it asks for that bound instead of an audit rate. With
-    ``collected_ms`` it is detached: its publisher leaves at once, and returns so much later with
+    ``collected_ms`` it is detached: its publisher soon leaves, and returns so much later with
     only its key. By then honest volunteers have lost the share ``evicted`` of the inputs.
     """
 

@@ -1,7 +1,7 @@
 """Search with the random adversary for a false error bound or a job that never ends.
 
     python -m tests.sim.fuzz --seeds 500
-    python -m tests.sim.fuzz --seeds 100 --without "withdrawn draws count"
+    python -m tests.sim.fuzz --seeds 100 --only plain --without "withdrawn draws count"
 
 The seed selects the kind of job and the quorum. With ``--without``, one rule of the publisher is
 removed, and the search is expected to fail. Exits with 1 if it does.
@@ -15,6 +15,7 @@ import sys
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
 from functools import partial
+from itertools import count, islice
 from unittest.mock import patch
 
 from p2pfleet.core.state.publisher.conduct import Conduct
@@ -43,7 +44,7 @@ def scenario(seed):
     if kind == "batched" or (kind in ("detached", "quantised") and chance.random() < 0.4):
         terms |= {"units": 1_000, "batch": chance.choice((8, 25)), "failing": 0.005}
     if kind == "detached":
-        terms |= {"collected_ms": 20_000, "custodians": 3, "evicted": chance.choice((0, 0.5, 1))}
+        terms |= {"collected_ms": 20_000, "custodians": 3, "evicted": chance.choice((0, 0.5, 1, 1))}
     elif kind == "quantised":  # not pinned where it needs volunteers of release 0.1.0
         terms |= {"tolerance": False, "divergent": 1.0, "pinned": chance.random() < 0.7}
     elif kind == "generation":
@@ -115,9 +116,11 @@ def main():
     parser.add_argument("--seeds", type=int, default=500)
     parser.add_argument("--first-seed", type=int, default=0)
     parser.add_argument("--without", choices=RULES)
+    parser.add_argument("--only", choices=KINDS, help="only the seeds of this kind of job")
     parser.add_argument("--processes", type=int)
     asked = parser.parse_args()
-    seeds, runs = range(asked.first_seed, asked.first_seed + asked.seeds), []
+    fitting = (n for n in count(asked.first_seed) if asked.only in (None, KINDS[n % len(KINDS)]))
+    seeds, runs = list(islice(fitting, asked.seeds)), []
     with ProcessPoolExecutor(asked.processes) as pool:
         for each in pool.map(partial(run, without=asked.without), seeds):
             runs.append(each)

@@ -71,10 +71,13 @@ class Bound(Checker):
                 self._check(machine, job, manifest)
 
     def _check(self, machine: Machine, job: JobId, manifest: Manifest) -> None:
-        settled, wrong = self._count(machine, job)
+        settled, wrong, uncheckable = self._count(machine, job)
         tally, ppm = machine.disk.jobs[job].audits, manifest.trust.audit_ppm
         items = self.cluster.world.batches.options(job).items or manifest.units
         block = min(block_units(ppm), items) if ppm else 1
+        if uncheckable > error_bound.unaudited(tally, settled):
+            text = f"counts some of {uncheckable} results as covered whose input it never had"
+            self.violated(machine.name, text, job)
         share = error_bound.wrong_share_max(tally, block, settled)
         if share is None:
             return
@@ -88,18 +91,20 @@ class Bound(Checker):
             text = f"{wrong} of {settled} results are wrong, but the printed bound is {share:.2%}"
             self.violated(machine.name, text, job)
 
-    def _count(self, machine: Machine, job: JobId) -> tuple[int, int]:
-        """Return how many settled items have a result, and how many of these are wrong."""
-        batches, settled, wrong = self.cluster.world.batches, 0, 0
+    def _count(self, machine: Machine, job: JobId) -> tuple[int, int, int]:
+        """Count the settled items with a result, the wrong ones, and those without an input."""
+        batches, settled, wrong, uncheckable = self.cluster.world.batches, 0, 0, 0
         for number, row in machine.disk.jobs[job].units.items():
             if row.state != "settled":
                 continue
-            digest = decode(row.detail, Certificate, MAX_FRAME_BYTES).digest
-            settled += batches.size(job, number) - len(batches.failing(job, number))
-            verdict = machine.compute.verdict(job, number, digest)
-            falsified = 0 if verdict == "same" else len(batches.falsified(job, number, digest))
-            if verdict == "incomplete":
-                settled -= falsified
-            else:
-                wrong += falsified
-        return settled, wrong
+            certificate = decode(row.detail, Certificate, MAX_FRAME_BYTES)
+            results = batches.size(job, number) - len(batches.failing(job, number))
+            verdict = machine.compute.verdict(job, number, certificate.digest)
+            if verdict != "same":
+                falsified = len(batches.falsified(job, number, certificate.digest))
+                results -= falsified * (verdict == "incomplete")
+                wrong += falsified * (verdict != "incomplete")
+            settled += results
+            if certificate.audit is None and number not in machine.disk.inputs.get(job, ()):
+                uncheckable += results
+        return settled, wrong, uncheckable

@@ -63,5 +63,8 @@ class Checker:
     def died(self, machine: Machine) -> None:
         """A machine broke for good."""
 
+    def recovered(self, job: JobId) -> None:
+        """A job's publisher starts with an empty disk, and will settle the job anew."""
+
     def at_end(self) -> None:
         """The simulation is over."""

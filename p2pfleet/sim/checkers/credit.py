@@ -63,13 +63,13 @@ class Credit(Checker):
             case _:
                 raise AssertionError("looks at what it does not know")
 
+    def recovered(self, job: JobId) -> None:
+        self.moves.pop(job, None)
+        self.uncommitted = {key: True for key in self.uncommitted if key[0] != job}
+        self.numbers = {key: number for key, number in self.numbers.items() if key[1] != job}
+
     def restored(self, machine: Machine) -> None:
         """What a machine has forgotten with an old backup it may keep anew."""
-        for job in self.cluster.published:
-            if self.cluster.publisher(job) is machine and job not in machine.disk.jobs:
-                self.moves.pop(job, None)
-                self.uncommitted = {key: True for key in self.uncommitted if key[0] != job}
-                self.numbers = {key: n for key, n in self.numbers.items() if key[1] != job}
         for job, stored in machine.disk.jobs.items():
             for key in [key for key in self.numbers if key[:2] == (machine.peer, job)]:
                 kept = stored.receipts.get(key[2])

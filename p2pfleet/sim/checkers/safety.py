@@ -44,11 +44,9 @@ class Safety(Checker):
             for row in write.rows:
                 self._row(machine, write.job, row)
 
-    def restored(self, machine: Machine) -> None:
-        """A publisher that has lost its data folder settles its job anew."""
-        for key in list(self.settled):
-            if self.cluster.publisher(key[0]) is machine and key[0] not in machine.disk.jobs:
-                del self.settled[key]
+    def recovered(self, job: JobId) -> None:
+        self.settled = {key: row for key, row in self.settled.items() if key[0] != job}
+        self.wrong = {key: True for key in self.wrong if key[0] != job}
 
     def _row(self, machine: Machine, job: JobId, row: ef.UnitRow) -> None:
         key = (job, row.unit)

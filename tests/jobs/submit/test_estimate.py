@@ -76,7 +76,7 @@ def test_no_job_is_faster_than_its_audits(auditors: int, seconds: int) -> None:
 def test_audits_use_the_cores_that_memory_allows(monkeypatch, memory_gib, auditors):
     module = "p2pfleet.jobs.submit.estimate"
     monkeypatch.setattr(f"{module}.usable_cores", lambda: 8)
-    monkeypatch.setattr(f"{module}.usable_memory", lambda: Memory(memory_gib * 2**30, 0))
+    monkeypatch.setattr("p2pfleet.system.usable_memory", lambda: Memory(memory_gib * 2**30, 0))
     bench, _ = publisher({})
     terms = Terms(msgspec.structs.replace(MANIFEST, limits=Limits(2**30, 1_000, 1_000)))
     assert NetworkCapacity.of(bench.node, terms, MeterConfig(), bench.now).auditors == auditors

@@ -38,6 +38,7 @@ from p2pfleet.core.wire.messages import Entry, Manifest, Ringer
 
 AUDITS_A_SLOT = 2
 COMPARED_AT_ONCE = 8
+OTHER_BYTES = "no peer delivered the output that was audited, and this machine computes other bytes"
 
 
 class Judge(JudgeState):
@@ -280,9 +281,11 @@ class Judge(JudgeState):
             number = self.stalls.next(settlement, context.now)
             if number is None:
                 break
-            if number in self.audited or self.under_way(number):
+            audited = number in self.audited
+            if self.under_way(number) or (audited and settlement.units[number].audit is None):
                 continue
-            fault = self.executions.unable.get(number)
+            # An earlier Audit entry is final, also if executing again gave other bytes.
+            fault = Fault("lost", OTHER_BYTES) if audited else self.executions.unable.get(number)
             reason = (
                 "" if fault is None else self.stalls.failure(settlement, number, fault, context)
             )

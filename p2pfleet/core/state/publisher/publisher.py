@@ -98,6 +98,10 @@ class Publisher(msgspec.Struct):
             if digest in self.fetching or digest not in self.wanted:
                 continue
             voters, length = self._voters(settlement, digest)
+            made = (settlement.units[number].audit for number in self.wanted[digest])
+            if not voters and any(audit is not None and audit[0] == digest for audit in made):
+                self._later(digest, now)  # the publisher's own, from before a restart: it is lost
+                continue
             if not voters:  # the unit turned to another answer since
                 del self.wanted[digest]
                 self.failures.pop(digest, None)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.job import Effort, Trust
@@ -9,7 +11,7 @@ from p2pfleet.core.state.publisher.stalls import GONE, STRANDED_MS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.runtime.views import job_view
 from tests.core.bench import only, publishing
-from tests.core.samples import ALICE, BAD, BOB, GOOD, WALL_MS
+from tests.core.samples import ALICE, BAD, BOB, GOOD, PAULA, UGLY, WALL_MS
 
 
 def run(bench, job, for_ms, fault):
@@ -104,3 +106,11 @@ def test_a_stranded_unit_that_the_deadline_fails_does_not_hold_up_a_late_result(
     bench.tell(ev.BlobArrived(job, fetch.ref))
     run(bench, job, 1_000, fault)
     assert bench.node.ended[job].counts == {"failed": 1, "settled": 1}
+
+
+@pytest.mark.parametrize(("again", "state"), [(GOOD, "settled"), (UGLY, "failed")])
+def test_a_unit_whose_audited_output_was_lost_with_the_data_folder_ends(again, state):
+    bench, job, poll = publishing(votes=(), units=1)
+    bench.hear(poll[PAULA].says(ms.Audit(0, GOOD)), source=ALICE)
+    run(bench, job, 2 * STRANDED_MS, ev.UnitExecuted(job, 0, again, 1, 1))
+    assert bench.node.ended[job].counts == {state: 1}
