@@ -43,7 +43,8 @@ from p2pfleet.sim.trace import Trace
 
 UNITS_A_NODE = 2
 NEIGHBOURS = 16
-UNIT_MS = (2_000, 6_000)
+UNIT_S = 4
+"""The mean time of a unit; each takes between half and one and a half times that."""
 BATCH_MAX = 100
 PUBLISHER_CORES = 4
 SETTLED_WITHIN_MS = 30_000
@@ -188,11 +189,13 @@ class _Nobody:
     synced = acting = restored = died = recovered = stepped
 
 
-def plan(nodes: int, units_a_node: int = UNITS_A_NODE, quorum: int = QUORUM) -> Scenario:
+def plan(
+    nodes: int, units_a_node: int = UNITS_A_NODE, quorum: int = QUORUM, unit_s: int = UNIT_S
+) -> Scenario:
     """One publisher and ``nodes`` volunteers that have all inputs; 16 of them a shard."""
     units = units_a_node * nodes
     batch = max(1, min(BATCH_MAX, MAX_UNITS // units))
-    item_ms = (UNIT_MS[0] // batch, UNIT_MS[1] // batch)
+    item_ms = (500 * unit_s // batch, 1_500 * unit_s // batch)
     return Scenario(
         name="scale",
         about="",
@@ -329,12 +332,13 @@ def scale(
     units_a_node: int = UNITS_A_NODE,
     end_ms: int = END_MS,
     quorum: int = QUORUM,
+    unit_s: int = UNIT_S,
 ) -> list[Cost]:
     """Measure each size, the smallest first; ``tell`` hears how far it is."""
     found = []
     for nodes in sorted(sizes):
         with uncollected():
-            found.append(measure(plan(nodes, units_a_node, quorum), seed, tell, end_ms))
+            found.append(measure(plan(nodes, units_a_node, quorum, unit_s), seed, tell, end_ms))
             signatures.unseal.cache_clear()
     return found
 

@@ -46,6 +46,14 @@ def test_couriers_deliver_every_result_without_a_visit(monkeypatch: pytest.Monke
     assert cost.settled_in_time >= 0.9
 
 
+@pytest.mark.parametrize("quorum", [1, 2])
+def test_the_speed_up_counts_the_whole_job(quorum: int) -> None:
+    (cost,) = scale((8,), 1, lambda text: None, units_a_node=20 // quorum, quorum=quorum)
+    assert 0.8 < cost.efficiency < 1
+    assert cost.speed_up == pytest.approx(cost.efficiency * 8 / quorum, abs=0.1)
+    assert cost.speed_up == pytest.approx(cost.units * 4 / cost.simulated_s, rel=0.05)
+
+
 def test_the_command_prints_what_each_size_costs(capfd: Any) -> None:
     assert run("sim", "--scale", "4,8", "--json") == 0
     document = json.loads(capfd.readouterr().out)

@@ -61,6 +61,12 @@ ALL = "all"
     help="The quorum of the job in a --scale run (default: 2).",
 )
 @click.option(
+    "--unit-seconds",
+    type=click.IntRange(1, 30),
+    metavar="S",
+    help="The mean time of a unit in a --scale run (default: 4).",
+)
+@click.option(
     "--seed",
     type=click.IntRange(0, 2**63 - 1),
     default=0,
@@ -105,8 +111,9 @@ ALL = "all"
 @click.pass_obj
 def sim(
     output: Output, scenario: str | None, table_name: str | None, quick: bool, check: bool,
-    sizes: str | None, units: int | None, seconds: int | None, quorum: int | None, seed: int,
-    seeds: int, vehicles: int | None, story: int | None, job: int, traces: Path | None,
+    sizes: str | None, units: int | None, seconds: int | None, quorum: int | None,
+    unit_seconds: int | None, seed: int, seeds: int, vehicles: int | None,
+    story: int | None, job: int, traces: Path | None,
 ) -> None:  # fmt: skip
     """Run a scenario in the deterministic simulator.
 
@@ -126,10 +133,10 @@ def sim(
         (_cross_check if check else _credibility)(output, seed, quick)
         return
     if sizes is not None:
-        _scale(output, sizes, seed, units, seconds, quorum)
+        _scale(output, sizes, seed, units, seconds, quorum, unit_seconds)
         return
-    if units is not None or seconds is not None or quorum is not None:
-        raise click.UsageError("--units, --seconds and --quorum need --scale.")
+    if units or seconds or quorum or unit_seconds:
+        raise click.UsageError("--units, --seconds, --quorum and --unit-seconds need --scale.")
     if scenario is None:
         raise click.UsageError("name a SCENARIO, 'all', --table credibility, or --scale.")
     fleet = _fleet_path(scenario)
@@ -229,6 +236,7 @@ def _scale(
     units: int | None,
     seconds: int | None,
     quorum: int | None,
+    unit_s: int | None,
 ) -> None:
     import msgspec
 
@@ -237,6 +245,7 @@ def _scale(
         END_MS,
         HEADINGS,
         NODES_MAX,
+        UNIT_S,
         UNITS_A_NODE,
         legend,
         row,
@@ -251,13 +260,14 @@ def _scale(
         raise click.UsageError(f"--scale takes sizes from 2 to {NODES_MAX} nodes.")
     units = UNITS_A_NODE if units is None else units
     end_ms = END_MS if seconds is None else 1_000 * seconds
-    quorum = quorum or QUORUM
+    quorum, unit_s = quorum or QUORUM, unit_s or UNIT_S
     if quorum > min(wanted):
         raise click.UsageError(f"a quorum of {quorum} needs at least as many nodes in --scale.")
-    found = scale(wanted, seed, output.note, units, end_ms, quorum)
+    found = scale(wanted, seed, output.note, units, end_ms, quorum, unit_s)
     done = seconds is not None or all(cost.settled == cost.units for cost in found)
     lines = [*table(HEADINGS, [row(cost) for cost in found]), "", *legend()]
     terms = {"seed": seed, "units_a_node": units, "seconds": seconds, "quorum": quorum}
+    terms["unit_seconds"] = unit_s
     document = {"done": done, **terms, "sizes": msgspec.to_builtins(found)}
     output.result(document, lines)
     if not done:
