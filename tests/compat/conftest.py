@@ -1,4 +1,4 @@
-"""Release 0.1.0, taken from the git history."""
+"""The releases, taken from the git history."""
 
 from __future__ import annotations
 
@@ -9,14 +9,16 @@ from pathlib import Path
 
 import pytest
 
-RELEASE = "163c5ea"
+RELEASES = {"0.1.0": "163c5ea", "0.2.0": "14400b0"}
 
 
 @pytest.fixture(scope="session")
-def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def old(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Path:
+    """The code of 0.1.0, or of the release that the test is parametrized with."""
+    commit = RELEASES[getattr(request, "param", "0.1.0")]
     folder = tmp_path_factory.mktemp("release")
     archive = subprocess.run(
-        ["git", "archive", RELEASE], cwd=Path(__file__).parents[2], capture_output=True, check=True
+        ["git", "archive", commit], cwd=Path(__file__).parents[2], capture_output=True, check=True
     )
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         files.extractall(folder, filter="data")

@@ -1,4 +1,4 @@
-"""Real nodes of release 0.1.0, taken from the git history, beside nodes of this code."""
+"""Real nodes of each release, taken from the git history, beside nodes of this code."""
 
 from __future__ import annotations
 
@@ -31,11 +31,12 @@ def run(code: Path, *arguments, codes=(0,)) -> str:
     return done.stdout
 
 
+@pytest.mark.parametrize(("old", "audits"), [("0.1.0", False), ("0.2.0", True)], indirect=["old"])
 @pytest.mark.parametrize("released", ["publisher", "volunteers"])
-def test_a_job_with_a_liar_completes_across_versions(old, released, tmp_path):
+def test_a_job_with_a_liar_completes_across_versions(old, audits, released, tmp_path):
     publisher, volunteers = (old, CHECKOUT) if released == "publisher" else (CHECKOUT, old)
     # A publisher of 0.1.0 does not audit, so it stands one liar only.
-    liars = 1 if released == "publisher" else 2
+    liars = 1 if released == "publisher" and not audits else 2
     model, files = affine_model(tmp_path / "model.onnx"), inputs(tmp_path / "in", UNITS)
     net, results, data = tmp_path / "net", tmp_path / "results", tmp_path / "data"
     run(volunteers, "testnet", "up", "--nodes", 5, "--liars", liars, "--dir", net)
@@ -47,7 +48,9 @@ def test_a_job_with_a_liar_completes_across_versions(old, released, tmp_path):
     finally:
         run(volunteers, "testnet", "down", "--dir", net)
     report = json.loads((results / "report.json").read_text())
-    assert ("basis" in report) == (released == "volunteers"), "the intended version published"
+    assert ("basis" in report) == (audits or released == "volunteers")
+    current = "skipped" in report.get("basis", ())
+    assert current == (released == "volunteers"), "the intended version published"
     outputs = [np.load(path)["y"] for path in sorted((results / "outputs").iterdir())]
     assert len(outputs) == UNITS
     assert all(np.all(np.abs(each) <= 1) for each in outputs), "a liar's bytes are no tanh"
