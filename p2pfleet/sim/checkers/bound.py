@@ -39,7 +39,8 @@ class Bound(Checker):
     """Collects the ``printed`` bounds; ``sim/rates`` judges how often they miss.
 
     A result is wrong if it differs from the publisher's own beyond the job's tolerance. It is also
-    a violation if an audit needs anything from a peer, who would learn what was drawn.
+    a violation if an audit needs anything from a peer, who would learn what was drawn, or if a
+    wrong result is drawn and the tally has no miss. ``hit`` is the publisher's life at that draw.
     """
 
     name = "bound"
@@ -47,6 +48,7 @@ class Bound(Checker):
     def __init__(self, *what: object) -> None:
         super().__init__(*what)  # type: ignore[arg-type]
         self.printed: list[PrintedBound] = []
+        self.hit: dict[JobId, int] = {}
 
     def acting(self, machine: Machine, act: ef.Act) -> None:
         if not isinstance(act, ef.Execute | ef.CheckItems | ef.Compare) or machine.node is None:
@@ -61,6 +63,13 @@ class Bound(Checker):
             asks = by_own and act.candidate.sha256 not in machine.disk.outputs.get(act.job, {})
         else:
             asks = act.unit not in machine.disk.inputs.get(act.job, {})
+            digest, items = (
+                judge.settling.drawn[act.unit],
+                judge.settling.lots.drawn[act.unit].items,
+            )
+            wrong = self.cluster.world.batches.falsified(act.job, act.unit, digest)
+            if machine.compute.verdict(act.job, act.unit, digest) != "same" and wrong & {*items}:
+                self.hit[act.job] = machine.life
         if asks:
             self.violated(machine.name, "needs a peer to audit a drawn result", act.job, act.unit)
 
@@ -78,12 +87,14 @@ class Bound(Checker):
         if uncheckable > error_bound.unaudited(tally, settled):
             text = f"counts some of {uncheckable} results as covered whose input it never had"
             self.violated(machine.name, text, job)
+        misses, ended = tally.findings + tally.skipped, machine.disk.jobs[job].state == "completed"
+        if ended and not misses and self.hit.get(job) == machine.life:
+            self.violated(machine.name, "drew a wrong result, and counts no finding", job)
         share = error_bound.wrong_share_max(tally, block, settled)
         if share is None:
             return
         printed = PrintedBound(share, settled, wrong)
         self.printed.append(printed)
-        misses = tally.findings + tally.skipped
         lucky = error_bound.unfound_limit(block, misses, IMPOSSIBLE, tally.covered)
         if printed.missed and wrong > min(lucky, tally.covered) + error_bound.unaudited(
             tally, settled
