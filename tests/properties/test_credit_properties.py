@@ -46,7 +46,7 @@ class Books:
         self.manifest = manifest(work, lease_ms)
         self.job = JobId(seal(self.manifest).hash)
         self.settlement = Settlement.create(self.job, self.manifest, Millis(0), judge=True)
-        self.judge = Judge(PAULA, bytes(32))
+        self.judge = Judge.create(bytes(32), self.settlement.manifest)
         self.kinds: dict[PeerId, dict[int, str]] = {}
         self.dues = Dues(self.job, self.manifest)
         self.earnings: list[ef.Earning] = []
