@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 from importlib.util import find_spec
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 
 PACKAGES = {
     "data": {"pyarrow": "pyarrow"},
@@ -47,4 +47,4 @@ def require(module: str, purpose: str) -> None:
 def _missing(message: str, extra: str) -> P2pfleetError:
     # By name: pip, asked for p2pfleet[extra], would resolve libp2p again and compile fastecdsa.
     names = " ".join(PACKAGES[extra].values())
-    return P2pfleetError(message, f"Install it with: pip install {names}", ExitCode.USAGE)
+    return usage_error(message, f"Install it with: pip install {names}")

@@ -15,7 +15,7 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 
 Resource = TypeVar("Resource")
 Result = TypeVar("Result")
@@ -45,10 +45,9 @@ class Background(Generic[Resource]):
     def start(self) -> None:
         """Begin to open the resource, unless that was done; does not wait for it."""
         if self._process != os.getpid():
-            raise P2pfleetError(
+            raise usage_error(
                 "a client cannot be used after a fork: its node runs in the parent process.",
                 "Create a new client in this process.",
-                ExitCode.USAGE,
             )
         if self._thread is not None and not self._closed:  # skip the lock: every unit calls this
             return
@@ -137,7 +136,7 @@ class Background(Generic[Resource]):
     def _why(self) -> BaseException:
         """Why nothing can be had any more."""
         if self._error is None:
-            return P2pfleetError("the client is closed.", "Create a new client.", ExitCode.USAGE)
+            return usage_error("the client is closed.", "Create a new client.")
         if isinstance(self._error, P2pfleetError):
             return self._error
         told = P2pfleetError(

@@ -22,7 +22,7 @@ from numpy.lib import format as npy
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.bundle_file import SUFFIX, write_bundles
 from p2pfleet.adapters.models import ModelSource, read_model, resolve_model
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
 from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.ports.sandbox import ModelSignature
@@ -71,7 +71,7 @@ class Files:
             return self._source(os.fsdecode(model)).onnx
         data = model if isinstance(model, bytes) else _serialized(model)
         if not data:
-            raise _wrong("the model is empty.", "Export it again.")
+            raise usage_error("the model is empty.", "Export it again.")
         with self._lock:
             path = self._models.get(data)
             if path is None:
@@ -149,7 +149,7 @@ def write_arrays(path: Path, arrays: Arrays) -> None:
         for name, given in arrays.items():
             array = np.asanyarray(given)
             if array.dtype.hasobject:
-                raise _wrong(
+                raise usage_error(
                     f"input {name!r} contains Python objects, which models do not accept.",
                     "Convert it to a numeric array with np.asarray(..., dtype=...).",
                 )
@@ -164,7 +164,7 @@ def named(given: Arrays | Array, signature: ModelSignature) -> Arrays:
     if len(signature.inputs) == 1:
         return {signature.inputs[0].name: given}
     names = ", ".join(repr(spec.name) for spec in signature.inputs)
-    raise _wrong(
+    raise usage_error(
         f"a unit is a single {type(given).__name__}, but the model has {len(signature.inputs)} "
         "inputs.",
         f"Pass a dictionary with the keys {names}.",
@@ -180,18 +180,14 @@ def model_bytes(model: Model) -> bytes:
 
 def _serialized(model: Any) -> bytes:
     if not isinstance(model, ModelProto):
-        raise _wrong(
+        raise usage_error(
             f"unsupported model type {type(model).__name__}.",
             "Pass the path of an ONNX file, its bytes, or an onnx.ModelProto.",
         )
     try:
         return model.SerializeToString()
     except Exception as error:  # protobuf's own classes, which we do not know
-        raise _wrong(
+        raise usage_error(
             f"the model cannot be written as one ONNX file: {str(error)[:200]}.",
             "ONNX files are limited to 2 GiB; use a smaller model.",
         ) from error
-
-
-def _wrong(message: str, advice: str) -> P2pfleetError:
-    return P2pfleetError(message, advice, ExitCode.USAGE)

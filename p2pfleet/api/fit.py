@@ -11,7 +11,7 @@ from typing import Any, Protocol, runtime_checkable
 from p2pfleet.api.files import Arrays, Model, model_bytes, write_arrays
 from p2pfleet.api.terms import UnitFailed
 from p2pfleet.api.trio_client import Job
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.training import Fitted, Plan, Step, fit
 
@@ -37,10 +37,9 @@ def step_of(train_step: Model | TrainStep, params: Arrays | None) -> Step:
         params = train_step.parameters if params is None else params
         train_step = train_step.model
     if params is None:
-        raise P2pfleetError(
+        raise usage_error(
             "the train step has no initial parameters.",
             "Pass params, a dictionary of float32 arrays by name.",
-            ExitCode.USAGE,
         )
     return Step(model_bytes(train_step), params)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import trio
 
 from p2pfleet.api.trio_client import TrioClient, open_client
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.cluster import MAX_NODES, LocalNetwork
 
@@ -27,10 +27,9 @@ async def local_client(nodes: int, liars: int) -> AsyncIterator[TrioClient]:
     Should this process be killed, the nodes notice and end. Raises :class:`P2pfleetError`.
     """
     if not 1 <= nodes <= MAX_NODES or not 0 <= liars <= nodes:
-        raise P2pfleetError(
+        raise usage_error(
             f"cannot start a local network of {nodes} nodes with {liars} liars.",
             f"Use 1 to {MAX_NODES} nodes, and no more liars than nodes.",
-            ExitCode.USAGE,
         )
     interruptions = Interruptions()
     folder = Path(tempfile.mkdtemp(prefix="p2pfleet-local-"))

@@ -10,7 +10,7 @@ from typing import Any, TypedDict
 
 import msgspec
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.labels import SUBJECTS
 from p2pfleet.jobs.submit.request import check_max_wrong, make_request
 from p2pfleet.jobs.submit.submission import SubmitRequest, audit_ppm, stop_of
@@ -107,7 +107,7 @@ def checked_terms(terms: Mapping[str, Any]) -> dict[str, Any]:
         if word not in WORDS:
             near = difflib.get_close_matches(word, sorted(WORDS), 1)
             meant = f"Did you mean {near[0]!r}?" if near else "See help(p2pfleet.Terms)."
-            raise _wrong(f"unknown job term {word!r}.", meant)
+            raise usage_error(f"unknown job term {word!r}.", meant)
     plain = {word: value for word, value in terms.items() if word not in ("exact", "tolerance")}
     if isinstance(plain.get("max_wrong"), str):
         plain["max_wrong"] = check_max_wrong(plain["max_wrong"])
@@ -118,12 +118,12 @@ def checked_terms(terms: Mapping[str, Any]) -> dict[str, Any]:
     except msgspec.ValidationError as error:
         word = str(error).rpartition("`$.")[2].rstrip("`")
         problem = str(error).partition(" - at")[0]
-        raise _wrong(
+        raise usage_error(
             f"{word} cannot be {terms.get(word)!r}: {problem}.", "See help(p2pfleet.Terms)."
         ) from error
     _tolerances(terms.get("tolerance", False))
     if request.subject not in SUBJECTS:
-        raise _wrong(
+        raise usage_error(
             f"unknown subject {request.subject!r}.", f"Choose one of {', '.join(SUBJECTS)}."
         )
     stop_of(request)
@@ -177,7 +177,7 @@ def _tolerances(asked: Any) -> list[str]:
             for name, (absolute, relative) in asked.items()
         ]
     except (AttributeError, TypeError, ValueError) as error:
-        raise _wrong(
+        raise usage_error(
             f"tolerance cannot be {asked!r}.",
             "Give True, or {'output': (absolute, relative)} as in {'y': (1e-6, 1e-4)}.",
         ) from error
@@ -204,7 +204,3 @@ def for_python(text: str) -> str:
         return word if word in WORDS else _ARGUMENTS.get(match[1], match[0])
 
     return _OPTION.sub(argument, _AUDIT_VALUE.sub("audit=", text))
-
-
-def _wrong(message: str, advice: str) -> P2pfleetError:
-    return P2pfleetError(message, advice, ExitCode.USAGE)

@@ -32,7 +32,7 @@ from p2pfleet.api.link import EmbeddedLink, Link, open_link
 from p2pfleet.api.pending import Outputs, PendingUnit
 from p2pfleet.api.tasks import Classification, Status, TaskRows
 from p2pfleet.api.terms import Terms, checked_terms, for_python, in_python, merged, request_fields
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.jobs.results.error_bound import ErrorBound
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.tasks import Classify, Embed, Generate, Task, prepare_task
@@ -315,10 +315,9 @@ class TrioClient:
     ) -> tuple[TrioJob, TaskRows, list[str]]:
         """Publish ``task``; return its job, its empty rows and its warnings. Used by ``Client``."""
         if not isinstance(model, _PATHS):
-            raise P2pfleetError(
+            raise usage_error(
                 f"the model of a task cannot be of type {type(model).__name__}.",
                 'Pass an ONNX file beside its configuration, a model folder, or "hf:org/name".',
-                ExitCode.USAGE,
             )
 
         def progress(count: int) -> None:
@@ -384,20 +383,18 @@ class TrioClient:
             finally:
                 self._files.remove(folder)
         if not isinstance(inputs, Iterable):
-            raise P2pfleetError(
+            raise usage_error(
                 f"unsupported inputs type {type(inputs).__name__}.",
                 "Pass files, a dictionary of arrays, or one such dictionary per unit.",
-                ExitCode.USAGE,
             )
         # In a thread: it may take its time.
         paths, units = await trio.to_thread.run_sync(_told_apart, iter(inputs))
         if paths:
             return await self._ask_files(method, path, paths, terms, name, job)
         if (job.split, job.unit_seconds, job.columns) != (None, None, None):
-            raise P2pfleetError(
+            raise usage_error(
                 "split, unit_seconds and columns do not apply to an iterable of units.",
                 "Omit them, or pass one dictionary of arrays.",
-                ExitCode.USAGE,
             )
         signature = await self._signature(path, terms)
         notes: dict[str, None] = {}
@@ -524,10 +521,9 @@ def _told_apart(inputs: Iterator[Any]) -> tuple[list[AnyPath], Iterator[Arrays |
     paths = [*first, *inputs]
     for one in paths:
         if not isinstance(one, _PATHS):
-            raise P2pfleetError(
+            raise usage_error(
                 f"inputs mixes file paths with a value of type {type(one).__name__}.",
                 "Pass only files, or only arrays.",
-                ExitCode.USAGE,
             )
     return paths, iter(())
 
@@ -544,8 +540,6 @@ def _bundles(
                 f"unit {count - 1}: {error.message}", error.advice, error.code
             ) from error
     if not count:
-        raise P2pfleetError(
-            "there are no inputs, so there is nothing to compute.",
-            "Pass at least one unit.",
-            ExitCode.USAGE,
+        raise usage_error(
+            "there are no inputs, so there is nothing to compute.", "Pass at least one unit."
         )

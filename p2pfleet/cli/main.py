@@ -17,7 +17,7 @@ import click
 
 from p2pfleet import __version__
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.system import require_posix
 
 # Name -> (location, first sentence of its help), in the order of --help. The sentence is repeated
@@ -177,7 +177,7 @@ def _usage_error(error: click.ClickException) -> P2pfleetError:
             click.echo(context.get_help(), err=True)
         text = "a command is missing."
     text = text if text.endswith((".", "?")) else f"{text}."
-    return P2pfleetError(text[:1].lower() + text[1:], f"See '{command} --help'.", ExitCode.USAGE)
+    return usage_error(text[:1].lower() + text[1:], f"See '{command} --help'.")
 
 
 def _report_bug(leaf: BaseException, error: BaseException, output: Output) -> int:

@@ -7,7 +7,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 
 CONVERTERS = {
     "rsvg-convert": ("--zoom=2", "--output={png}", "{svg}"),
@@ -21,15 +21,12 @@ TIMEOUT_S = 60
 def check_picture(file: Path) -> None:
     """Refuse a name of which no picture can be made here, before there is anything to draw."""
     if file.suffix.lower() not in (".svg", ".png"):
-        raise P2pfleetError(
-            f"{file} ends neither in .svg nor in .png.", "Use one of them.", ExitCode.USAGE
-        )
+        raise usage_error(f"{file} ends neither in .svg nor in .png.", "Use one of them.")
     if file.suffix.lower() == ".png" and _converter() is None:
-        raise P2pfleetError(
+        raise usage_error(
             "PNG output needs an SVG converter, and none is installed.",
             f"Install one of {', '.join(CONVERTERS)} (Debian: librsvg2-bin), or write "
             f"{file.with_suffix('.svg')}: every browser shows it.",
-            ExitCode.USAGE,
         )
 
 

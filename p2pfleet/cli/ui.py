@@ -16,7 +16,7 @@ import click
 
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.signals import Interruptions
 
@@ -80,10 +80,9 @@ def _fleet(output: Output, place: DataDir, directory: Path | None) -> Fleet:
         return Fleet(place.folder)
     testnet = LocalNetwork(directory, output.note)
     if not testnet.nodes:
-        raise P2pfleetError(
+        raise usage_error(
             f"there is no testnet in {testnet.directory}.",
             f"Start one: p2pfleet testnet up --dir {shlex.quote(str(testnet.directory))}",
-            ExitCode.USAGE,
         )
     if place.data_dir is None and any(node.publisher for node in testnet.nodes):
         return Fleet(None, testnet)

@@ -16,7 +16,7 @@ from p2pfleet.config.energy import energy_document
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.config.toml_file import ConfigError, write_file
 from p2pfleet.config.work import work_document
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.energy import Preferences
 
@@ -50,10 +50,9 @@ def edited(text: str, changes: Mapping[str, Any], energy: Preferences) -> str:
     """Return ``text`` with ``changes``, which are not validated. ``energy`` is what is in force."""
     unknown = sorted(changes.keys() - SECTIONS.keys())
     if unknown:
-        raise P2pfleetError(
+        raise usage_error(
             f"{unknown[0][:80]!r} cannot be changed while the node runs.",
             "Edit node.toml and restart the node.",
-            ExitCode.USAGE,
         )
     try:
         document = tomlkit.parse(text)
@@ -71,10 +70,9 @@ def edited(text: str, changes: Mapping[str, Any], energy: Preferences) -> str:
             _follow(table, key, value, energy)
         return tomlkit.dumps(document)
     except (TOMLKitError, TypeError, AttributeError) as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"the change cannot be written to node.toml: {str(error)[:200]}.",
             "Run 'p2pfleet config check', or edit the file by hand.",
-            ExitCode.USAGE,
         ) from error
 
 

@@ -19,7 +19,7 @@ from p2pfleet.config.toml_file import (
     read_toml,
     write_file,
 )
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.capability import Version
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import (
@@ -75,10 +75,9 @@ _REMOVED = "removed"
 def check_network_name(name: str) -> None:
     """Raise :class:`P2pfleetError` if a network cannot be called ``name``."""
     if len(name) > _NAME_CHARS or not re.match(_NAME, name):
-        raise P2pfleetError(
+        raise usage_error(
             f"{name!r:.80} is not a network name.",
             f"Use up to {_NAME_CHARS} lowercase letters, digits, dots and dashes, as in: our-lab",
-            ExitCode.USAGE,
         )
 
 

@@ -24,7 +24,7 @@ from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_netwo
 from p2pfleet.config.sections import read_section
 from p2pfleet.config.toml_file import ConfigError, Mistakes, checked, checked_peers, read_toml
 from p2pfleet.config.work import checked_work
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.energy import Departure, Preferences
 from p2pfleet.core.model.ids import PeerId
@@ -327,10 +327,9 @@ def _find_network(
     if not path.exists():
         if mistakes.found:
             return None
-        raise P2pfleetError(
+        raise usage_error(
             f"{folder} has not joined a network yet.",
             f"Run: p2pfleet init --network FILE --data-dir {shlex.quote(str(folder))}"
             "   or pass --network.",
-            ExitCode.USAGE,
         )
     return load_network(path)

@@ -17,7 +17,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer
 from p2pfleet.durable_file import replace_file
 
@@ -70,25 +70,19 @@ def read_toml(path: Path) -> tuple[str, dict[str, Any]]:
         descriptor = os.open(path, os.O_RDONLY | getattr(os, "O_NONBLOCK", 0))
         with os.fdopen(descriptor, "rb") as stream:
             if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-                raise P2pfleetError(
-                    f"{path} is not a regular file.", "Give a .toml file.", ExitCode.USAGE
-                )
+                raise usage_error(f"{path} is not a regular file.", "Give a .toml file.")
             data = stream.read(MAX_FILE_BYTES + 1)
     except FileNotFoundError as error:
-        raise P2pfleetError(
-            f"there is no file {path}.", "Check its name and folder.", ExitCode.USAGE
-        ) from error
+        raise usage_error(f"there is no file {path}.", "Check its name and folder.") from error
     except (OSError, ValueError) as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"{path} cannot be read: {getattr(error, 'strerror', None) or error}.",
             "Check its permissions.",
-            ExitCode.USAGE,
         ) from error
     if len(data) > MAX_FILE_BYTES:
-        raise P2pfleetError(
+        raise usage_error(
             f"{path} is larger than the limit of {MAX_FILE_BYTES} bytes.",
             "Check that the path names a configuration file.",
-            ExitCode.USAGE,
         )
     text, foreign_line = _decoded(data)
     if "\0" in text[:4]:

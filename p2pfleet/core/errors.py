@@ -46,6 +46,11 @@ class P2pfleetError(Exception):
         return f"{self.message} {self.advice}".strip()
 
 
+def usage_error(message: str, advice: str = "") -> P2pfleetError:
+    """Return the error for a wrong argument, option or input file (exit code 2)."""
+    return P2pfleetError(message, advice, ExitCode.USAGE)
+
+
 class DiskTrouble(P2pfleetError):
     """The disk is full, read-only or failing. A later attempt may succeed.
 

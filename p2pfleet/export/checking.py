@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.comparison import ABSOLUTE_UNIT, RELATIVE_UNIT
 from p2pfleet.core.rules.comparison import DEFAULTS
 from p2pfleet.jobs.submit.local_model import LocalModel
@@ -62,4 +62,4 @@ def first_line(error: BaseException) -> str:
 
 def wrong(message: str, advice: str) -> P2pfleetError:
     """An error of whoever calls."""
-    return P2pfleetError(message, advice, ExitCode.USAGE)
+    return usage_error(message, advice)

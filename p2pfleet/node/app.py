@@ -37,7 +37,7 @@ from p2pfleet.adapters.store import (
 from p2pfleet.adapters.telemetry.recording import FOLDER, Recording, forget_days
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import Cid, JobId, PeerId, parse_peer
 from p2pfleet.core.model.metering import Circumstances
 from p2pfleet.core.model.needs import WEIGHTS, WEIGHTS_ONNXRUNTIME, accepted_needs
@@ -119,11 +119,10 @@ async def open_node(config: NodeConfig, *, liar: bool = False) -> AsyncIterator[
     network file asks for.
     """
     if liar and not config.network.parameters.testnet:
-        raise P2pfleetError(
+        raise usage_error(
             f"{config.network.parameters.name} is not a testnet, so its nodes cannot be told to "
             "lie.",
             "Start a testnet with a lying node: p2pfleet testnet up --liars 1",
-            ExitCode.USAGE,
         )
     check_network_signatures(config)
     _use_few_arenas()

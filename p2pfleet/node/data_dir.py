@@ -15,7 +15,7 @@ from typing import Any
 from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
 from p2pfleet.config.node_file import NODE_FILE, default_data_dir
 from p2pfleet.config.toml_file import write_file
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.network import (
     DEFAULT_VOTES_A_SUBNET,
     NetworkFile,
@@ -65,11 +65,10 @@ def check_network(place: DataDir, running: Mapping[str, Any]) -> None:
     """Raise :class:`P2pfleetError` if the node that runs in the folder meant is on another network
     than the one meant; ``running`` is what it says of its own."""
     if place.network is not None and load_network(place.network).id.hex() != running["id"]:
-        raise P2pfleetError(
+        raise usage_error(
             f"the node in {place.folder} is on the network {running['name']!r}, not the one in "
             f"{place.network}.",
             "Omit --data-dir, or use another folder for that network.",
-            ExitCode.USAGE,
         )
 
 
@@ -91,12 +90,11 @@ def join_network(folder: Path, network: NetworkFile) -> None:
     if known == network:
         return
     if known is not None and known.id != network.id:
-        raise P2pfleetError(
+        raise usage_error(
             f"{folder} belongs to the network {known.parameters.name!r} "
             f"({known.id.hex()[:8]}), not to {network.parameters.name!r} "
             f"({network.id.hex()[:8]}).",
             "Choose another --data-dir for this network.",
-            ExitCode.USAGE,
         )
     if network.requirement is not None:
         from p2pfleet.runtime.crypto.requirements import opened_requirement

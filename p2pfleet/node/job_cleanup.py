@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from p2pfleet.adapters.inputs.row_index import row_index_path
 from p2pfleet.adapters.store import FilePacks
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.core.wire.verified import VerifiedManifest
@@ -51,11 +51,10 @@ class FinishedJobs:
         for job in jobs:
             stored = self._store.job(job)
             if stored is None or not stored.own:
-                raise P2pfleetError(
+                raise usage_error(
                     f"The job {job.hex()[:12]} was not published by this node; its data is "
                     "released automatically when it ends.",
                     "'p2pfleet job list --own' lists the jobs that can be removed.",
-                    ExitCode.USAGE,
                 )
             if not _is_over(stored):
                 raise P2pfleetError(

@@ -13,7 +13,7 @@ import trio
 from p2pfleet import __version__
 from p2pfleet.adapters.network import OpenNetwork
 from p2pfleet.adapters.store.machine_file import MAX_MACHINES
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import Malformed, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.rules.energy.metering import UJ_A_J
 from p2pfleet.core.state.node.node import Node
@@ -40,33 +40,27 @@ def with_machine(
     try:
         found = PeerId(parse_peer(peer))
     except Malformed as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"{peer[:80]!r} is not a peer id: {error}.",
             "Run 'p2pfleet identity show' on that machine.",
-            ExitCode.USAGE,
         ) from error
     if not name.isprintable() or not 1 <= len(name.strip()) <= NAME_CHARS:
-        raise P2pfleetError(
+        raise usage_error(
             f"{name[:80]!r} is not a valid machine name.",
             f"Use 1 to {NAME_CHARS} printable characters, such as garage.",
-            ExitCode.USAGE,
         )
     if found == me:
-        raise P2pfleetError(
-            "that peer id is this machine's own.", "This machine is always listed.", ExitCode.USAGE
-        )
+        raise usage_error("that peer id is this machine's own.", "This machine is always listed.")
     same = next((one for one in known if name.strip() == one.name or found == one.peer), None)
     if same is not None:
-        raise P2pfleetError(
+        raise usage_error(
             f"{same.name} ({peer_text(same.peer)}) is already one of your machines.",
             f"Remove it first: p2pfleet machines remove {shlex.quote(same.name)}",
-            ExitCode.USAGE,
         )
     if len(known) >= MAX_MACHINES:
-        raise P2pfleetError(
+        raise usage_error(
             f"a node can list at most {MAX_MACHINES} other machines.",
             "Remove one first: p2pfleet machines remove NAME",
-            ExitCode.USAGE,
         )
     return (*known, OwnMachine(name.strip(), found))
 
@@ -76,9 +70,7 @@ def without_machine(known: Sequence[OwnMachine], name: str) -> tuple[OwnMachine,
     left = tuple(one for one in known if one.name != name)
     if len(left) == len(known):
         names = ", ".join(one.name for one in known) or "none"
-        raise P2pfleetError(
-            f"there is no machine named {name[:80]!r}.", f"Known machines: {names}.", ExitCode.USAGE
-        )
+        raise usage_error(f"there is no machine named {name[:80]!r}.", f"Known machines: {names}.")
     return left
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import JobId, NetworkId, PeerId, peer_text
 from p2pfleet.core.rules.credit import BONUS_MAX_MILLI, MILLI
 from p2pfleet.core.wire.codec import decode
@@ -231,11 +231,7 @@ def check_receipts(file: Path) -> CheckedReceipts:
             break
         check.line(count, line)
     if not count:
-        raise P2pfleetError(
-            f"{file} is empty.",
-            "Give a file written by 'p2pfleet credit --export'.",
-            ExitCode.USAGE,
-        )
+        raise usage_error(f"{file} is empty.", "Give a file written by 'p2pfleet credit --export'.")
     sums: dict[PeerId, dict[JobId, Sum]] = {}
     for receipt in check.newest.values():
         jobs = sums.setdefault(receipt.publisher, {})
@@ -276,8 +272,6 @@ def _lines(file: Path) -> Iterator[bytes]:
                 yield line
     except OSError as error:
         why = "it does not exist" if error.errno == errno.ENOENT else error.strerror or str(error)
-        raise P2pfleetError(
-            f"{file} cannot be read: {why}.",
-            "Give a file written by 'p2pfleet credit --export'.",
-            ExitCode.USAGE,
+        raise usage_error(
+            f"{file} cannot be read: {why}.", "Give a file written by 'p2pfleet credit --export'."
         ) from error

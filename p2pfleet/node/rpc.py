@@ -10,7 +10,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 
 from p2pfleet.adapters.control.server import Method
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.energy.usage import DAYS_MAX
 from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, NAMES_MAX, Cursor
@@ -89,9 +89,7 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
     async def remove(params: Mapping[str, Any]) -> Any:
         named = params.get("jobs")
         if not isinstance(named, list) or not all(isinstance(each, str) for each in named):
-            raise P2pfleetError(
-                "'jobs' must be a list of ids.", "See p2pfleet --help.", ExitCode.USAGE
-            )
+            raise usage_error("'jobs' must be a list of ids.", "See p2pfleet --help.")
         found = list(dict.fromkeys(map(node.find_job, named)))
         return await node.remove(found, unfetched=params.get("unfetched") is True)
 
@@ -124,7 +122,7 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
         drafts: list[Draft] = []
         changes = params.get("changes")
         if not isinstance(changes, dict):
-            raise P2pfleetError("'changes' is missing.", "See p2pfleet --help.", ExitCode.USAGE)
+            raise usage_error("'changes' is missing.", "See p2pfleet --help.")
         job = await node.retry(node.find_job(_text(params, "job")), changes, drafts.append)
         return answer(job, drafts)
 
@@ -135,7 +133,7 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
     async def follow(params: Mapping[str, Any]) -> Any:
         found, wait_s = node.find_job(_text(params, "job")), params.get("wait_s", 0)
         if not isinstance(wait_s, int | float):
-            raise P2pfleetError("'wait_s' must be a number.", "Give seconds.", ExitCode.USAGE)
+            raise usage_error("'wait_s' must be a number.", "Give seconds.")
         return await node.outcomes.follow(found, params.get("seen"), wait_s)
 
     async def answers(params: Mapping[str, Any]) -> Any:
@@ -145,10 +143,8 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
             or len(units) > ANSWERS_MAX
             or not all(isinstance(unit, int) for unit in units)
         ):
-            raise P2pfleetError(
-                f"'units' must be a list of at most {ANSWERS_MAX} numbers.",
-                "Split the request.",
-                ExitCode.USAGE,
+            raise usage_error(
+                f"'units' must be a list of at most {ANSWERS_MAX} numbers.", "Split the request."
             )
         found, outputs = node.find_job(_text(params, "job")), params.get("outputs") is not False
         return msgspec.to_builtins(await node.outcomes.answers(found, units, outputs))
@@ -172,7 +168,7 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
     async def unit_run(params: Mapping[str, Any]) -> Any:
         number = params.get("unit")
         if not isinstance(number, int):
-            raise P2pfleetError("'unit' is missing.", "See p2pfleet --help.", ExitCode.USAGE)
+            raise usage_error("'unit' is missing.", "See p2pfleet --help.")
         return await node.unit_run(node.find_job(_text(params, "job")), number)
 
     async def reputation(params: Mapping[str, Any]) -> Any:
@@ -183,9 +179,7 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
     async def credit(params: Mapping[str, Any]) -> Any:
         named = params.get("publishers", [])
         if not isinstance(named, list) or not all(isinstance(each, str) for each in named):
-            raise P2pfleetError(
-                "'publishers' must be a list of peer ids.", "See p2pfleet --help.", ExitCode.USAGE
-            )
+            raise usage_error("'publishers' must be a list of peer ids.", "See p2pfleet --help.")
         publishers = [peer_named(each) for each in named]
         if params.get("export") is None:
             return await node.credit(publishers)
@@ -195,10 +189,8 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
     async def energy(params: Mapping[str, Any]) -> Any:
         days = params.get("days")
         if not isinstance(days, int) or not 1 <= days <= DAYS_MAX:
-            raise P2pfleetError(
-                f"'days' must be a number from 1 to {DAYS_MAX}.",
-                "See p2pfleet energy --help.",
-                ExitCode.USAGE,
+            raise usage_error(
+                f"'days' must be a number from 1 to {DAYS_MAX}.", "See p2pfleet energy --help."
             )
         named = None if params.get("job") is None else _text(params, "job")
         return await node.energy(days, named)
@@ -271,15 +263,14 @@ def _parsed(params: Mapping[str, Any], kind: type[T]) -> T:
     try:
         return msgspec.convert(params, kind)
     except msgspec.ValidationError as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"The request is invalid: {error}.",
             "Client and node may be of different versions: restart the node.",
-            ExitCode.USAGE,
         ) from error
 
 
 def _text(params: Mapping[str, Any], key: str) -> str:
     value = params.get(key)
     if not isinstance(value, str):
-        raise P2pfleetError(f"{key!r} is missing.", "See p2pfleet --help.", ExitCode.USAGE)
+        raise usage_error(f"{key!r} is missing.", "See p2pfleet --help.")
     return value

@@ -21,7 +21,7 @@ from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import Digest, JobId, Millis, PeerId, cid_sha256, parse_peer, peer_text
 from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable
 from p2pfleet.core.rules.jobs_record import jobs_key
@@ -199,10 +199,9 @@ class RunningNode:
     @staticmethod
     def _unknown(text: str, ambiguous: bool = False) -> P2pfleetError:
         problem = "is ambiguous" if ambiguous else "is not known to this node"
-        return P2pfleetError(
+        return usage_error(
             f"The job {text[:80]!r} {problem}.",
             "See 'p2pfleet job list'; give at least 8 digits of the id.",
-            ExitCode.USAGE,
         )
 
     def jobs(self) -> list[dict[str, Any]]:
@@ -312,10 +311,9 @@ class RunningNode:
         """End an own job; what is certified stays."""
         view = self.job(job)
         if not view["own"]:
-            raise P2pfleetError(
+            raise usage_error(
                 "Only its publisher can cancel a job.",
                 "Run the command with the publisher's --data-dir.",
-                ExitCode.USAGE,
             )
         await self._driver.carry_out(ev.CancelRequested(job))
 
@@ -363,10 +361,9 @@ class RunningNode:
         await self.outcomes.refresh(job)
         view = self.job(job)
         if not view["own"]:
-            raise P2pfleetError(
+            raise usage_error(
                 "This node did not publish that job, so it does not have its results.",
                 "Run the command with the publisher's --data-dir.",
-                ExitCode.USAGE,
             )
         # The core knows of an outcome a moment before the disk does; what follows reads the disk.
         await self._driver.durable()
@@ -558,9 +555,7 @@ class RunningNode:
         """Lift the ban of a peer (its id) or of an address, and what led to it."""
         subject = who if "." in who or ":" in who else peer_named(who)
         if not self._network.unban(subject):
-            raise P2pfleetError(
-                f"{who[:80]!r} is not banned.", "See `p2pfleet peers --banned`.", ExitCode.USAGE
-            )
+            raise usage_error(f"{who[:80]!r} is not banned.", "See `p2pfleet peers --banned`.")
 
     def members(self) -> list[dict[str, Any]]:
         """Who belongs to this closed network, and whom its owner removed, as far as is known."""
@@ -584,10 +579,8 @@ class RunningNode:
         file = self._config.data_dir / NETWORK_FILE
         network = await trio.to_thread.run_sync(load_network, file)
         if network.id != self._config.network.id:
-            raise P2pfleetError(
-                f"{file} now describes a different network.",
-                "Restore the original file.",
-                ExitCode.USAGE,
+            raise usage_error(
+                f"{file} now describes a different network.", "Restore the original file."
             )
         if network.requirement is not None:
             asked = await trio.to_thread.run_sync(opened_requirement, network)
@@ -693,6 +686,6 @@ def peer_named(text: str) -> PeerId:
     try:
         return parse_peer(text)
     except Malformed as error:
-        raise P2pfleetError(
-            f"{text[:80]!r} is not a peer id: {error}.", "See `p2pfleet peers`.", ExitCode.USAGE
+        raise usage_error(
+            f"{text[:80]!r} is not a peer id: {error}.", "See `p2pfleet peers`."
         ) from error

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.config.toml_file import read_toml
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.core.events import Event
 from p2pfleet.core.model.labels import SUBJECTS
 from p2pfleet.node.telemetry_setup import OpenSources, read_sources, unheard
@@ -71,10 +71,9 @@ class Settings:
 
         config = self._config
         if self._file.resolve().is_relative_to(resource_path("nodes").resolve()):
-            raise P2pfleetError(
+            raise usage_error(
                 "this node runs from a built-in profile, which cannot be changed.",
                 "Create your own configuration with 'p2pfleet init', and run without --profile.",
-                ExitCode.USAGE,
             )
         if self._file.exists():
             text, _ = read_toml(self._file)

@@ -15,7 +15,7 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.store import JsonFile
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.events import ChoiceMade, Event
 from p2pfleet.core.model.choice import PUBLISHERS_MAX, Choice, Said, Weight
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
@@ -166,8 +166,8 @@ def parse_change(params: Mapping[str, Any]) -> FilterChange:
     try:
         return msgspec.convert(params, FilterChange)
     except msgspec.ValidationError as error:
-        raise P2pfleetError(
-            f"Invalid work filter change: {error}.", "See p2pfleet work --help.", ExitCode.USAGE
+        raise usage_error(
+            f"Invalid work filter change: {error}.", "See p2pfleet work --help."
         ) from error
 
 
@@ -181,17 +181,14 @@ def _checked(change: FilterChange) -> FilterChange:
         try:
             parse_peer(change.peer)
         except Malformed as error:
-            raise P2pfleetError(f"{error}.", "See p2pfleet work.", ExitCode.USAGE) from error
+            raise usage_error(f"{error}.", "See p2pfleet work.") from error
     elif change.allowed is not None or change.share is not None:
-        raise P2pfleetError(
-            "The change does not say which publisher it applies to.", advice, ExitCode.USAGE
-        )
+        raise usage_error("The change does not say which publisher it applies to.", advice)
     unknown = {*(change.subjects or ()), *(change.not_subjects or ())} - {*SUBJECTS}
     if unknown:
-        raise P2pfleetError(
-            f"{min(unknown)[:40]!r} is not a subject.", f"Choose from: {', '.join(SUBJECTS)}.",
-            ExitCode.USAGE,
-        )  # fmt: skip
+        raise usage_error(
+            f"{min(unknown)[:40]!r} is not a subject.", f"Choose from: {', '.join(SUBJECTS)}."
+        )
     return change
 
 
@@ -208,10 +205,9 @@ def _with(said: Said, change: FilterChange) -> Said:
         if change.share is not None:
             shares[change.peer] = change.share
         if max(len(allowed), len(shares)) > PUBLISHERS_MAX:
-            raise P2pfleetError(
+            raise usage_error(
                 f"At most {PUBLISHERS_MAX} publishers can have individual settings.",
                 "Reset one first: p2pfleet work reset PEER.",
-                ExitCode.USAGE,
             )
     fresh = {
         name: value

@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import RunOptions, Trust
 from p2pfleet.core.rules import terms
@@ -286,8 +286,8 @@ def _read(path: Path) -> bytes:
         with path.open("rb") as file:
             data = file.read(MAX_FILE_BYTES + 1)
     except OSError as error:
-        raise P2pfleetError(
-            f"{path} cannot be read: {error.strerror}.", "Name a scenario file.", ExitCode.USAGE
+        raise usage_error(
+            f"{path} cannot be read: {error.strerror}.", "Name a scenario file."
         ) from error
     if len(data) > MAX_FILE_BYTES:
         raise ScenarioError(str(path), [f"it is longer than {MAX_FILE_BYTES} bytes"])

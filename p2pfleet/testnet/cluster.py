@@ -25,7 +25,7 @@ import msgspec
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
 from p2pfleet.config.toml_file import write_file
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import make_folder
 from p2pfleet.node.signals import Interruptions
@@ -193,10 +193,9 @@ class LocalNetwork:
             return NetworkParameters(f"testnet-{secrets.token_hex(4)}", testnet=True), 0
         network = load_network(self.network_file)
         if not network.parameters.testnet:
-            raise P2pfleetError(
+            raise usage_error(
                 f"{self.network_file} belongs to another network, so no testnet is started there.",
                 "Choose another --dir.",
-                ExitCode.USAGE,
             )
         port = 0
         for address in network.bootstrap[:1]:
@@ -344,10 +343,9 @@ class LocalNetwork:
             record = self.nodes[number]
             if number not in self._commands:  # another process started it
                 if not record.address.startswith(f"/ip4/{HERE.address}/"):
-                    raise P2pfleetError(
+                    raise usage_error(
                         f"node {number} does not run on the loopback device.",
                         "Only the scenario that started it can restart it.",
-                        ExitCode.USAGE,
                     )
                 self._commands[number] = self._command(record)
             self.signal(number, signal.SIGKILL)

@@ -18,7 +18,7 @@ import numpy as np
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.reading import Refused, explained, open_regular, read_rows
 from p2pfleet.adapters.inputs.safetensors_file import open_safetensors, write_safetensors
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.durable_file import replace_file
 from p2pfleet.training.order import Order
 
@@ -91,11 +91,10 @@ class Checkpoint:
         """
         for name in parameters:
             if name.startswith(OURS):
-                raise P2pfleetError(
+                raise usage_error(
                     f"the parameter {name!r} cannot be saved in a checkpoint: the prefix {OURS!r} "
                     "is reserved.",
                     "Rename it in the train step.",
-                    ExitCode.USAGE,
                 )
         if not os.path.lexists(self.path):
             return None
@@ -151,10 +150,9 @@ class Checkpoint:
         )
 
     def _other(self, why: str) -> P2pfleetError:
-        return P2pfleetError(
+        return usage_error(
             f"the checkpoint {self.path} does not match this training run: {why}.",
             "Use another file, or delete this one to start over.",
-            ExitCode.USAGE,
         )
 
 

@@ -10,7 +10,7 @@ from typing import ClassVar, Protocol
 import numpy as np
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 
 
 class Optimizer(Protocol):
@@ -111,9 +111,7 @@ def _check(name: str, value: float, below: float, *, zero: bool = True) -> None:
         return
     least = "from 0" if zero else "above 0"
     most = "" if math.isinf(below) else f" to below {below:g}"
-    raise P2pfleetError(
-        f"{name} cannot be {value!r}.", f"Give a number {least}{most}.", ExitCode.USAGE
-    )
+    raise usage_error(f"{name} cannot be {value!r}.", f"Give a number {least}{most}.")
 
 
 ADAM = Adam()

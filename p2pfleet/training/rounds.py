@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 
 from p2pfleet.adapters.inputs import Array, describe
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.training.aggregation import AGGREGATES
 from p2pfleet.training.checkpoint import Checkpoint, State
 from p2pfleet.training.optimizers import ADAM, Optimizer
@@ -82,11 +82,13 @@ class Plan:
         for name in ("rounds", "units", "units_a_round"):
             count = getattr(self, name)
             if (type(count) is not int or count < 1) and (count, name) != (None, "units_a_round"):
-                raise _wrong(f"{name} cannot be {count!r}.", "Use an integer of at least 1.")
+                raise usage_error(f"{name} cannot be {count!r}.", "Use an integer of at least 1.")
         if type(self.seed) is not int or not 0 <= self.seed < 2**64:
-            raise _wrong(f"seed cannot be {self.seed!r}.", "Give a number from 0 to below 2**64.")
+            raise usage_error(
+                f"seed cannot be {self.seed!r}.", "Give a number from 0 to below 2**64."
+            )
         if self.aggregate not in AGGREGATES:
-            raise _wrong(
+            raise usage_error(
                 f"unknown aggregate {self.aggregate!r}.",
                 f"Choose one of {', '.join(map(repr, AGGREGATES))}.",
             )
@@ -142,7 +144,7 @@ def _stepped(state: State, found: Sequence[Arrays], rows: Sequence[int], plan: P
         gradients = [outputs[GRADIENT + name] for outputs in found]
         for one in gradients:
             if one.shape != value.shape:
-                raise _wrong(
+                raise usage_error(
                     f"{GRADIENT}{name} is {describe(one.dtype.name, one.shape)}, but the "
                     f"parameter is {describe(value.dtype.name, value.shape)}.",
                     "Correct the train step: the shapes must match.",
@@ -162,7 +164,7 @@ def _order(step: Step, dataset: Arrays, plan: Plan) -> Order:
     """Raises :class:`P2pfleetError` if the data do not fit the train step."""
     wanted = {spec.name: spec for spec in step.data}
     if set(dataset) != set(wanted):
-        raise _wrong(
+        raise usage_error(
             f"the dataset has {', '.join(map(repr, sorted(dataset))) or 'nothing'}, but the train "
             f"step needs {', '.join(map(repr, wanted))}.",
             "Pass one array per input.",
@@ -170,16 +172,12 @@ def _order(step: Step, dataset: Arrays, plan: Plan) -> Order:
     rows = {name: len(array) if np.ndim(array) else 0 for name, array in dataset.items()}
     if len(set(rows.values())) > 1:
         told = ", ".join(f"{name!r} has {count}" for name, count in rows.items())
-        raise _wrong(
+        raise usage_error(
             f"the arrays of the dataset differ in length: {told}.", "Pass equally long arrays."
         )
     count = min(rows.values())
     if count < plan.units:
-        raise _wrong(
+        raise usage_error(
             f"{count} rows of data cannot be split into {plan.units} units.", "Use fewer units."
         )
     return Order(plan.seed, count, plan.units, min(plan.units, plan.units_a_round or plan.units))
-
-
-def _wrong(message: str, advice: str) -> P2pfleetError:
-    return P2pfleetError(message, advice, ExitCode.USAGE)

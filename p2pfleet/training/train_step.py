@@ -13,7 +13,7 @@ import numpy as np
 from p2pfleet.adapters.inputs import Array, describe
 from p2pfleet.adapters.sandbox.inside.admission.protobuf import Wire
 from p2pfleet.adapters.sandbox.inside.onnx_writer import graph_field, initializer
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.ports.sandbox import ExecutionFault, TensorSpec
 
 LOSS, GRADIENT = "loss", "grad."
@@ -43,7 +43,7 @@ class Step:
         try:
             signature = LocalModel(model).signature
         except ExecutionFault as fault:
-            raise _wrong(
+            raise usage_error(
                 f"the train step cannot be used as a model: {fault.reason}",
                 "Volunteers would refuse it as well; protocol/volunteers.md has the rules.",
             ) from fault
@@ -56,7 +56,9 @@ class Step:
         self.parameters = {name: np.array(parameters[name], order="C") for name in learned}
         self.data = tuple(spec for spec in signature.inputs if spec.name not in learned)
         if not self.data:
-            raise _wrong("the train step takes no data.", "Add an input that is not a parameter.")
+            raise usage_error(
+                "the train step takes no data.", "Add an input that is not a parameter."
+            )
         self._before, self._graph, self._after = _without(model, frozenset(learned))
 
     def holding(self, parameters: Mapping[str, Array]) -> bytes:
@@ -71,18 +73,18 @@ def _check_outputs(
     loss = outputs.get(LOSS)
     if loss is None or loss.dtype != "float32" or loss.shape:
         found = "it is missing" if loss is None else f"it is {describe(loss.dtype, loss.shape)}"
-        raise _wrong(
+        raise usage_error(
             f"the train step must output {LOSS!r} as a float32 scalar: {found}.",
             "Export the mean loss over the batch under that name.",
         )
     if not learned:
-        raise _wrong(
+        raise usage_error(
             "the train step outputs no gradient, so there is nothing to learn.",
             f"Name the gradient of each parameter P '{GRADIENT}P'.",
         )
     for name in learned:
         if name not in inputs:
-            raise _wrong(
+            raise usage_error(
                 f"the train step outputs {GRADIENT}{name}, but has no input {name!r}.",
                 "Make the parameter an input of the model.",
             )
@@ -94,7 +96,7 @@ def _check_parameters(
     if set(parameters) != set(learned):
         wrong = min(set(parameters) ^ set(learned))
         fault = "is missing" if wrong in learned else "does not belong to the train step"
-        raise _wrong(
+        raise usage_error(
             f"the parameter {wrong!r} {fault}.",
             "Pass an array for each of "
             f"{', '.join(map(repr, learned[:8]))}{', ...' if len(learned) > 8 else ''}.",
@@ -102,20 +104,22 @@ def _check_parameters(
     for name in learned:
         array, spec = parameters[name], inputs[name]
         if not isinstance(array, np.ndarray):
-            raise _wrong(
+            raise usage_error(
                 f"the parameter {name!r} is a {type(array).__name__}.", "Pass a numpy array."
             )
         fits = len(spec.shape) == array.ndim and all(
             want in (None, have) for want, have in zip(spec.shape, array.shape, strict=True)
         )
         if array.dtype != np.float32 or spec.dtype != "float32" or not fits:
-            raise _wrong(
+            raise usage_error(
                 f"the parameter {name!r} is {describe(array.dtype.name, array.shape)}, but the "
                 f"train step needs {describe(spec.dtype, spec.shape)}.",
                 "Parameters are float32 arrays of the model's shapes.",
             )
         if not np.isfinite(array).all():
-            raise _wrong(f"the parameter {name!r} has NaNs or infinities.", "Use finite values.")
+            raise usage_error(
+                f"the parameter {name!r} has NaNs or infinities.", "Use finite values."
+            )
 
 
 def _without(model: bytes, names: frozenset[str]) -> tuple[bytes, bytes, bytes]:
@@ -140,7 +144,3 @@ def _graph_without(wire: Wire, start: int, stop: int, names: frozenset[str]) -> 
                 begin = b
         at = b
     return b"".join((*kept, wire.copy(begin, stop)))
-
-
-def _wrong(message: str, advice: str) -> P2pfleetError:
-    return P2pfleetError(message, advice, ExitCode.USAGE)

@@ -15,7 +15,7 @@ from starlette.requests import Request
 from starlette.responses import FileResponse, Response
 from starlette.routing import Route
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.ui import pages
 from p2pfleet.ui.downloads import Downloads
 from p2pfleet.ui.fleet import Fleet
@@ -135,7 +135,7 @@ def _parsed(given: bytes | dict[str, str], kind: type[Parsed]) -> Parsed:
         return msgspec.convert(given, kind, strict=False)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         message = f"The request is invalid: {str(error)[:200]}."
-        raise P2pfleetError(message, "Reload the page.", ExitCode.USAGE) from error
+        raise usage_error(message, "Reload the page.") from error
 
 
 def _json(document: Any, status: int = 200) -> Response:

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.ui.reader import NodeReader
 
@@ -27,10 +27,9 @@ class Downloads:
     def prepare(self, reader: NodeReader, job_id: str, kind: str) -> str:
         """Write the file and return its key. Blocks; raises :class:`P2pfleetError`."""
         if kind not in KINDS:
-            raise P2pfleetError(
-                f"{kind[:40]!r} is not a download format.", f"Choose from {', '.join(KINDS)}.",
-                ExitCode.USAGE,
-            )  # fmt: skip
+            raise usage_error(
+                f"{kind[:40]!r} is not a download format.", f"Choose from {', '.join(KINDS)}."
+            )
         job = reader.call("job", job=job_id)["id"]
         with ExitStack() as cleanup:
             scratch = cleanup.enter_context(scratch_folder(reader.folder))

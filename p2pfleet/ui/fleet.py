@@ -11,7 +11,7 @@ from typing import Final, Literal
 
 import psutil
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.cluster import LocalNetwork, NodeRecord
 from p2pfleet.testnet.processes import is_alive
@@ -71,16 +71,15 @@ class Fleet:
         for member in self.members():
             if not key or key == member.key:
                 return member
-        raise P2pfleetError(f"there is no node {key!r}.", "Choose another one.", ExitCode.USAGE)
+        raise usage_error(f"there is no node {key!r}.", "Choose another one.")
 
     def control(self, key: str | None, action: str) -> None:
         """Kill, freeze, thaw or restart a testnet node. Raises :class:`P2pfleetError`."""
         record = self.member(key).record
         if self.testnet is None or record is None:
-            raise P2pfleetError(
+            raise usage_error(
                 "only the nodes of a testnet can be killed, frozen or restarted.",
                 "Start the dashboard with --testnet DIR.",
-                ExitCode.USAGE,
             )
         with self._lock:
             if action == "restart":

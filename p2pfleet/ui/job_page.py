@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.jobs.results.throughput import Throughput
 from p2pfleet.ui.pages import LIVE_S
 from p2pfleet.ui.reader import NodeReader
@@ -116,10 +116,9 @@ def unit_map(letters: str, start: int, end: int | None) -> dict[str, Any]:
     """Group a range of units into at most ``CELLS_MAX`` cells, each with a count per state."""
     end = len(letters) if end is None else min(end, len(letters))
     if letters and not 0 <= start < end:
-        raise P2pfleetError(
+        raise usage_error(
             f"the job has no units from {start} to {end}.",
             f"Its units are numbered 0 to {len(letters) - 1}.",
-            ExitCode.USAGE,
         )
     step = max(1, math.ceil((end - start) / CELLS_MAX))
     cells = [

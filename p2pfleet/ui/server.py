@@ -18,7 +18,7 @@ from hypercorn.config import Config
 from hypercorn.trio import serve
 
 from p2pfleet.api.background import Background
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.ui.access import Access, Guard
 from p2pfleet.ui.app import Dashboard
 from p2pfleet.ui.fleet import Fleet
@@ -78,10 +78,9 @@ async def _running(app: Any, config: Config) -> AsyncIterator[None]:
 def _token() -> str:
     token = os.environ.get(TOKEN_VARIABLE) or secrets.token_urlsafe(24)
     if not _TOKEN.fullmatch(token):
-        raise P2pfleetError(
+        raise usage_error(
             f"{TOKEN_VARIABLE} must be 16 to 256 letters, digits, or the characters _ . ~ -",
             "Use the output of 'openssl rand -hex 16', or unset it to get a random token.",
-            ExitCode.USAGE,
         )
     return token
 
@@ -92,9 +91,8 @@ def _listen(host: str, port: int) -> socket.socket:
         return socket.create_server((host, port), family=family)
     except (OSError, UnicodeError, TypeError) as error:
         reason = os.strerror(code) if (code := getattr(error, "errno", 0) or 0) > 0 else error
-        raise P2pfleetError(
+        raise usage_error(
             f"the dashboard cannot listen on {host[:80]}, port {port}: {reason}.",
             "Choose another --port (0: any free one). --listen takes an address of this machine, "
             "without a port.",
-            ExitCode.USAGE,
         ) from error

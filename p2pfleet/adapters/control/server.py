@@ -14,7 +14,7 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.control.socket_path import MAX_LINE_BYTES, SOCKET_NAME, socket_path
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 
 log = logging.getLogger(__name__)
 
@@ -86,10 +86,9 @@ async def _answer(line: bytes, methods: Mapping[str, Method]) -> bytes:
         return _error(P2pfleetError("The request is malformed.", "See protocol/README.md."))
     if method is None or not isinstance(params, dict):
         return _error(
-            P2pfleetError(
+            usage_error(
                 "The node does not know this request.",
                 "Command line and node may be of different versions: restart the node.",
-                ExitCode.USAGE,
             )
         )
     try:

@@ -17,7 +17,7 @@ from p2pfleet.adapters.inputs.array_writers import write_npz, write_tensors
 from p2pfleet.adapters.inputs.output_spool import SpooledOutput
 from p2pfleet.adapters.inputs.reading import Refused
 from p2pfleet.adapters.inputs.result_rows import JobInputs, Join
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.wire.tensors import decode_bundle
 from p2pfleet.extras import require
 
@@ -116,9 +116,7 @@ def _joining(
                 output.finish()
             yield Join(outputs, job or JobInputs(), stack=stack, parquet=parquet, note=note)
     except Refused as refused:
-        raise P2pfleetError(
-            f"{subject} {refused.clause}.", refused.advice, ExitCode.USAGE
-        ) from refused
+        raise usage_error(f"{subject} {refused.clause}.", refused.advice) from refused
     except OSError as error:
         raise P2pfleetError(
             f"{subject} cannot be written: {error.strerror or error}.",

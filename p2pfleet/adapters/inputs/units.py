@@ -29,7 +29,7 @@ from p2pfleet.adapters.inputs.files import MAX_INPUT_BYTES, holds_table, open_in
 from p2pfleet.adapters.inputs.reading import StoredArray, in_memory, read_rows
 from p2pfleet.adapters.inputs.row_index import RowIndexWriter, printable
 from p2pfleet.adapters.inputs.tables.grouping import Grouping
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.job import MAX_UNITS
 from p2pfleet.core.wire.tensors import MAX_RANK
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
@@ -268,8 +268,7 @@ def _common_length(cut: list[TensorSpec], arrays: dict[str, StoredArray], split:
 
 
 def _split_error(message: str) -> P2pfleetError:
-    return P2pfleetError(
+    return usage_error(
         message,
         "Write AXIS or AXIS:SIZE with whole numbers, as in --split 0:50 for units of 50 rows.",
-        ExitCode.USAGE,
     )

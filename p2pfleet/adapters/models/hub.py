@@ -21,7 +21,7 @@ from p2pfleet.adapters.models.layout import (
 )
 from p2pfleet.adapters.models.reading import check_size, check_weights, read_file
 from p2pfleet.adapters.models.side_files import is_inside, side_file_names
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 
 _SPEC = re.compile(r"hf:(?://)?([^/@]+/[^/@]+)(?:@([^/]+))?(?:/(.*))?")
 _COMPANIONS = frozenset((
@@ -93,10 +93,9 @@ def _parse(spec: str) -> _Reference:
             if is_inside(revision) and (not file or is_inside(file)):
                 short = f"hf:{repository}" + (f"@{match[2]}" if match[2] else "")
                 return _Reference(short, repository, revision, file)
-    raise P2pfleetError(
+    raise usage_error(
         f"{spec!r} does not name a model on the Hugging Face Hub.",
         "Write hf:org/name, hf:org/name/path/to/file.onnx or hf:org/name@revision.",
-        ExitCode.USAGE,
     )
 
 
@@ -133,10 +132,9 @@ def _choose(reference: _Reference, files: Collection[str]) -> str:
             return name
     if not onnx_files(files):
         return choose_file(files, reference.spec, reference.repository)
-    raise P2pfleetError(
+    raise usage_error(
         f"{reference.spec} has no ONNX file {reference.file!r}.",
         f"Name one of: {listed(onnx_files(files))}.",
-        ExitCode.USAGE,
     )
 
 
@@ -188,4 +186,4 @@ def _refusal(reference: _Reference, error: Exception) -> P2pfleetError | None:
         advice = f"Check the spelling. For a private model, {log_in}."
     else:
         return None
-    return P2pfleetError(message, advice, ExitCode.USAGE)
+    return usage_error(message, advice)

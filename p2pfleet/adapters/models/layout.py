@@ -7,7 +7,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 
 DEFAULT_FILES = ("onnx/model.onnx", "model.onnx")
 OTHER_FORMATS = (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".h5", ".keras", ".gguf")
@@ -63,18 +63,16 @@ def choose_file(files: Collection[str], spec: str, exportable: str) -> str:
     if len(choices) == 1:
         return choices[0]
     if choices:
-        raise P2pfleetError(
+        raise usage_error(
             f"{spec} has {len(choices)} ONNX files: {listed(choices)}.",
             f"Name one, as in {shlex.quote(spec.rstrip('/') + '/' + choices[0])}",
-            ExitCode.USAGE,
         )
     weights = sorted(name for name in files if name.endswith(OTHER_FORMATS))
     if weights:
         raise NotOnnx(f"{spec} has no ONNX file, only {listed(weights[:3])}.", exportable)
-    raise P2pfleetError(
+    raise usage_error(
         f"{spec} has no ONNX file.",
         f"Name an ONNX file, or a folder that holds {' or '.join(DEFAULT_FILES)}.",
-        ExitCode.USAGE,
     )
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from p2pfleet.adapters.models.protobuf import FileRange, Piece, Unreadable, size_of
 from p2pfleet.adapters.models.side_files import SideFiles, Weights
 from p2pfleet.adapters.models.zipmap import without_zipmap
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.job import MAX_WEIGHT_BLOB_BYTES, MAX_WEIGHT_BLOBS
 
 MAX_MODEL_BYTES = 2 * 2**30
@@ -83,10 +83,9 @@ def read_file(path: Path) -> bytes:
     except OSError as error:
         raise _unreadable(path, error.strerror or str(error)) from error
     if data.startswith(_LFS_POINTER):
-        raise P2pfleetError(
+        raise usage_error(
             f"The model {path} is a Git LFS pointer, not the model itself.",
             "Run 'git lfs pull' in its repository.",
-            ExitCode.USAGE,
         )
     return data
 
@@ -136,6 +135,4 @@ def copy_range(source: FileRange, target: io.BytesIO) -> None:
 
 
 def _unreadable(path: Path, reason: str) -> P2pfleetError:
-    return P2pfleetError(
-        f"The model {path} cannot be read: {reason}.", "Check the path.", ExitCode.USAGE
-    )
+    return usage_error(f"The model {path} cannot be read: {reason}.", "Check the path.")

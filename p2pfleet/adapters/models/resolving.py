@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 from p2pfleet.adapters.models.layout import ModelSource, NotOnnx, choose_file
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.extras import require
 
 _HUB_PREFIX = "hf:"
@@ -51,8 +51,8 @@ def resolve_model(spec: str | os.PathLike[str], *, progress: bool = False) -> Mo
         advice = "Check the path."
         if _LIKE_A_REPOSITORY.fullmatch(text):
             advice += f" For a model on the Hugging Face Hub, write {_HUB_PREFIX}{text}"
-        raise P2pfleetError(
-            f"The model {text} cannot be read: {error.strerror or error}.", advice, ExitCode.USAGE
+        raise usage_error(
+            f"The model {text} cannot be read: {error.strerror or error}.", advice
         ) from error
     if path.suffix == ".safetensors":
         raise NotOnnx(f"{text} is not an ONNX file.", str(path.parent))

@@ -21,7 +21,7 @@ from p2pfleet.adapters.models.protobuf import (
     nested,
     text,
 )
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 
 # Every external tensor has this entry, so messages without it are skipped unread.
 _MARKER = text(1, "location")
@@ -145,11 +145,10 @@ class SideFiles:
         return FileRange(real, 0, status.st_size)
 
     def _error(self, location: str, problem: str, advice: str) -> P2pfleetError:
-        return P2pfleetError(
+        return usage_error(
             f"The model {self._path} keeps weights in the external file "
             f"{location[:_SHOWN_CHARS]!r}, which {problem}.",
             advice,
-            ExitCode.USAGE,
         )
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import psutil
 from multiaddr import Multiaddr
 
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import Malformed, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 
 MAX_ADDRESS_CHARS = 200
@@ -97,10 +97,9 @@ def parse_listen(text: str) -> Multiaddr:
     """An address to listen on: ``/ip4/<address>/tcp/<port>``. Raises :class:`P2pfleetError`."""
     address = _parse(text)
     if address is None or _part(address, "p2p") or not str(text).startswith(("/ip4/", "/ip6/")):
-        raise P2pfleetError(
+        raise usage_error(
             f"{text!r} is not an address that a node can listen on.",
             "Write it like /ip4/0.0.0.0/tcp/4001 (port 0 lets the system choose).",
-            ExitCode.USAGE,
         )
     return address
 
@@ -109,10 +108,9 @@ def parse_announced(text: str) -> Multiaddr:
     """An address that others shall dial. Raises :class:`P2pfleetError`."""
     address = _parse(text)
     if address is None or _part(address, "p2p") or usable(address) is None:
-        raise P2pfleetError(
+        raise usage_error(
             f"{text!r} is not an address that others could dial.",
             "Write it like /ip4/203.0.113.7/tcp/4001.",
-            ExitCode.USAGE,
         )
     return address
 
@@ -136,10 +134,9 @@ def parse_bootstrap(text: str) -> tuple[PeerId, str]:
     """The same of an address that a person wrote. Raises :class:`P2pfleetError`."""
     found = parse_dialable(text)
     if found is None:
-        raise P2pfleetError(
+        raise usage_error(
             f"{text!r} is not a bootstrap address.",
             "Write it like /ip4/203.0.113.7/tcp/4001/p2p/12D3KooW... (the node prints its own).",
-            ExitCode.USAGE,
         )
     return found
 

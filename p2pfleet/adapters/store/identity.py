@@ -18,7 +18,7 @@ from pathlib import Path
 from nacl.bindings import crypto_sign_seed_keypair
 from nacl.signing import SigningKey
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkTerms
 from p2pfleet.core.model.puzzle import fits
@@ -80,11 +80,10 @@ def load_or_create_identity(
             _create(path, _fitting_seed(terms, progress))
         seed = _load(path)
     if terms is not None and not fits(terms, peer_of(seed)):
-        raise P2pfleetError(
+        raise usage_error(
             f"the identity in {path} does not fit the network: its key was not made for it.",
             "Each network needs its own identities: choose a new --data-dir, and a suitable key "
             "is generated there.",
-            ExitCode.USAGE,
         )
     return seed
 
@@ -94,11 +93,10 @@ def load_identity(path: Path) -> bytes:
     :func:`load_or_create_identity` does, :class:`Moved`, and when there is no file."""
     with os_errors_explained(path):
         if not os.path.lexists(path):
-            raise P2pfleetError(
+            raise usage_error(
                 f"there is no identity in {path.parent}.",
                 "Create one (p2pfleet init), import one (p2pfleet identity import FILE), or "
                 "choose another --data-dir.",
-                ExitCode.USAGE,
             )
         return _load(path)
 

@@ -19,7 +19,7 @@ from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
 from nacl.utils import random
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.durable_file import os_errors_explained, replace_file
 
 MAX_EXPORT_BYTES = 4 * 2**20
@@ -52,7 +52,7 @@ def write_export(path: Path, export: Export, passphrase: str) -> None:
     """
     with os_errors_explained(path):
         if os.path.lexists(path):
-            raise P2pfleetError(f"{path} exists already.", "Choose another name.", ExitCode.USAGE)
+            raise usage_error(f"{path} exists already.", "Choose another name.")
         salt = random(_SALT)
         box = SecretBox(_key(passphrase, salt))
         sealed = salt + bytes(box.encrypt(msgspec.msgpack.encode(export)))
@@ -69,10 +69,9 @@ def read_export(path: Path, passphrase: str) -> Export:
     label, _, body = data.partition(b"\n")
     text = label.decode("ascii", "replace").strip()
     if len(data) > MAX_EXPORT_BYTES or not text.startswith(_LABEL_START):
-        raise P2pfleetError(
+        raise usage_error(
             f"{path} is not an exported identity.",
             "Give the file that 'p2pfleet identity export' wrote.",
-            ExitCode.USAGE,
         )
     version = text.removeprefix(_LABEL_START).partition(":")[0]
     if version != "1":

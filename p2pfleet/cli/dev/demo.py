@@ -17,7 +17,7 @@ from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.cli.ui import open_browser, wait_for_ctrl_c
 from p2pfleet.config.network_file import load_network
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.node.data_dir import join_network
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.node.signals import Interruptions
@@ -64,10 +64,9 @@ def demo(
     and stops the network. Exits with 0 only if every check passes.
     """
     if nodes - liars < QUORUM:
-        raise P2pfleetError(
+        raise usage_error(
             f"{nodes} nodes with {liars} liars have fewer than {QUORUM} honest ones.",
             "Lower --liars or raise --nodes.",
-            ExitCode.USAGE,
         )
     begin = time.monotonic()
     interruptions = Interruptions()

@@ -13,7 +13,7 @@ from p2pfleet.cli.dev.testnet_run import run
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.node_file import default_data_dir
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.cluster import MAX_NODES, LocalNetwork, NodeRecord
 from p2pfleet.testnet.processes import is_alive
@@ -60,9 +60,7 @@ def up(
     Writes DIR/network.toml for 'submit --network'. A stopped testnet is resumed.
     """
     if liars > nodes:
-        raise P2pfleetError(
-            f"{liars} liars are too many for {nodes} nodes.", "Lower --liars.", ExitCode.USAGE
-        )
+        raise usage_error(f"{liars} liars are too many for {nodes} nodes.", "Lower --liars.")
     network = LocalNetwork(_folder(directory), output.note)
     interruptions = Interruptions()
     with interruptions.raised():
@@ -169,9 +167,7 @@ def node(
         read_sections=read_sources,
     )
     if not config.network.parameters.testnet:
-        raise P2pfleetError(
-            f"{network} is not a testnet.", "Run a node with: p2pfleet run", ExitCode.USAGE
-        )
+        raise usage_error(f"{network} is not a testnet.", "Run a node with: p2pfleet run")
     join_network(config.data_dir, config.network)
     config = msgspec.structs.replace(
         config, slow_s=slow_s, foreground=foreground, memory_mb=max(memory_mb, config.memory_mb)

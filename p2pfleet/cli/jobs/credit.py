@@ -13,7 +13,7 @@ import click
 from p2pfleet.cli.node.control import check_peer, client_of
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes, flop, table
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.node.data_dir import DataDir
 
@@ -54,10 +54,9 @@ def credit(
     """
     modes = sum((as_csv, export is not None, verify is not None))
     if modes > 1 or (as_csv and output.as_json):
-        raise P2pfleetError(
+        raise usage_error(
             "--csv, --export and --verify exclude each other, as do --csv and --json.",
             "Use only one of them.",
-            ExitCode.USAGE,
         )
     named = [PeerId(check_peer(each)) for each in publishers]
     if verify is not None:
@@ -110,9 +109,7 @@ def _figures(row: dict[str, Any]) -> tuple[object, ...]:
 def _export(output: Output, place: DataDir, file: Path, publishers: tuple[str, ...]) -> None:
     file = file.expanduser().absolute()
     if file.exists():
-        raise P2pfleetError(
-            f"{file} already exists.", "Choose another name, or remove it.", ExitCode.USAGE
-        )
+        raise usage_error(f"{file} already exists.", "Choose another name, or remove it.")
     client = client_of(place)
     found = client.call("credit", publishers=list(publishers), export=str(file))
     count: int = found["exported"]

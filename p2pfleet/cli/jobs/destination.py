@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.jobs.results.single_file import FORMATS, destination
 
 FORMAT_NAMES = f"{', '.join(f'.{form}' for form in FORMATS[:-1])} or .{FORMATS[-1]}"
@@ -52,10 +52,9 @@ def checked_destination(
     path, form = destination(to, form)
     if form is None:
         if stack:
-            raise P2pfleetError(
+            raise usage_error(
                 "--stack applies only to a single output file, not to a folder.",
                 "Name a file, e.g. --output results.npz, or omit --stack.",
-                ExitCode.USAGE,
             )
         return Destination(path)
     if os.path.exists(path):
@@ -89,4 +88,4 @@ def _contains(read: Path, file: Path) -> bool:
 
 
 def _unusable(message: str) -> P2pfleetError:
-    return P2pfleetError(message, "Choose another --output.", ExitCode.USAGE)
+    return usage_error(message, "Choose another --output.")

@@ -13,7 +13,7 @@ from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.jobs.waiting import verify_command
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.scratch import scratch_folder
 
@@ -43,10 +43,9 @@ def report(
     offline with 'p2pfleet verify FILE'. It does not contain the outputs.
     """
     if (job_id is None) == (results is None):
-        raise P2pfleetError(
+        raise usage_error(
             "A report covers exactly one job.",
             "Give either its ID ('p2pfleet job list'), or a results folder with --results DIR.",
-            ExitCode.USAGE,
         )
     _check_place(file)
     from p2pfleet.jobs.report.build import make_page
@@ -76,14 +75,10 @@ def report(
 
 def _check_place(file: Path) -> None:
     if file.suffix.lower() not in (".html", ".htm"):
-        raise P2pfleetError(
-            f"{file} does not end in .html.", "Choose a name that does.", ExitCode.USAGE
-        )
+        raise usage_error(f"{file} does not end in .html.", "Choose a name that does.")
     if not file.absolute().parent.is_dir():
         raise _unwritable(file, "there is no such folder")
 
 
 def _unwritable(file: Path, reason: str) -> P2pfleetError:
-    return P2pfleetError(
-        f"{file} cannot be written: {reason}.", "Choose another path.", ExitCode.USAGE
-    )
+    return usage_error(f"{file} cannot be written: {reason}.", "Choose another path.")

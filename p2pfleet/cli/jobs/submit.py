@@ -21,7 +21,7 @@ from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
@@ -196,11 +196,10 @@ def _reserve_folder(held: ExitStack, folder: Path) -> None:
 def _check_network(place: DataDir) -> None:
     signs = (NETWORK_FILE, NODE_FILE, SOCKET_NAME)
     if place.network is None and not any(os.path.exists(place.folder / name) for name in signs):
-        raise P2pfleetError(
+        raise usage_error(
             f"{place.folder} has not joined a network yet.",
             "Add --local to run on this machine alone, or --network with your network's file. "
             "To join a network permanently, see 'p2pfleet init --help'.",
-            ExitCode.USAGE,
         )
 
 
@@ -213,30 +212,24 @@ def _check_local(place: DataDir, terms: dict[str, Any], detach: bool) -> None:
         ("--key-delegate", terms["key_delegate"], "its volunteers get new peer ids"),
     ):
         if given:
-            raise P2pfleetError(
-                f"--local conflicts with {option}: {reason}.",
-                "Remove one of these options.",
-                ExitCode.USAGE,
+            raise usage_error(
+                f"--local conflicts with {option}: {reason}.", "Remove one of these options."
             )
 
 
 def _check_conflicts(terms: dict[str, Any], detach: bool, waits: bool) -> None:
     if detach and waits:
-        raise P2pfleetError(
+        raise usage_error(
             "--detach returns before there are results, so it conflicts with --wait and --output.",
             "Remove one of these options. After --detach, 'job results' saves the results.",
-            ExitCode.USAGE,
         )
     if detach and terms["private"] and terms["key_delegate"] is None:
-        raise P2pfleetError(
+        raise usage_error(
             "a private job cannot use --detach without --key-delegate: nobody else has the keys.",
             "Name a peer you trust with all the data, or omit --detach and keep this machine on.",
-            ExitCode.USAGE,
         )
     for name in ("key_delegate", "volunteers"):
         if terms[name] is not None and not terms["private"]:
-            raise P2pfleetError(
-                f"--{name.replace('_', '-')} applies only to a private job.",
-                "Add --private.",
-                ExitCode.USAGE,
+            raise usage_error(
+                f"--{name.replace('_', '-')} applies only to a private job.", "Add --private."
             )

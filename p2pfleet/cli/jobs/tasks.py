@@ -15,7 +15,7 @@ from p2pfleet.cli.jobs.submit import JobSource, launch, named
 from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options
 from p2pfleet.cli.options import Command, common, located
 from p2pfleet.cli.output import Output
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.jobs.submit.request import make_request
 from p2pfleet.jobs.tasks import POOLINGS, Classify, Embed, Generate, Task, prepare_task
 from p2pfleet.jobs.tasks.options import DEFAULT_ANSWER_TOKENS
@@ -170,10 +170,9 @@ def _run(
     """Publish ``task``. ``default`` has the last word and suffix of the default output's name."""
     to = options["to"]
     if to is not None and to.suffix.lower() in _OTHER_FORMATS and not to.is_dir():
-        raise P2pfleetError(
+        raise usage_error(
             f"results cannot be written as {to.suffix}.",
             f"Name a {FORMAT_NAMES} file, or a folder.",
-            ExitCode.USAGE,
         )
     inputs = tuple(path.expanduser() for path in inputs)
 

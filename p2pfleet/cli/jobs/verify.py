@@ -15,7 +15,7 @@ from p2pfleet.cli.node.control import check_peer
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import NODE_FILE, default_data_dir, load_config
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import is_remembered
@@ -78,10 +78,9 @@ def verify(
         from p2pfleet.jobs.results.verify import verify_results
 
         if outputs is not None:
-            raise P2pfleetError(
+            raise usage_error(
                 f"{results_dir} is not an HTML report.",
                 "--results applies only to a report: leave it out.",
-                ExitCode.USAGE,
             )
         found = verify_results(results_dir, own_trust)
     problems = list(found.problems)

@@ -17,7 +17,7 @@ from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.addresses import check_bootstrap
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, load_network, save_network
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import (
     DEFAULT_VOTES_A_SUBNET,
@@ -94,13 +94,9 @@ def create(
 ) -> None:
     """Create a network and write it to FILE; give that file to every participant."""
     if file.exists():
-        raise P2pfleetError(
-            f"{file} already exists.", "Choose another name, or remove it.", ExitCode.USAGE
-        )
+        raise usage_error(f"{file} already exists.", "Choose another name, or remove it.")
     if swarm_key_file is not None and not closed:
-        raise P2pfleetError(
-            "Only a closed network has a swarm key.", "Add --closed.", ExitCode.USAGE
-        )
+        raise usage_error("Only a closed network has a swarm key.", "Add --closed.")
     swarm_key = None if swarm_key_file is None else _swarm_key(swarm_key_file)
     owner = signer_of(data_dir).peer if owned or closed else None
     if puzzle_bits is None:  # members of a closed network are known, and perhaps of one laboratory
@@ -188,9 +184,7 @@ def add_bootstrap(
             )
     wrong = [problem for one in addresses if (problem := check_bootstrap(one)) is not None]
     if wrong:
-        raise P2pfleetError(
-            wrong[0] + ".", "A node prints its addresses at startup.", ExitCode.USAGE
-        )
+        raise usage_error(wrong[0] + ".", "A node prints its addresses at startup.")
     together = tuple(dict.fromkeys((*addresses, *found.bootstrap)))[:MAX_BOOTSTRAP]
     after = msgspec.structs.replace(found, bootstrap=together)
     save_network(file, after)
@@ -202,11 +196,10 @@ def _swarm_key(file: Path) -> bytes:
         with file.open("rb") as stream:
             return parse_swarm_key(stream.read(MAX_SWARM_KEY_FILE_BYTES).decode("utf-8"))
     except (OSError, UnicodeDecodeError, Malformed) as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"{file} contains no swarm key: {getattr(error, 'strerror', None) or error}.",
             "A key file has three lines: /key/swarm/psk/1.0.0/, /base16/, and 64 hexadecimal "
             "digits.",
-            ExitCode.USAGE,
         ) from error
 
 

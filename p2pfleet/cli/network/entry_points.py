@@ -8,7 +8,7 @@ from pathlib import Path
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.config.addresses import check_bootstrap, on_loopback
 from p2pfleet.config.node_file import NODE_FILE, load_config
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.data_dir import remembered_network
 
@@ -26,10 +26,9 @@ def running_addresses(folder: Path, network: NetworkFile) -> tuple[str, ...]:
     """
     status = ControlClient(folder).call("status")
     if status["network"]["id"] != network.id.hex():
-        raise P2pfleetError(
+        raise usage_error(
             f"The node in {folder} is on a different network from {network.parameters.name}.",
             "Use that node's network file, or select another node with --data-dir.",
-            ExitCode.USAGE,
         )
     known = status["addresses" if network.parameters.closed else "told"]
     found = tuple(one for one in known if check_bootstrap(one) is None)
@@ -93,4 +92,4 @@ def free_port(wanted: int | None) -> int:
                 problem = f"Cannot listen on port {port}: {error.strerror}."
             else:
                 return port
-    raise P2pfleetError(problem, "Choose another one with --port.", ExitCode.USAGE)
+    raise usage_error(problem, "Choose another one with --port.")

@@ -37,7 +37,7 @@ from p2pfleet.config.network_file import (
 )
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.config.toml_file import MAX_FILE_BYTES, write_file
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES
@@ -95,11 +95,10 @@ def new(
     check_network_name(name)
     folder = folder_of(data_dir)
     if any(os.path.lexists(folder / one) for one in (NETWORK_FILE, NODE_FILE)):
-        raise P2pfleetError(
+        raise usage_error(
             f"{folder} is already set up.",
             "For another network, choose another --data-dir. For another invitation, run: "
             f"p2pfleet network invite{folder_option(folder)}",
-            ExitCode.USAGE,
         )
     port = free_port(port)
     owner = signer_of(folder).peer
@@ -259,12 +258,10 @@ def join(
 
     opened = read_invitation(_text_of(invitation))
     if opened.invitation.expires_ms < time.time_ns() // 10**6:
-        raise P2pfleetError(
-            "The invitation has expired.", "Ask the network's owner for another.", ExitCode.USAGE
-        )
+        raise usage_error("The invitation has expired.", "Ask the network's owner for another.")
     addresses = tuple(dict.fromkeys((*opened.network.bootstrap, *bootstrap)))
     for problem in filter(None, map(check_bootstrap, addresses)):
-        raise P2pfleetError(f"{problem}.", "Nothing was changed.", ExitCode.USAGE)
+        raise usage_error(f"{problem}.", "Nothing was changed.")
     network = msgspec.structs.replace(opened.network, bootstrap=addresses)
     folder = folder_of(data_dir)
     parameters = network.parameters
@@ -307,9 +304,8 @@ def _text_of(invitation: str) -> str:
             wide = data.startswith((b"\xff\xfe", b"\xfe\xff"))
             return data.decode("utf-16" if wide else "utf-8-sig", "replace")
     except OSError as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"{invitation!r:.80} is neither an invitation nor a readable file: "
             f"{error.strerror or error}.",
             "Give the text that 'p2pfleet network invite' printed, or a file containing it.",
-            ExitCode.USAGE,
         ) from error

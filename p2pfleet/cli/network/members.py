@@ -25,7 +25,7 @@ from p2pfleet.cli.network.owner import (
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, duration, exit_codes
 from p2pfleet.config.network_file import load_network, save_network
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import ExitCode, Malformed, usage_error
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.data_dir import join_network, remembered_network
@@ -54,9 +54,7 @@ def add(output: Output, file: str, peer: tuple[str, ...], name: str, data_dir: P
     """Add each PEER to the members of the network in FILE (default: the data folder's)."""
     path, peers = _file_and_rest(file, peer, data_dir)
     if name and len(peers) > 1:
-        raise P2pfleetError(
-            "--name applies to a single peer.", "Add named peers one at a time.", ExitCode.USAGE
-        )
+        raise usage_error("--name applies to a single peer.", "Add named peers one at a time.")
     _change(output, path, data_dir, lambda _: [_entry(one, name) for one in peers])
 
 
@@ -185,25 +183,22 @@ def _removal(text: str, rows: list[Row], invitations: list[Issued]) -> MemberEnt
     found = [one["peer"] for one in rows if text and one["name"] == text and one["admitted"]]
     found = found or [one.key for one in invitations if text and one.name == text]
     if len(found) > 1:
-        raise P2pfleetError(
+        raise usage_error(
             f"{len(found)} members or invitations are named {text!r:.60}.",
             f"Use the id instead: {', '.join(found[:8])}",
-            ExitCode.USAGE,
         )
     peer = found[0] if found else text
     try:
         parse_peer(peer)
     except Malformed as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"No member or invitation is named {text!r:.60}, and it is not a peer id.",
             "For the names, run: p2pfleet network members list",
-            ExitCode.USAGE,
         ) from error
     if any(one["peer"] == peer and one["how"] == "owner" for one in rows):
-        raise P2pfleetError(
+        raise usage_error(
             "The owner cannot be removed from the network.",
             "The owner's key signs the member list, so its holder can always rejoin.",
-            ExitCode.USAGE,
         )
     return msgspec.structs.replace(_entry(peer, names.get(peer, "")), admitted=False)
 
@@ -218,10 +213,9 @@ def _entry(text: str, name: str) -> MemberEntry:
         )
         return entry
     except Malformed as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"{text!r:.80} cannot be listed: {error}.",
             "Give a peer id (p2pfleet status prints it), and a name of at most 40 characters.",
-            ExitCode.USAGE,
         ) from error
 
 

@@ -11,7 +11,7 @@ import msgspec
 
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import default_data_dir
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.store import JsonFile
@@ -51,10 +51,9 @@ def signer_of(data_dir: Path | None, existing: bool = False) -> Signer:
 
     file = folder_of(data_dir) / "identity.key"
     if existing and not os.path.lexists(file):
-        raise P2pfleetError(
+        raise usage_error(
             f"There is no identity in {file.parent}.",
             "Give the network owner's data folder with --data-dir.",
-            ExitCode.USAGE,
         )
     return Signer(load_or_create_identity(file))
 
@@ -70,9 +69,8 @@ def network_file(file: Path | None, data_dir: Path | None) -> Path:
         return file
     found = folder_of(data_dir) / NETWORK_FILE
     if not found.exists():
-        raise P2pfleetError(
+        raise usage_error(
             f"{found.parent} has not joined a network.",
             "Give the network's FILE, or start a network with: p2pfleet network new NAME",
-            ExitCode.USAGE,
         )
     return found

@@ -21,7 +21,7 @@ from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import NodeConfig, load_config
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.node.data_dir import DataDir, folder_option
 
@@ -117,17 +117,14 @@ def settle_agreement(output: Output, config: NodeConfig, agree: bool) -> None:
     where = folder_option(config.data_dir)
     if known.version == VERSION:
         why = f"the agreement to volunteer was withdrawn on {_date(known.at_ms)}."
-        raise P2pfleetError(
-            why, f"To agree again: p2pfleet agreement accept{where}", ExitCode.USAGE
-        )
+        raise usage_error(why, f"To agree again: p2pfleet agreement accept{where}")
     if known.version:
         output.note("The agreement has changed since you accepted it. Please read it again.")
     if not _asks(output):
-        raise P2pfleetError(
+        raise usage_error(
             "the volunteer agreement has not been accepted on this machine.",
             f"Read and accept it with: p2pfleet agreement accept{where}   Without a terminal, "
             "pass --agree at the first start or set 'agreed = true' in node.toml.",
-            ExitCode.USAGE,
         )
     if not ask(output, config):
         raise P2pfleetError(
@@ -206,10 +203,9 @@ def accept(output: Output, place: DataDir, yes: bool) -> None:
     if yes:
         _save(config.data_dir, _accepted("--agree"))
     elif not _asks(output):
-        raise P2pfleetError(
+        raise usage_error(
             "there is no terminal for the prompt.",
             "Read it with 'p2pfleet agreement', then add --yes.",
-            ExitCode.USAGE,
         )
     elif not ask(output, config):
         raise P2pfleetError("you did not agree; nothing has changed.")

@@ -9,7 +9,7 @@ import click
 
 from p2pfleet.cli.options import common, located, parse_duration
 from p2pfleet.cli.output import Output, duration, exit_codes, table
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import ExitCode, Malformed, usage_error
 from p2pfleet.node.data_dir import DataDir
 
 if TYPE_CHECKING:
@@ -250,7 +250,6 @@ def check_peer(text: str) -> bytes:
     try:
         return parse_peer(text)
     except Malformed as error:
-        raise P2pfleetError(
-            f"{error}.", "Peer ids start with 12D3KooW; see 'p2pfleet peers'.",
-            ExitCode.USAGE,
-        ) from error  # fmt: skip
+        raise usage_error(
+            f"{error}.", "Peer ids start with 12D3KooW; see 'p2pfleet peers'."
+        ) from error

@@ -15,7 +15,7 @@ from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.node_file import load_config
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.node.data_dir import DataDir, folder_option
 
 # Those of p2pfleet.energy.usage, which is not imported where a node answers.
@@ -47,9 +47,7 @@ def energy(output: Output, place: DataDir, as_csv: bool, days: int, job: str | N
     the running node, or from the data folder if no node is running.
     """
     if as_csv and output.as_json:
-        raise P2pfleetError(
-            "--csv and --json cannot be combined.", "Use only one of them.", ExitCode.USAGE
-        )
+        raise usage_error("--csv and --json cannot be combined.", "Use only one of them.")
     found = read_energy(place, days, job)
     if as_csv:
         _csv(found)
@@ -79,9 +77,7 @@ def read_energy(place: DataDir, days: int, job: str | None) -> dict[str, Any]:
         jobs = [] if job is None else store.find_jobs(job)
         if job is not None and len(jobs) != 1:
             problem = "is ambiguous" if jobs else "is not known"
-            raise P2pfleetError(
-                f"The job {job!r} {problem} in this folder.", advice, ExitCode.USAGE
-            )
+            raise usage_error(f"The job {job!r} {problem} in this folder.", advice)
         today = local_day(time.time_ns() // 1_000_000)
         return ledger_view(store.energy, meter, today, days=days, job=jobs[0] if jobs else None)
 

@@ -16,7 +16,7 @@ from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.config.node_file import NODE_FILE
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.data_dir import DataDir, folder_option, join_network, remembered_network
@@ -210,11 +210,10 @@ def _check_network(folder: Path, network: NetworkFile | None, peer: Any) -> None
     if known is None:
         return
     if (network is not None and known.id != network.id) or not fits(known.terms, peer):
-        raise P2pfleetError(
+        raise usage_error(
             f"{folder} belongs to the network {known.parameters.name!r}, and this identity was "
             "not created for that network.",
             "Choose another --data-dir.",
-            ExitCode.USAGE,
         )
 
 
@@ -234,10 +233,9 @@ def _make_way(folder: Path, peer: str, replace: bool) -> Path | None:
     if before == peer:
         return None
     if not replace:
-        raise P2pfleetError(
+        raise usage_error(
             f"{folder} already has another identity, {before}. {LOST}",
             "Import into another --data-dir, or use --replace to archive the existing identity.",
-            ExitCode.USAGE,
         )
     aside = folder / f"identity-{before[-8:]}-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}"
     aside.mkdir(mode=0o700)
@@ -262,15 +260,14 @@ def _passphrase(file: str | None, *, new: bool) -> str:
 
         found = read_secret(file, "the passphrase")
         if found.warning:
-            raise P2pfleetError(found.warning, found.advice, ExitCode.USAGE)
+            raise usage_error(found.warning, found.advice)
         text = found.value
     else:
         text = click.prompt("Passphrase", hide_input=True, confirmation_prompt=new, err=True)
     if new and len(text) < LEAST_PASSPHRASE:
-        raise P2pfleetError(
+        raise usage_error(
             f"the passphrase has fewer than {LEAST_PASSPHRASE} characters.",
             "Use a longer one, such as five words: anyone with the file can make unlimited "
             "guesses.",
-            ExitCode.USAGE,
         )
     return text

@@ -10,7 +10,7 @@ import click
 
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, duration, exit_codes, table
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.node.data_dir import DataDir, profile_file
 
 if TYPE_CHECKING:
@@ -100,11 +100,10 @@ def _days(named: tuple[str, ...], place: DataDir) -> list[Path]:
         ]
     found = recorded_days(place.folder / FOLDER)
     if not found:
-        raise P2pfleetError(
+        raise usage_error(
             f"No telemetry has been recorded in {place.folder / FOLDER} yet.",
             "A running node records its sensor readings unless heard_days is 0 in node.toml. To "
             f"try a synthetic day, use --day {MADE_UP}",
-            ExitCode.USAGE,
         )
     return found
 

@@ -21,7 +21,7 @@ from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import DATA_DIR_VARIABLE, load_config
 from p2pfleet.config.toml_file import write_file
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
 
 SYSTEM_UNITS: Final = Path("/etc/systemd/system")
@@ -74,16 +74,14 @@ def install(
     _check_privileges(system)
     _systemctl(system, "daemon-reload")  # fails before any change if systemd is not running
     if file.exists() and f"Environment={folder_setting(folder)}\n" not in _own_unit(file):
-        raise P2pfleetError(
+        raise usage_error(
             f"{file} runs the node of another data folder.",
             f"Remove it first: p2pfleet service uninstall {_flag(system)}",
-            ExitCode.USAGE,
         )
     if ControlClient(folder).alive() and _run("systemctl", _flag(system), "is-active", UNIT):
-        raise P2pfleetError(
+        raise usage_error(
             f"A node is already running in {folder}.",
             "Stop it with Ctrl-C, then run this command again.",
-            ExitCode.USAGE,
         )
     settle_agreement(output, config, agree)
     make_folder(file.parent)
@@ -131,9 +129,7 @@ def uninstall(output: Output, system: bool | None) -> None:
 
 def _is_system(chosen: bool | None) -> bool:
     if sys.platform != "linux":
-        raise P2pfleetError(
-            "A service needs Linux with systemd.", "Use 'p2pfleet run'.", ExitCode.USAGE
-        )
+        raise usage_error("A service needs Linux with systemd.", "Use 'p2pfleet run'.")
     return os.geteuid() == 0 if chosen is None else chosen
 
 
@@ -161,11 +157,10 @@ def _account(folder: Path) -> str | None:
         return None
     owner = folder.stat().st_uid
     if owner == 0:
-        raise P2pfleetError(
+        raise usage_error(
             f"{folder} belongs to root, and the service does not run as root.",
             f"Move it: mv -T {shlex.quote(str(folder))} {STATE_FOLDER}   The service then gets an "
             "account of its own.",
-            ExitCode.USAGE,
         )
     return str(owner)
 
@@ -174,28 +169,24 @@ def _check_visible(python: Path, folder: Path, account: str | None) -> None:
     hidden = _PRIVATE if account else (*_PRIVATE, *_HOMES)
     for path in (python, python.resolve(), Path(__file__), folder):
         if any(path.is_relative_to(one) for one in hidden):
-            raise P2pfleetError(
+            raise usage_error(
                 f"A system service cannot see {path}.",
                 f"Keep the data folder and Python outside {', '.join(hidden)}, and install with: "
                 "sudo make install PREFIX=/opt/p2pfleet   Or use a user unit: --user",
-                ExitCode.USAGE,
             )
 
 
 def _check_privileges(system: bool) -> None:
     if system and os.geteuid() != 0:
-        raise P2pfleetError(
-            "A system unit needs root.", "Run the command with sudo, or use --user.", ExitCode.USAGE
-        )
+        raise usage_error("A system unit needs root.", "Run the command with sudo, or use --user.")
 
 
 def _own_unit(file: Path) -> str:
     text = file.read_text(encoding="utf-8", errors="replace")
     if not text.startswith(HEADER):
-        raise P2pfleetError(
+        raise usage_error(
             f"{file} was not written by this command, so it is left alone.",
             "To replace it, disable it with systemctl and delete it first.",
-            ExitCode.USAGE,
         )
     return text
 

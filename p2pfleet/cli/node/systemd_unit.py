@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from p2pfleet.config.node_file import DATA_DIR_VARIABLE, NodeConfig
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.resources import resource_path
 
 UNIT: Final = "p2pfleet.service"
@@ -37,10 +37,9 @@ def unit_text(config: NodeConfig, python: Path, *, system: bool, user: str | Non
         P2pfleetError: A path cannot be written into a unit.
     """
     if re.search(r"""["'\\]""", str(python)):
-        raise P2pfleetError(
+        raise usage_error(
             f"systemd cannot start {python}: the path contains a quote or a backslash.",
             "Install p2pfleet in another folder.",
-            ExitCode.USAGE,
         )
     changes: dict[str, str | None] = {
         "Environment": folder_setting(config.data_dir),
@@ -75,10 +74,9 @@ def folder_setting(folder: Path) -> str:
 
 def _quoted(text: str) -> str:
     if not text.isprintable():
-        raise P2pfleetError(
+        raise usage_error(
             f"{text!r} cannot be written into a systemd unit: it contains a control character.",
             "Rename the folder.",
-            ExitCode.USAGE,
         )
     escaped = text.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
     return f'"{escaped}"'

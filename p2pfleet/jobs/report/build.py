@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from p2pfleet import __version__
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
 from p2pfleet.core.wire.verified import VerifiedSnapshot
 from p2pfleet.jobs.report import evidence, format_1, format_2
 from p2pfleet.jobs.report.facts import facts_of
@@ -91,10 +91,9 @@ def check_page(
                 examined = examine(folder, results, trust)
                 written = _written(folder, examined, element, version, form)
     except Malformed as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"{file} is not a verifiable report: {error}.",
             "Pass an unmodified page from 'p2pfleet job report', or a results folder.",
-            ExitCode.USAGE,
         ) from error
     # Another version may word the same facts differently, so a difference proves no forgery.
     known = version in (__version__, format_1.VERSION)
@@ -116,16 +115,14 @@ def _written(
 
 def _named(file: Path, report_sha256: str, results: Path | None) -> Path:
     if results is None:
-        raise P2pfleetError(
+        raise usage_error(
             f"{file} does not carry its evidence, which is too large for a page.",
             "Name the results folder that belongs to it with --results DIR.",
-            ExitCode.USAGE,
         )
     if not (results / REPORT).is_file() or _sha256(results / REPORT) != report_sha256:
-        raise P2pfleetError(
+        raise usage_error(
             f"{results} is not the results folder that {file} was made from.",
             f"Its {REPORT} has the SHA-256 {report_sha256}.",
-            ExitCode.USAGE,
         )
     return results
 
@@ -137,10 +134,9 @@ def _read(file: Path) -> str:
         if len(data) > PAGE_MAX:
             raise OSError(errno.EFBIG, "it is too large")
     except OSError as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"{file} cannot be read: {error.strerror or error}.",
             "Name a results folder, or a page that 'p2pfleet job report' wrote.",
-            ExitCode.USAGE,
         ) from error
     try:
         return data.decode()

@@ -6,7 +6,7 @@ import json
 import os
 from pathlib import Path
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 
 MAX_REPORT_BYTES = 256 * 2**20
 OWN_FILES = (
@@ -32,22 +32,18 @@ def check_results_folder(folder: Path, job: str | None = None) -> Path:
         folder.mkdir(parents=True, exist_ok=True)
         names = sorted(entry.name for entry in folder.iterdir())
     except OSError as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"results cannot be written to {folder}: {error.strerror or error}.",
             "Choose another --output.",
-            ExitCode.USAGE,
         ) from error
     if not os.access(folder, os.W_OK | os.X_OK):
-        raise P2pfleetError(
-            f"results cannot be written to {folder}: permission denied.",
-            "Choose another --output.",
-            ExitCode.USAGE,
+        raise usage_error(
+            f"results cannot be written to {folder}: permission denied.", "Choose another --output."
         )
     if names and (job is None or not _holds_nothing_else(folder, names, job)):
-        raise P2pfleetError(
+        raise usage_error(
             f"{folder} is not empty ({names[0]!r} is in it).",
             "Choose a new or empty folder for --output; a results folder contains exactly one job.",
-            ExitCode.USAGE,
         )
     return folder
 

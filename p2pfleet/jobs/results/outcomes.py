@@ -19,7 +19,7 @@ import trio
 from msgspec.structs import replace
 
 from p2pfleet.core.effects import SaveUnits
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256, sha256
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest
@@ -175,19 +175,14 @@ class Outcomes:
         """
         view = self._core_view(job)
         if not view["own"] or view["state"] == "active":
-            raise P2pfleetError(
+            raise usage_error(
                 "Only a job that you published and that has ended can be retried.",
                 "See `p2pfleet job list --own`.",
-                ExitCode.USAGE,
             )
         await self.scan(job)
         items = [item for item, letter in enumerate(await self.letters(job)) if letter not in "cs"]
         if not items:
-            raise P2pfleetError(
-                "Every unit of that job has an answer.",
-                "There is nothing to retry.",
-                ExitCode.USAGE,
-            )
+            raise usage_error("Every unit of that job has an answer.", "There is nothing to retry.")
         return items
 
     def forget(self, job: JobId) -> None:
@@ -207,10 +202,9 @@ class Outcomes:
         await self.refresh(job)
         view = self.view(job)
         if not view["own"]:
-            raise P2pfleetError(
+            raise usage_error(
                 "This node did not publish that job, so it does not have its results.",
                 "Run the command on the publisher's node.",
-                ExitCode.USAGE,
             )
         return view
 
@@ -340,10 +334,9 @@ class Outcomes:
             yield from (replace(common, unit=item) for item in items)
             return
         if batch.key:
-            raise P2pfleetError(
+            raise usage_error(
                 "This client is too old to read the results of a private job in batches.",
                 "Upgrade p2pfleet in the environment of your program.",
-                ExitCode.USAGE,
             )
         data = self._packs.read(cid_from_sha256(Digest(bytes.fromhex(batch.digest))))
         span = batching.span(batch.unit)

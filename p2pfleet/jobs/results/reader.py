@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from p2pfleet.adapters.inputs.misfits import MALFORMED
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, Reject
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, Reject, usage_error
 from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId, cid_of, sha256
 from p2pfleet.core.model.network import NetworkParameters, NetworkTerms, network_terms
 from p2pfleet.core.model.puzzle import fits
@@ -173,11 +173,10 @@ def read_manifest(folder: Path) -> VerifiedManifest:
     try:
         data = _bounded(folder / MANIFEST, MAX_LINE_BYTES)
     except OSError as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"{folder} is not a results folder: {MANIFEST} cannot be read "
             f"({error.strerror or error}).",
             "Name the folder that `p2pfleet submit --output` or `job results` wrote.",
-            ExitCode.USAGE,
         ) from error
     try:
         text = _strict(data.removesuffix(b"\n"), SealedText)
@@ -201,10 +200,9 @@ def read_trust(path: Path) -> VerifiedSnapshot:
         if len(data) > MAX_LINE_BYTES:
             raise OSError(errno.EFBIG, "it is too large")
     except OSError as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"The trust snapshot {path} cannot be read: {error.strerror or error}.",
             "Name a file that holds a signed trust snapshot as JSON.",
-            ExitCode.USAGE,
         ) from error
     try:
         try:
@@ -215,10 +213,9 @@ def read_trust(path: Path) -> VerifiedSnapshot:
         if not isinstance(verified, VerifiedSnapshot):
             raise Malformed("it is a different kind of signed message")
     except Malformed as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"{path} is not a signed trust snapshot: {error}.",
             "Use a line from a results folder's snapshots.jsonl.",
-            ExitCode.USAGE,
         ) from error
     return verified
 

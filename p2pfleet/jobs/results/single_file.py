@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.extras import require
 from p2pfleet.jobs.results.batches import Batching, items_in
 from p2pfleet.jobs.results.failures import failure_text
@@ -81,15 +81,17 @@ def destination(to: str | os.PathLike[str], asked: str | None) -> tuple[Path, st
     if form is None:
         return path, None
     if form not in FORMATS:
-        raise _wrong(f"unknown results format {form!r}.", f"Choose one of {', '.join(FORMATS)}.")
+        raise usage_error(
+            f"unknown results format {form!r}.", f"Choose one of {', '.join(FORMATS)}."
+        )
     if path.is_dir():
-        raise _wrong(f"{path} is a folder.", f"Name a file, as in results.{form}.")
+        raise usage_error(f"{path} is a folder.", f"Name a file, as in results.{form}.")
     if form not in ("npz", "safetensors"):
         require("pyarrow", f"writing {path.name}")
     if not path.parent.is_dir():
-        raise _wrong(f"the folder {path.parent} does not exist.", "Create it first.")
+        raise usage_error(f"the folder {path.parent} does not exist.", "Create it first.")
     if not os.access(path.parent, os.W_OK | os.X_OK):
-        raise _wrong(f"{path} cannot be written: permission denied.", "Choose another folder.")
+        raise usage_error(f"{path} cannot be written: permission denied.", "Choose another folder.")
     return path, form
 
 
@@ -292,7 +294,3 @@ def _failures(lines: Path, batching: Batching) -> Iterator[tuple[int, str]]:
             if line.state == "failed":
                 units = (line.unit,) if line.batch is None else batching.span(line.batch)
                 yield from ((unit, line.reason) for unit in units)
-
-
-def _wrong(message: str, advice: str) -> P2pfleetError:
-    return P2pfleetError(message, advice, ExitCode.USAGE)

@@ -14,7 +14,7 @@ from typing import Any, cast
 import msgspec
 
 from p2pfleet.adapters.inputs import outputs_path, read_outputs_file
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import Digest, FrameHash, PeerId
 from p2pfleet.core.model.job import MAX_BLOB_BYTES, Exact, FixedQuorum
 from p2pfleet.core.rules.certificate import check_certificate, passed
@@ -163,10 +163,9 @@ def examine(folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None =
     report = read_report(folder)  # first: a newer format may have another kind of manifest
     manifest = read_manifest(folder)
     if trust is not None and trust.snapshot.network != manifest.manifest.network:
-        raise P2pfleetError(
+        raise usage_error(
             "The trust snapshot belongs to another network than the job.",
             "Use a snapshot from the job's network, or omit --trust.",
-            ExitCode.USAGE,
         )
     terms = check_files(folder, manifest, problems, report)
     frames = read_frames(folder, manifest, terms, problems)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.job import MAX_BATCH, FixedQuorum, StopRule
 from p2pfleet.core.rules.credibility import replicas_missing
 from p2pfleet.core.rules.shards import CROWD
@@ -96,10 +96,9 @@ def first_replicas(stop: StopRule) -> int:
 def check_batch(request: SubmitRequest) -> None:
     """Raise :class:`P2pfleetError` if the request's batch size is out of range."""
     if request.batch is not None and not 1 <= request.batch <= MAX_BATCH:
-        raise P2pfleetError(
+        raise usage_error(
             f"A batch of {request.batch} units is out of range.",
             f"Set --batch to a number from 1 to {MAX_BATCH:,}, or omit it.",
-            ExitCode.USAGE,
         )
 
 

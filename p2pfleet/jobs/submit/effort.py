@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from datetime import datetime
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.job import BUDGET_MAX, PRIORITIES, Effort, FixedQuorum, StopRule
 
 YEAR_MS = 366 * 24 * 3600 * 1000
@@ -34,13 +34,13 @@ def deadline_at(text: str, wall_ms: int) -> int:
     try:
         at = round(datetime.fromisoformat(text).timestamp() * 1000)
     except (ValueError, OverflowError, OSError) as error:
-        raise _wrong(
+        raise usage_error(
             f"{text[:80]!r} is not a valid deadline.",
             "Write a time span or a date and time, as in --deadline 6h or "
             "--deadline 2027-03-01T18:00.",
         ) from error
     if at <= wall_ms:
-        raise _wrong(f"The deadline {text} has passed.", "Use a later one, or omit it.")
+        raise usage_error(f"The deadline {text} has passed.", "Use a later one, or omit it.")
     return at
 
 
@@ -49,17 +49,17 @@ def effort_of(
 ) -> Effort:
     """What a manifest says of it. Raises :class:`P2pfleetError` for what cannot be."""
     if priority not in PRIORITIES:
-        raise _wrong(
+        raise usage_error(
             f"Unknown priority {priority[:80]!r}.", f"Choose one of {', '.join(PRIORITIES)}."
         )
     if budget is not None and not 1 <= budget <= BUDGET_MAX:
-        raise _wrong(
+        raise usage_error(
             f"A budget of {budget} executions is out of range.",
             f"Set --budget to a number from 1 to {BUDGET_MAX:,}, or omit it.",
         )
     at = None if deadline is None else deadline_at(deadline, wall_ms)
     if at is not None and at > expires_ms:
-        raise _wrong(
+        raise usage_error(
             "The deadline is after the job expires.",
             "Use an earlier deadline, or raise --expires-h (720 at most).",
         )
@@ -75,7 +75,3 @@ def too_little(effort: Effort, stop: StopRule, units: int) -> str:
         f"the budget of {effort.budget} executions is enough for {effort.budget // least} of "
         f"{units} units at most, since each needs {least}"
     )
-
-
-def _wrong(message: str, advice: str) -> P2pfleetError:
-    return P2pfleetError(message, advice, ExitCode.USAGE)

@@ -9,7 +9,7 @@ import stat
 from collections.abc import Iterable
 from pathlib import Path
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 
 INPUT_SUFFIXES = (".npz", ".npy", ".safetensors", ".parquet")
 TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".ndjson", ".arrow", ".feather")
@@ -41,15 +41,17 @@ def check_file(path: Path, what: str) -> None:
         status = path.stat()
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
-        raise _wrong(
+        raise usage_error(
             f"{what} {path} cannot be read: {reason}.", "Check its name and folder."
         ) from error
     if not stat.S_ISREG(status.st_mode):
-        raise _wrong(f"{what} {path} is not a regular file.", "Name a file.")
+        raise usage_error(f"{what} {path} is not a regular file.", "Name a file.")
     if not os.access(path, os.R_OK):
-        raise _wrong(f"{what} {path} cannot be read: permission denied.", "Check its permissions.")
+        raise usage_error(
+            f"{what} {path} cannot be read: permission denied.", "Check its permissions."
+        )
     if status.st_size == 0:
-        raise _wrong(f"{what} {path} is empty.", "Create it again.")
+        raise usage_error(f"{what} {path} is empty.", "Create it again.")
 
 
 def _meant(path: Path) -> list[Path]:
@@ -57,7 +59,7 @@ def _meant(path: Path) -> list[Path]:
         found = [file for file in path.iterdir() if file.suffix.lower() in INPUT_SUFFIXES]
         found = found or [file for file in path.iterdir() if _is_table(file)]
         if not found:
-            raise _wrong(
+            raise usage_error(
                 f"the folder {path} holds no {', '.join(INPUT_SUFFIXES[:-1])} or "
                 f"{INPUT_SUFFIXES[-1]} file, and no .csv, .tsv or .jsonl table.",
                 "Name a folder with inputs, or the files themselves.",
@@ -69,7 +71,7 @@ def _meant(path: Path) -> list[Path]:
     matching = map(Path, glob.iglob(str(path), recursive=True))
     found = [file for file in matching if not file.is_dir()]
     if not found:
-        raise _wrong(f"no file matches {str(path)!r}.", "Check the pattern and its folder.")
+        raise usage_error(f"no file matches {str(path)!r}.", "Check the pattern and its folder.")
     return sorted(found, key=_natural)
 
 
@@ -83,7 +85,3 @@ def _natural(path: Path) -> tuple[list[str | int], str]:
     """Sorts by the numbers in a name, not by their digits; every second part is one."""
     parts = _DIGITS.split(str(path))
     return [int(part) if odd % 2 else part for odd, part in enumerate(parts)], str(path)
-
-
-def _wrong(message: str, advice: str) -> P2pfleetError:
-    return P2pfleetError(message, advice, ExitCode.USAGE)

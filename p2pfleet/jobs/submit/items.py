@@ -16,7 +16,7 @@ from p2pfleet.adapters.inputs import parse_split, units_from_files
 from p2pfleet.adapters.inputs.bundle_file import SUFFIX, is_lent
 from p2pfleet.adapters.inputs.row_index import RowIndexWriter
 from p2pfleet.adapters.inputs.unit_names import UnitNames
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.job import MAX_UNITS, UnitTable
 from p2pfleet.core.wire.batches import decode_inputs, encode_batch
 from p2pfleet.jobs.submit.batching import MAX_BATCH_BYTES
@@ -132,10 +132,8 @@ class Items:
             self.names.append(name)
             yield bundle
         if not self.names:
-            raise P2pfleetError(
-                "There are no inputs, so there is nothing to compute.",
-                "Name at least one file.",
-                ExitCode.USAGE,
+            raise usage_error(
+                "There are no inputs, so there is nothing to compute.", "Name at least one file."
             )
 
 
@@ -183,9 +181,8 @@ def _batches(items: Iterable[bytes], size: int) -> Iterator[bytes]:
 
 def _check_size(name: str, size: int, most_bytes: int) -> None:
     if size > most_bytes:
-        raise P2pfleetError(
+        raise usage_error(
             f"The input {name} is {size / 2**20:.0f} MiB; the memory limit per unit is "
             f"{most_bytes // 2**20} MiB.",
             "Make smaller units with --split AXIS:SIZE, or raise --memory-mb.",
-            ExitCode.USAGE,
         )

@@ -21,7 +21,7 @@ import trio
 
 from p2pfleet.adapters.models import store_model
 from p2pfleet.adapters.sandbox.quantisation import is_quantised
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.ids import Cid, Digest, JobId, NetworkId, PeerId, cid_of
 from p2pfleet.core.model.job import (
     PLAIN,
@@ -198,10 +198,9 @@ async def prepare(
     check_batch(request)
     chosen = chosen_of(request, stop)
     if delegate_of(request) == publisher:
-        raise P2pfleetError(
+        raise usage_error(
             "--key-delegate names this node itself.",
             "Name another machine that stays online while this one is offline.",
-            ExitCode.USAGE,
         )
     early = _early_warnings(shortage(stop) if snapshot is None else "", request.strict)
     salt, keep = secrets.token_bytes(16), partial(_keep, packs, pin=pin)
@@ -452,12 +451,11 @@ async def _signature(
 def _check_model_size(model: bytes, weights: Sequence[WeightBlob], limits: Limits) -> None:
     size = len(model) + sum(blob.length for blob in weights)
     if size > limits.memory_bytes:
-        raise P2pfleetError(
+        raise usage_error(
             f"The model is {size / 2**20:.0f} MiB; the memory limit per unit is "
             f"{limits.memory_bytes // 2**20} MiB.",
             "Raise --memory-mb, or leave it out to have it fitted; a running model needs more "
             "memory than its file size.",
-            ExitCode.USAGE,
         )
 
 
@@ -469,10 +467,8 @@ def _private_notes(request: SubmitRequest) -> tuple[str, ...]:
 
 def _early_warnings(shortage: str, strict: bool) -> tuple[str, ...]:
     if shortage and strict:
-        raise P2pfleetError(
-            f"The job was not published: {shortage}.",
-            "Omit --strict to publish it anyway.",
-            ExitCode.USAGE,
+        raise usage_error(
+            f"The job was not published: {shortage}.", "Omit --strict to publish it anyway."
         )
     return (f"{shortage}.",) if shortage else ()
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.comparison import (
     ABSOLUTE_UNIT,
     MAX_ABSOLUTE,
@@ -61,10 +61,9 @@ def make_request(
     """
     check_file(model, "the model")
     if model.stat().st_size > MAX_MODEL_BYTES:
-        raise P2pfleetError(
+        raise usage_error(
             f"the model {model} is larger than 2 GiB, the limit for an ONNX file.",
             "Publish a smaller model.",
-            ExitCode.USAGE,
         )
     fields = check_terms(**terms)
     files = input_files(inputs)
@@ -117,32 +116,25 @@ def check_terms(
         P2pfleetError: The terms are invalid or contradict each other.
     """
     if split is not None and not _SPLIT_TEXT.fullmatch(split):
-        raise P2pfleetError(
+        raise usage_error(
             f"{split[:80]!r} is not a valid split.",
             "Write AXIS or AXIS:SIZE, as in --split 0:50 for units of 50 rows.",
-            ExitCode.USAGE,
         )
     if unit_seconds is not None and ":" in (split or ""):
-        raise P2pfleetError(
+        raise usage_error(
             f"--split {split} and --unit-seconds both set the size of a unit.",
             "Omit one of them, or give --split only the axis.",
-            ExitCode.USAGE,
         )
     check_seconds(unit_seconds, limits.get("cpu_s"))
     if deadline is not None:
         deadline_at(deadline, round(time.time() * 1000))
     _check_stop(quorum, confidence, assume_faulty, replicas_max)
     if exact and tolerances:
-        raise P2pfleetError(
-            "--exact and --tolerance cannot be combined.",
-            "Use only one of them.",
-            ExitCode.USAGE,
-        )
+        raise usage_error("--exact and --tolerance cannot be combined.", "Use only one of them.")
     if not 1 <= len(model_class) <= MAX_NAME_CHARS or not model_class.isprintable():
-        raise P2pfleetError(
+        raise usage_error(
             f"{model_class[:80]!r} is not a valid model class.",
             f"Give 1 to {MAX_NAME_CHARS} printable characters.",
-            ExitCode.USAGE,
         )
     _check_labels(purpose, licence)
     if max_wrong is not None:
@@ -155,16 +147,13 @@ def check_terms(
     ):
         if value is not None and not math.isfinite(value):
             option = "window" if key == "window_s" else key.replace("_", "-")
-            raise P2pfleetError(
-                f"--{option} {value} is not a finite number.",
-                "See 'p2pfleet submit --help'.",
-                ExitCode.USAGE,
+            raise usage_error(
+                f"--{option} {value} is not a finite number.", "See 'p2pfleet submit --help'."
             )
     if name is not None and (not 1 <= len(name) <= MAX_NAME_CHARS or not name.isprintable()):
-        raise P2pfleetError(
+        raise usage_error(
             f"{name[:80]!r} is not a valid job name.",
             f"Give 1 to {MAX_NAME_CHARS} printable characters.",
-            ExitCode.USAGE,
         )
     return {
         "name": name,
@@ -197,11 +186,10 @@ def check_seconds(unit_seconds: float | None, cpu_s: float | None) -> None:
         return
     cpu_s = VOLUNTEER_CPU_S if cpu_s is None else cpu_s
     if not 0.01 <= unit_seconds <= cpu_s / HEADROOM:
-        raise P2pfleetError(
+        raise usage_error(
             f"Units of {unit_seconds:g} s do not fit a CPU limit of {cpu_s:g} s: another machine "
             f"may be {HEADROOM} times slower.",
             f"Set --unit-seconds to a number from 0.01 to {cpu_s / HEADROOM:g}, or raise --cpu-s.",
-            ExitCode.USAGE,
         )
 
 
@@ -212,28 +200,25 @@ def check_max_wrong(asked: float | str, audit: float | None = None) -> float:
         P2pfleetError: It is malformed, ambiguous or out of range, or ``audit`` is given too.
     """
     if audit is not None:
-        raise P2pfleetError(
+        raise usage_error(
             "--max-wrong and --audit cannot be combined: the bound sets the share of audits.",
             "Use only one of them.",
-            ExitCode.USAGE,
         )
     share = math.nan if isinstance(asked, str) else asked
     if isinstance(asked, str) and (match := _SHARE_TEXT.fullmatch(asked.strip())):
         number = Decimal(match[1])
         if not match[2] and AMBIGUOUS_SHARE <= number < 100:
             other = f", or {(100 * number).normalize():f}% for the fraction" if number < 1 else ""
-            raise P2pfleetError(
+            raise usage_error(
                 f"--max-wrong is ambiguous: {match[1]} may be a percentage or a fraction.",
                 f"Write {match[1]}%{other}.",
-                ExitCode.USAGE,
             )
         share = float(number / 100 if match[2] else number)
     if not 0 < share < 1:
-        raise P2pfleetError(
+        raise usage_error(
             f"--max-wrong must be a share above 0 and below 100 %, not {str(asked)[:80]!r}.",
             "Write a percentage such as '0.1%' or a fraction such as 0.001. To check every "
             "result, use --audit 1.",
-            ExitCode.USAGE,
         )
     return share
 
@@ -262,10 +247,9 @@ def parse_tolerance(text: str) -> list[Any]:
     """
     match = _TOLERANCE_TEXT.fullmatch(text)
     if match is None or not 1 <= len(match[1]) <= MAX_OUTPUT_CHARS:
-        raise P2pfleetError(
+        raise usage_error(
             f"{text[:80]!r} is not a valid tolerance.",
             "Write NAME=ABS,REL as in --tolerance y=1e-6,1e-4, or --tolerance alone.",
-            ExitCode.USAGE,
         )
     parts = []
     for number, unit, most in (
@@ -274,10 +258,9 @@ def parse_tolerance(text: str) -> list[Any]:
     ):
         value = Decimal(number) * unit
         if value > most or value != value.to_integral_value():
-            raise P2pfleetError(
+            raise usage_error(
                 f"{number} cannot be the tolerance of {match[1]!r}.",
                 "ABS is at most 1e-3, in steps of 1e-12; REL at most 1e-2, in steps of 1e-9.",
-                ExitCode.USAGE,
             )
         parts.append(int(value))
     return [match[1], *parts]
@@ -295,24 +278,20 @@ def parse_volunteers(text: str) -> list[str]:
         try:
             lines = path.read_text("utf-8").splitlines()
         except (OSError, UnicodeDecodeError) as error:
-            raise P2pfleetError(
+            raise usage_error(
                 f"the list of volunteers {path} cannot be read: {error}.",
                 "Write one peer id per line.",
-                ExitCode.USAGE,
             ) from error
         named = [part for line in lines if (part := line.partition("#")[0].strip())]
     for part in named:
         if not _PEER_TEXT.fullmatch(part):
-            raise P2pfleetError(
+            raise usage_error(
                 f"--volunteers contains {part[:80]!r}, which is not a peer id.",
                 "Write them as `p2pfleet peers` shows them.",
-                ExitCode.USAGE,
             )
     if not named:
-        raise P2pfleetError(
-            "--volunteers is empty.",
-            "List at least as many volunteers as the quorum.",
-            ExitCode.USAGE,
+        raise usage_error(
+            "--volunteers is empty.", "List at least as many volunteers as the quorum."
         )
     return named
 
@@ -324,19 +303,14 @@ def _check_stop(
     replicas_max: int | None,
 ) -> None:
     if quorum is not None and confidence is not None:
-        raise P2pfleetError(
-            "--confidence and --quorum cannot be combined.",
-            "Use only one of them.",
-            ExitCode.USAGE,
-        )
+        raise usage_error("--confidence and --quorum cannot be combined.", "Use only one of them.")
     if assume_faulty is not None and confidence is None:
-        raise P2pfleetError("--assume-faulty requires --confidence.", "Give both.", ExitCode.USAGE)
+        raise usage_error("--assume-faulty requires --confidence.", "Give both.")
     needed = 1 if confidence is not None else 2 if quorum is None else quorum
     if replicas_max is not None and replicas_max < needed:
-        raise P2pfleetError(
+        raise usage_error(
             f"At most {replicas_max} replicas cannot reach a quorum of {needed}.",
             "Raise --replicas-max or lower --quorum.",
-            ExitCode.USAGE,
         )
 
 
@@ -344,18 +318,16 @@ def _check_labels(purpose: str, licence: str) -> None:
     try:
         msgspec.convert((purpose, OTHER, ""), Labels)
     except msgspec.ValidationError as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"{purpose[:80]!a} is not a valid purpose.",
             f"Use one line of at most {PURPOSE_MAX} characters.",
-            ExitCode.USAGE,
         ) from error
     try:
         msgspec.convert(("", OTHER, licence), Labels)
     except msgspec.ValidationError as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"{licence[:80]!a} is not an SPDX licence expression.",
             "Write one as in --licence CC-BY-4.0 or --licence 'MIT OR Apache-2.0'.",
-            ExitCode.USAGE,
         ) from error
 
 

@@ -13,7 +13,7 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.inputs import Split, parse_split, units_from_files
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 from p2pfleet.core.wire.tensors import decode_bundle
 from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.ringers import Bench
@@ -69,10 +69,9 @@ async def sized(request: SubmitRequest, bench: Bench, signature: ModelSignature)
         "no other size")  # fmt: skip
     names = frozenset(spec.name for spec in free if spec.shape[axis] is None)
     if not names:
-        raise P2pfleetError(
+        raise usage_error(
             f"No input of the model has a variable axis {axis}, so the unit size cannot be chosen.",
             "Omit --unit-seconds, or choose another axis with --split.",
-            ExitCode.USAGE,
         )
     files = await trio.to_thread.run_sync(input_files, map(Path, request.inputs))
     largest = max(files, key=lambda path: path.stat().st_size)

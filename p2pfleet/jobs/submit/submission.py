@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import Malformed, usage_error
 from p2pfleet.core.model.comparison import MAX_OUTPUTS, OutputTolerance, Tolerance
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
@@ -167,34 +167,34 @@ def stop_of(request: SubmitRequest) -> StopRule:
     theta = request.confidence
     if theta is None:
         if request.assume_faulty is not None:
-            raise _wrong("--assume-faulty requires --confidence.", "Give both.")
+            raise usage_error("--assume-faulty requires --confidence.", "Give both.")
         quorum = QUORUM if request.quorum is None else request.quorum
         most = terms.replicas_for_quorum(quorum)
         stop: StopRule = FixedQuorum(quorum, _given(request.replicas_max, most))
         check_bounds(stop)
         if stop.replicas_max < quorum:
-            raise _wrong(
+            raise usage_error(
                 f"At most {stop.replicas_max} replicas cannot reach a quorum of {quorum}.",
                 "Raise --replicas-max or lower --quorum.",
             )
         return stop
     if request.quorum is not None:
-        raise _wrong("--confidence and --quorum cannot be combined.", "Use only one of them.")
+        raise usage_error("--confidence and --quorum cannot be combined.", "Use only one of them.")
     faulty = ASSUME_FAULTY if request.assume_faulty is None else request.assume_faulty
     if not 0.5 <= theta < 1:
-        raise _wrong(
+        raise usage_error(
             f"A confidence of {theta:g} is out of range.",
             "Give a number from 0.5 to below 1, as in --confidence 0.999.",
         )
     if not 0 < faulty <= 0.5:
-        raise _wrong(
+        raise usage_error(
             f"A faulty share of {faulty:g} is out of range.",
             "Give a number above 0 and at most 0.5, as in --assume-faulty 0.1.",
         )
     error_ppb = _parts(1 - Decimal(str(theta)), 10**9)
     faulty_ppm = max(1, _parts(Decimal(str(faulty)), 10**6))
     if error_ppb < 1:
-        raise _wrong(
+        raise usage_error(
             f"A confidence of {theta!r} is too high.",
             "The maximum is 0.999999999.",
         )
@@ -233,9 +233,9 @@ def comparison_of(
         return Exact(), ()
     named = {one.name: one for one in request.tolerances}
     if len(named) < len(request.tolerances):
-        raise _wrong("--tolerance names an output twice.", "Name each output once.")
+        raise usage_error("--tolerance names an output twice.", "Name each output once.")
     if len(named) > MAX_OUTPUTS:
-        raise _wrong(
+        raise usage_error(
             f"--tolerance names {len(named)} outputs; the limit is {MAX_OUTPUTS}.",
             "Leave the others at their default.",
         )
@@ -252,7 +252,7 @@ def comparison_of(
         )
         warnings.append(f"--tolerance for the output {name!r} has no effect: {why}")
     if warnings and request.strict:
-        raise _wrong(
+        raise usage_error(
             f"The job was not published: {'; '.join(warnings)}.",
             "The floating-point outputs are: "
             + (", ".join(repr(name) for name, dtype in dtypes.items() if dtype in FLOATS) or "none")
@@ -272,7 +272,7 @@ def audit_ppm(request: SubmitRequest, units: int = 1) -> int:
     if share is None:
         return audit.default_ppm(units)
     if not 0 <= share <= 1:
-        raise _wrong(
+        raise usage_error(
             f"An audit share of {share:g} is out of range.",
             "Give a number from 0 to 1, as in --audit 0.1.",
         )
@@ -301,14 +301,14 @@ def shards_of(request: SubmitRequest, units: int, volunteers: int, unit_ms: int 
     if request.shards is None:
         return count_for(volunteers, units, unit_ms)
     if not 1 <= request.shards <= MAX_SHARDS:
-        raise _wrong(
+        raise usage_error(
             f"A job cannot be split into {request.shards} shards.",
             f"Set --shards to a number from 1 to {MAX_SHARDS}: about one per {CROWD} expected "
             "volunteers.",
         )
     if request.shards > units:
         noun = "batches" if (request.batch or 1) > 1 else "units"
-        raise _wrong(
+        raise usage_error(
             f"A job of {units} {noun} cannot be split into {request.shards} shards.",
             f"Set --shards to at most the number of {noun}, or omit it.",
         )
@@ -324,7 +324,7 @@ def window_ms(request: SubmitRequest) -> int:
         return Trust().window_ms
     least, most = WINDOW_MIN_MS / 1000, WINDOW_MAX_MS / 1000
     if not least <= request.window_s <= most:
-        raise _wrong(
+        raise usage_error(
             f"A window of {request.window_s:g} s is out of range.",
             f"Set --window to a number from {least:g} to {most:g} seconds; it need not exceed the "
             "slowest volunteer's time per unit.",
@@ -335,7 +335,7 @@ def window_ms(request: SubmitRequest) -> int:
 def check_ringers(request: SubmitRequest) -> None:
     """Raises :class:`P2pfleetError` if more ringers are asked for than can be told."""
     if request.ringers is not None and not 0 <= request.ringers <= RINGERS_MAX:
-        raise _wrong(
+        raise usage_error(
             f"{request.ringers} ringers are out of range.",
             f"Set --ringers to a number from 0 to {RINGERS_MAX}.",
         )
@@ -348,7 +348,7 @@ def chosen_of(request: SubmitRequest, stop: StopRule) -> tuple[PeerId, ...]:
     job is to have shards.
     """
     if request.private and request.shards not in (None, 1):
-        raise _wrong(
+        raise usage_error(
             "A private job cannot be split into shards: every volunteer must be connected to the "
             "publisher.",
             "Omit --shards.",
@@ -357,24 +357,24 @@ def chosen_of(request: SubmitRequest, stop: StopRule) -> tuple[PeerId, ...]:
     if not request.volunteers:
         return ()
     if not request.private:
-        raise _wrong(
+        raise usage_error(
             "--volunteers applies only to a private job.",
             "Add --private.",
         )
     try:
         named = {parse_peer(text) for text in request.volunteers}
     except Malformed as error:
-        raise _wrong(
+        raise usage_error(
             f"--volunteers contains an invalid peer id: {error}.",
             "`p2pfleet peers` lists peer ids.",
         ) from error
     # Who can read all of it anyway may as well take part, and has to, to hear of claims.
     chosen = tuple(sorted(named if delegate is None else {*named, delegate}))
     if len(chosen) > MAX_CHOSEN:
-        raise _wrong(f"{len(chosen)} volunteers are named.", f"The limit is {MAX_CHOSEN:,}.")
+        raise usage_error(f"{len(chosen)} volunteers are named.", f"The limit is {MAX_CHOSEN:,}.")
     needed = stop.quorum if isinstance(stop, FixedQuorum) else 1
     if len(chosen) < needed:
-        raise _wrong(
+        raise usage_error(
             f"The quorum is {needed}, but --volunteers names only {len(chosen)}.",
             "Name more of them, or lower --quorum.",
         )
@@ -389,14 +389,14 @@ def delegate_of(request: SubmitRequest) -> PeerId | None:
     if request.key_delegate is None:
         return None
     if not request.private:
-        raise _wrong(
+        raise usage_error(
             "--key-delegate applies only to a private job.",
             "Add --private.",
         )
     try:
         return parse_peer(request.key_delegate)
     except Malformed as error:
-        raise _wrong(
+        raise usage_error(
             f"--key-delegate is not a peer id: {error}.", "`p2pfleet peers` lists peer ids."
         ) from error
 
@@ -463,10 +463,9 @@ def check_bounds(value: Limits | StopRule | Trust | Manifest | Decoding) -> None
     try:
         msgspec.msgpack.decode(encode(value), type=type(value))
     except (msgspec.ValidationError, OverflowError) as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"The job cannot be published: {error}.",
             "Choose a value within the bounds (p2pfleet submit --help).",
-            ExitCode.USAGE,
         ) from error
 
 
@@ -479,13 +478,9 @@ def _scaled(request: SubmitRequest, limit: str, times: int) -> int:
     given: float | None = getattr(request, limit)
     value = LEAST_LIMITS[limit] if given is None else given
     if not math.isfinite(value):
-        raise _wrong(f"--{limit.replace('_', '-')} {value} is not a finite number.", _HELP)
+        raise usage_error(f"--{limit.replace('_', '-')} {value} is not a finite number.", _HELP)
     return round(value * times)
 
 
 def _given(value: int | None, default: int) -> int:
     return default if value is None else value
-
-
-def _wrong(message: str, advice: str) -> P2pfleetError:
-    return P2pfleetError(message, advice, ExitCode.USAGE)

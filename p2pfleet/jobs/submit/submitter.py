@@ -18,7 +18,7 @@ from p2pfleet.adapters.inputs.unit_names import UnitNames
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.ids import JobId, PeerId, sha256
 from p2pfleet.core.model.job import StopRule
 from p2pfleet.core.model.needs import BATCHES, CLASS
@@ -104,11 +104,10 @@ class Submitter:
             await self._driver.publish(draft.manifest)
             if not node.book.knows(sealed_id):
                 await trio.Path(self._rows_of(sealed_id)).unlink(missing_ok=True)
-                raise P2pfleetError(
+                raise usage_error(
                     "The job was not published: its terms are outside what the network allows.",
                     "Check --quorum, --confidence, --replicas-max and --expires-h (30 days at "
                     "most).",
-                    ExitCode.USAGE,
                 )
             if request.max_wrong is not None:
                 await self._driver.carry_out(ev.BoundRequested(sealed_id))
@@ -151,17 +150,15 @@ class Submitter:
             try:
                 await trio.to_thread.run_sync(input_files, map(Path, request.inputs))
             except P2pfleetError as error:
-                raise P2pfleetError(
+                raise usage_error(
                     f"The job's stored inputs were deleted to make room, and {error.message}",
                     "Restore the files, or publish the job again.",
-                    ExitCode.USAGE,
                 ) from error
         draft = await self._draft(request, holder, rows, {}, stored)
         if (draft.inputs, draft.manifest.model) != (retried.inputs, retried.manifest.model):
-            raise P2pfleetError(
+            raise usage_error(
                 "The model or the inputs have changed since the job was published.",
                 "Restore them, or publish a new job with 'p2pfleet submit'.",
-                ExitCode.USAGE,
             )
         return draft
 
@@ -267,10 +264,9 @@ class Submitter:
             ) from error
         _, before = await trio.to_thread.run_sync(self.retries, job)
         if before is not None:
-            raise P2pfleetError(
+            raise usage_error(
                 f"That job was retried before, as job {before.hex()[:12]}.",
                 f"When that job has ended: p2pfleet job retry {before.hex()[:12]}",
-                ExitCode.USAGE,
             )
         made = await self.submit(request_of(asked), drafted, retried)
         note["retry"] = made.hex()
@@ -354,10 +350,8 @@ def request_of(params: Mapping[str, Any]) -> SubmitRequest:
     try:
         return msgspec.convert(params, SubmitRequest)
     except msgspec.ValidationError as error:
-        raise P2pfleetError(
-            f"The job cannot be published: {error}.",
-            "See p2pfleet submit --help.",
-            ExitCode.USAGE,
+        raise usage_error(
+            f"The job cannot be published: {error}.", "See p2pfleet submit --help."
         ) from error
 
 

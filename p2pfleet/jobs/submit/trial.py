@@ -12,7 +12,7 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.inputs import parse_split
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.ids import Cid
 from p2pfleet.core.model.job import Comparison, Exact, RunOptions, UnitTable
 from p2pfleet.core.rules.comparison import FLOATS
@@ -278,10 +278,8 @@ async def batch_warnings(
 
 def _warning(text: str, remedy: str, strict: bool) -> str:
     if strict:
-        raise P2pfleetError(
-            f"The job was not published: {text}.",
-            f"{remedy} Omit --strict to publish it anyway.",
-            ExitCode.USAGE,
+        raise usage_error(
+            f"The job was not published: {text}.", f"{remedy} Omit --strict to publish it anyway."
         )
     return f"{text}. {remedy}"
 

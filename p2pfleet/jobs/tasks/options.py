@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.decoding import TEMPERATURE_MAX, TOKENS_MAX, Decoding
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
 
@@ -147,7 +147,7 @@ class BadItem(Exception):
 
 def refusal(message: str, advice: str) -> P2pfleetError:
     """Return the error for a model, option or input that the task cannot use."""
-    return P2pfleetError(message, advice, ExitCode.USAGE)
+    return usage_error(message, advice)
 
 
 def job_name(kind: str, model: str) -> str:

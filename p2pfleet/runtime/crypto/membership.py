@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta
 from nacl.signing import SigningKey
 
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import (
     MEMBER_PAGES,
@@ -120,11 +120,10 @@ def _check_room(pages: dict[int, Members]) -> None:
         for page in pages.values()
     )
     if total > MAX_MEMBERS or crowded:
-        raise P2pfleetError(
+        raise usage_error(
             f"The member list is full: {total:,} keys including removed ones; the limit is "
             f"{MAX_MEMBERS:,} ({MEMBERS_A_PAGE} per key prefix).",
             "Use shorter names, or create a new network.",
-            ExitCode.USAGE,
         )
 
 
@@ -138,18 +137,16 @@ def check_owner(network: NetworkFile, signer: Signer) -> None:
     """Raises :class:`P2pfleetError` unless ``signer`` owns ``network`` and that is closed."""
     parameters = network.parameters
     if not parameters.closed:
-        raise P2pfleetError(
+        raise usage_error(
             f"The network {parameters.name} is open: anyone can join.",
             "Create a closed network with: p2pfleet network create --closed FILE",
-            ExitCode.USAGE,
         )
     if parameters.owner != signer.peer:
         assert parameters.owner is not None
-        raise P2pfleetError(
+        raise usage_error(
             f"The network {parameters.name} belongs to {peer_text(parameters.owner)}; this key is "
             f"{peer_text(signer.peer)}.",
             "Run the command with the --data-dir of the network's owner.",
-            ExitCode.USAGE,
         )
 
 
@@ -193,20 +190,17 @@ def write_invitation(
     """
     check_owner(network, signer)
     if not 0 < life_ms <= INVITATION_LIFE_MS or not 1 <= uses <= INVITATION_USES_MAX:
-        raise P2pfleetError(
-            "An invitation is limited to 30 days and 256 peers.",
-            "Choose fewer --hours or --uses.",
-            ExitCode.USAGE,
+        raise usage_error(
+            "An invitation is limited to 30 days and 256 peers.", "Choose fewer --hours or --uses."
         )
     key = PeerId(bytes(SigningKey(seed).verify_key))
     body = Invitation(network.id, signer.peer, key, name, uses, now_ms, now_ms + life_ms)
     try:
         body = decode(encode(body), Invitation, MAX_FRAME_BYTES)
     except Malformed as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"{name!r:.60} is not a valid member name.",
             "Use at most 40 characters, and no line breaks.",
-            ExitCode.USAGE,
         ) from error
     text = _InvitationText(
         network.parameters,
@@ -224,10 +218,9 @@ def read_invitation(text: str) -> OpenedInvitation:
     try:
         return _opened_invitation("".join(text.split()))
     except (Malformed, ValueError, binascii.Error) as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"This is not a valid invitation: {error}.",
             "Copy all of it, starting with p2pfleet-invitation-1:, or ask for a new one.",
-            ExitCode.USAGE,
         ) from error
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile, SignedRequirement
 from p2pfleet.core.wire.codec import encode
@@ -46,11 +46,10 @@ def with_requirement(
     owner = network.parameters.owner
     if owner != signer.peer:
         named = "has no owner" if owner is None else f"belongs to {peer_text(owner)}"
-        raise P2pfleetError(
+        raise usage_error(
             f"The network {network.parameters.name} {named}; this key is {peer_text(signer.peer)}.",
             "Run the command with the --data-dir of the owner's node. The owner is set when a "
             "network is created (p2pfleet network create --owned).",
-            ExitCode.USAGE,
         )
     before = -1
     if network.requirement is not None:
@@ -60,10 +59,9 @@ def with_requirement(
     try:
         body = msgspec.msgpack.decode(encode(body), type=Requirement)
     except (msgspec.ValidationError, UnicodeError) as error:
-        raise P2pfleetError(
+        raise usage_error(
             f"{onnxruntime!r:.60} is not a valid version.",
             "Use numbers separated by dots, such as 1.32.0.",
-            ExitCode.USAGE,
         ) from error
     signature = signer.seal(body).signature
     return msgspec.structs.replace(

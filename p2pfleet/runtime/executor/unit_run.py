@@ -13,7 +13,7 @@ from typing import Any
 
 import trio
 
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256, cid_sha256, peer_text
 from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable, RunOptions
 from p2pfleet.core.rules.admission import beyond
@@ -213,19 +213,17 @@ async def _blobs(
         options = options_of(units)
         count, unit = options.items or manifest.units, options.unit_of(number)
         if not 0 <= number < count:
-            raise P2pfleetError(
+            raise usage_error(
                 f"The job has no unit {number}: they are numbered from 0 to {count - 1}.",
                 f"See `p2pfleet job show {job.hex()[:12]}`.",
-                ExitCode.USAGE,
             )
         lock = None
         if isinstance(units, PrivateTable):
             if secret_of is None:
-                raise P2pfleetError(
+                raise usage_error(
                     "The job is private: its inputs are encrypted, and only its publisher can look "
                     "at one.",
                     "A volunteer gets a unit's key only while it has a claim on the unit.",
-                    ExitCode.USAGE,
                 )
             lock = JobCipher(secret_of(manifest.salt), manifest.salt).unit(unit)
         what = "model"

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import msgspec
 from msgspec import Meta
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.job import MAX_SHARDS, Confidence, StopRule
 from p2pfleet.core.rules.certificate import missing
 from p2pfleet.core.rules.credibility import CHECKS_MAX
@@ -158,16 +158,14 @@ def load_network_scenario(path: Path) -> NetworkScenario:
     """The scenario in ``path``. Raises :class:`ScenarioError` with every mistake in it, and
     :class:`P2pfleetError` if it cannot be read or is one for the simulator."""
     if is_simulation(path):
-        raise P2pfleetError(
+        raise usage_error(
             f"{path} is a scenario for the simulator: it names kinds of machines.",
             f"Run it with: p2pfleet sim {shlex.quote(str(path))}",
-            ExitCode.USAGE,
         )
     if is_fleet(path):
-        raise P2pfleetError(
+        raise usage_error(
             f"{path} describes a fleet on paper, for the simulator only.",
             f"Run it with: p2pfleet sim {shlex.quote(str(path))}",
-            ExitCode.USAGE,
         )
     with path.open("rb") as file:
         data = file.read(MAX_FILE_BYTES)

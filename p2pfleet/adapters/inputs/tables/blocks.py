@@ -18,7 +18,7 @@ from p2pfleet.adapters.inputs.tables.messages import Block, Numbers, Request
 from p2pfleet.adapters.inputs.tables.opening import open_table
 from p2pfleet.adapters.inputs.tables.spelling import readings
 from p2pfleet.adapters.inputs.tables.table import Table, TableBatch, listed
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.ports.sandbox import TensorSpec
 
 _Shape = tuple[int, ...]
@@ -32,10 +32,9 @@ def read_blocks(path: Path, request: Request) -> Iterator[Block]:
         if first is None:
             raise P2pfleetError(f"{path} has no rows.", "Write a file with at least one.")
         if len(first.errors) == first.rows.num_rows:
-            raise P2pfleetError(
+            raise usage_error(
                 f"{path} does not start with a readable row: {first.errors[0]}.",
                 "Correct the file, or export it again.",
-                ExitCode.USAGE,
             )
         converter = _Converter(table, first, request)
         start = 0
@@ -162,11 +161,10 @@ def _check_type(table: Table, name: str) -> None:
     kind = table.schema.field(name).type
     element = cells.element_type(kind)
     if not (cells.is_numeric(element) or cells.is_text(element) or pa.types.is_null(element)):
-        raise P2pfleetError(
+        raise usage_error(
             f"{table.name}: column {name[:60]!r} has the type {str(kind)[:80]}.",
             "A model takes numbers or lists of numbers: convert the column, or choose others "
             "with --columns.",
-            ExitCode.USAGE,
         )
 
 
@@ -192,9 +190,8 @@ def _notes(table: Table, specs: Sequence[TensorSpec], choice: Choice, guessed: b
 
 def _ambiguous(table: Table, place: str, name: str, cell: str) -> P2pfleetError:
     first, second = sorted(readings(cell).values(), key=lambda number: abs(float(number)))
-    return P2pfleetError(
+    return usage_error(
         f"{table.name}, {place}, column {name[:60]!r}: {cell[:40]!r} can mean {first} or {second}, "
         "and no other cell shows the decimal mark.",
         "Save the numbers without thousands separators; for decimals, add a 0 to this one.",
-        ExitCode.USAGE,
     )

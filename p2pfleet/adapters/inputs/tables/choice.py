@@ -15,7 +15,7 @@ from p2pfleet.adapters.inputs.tables.cells import element_type, is_numeric, is_t
 from p2pfleet.adapters.inputs.tables.columnar import UNNAMED_INDEX
 from p2pfleet.adapters.inputs.tables.spelling import is_number
 from p2pfleet.adapters.inputs.tables.table import Table, listed
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.ports.sandbox import TensorSpec
 
 Choice = dict[str, list[str]]
@@ -76,11 +76,10 @@ def choose_columns(
     if len(specs) != 1:
         missing = [name for name, found in named.items() if len(found) != 1]
         if missing:
-            raise P2pfleetError(
+            raise usage_error(
                 f"{table.name} has no column for the model's input {listed(missing)}.",
                 f"It has {listed(table.schema.names)}. Rename them, or give one column for each "
                 f"of {listed(list(named))} with --columns A,B.",
-                ExitCode.USAGE,
             )
         return named
     (spec,) = specs
@@ -127,11 +126,10 @@ def _as_asked(
         return {spec.name: [name] for spec, name in zip(specs, names, strict=True)}
     wants = ", ".join(f"{spec.name!r} {describe(spec.dtype, spec.shape)}" for spec in specs[:8])
     count = len(specs) if len(specs) != 1 else _width(specs[0]) or "a list column"
-    raise P2pfleetError(
+    raise usage_error(
         f"--columns selects {len(names)} of the columns of {table.name}, but the model takes "
         f"{wants}.",
         f"Select {count}, in the model's order.",
-        ExitCode.USAGE,
     )
 
 
@@ -192,11 +190,10 @@ def _undecided(
     width = _width(spec)
     wants = f"the model's input {spec.name!r} is {describe(spec.dtype, spec.shape)}"
     if not numeric:
-        return P2pfleetError(
+        return usage_error(
             f"{table.name} has no column of numbers, and {wants}.",
             f"Its columns are {listed(table.schema.names)}. For texts, use 'p2pfleet embed' or "
             "'p2pfleet classify'.",
-            ExitCode.USAGE,
         )
     shown = features if width is not None and len(features) > width else numeric
     names = [one.name for one in shown]
@@ -212,9 +209,8 @@ def _undecided(
         adjacent = order[order.index(example[0]) :][: len(example)] == example
         text = f"{example[0]}:{example[-1]}" if adjacent and example[6:] else ",".join(example)
         advice = f"Choose the columns in the model's order, as in --columns {shlex.quote(text)}."
-    return P2pfleetError(
+    return usage_error(
         f"{table.name} has {len(names)} numeric column{'s' * (len(names) > 1)} "
         f"({listed(names)}{sizes}), but {wants}.",
         advice,
-        ExitCode.USAGE,
     )

@@ -26,7 +26,7 @@ from p2pfleet.adapters.inputs.tables.table import (
     add_note,
     unique_names,
 )
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 
 _HEAD_LINES, _HEAD_CHARS = 200, 2**20
 _TOTAL = re.compile(r"\s*((grand )?totals?|sum|summe|gesamt):?\s*", re.IGNORECASE)
@@ -46,7 +46,7 @@ def open_delimited(path: Path) -> Table:
     text.check_width(path, max((max(map(line.count, ",;\t|")) for line in head[:1]), default=0))
     layout = find_layout(head)
     if layout is None:
-        raise P2pfleetError(f"{path} is empty.", "Export it again.", ExitCode.USAGE)
+        raise usage_error(f"{path} is empty.", "Export it again.")
     text.check_width(path, len(layout.names))
     notes += [f"{path.name} {clause}" for clause in layout.notes]
     header = (name.encode(errors="replace").decode() for name in layout.names)

@@ -13,7 +13,7 @@ from p2pfleet.adapters.inputs.bundles import Array
 from p2pfleet.adapters.inputs.row_index import RowIndexWriter
 from p2pfleet.adapters.inputs.tables.messages import Block, Request
 from p2pfleet.adapters.inputs.tables.process import blocks_from_process
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.ports.sandbox import ModelSignature
 
 DEFAULT_ROWS = 1_000
@@ -183,4 +183,4 @@ def _record(
 
 
 def _refused(message: str) -> P2pfleetError:
-    return P2pfleetError(message, "Correct the table, or choose with --columns.", ExitCode.USAGE)
+    return usage_error(message, "Correct the table, or choose with --columns.")

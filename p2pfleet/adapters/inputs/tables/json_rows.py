@@ -24,7 +24,7 @@ from p2pfleet.adapters.inputs.tables.table import (
     TableBatch,
     unique_names,
 )
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.wire.tensors import MAX_RANK
 
 _CHUNK_CHARS = 2**16
@@ -105,7 +105,7 @@ def _check_is_table(
     advice = "Write one object per line: frame.to_json(path, orient='records', lines=True)."
     if first is None or not kinds:
         fault = f": line {first[0]} {first[2]}" if first and isinstance(first[2], str) else ""
-        raise P2pfleetError(f"{path} has no rows{fault}.", advice, ExitCode.USAGE)
+        raise usage_error(f"{path} has no rows{fault}.", advice)
     if single and _MIXED in kinds.values() and not {(0, "str")} & set(kinds.values()):
         raise P2pfleetError(f"{path} is one nested object, not a list of rows.", advice)
 
@@ -189,10 +189,9 @@ def _values(path: Path, file: text.TextFile, is_array: bool) -> Iterator[tuple[i
 
 
 def _broken(path: Path, line: int, fault: str) -> P2pfleetError:
-    return P2pfleetError(
+    return usage_error(
         f"{path} is not valid JSON in the row at line {line}: {fault}.",
         "Correct it, or write one object per line, so that a bad row does not affect the others.",
-        ExitCode.USAGE,
     )
 
 

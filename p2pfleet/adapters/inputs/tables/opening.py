@@ -10,7 +10,7 @@ from pathlib import Path
 from p2pfleet import extras
 from p2pfleet.adapters.inputs.reading import open_regular
 from p2pfleet.adapters.inputs.tables.table import Table
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 
 PARQUET_MAGIC = b"PAR1"
 ARROW_MAGIC = b"ARROW1"
@@ -61,10 +61,9 @@ def open_table(source: object) -> Iterator[Table]:
         yield _open_file(Path(os.fsdecode(source)).expanduser())
         return
     if not is_table(source):
-        raise P2pfleetError(
+        raise usage_error(
             f"a {type(source).__name__} is not a table.",
             "Pass the path of a table, a DataFrame or an Arrow table.",
-            ExitCode.USAGE,
         )
     extras.require("pyarrow", f"reading a {type(source).__name__}")
     from p2pfleet.adapters.inputs.tables import columnar
@@ -98,10 +97,9 @@ def _open_file(path: Path) -> Table:
         start = stream.read(len(ARROW_MAGIC))
     suffix = table_suffix(path)
     if suffix in _WORKBOOKS or start.startswith(_WORKBOOK_MAGICS):
-        raise P2pfleetError(
+        raise usage_error(
             f"{path} is a spreadsheet workbook or an archive, which p2pfleet does not read.",
             'Save the sheet as "CSV UTF-8", or pass pandas.read_excel(...) in Python.',
-            ExitCode.USAGE,
         )
     extras.require("pyarrow", f"reading {path}")
     from p2pfleet.adapters.inputs.tables import columnar, delimited, json_rows
@@ -111,9 +109,7 @@ def _open_file(path: Path) -> Table:
     if start == ARROW_MAGIC:
         return columnar.open_arrow(path)
     if suffix in _BINARY:
-        raise P2pfleetError(
-            f"{path} does not start like a {suffix} file.", "Write it again.", ExitCode.USAGE
-        )
+        raise usage_error(f"{path} does not start like a {suffix} file.", "Write it again.")
     if suffix in _JSON:
         return json_rows.open_json(path, whole=suffix == ".json")
     if suffix in _DELIMITED:

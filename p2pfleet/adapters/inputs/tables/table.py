@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import usage_error
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -75,10 +75,9 @@ class Table:
         found = self.find(asked)
         if len(found) == 1:
             return found[0]
-        raise P2pfleetError(
+        raise usage_error(
             f"{self.name} has {'several columns like' if found else 'no column'} {asked[:80]!r}.",
             f"Choose from {listed(found or self.schema.names)}.",
-            ExitCode.USAGE,
         )
 
 

@@ -18,7 +18,7 @@ from typing import IO, cast
 
 from p2pfleet.adapters.inputs.reading import open_regular
 from p2pfleet.adapters.inputs.tables.table import add_note
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 
 MAX_ROW_CHARS = 16 * 2**20
 MAX_COLUMNS = 100_000
@@ -86,11 +86,10 @@ class TextFile:
             return text.translate(_WINDOWS_1252)
         if self._seen_utf8:
             return text
-        raise P2pfleetError(
+        raise usage_error(
             f"{self._path} has an unknown encoding: line {line} is not UTF-8, UTF-16 or "
             "Windows-1252.",
             _SAVE_AS_UTF8,
-            ExitCode.USAGE,
         )
 
 
@@ -101,20 +100,18 @@ def is_garbled(text: str) -> bool:
 
 def too_long(path: Path, line: int) -> P2pfleetError:
     """Return the error for a row beyond ``MAX_ROW_CHARS``."""
-    return P2pfleetError(
+    return usage_error(
         f"{path}: line {line} is longer than the limit of {MAX_ROW_CHARS:,} characters.",
         "Put each row on its own line, or use Parquet or .npz for larger rows.",
-        ExitCode.USAGE,
     )
 
 
 def check_width(path: Path, columns: int) -> None:
     """Raise :class:`P2pfleetError` for more than ``MAX_COLUMNS`` columns."""
     if columns > MAX_COLUMNS:
-        raise P2pfleetError(
+        raise usage_error(
             f"{path} has more than {MAX_COLUMNS:,} columns, the limit for a text file.",
             "Put the numbers of a row into one list, or use Parquet or .npz.",
-            ExitCode.USAGE,
         )
 
 
@@ -145,5 +142,5 @@ def _encoding(path: Path, start: bytes) -> str:
     if max(even, odd) > len(start) / 8 + 4 * min(even, odd):
         return "utf-16-be" if even > odd else "utf-16-le"
     if len(_BINARY.findall(start)) > 2 + len(start) / 32 or even + odd > len(start) / 2:
-        raise P2pfleetError(f"{path} is not a text file.", _SAVE_AS_UTF8, ExitCode.USAGE)
+        raise usage_error(f"{path} is not a text file.", _SAVE_AS_UTF8)
     return "utf-8-sig"

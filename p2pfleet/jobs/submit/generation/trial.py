@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from p2pfleet.adapters.inputs import arrays_from_bundle
 from p2pfleet.adapters.sandbox.inside.generation.sampling import SKETCH_COLUMNS
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
 from p2pfleet.core.model.decoding import DRAFT_TOKENS_MAX, Decoding
 from p2pfleet.core.model.job import Exact, RunOptions
@@ -55,10 +55,9 @@ class Prompts(Samples):
             prompt, limit = np.empty(0), 0
         limit = min(limit, self._max_tokens)
         if not len(prompt) or prompt.min() < 0 or limit < 1:
-            raise P2pfleetError(
+            raise usage_error(
                 f"The prompt {sample.name} is empty, has a negative token id, or allows no answer.",
                 "Give each prompt at least one token, and a max_tokens of at least 1.",
-                ExitCode.USAGE,
             )
         self.count += 1
         self.total += len(prompt) + limit
@@ -87,9 +86,7 @@ def checked(request: SubmitRequest) -> SubmitRequest:
     }
     for option, value in foreign.items():
         if value:
-            raise P2pfleetError(
-                f"{option} does not apply to text generation.", "Leave it out.", ExitCode.USAGE
-            )
+            raise usage_error(f"{option} does not apply to text generation.", "Leave it out.")
     return replace(request, batch=1, ringers=0)
 
 
