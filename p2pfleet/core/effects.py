@@ -80,7 +80,7 @@ class SaveSeed(_Effect, frozen=True, tag="SaveSeed"):
     seed: OwnSeed
 
 
-class Move(_Effect, frozen=True):
+class ReputationUpdate(_Effect, frozen=True):
     """What one unit means for a peer's record; ``kind`` as in ``rules.reputation``."""
 
     unit: int
@@ -88,12 +88,12 @@ class Move(_Effect, frozen=True):
     kind: str
 
 
-class SaveMoves(_Effect, frozen=True, tag="SaveMoves"):
+class SaveReputationUpdates(_Effect, frozen=True, tag="SaveMoves"):
     """Moves of records by a job of this node's own. Of one (job, unit, peer) the last one counts;
     an empty ``kind`` takes it back. They are part of the totals once the job has ended."""
 
     job: JobId
-    rows: tuple[Move, ...]
+    rows: tuple[ReputationUpdate, ...]
 
 
 class SaveAudits(_Effect, frozen=True, tag="SaveAudits"):
@@ -245,7 +245,7 @@ Write = (
     | SaveFrame
     | SaveUnits
     | SaveSeed
-    | SaveMoves
+    | SaveReputationUpdates
     | SaveAudits
     | SaveRecords
     | SaveEarnings

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from p2pfleet.core.effects import Earning, KeyGiven, Move, OwnSeed, RecordRow, UnitRow
+from p2pfleet.core.effects import Earning, KeyGiven, OwnSeed, RecordRow, ReputationUpdate, UnitRow
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import Digest, JobId, PeerId
@@ -47,15 +47,15 @@ class _Event(msgspec.Struct, frozen=True):
 class Started(_Event, frozen=True, tag="Started"):
     """First event of a run. ``wall_ms`` is the wall clock at this event's ``now``.
 
-    ``coin`` is a secret of 32 bytes, drawn anew for every run: it decides which units this node
-    audits, so that nobody else can tell.
+    ``sampling_secret`` is 32 random bytes, new in every run. It decides which units this node
+    audits, so that no peer can predict them.
     """
 
     incarnation: int
     wall_ms: int
     software: str
     addresses: tuple[str, ...]
-    coin: bytes = bytes(32)
+    sampling_secret: bytes = msgspec.field(default=bytes(32), name="coin")
 
 
 class AddressesChanged(_Event, frozen=True, tag="AddressesChanged"):
@@ -92,7 +92,7 @@ class JobRestored(_Event, frozen=True, tag="JobRestored"):
     state: str
     closure: VerifiedClosure | None
     units: tuple[UnitRow, ...]
-    moves: tuple[Move, ...]
+    moves: tuple[ReputationUpdate, ...]
     snapshots: tuple[VerifiedSnapshot, ...] = ()
     seeds: tuple[OwnSeed, ...] = ()
     earnings: tuple[Earning, ...] = ()

@@ -472,9 +472,9 @@ async def _restore(
     # No node starts twice in a second, and its frames need not tell more of when it did.
     second_ms = wall_ms // 1000 * 1000
     incarnation = await trio.to_thread.run_sync(store.next_incarnation, second_ms)
-    coin = secrets.token_bytes(32)
+    sampling_secret = secrets.token_bytes(32)
     software = f"p2pfleet/{__version__}"
-    await driver.submit(ev.Started(incarnation, wall_ms, software, told, coin))
+    await driver.submit(ev.Started(incarnation, wall_ms, software, told, sampling_secret))
     notes = config.data_dir / SUBMITTED
     await restore(driver.submit, store, config.network, driver.node.me, notes)
     await driver.durable()

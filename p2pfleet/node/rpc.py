@@ -15,7 +15,7 @@ from p2pfleet.core.model.ids import peer_text
 from p2pfleet.energy.usage import DAYS_MAX
 from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, NAMES_MAX, Cursor
 from p2pfleet.jobs.results.writer import RETRY
-from p2pfleet.jobs.submit.prepare import Draft
+from p2pfleet.jobs.submit.prepare import PreparedJob
 from p2pfleet.jobs.submit.submission import limits_of
 from p2pfleet.jobs.submit.submitter import answer, request_of
 from p2pfleet.node.service import RunningNode, peer_named
@@ -111,7 +111,7 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
         return await node.account(node.find_job(_text(params, "job")))
 
     async def submit(params: Mapping[str, Any]) -> Any:
-        drafts: list[Draft] = []
+        drafts: list[PreparedJob] = []
         job = await node.submit(request_of(params), drafts.append)
         return answer(job, drafts)
 
@@ -119,7 +119,7 @@ def methods_of(node: RunningNode) -> dict[str, Method]:
         return await node.estimate(request_of(params))
 
     async def retry(params: Mapping[str, Any]) -> Any:
-        drafts: list[Draft] = []
+        drafts: list[PreparedJob] = []
         changes = params.get("changes")
         if not isinstance(changes, dict):
             raise usage_error("'changes' is missing.", "See p2pfleet --help.")

@@ -26,7 +26,7 @@ from p2pfleet.core.model.ids import Digest, JobId, Millis, PeerId, cid_sha256, p
 from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable
 from p2pfleet.core.rules.jobs_record import jobs_key
 from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
-from p2pfleet.core.state.node.survey import Terms
+from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedManifest
 from p2pfleet.energy.usage import ledger_view
@@ -36,7 +36,7 @@ from p2pfleet.jobs.results.reader import signed_retry
 from p2pfleet.jobs.results.summary import account_at
 from p2pfleet.jobs.results.writer import RETRY, Progress, write_results
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, shortfall
-from p2pfleet.jobs.submit.prepare import Draft, SubmitRequest
+from p2pfleet.jobs.submit.prepare import PreparedJob, SubmitRequest
 from p2pfleet.jobs.submit.submitter import SUBMITTED, Submitter, told_of
 from p2pfleet.node.job_cleanup import FinishedJobs, removal
 from p2pfleet.node.own_machines import OwnMachines
@@ -148,7 +148,7 @@ class RunningNode:
     # ---- jobs --------------------------------------------------------------------------------
 
     async def submit(
-        self, request: SubmitRequest, drafted: Callable[[Draft], None] | None = None
+        self, request: SubmitRequest, drafted: Callable[[PreparedJob], None] | None = None
     ) -> JobId:
         """Read, check and publish a job; when this returns the job is durable.
 
@@ -163,7 +163,7 @@ class RunningNode:
         draft = await self._submitter.draft(request)
         assert draft.first is not None
         chosen = draft.table.chosen if isinstance(draft.table, PrivateTable) else ()
-        network = await self._capacity(Terms(draft.manifest, draft.needs, chosen))
+        network = await self._capacity(JobNeeds(draft.manifest, draft.needs, chosen))
         told, lacking = (
             told_of([draft]),
             shortfall(draft.manifest, network, draft.options.weights_bytes),
@@ -177,7 +177,7 @@ class RunningNode:
             "notes": told["notes"] + lacking["notes"],
         }
 
-    async def _capacity(self, terms: Terms) -> NetworkCapacity:
+    async def _capacity(self, terms: JobNeeds) -> NetworkCapacity:
         """Ask the volunteers who can take a job. A node that has just started waits for more."""
         while True:
             await refresh_offers(self._driver, self._clock)
@@ -429,7 +429,7 @@ class RunningNode:
         return await trio.to_thread.run_sync(own_lock, self._packs, manifest, self._secret_of)
 
     async def retry(
-        self, job: JobId, changes: Mapping[str, Any], drafted: Callable[[Draft], None]
+        self, job: JobId, changes: Mapping[str, Any], drafted: Callable[[PreparedJob], None]
     ) -> JobId:
         """Publish the units of an own job that is over without an answer again, as a job of their
         own with some terms changed (fields of :class:`SubmitRequest`)."""

@@ -10,9 +10,9 @@ import msgspec
 from p2pfleet.core.effects import (
     Earning,
     KeyGiven,
-    Move,
     OwnSeed,
     RecordRow,
+    ReputationUpdate,
     SaveDelegation,
     Write,
 )
@@ -111,7 +111,7 @@ class Store(AddressBook, Protocol):
         """The records over all jobs that have ended, sorted by (class, peer)."""
         ...
 
-    def moves(self, job: JobId) -> list[Move]:
+    def moves(self, job: JobId) -> list[ReputationUpdate]:
         """The moves of a job of one's own, in the order in which they were first saved."""
         ...
 

@@ -39,7 +39,7 @@ from p2pfleet.core.effects import (
     Report,
     SaveEarnings,
     SaveFrame,
-    SaveMoves,
+    SaveReputationUpdates,
     SaveUnits,
     Send,
     SendFrames,
@@ -105,7 +105,16 @@ DRAIN_STEPS = 50
 _WRITES = frozenset(get_args(Write))
 _NEWS = frozenset(get_args(UnitNews))
 _SILENT = frozenset(
-    {SaveFrame, SaveUnits, SaveMoves, SaveEarnings, Fetch, CheckCommitments, Report, Watch}
+    {
+        SaveFrame,
+        SaveUnits,
+        SaveReputationUpdates,
+        SaveEarnings,
+        Fetch,
+        CheckCommitments,
+        Report,
+        Watch,
+    }
 )
 """Effects for whose sake nothing has to be on the disk yet."""
 

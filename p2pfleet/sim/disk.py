@@ -156,7 +156,7 @@ class Disk:
             case ef.SaveSeed(seed=seed):
                 assert commitment.seed_hash(seed.seed) == seed.seed_hash, "under another's hash"
                 self.jobs[write.job].seeds.setdefault(seed.seed_hash, seed)
-            case ef.SaveMoves():
+            case ef.SaveReputationUpdates():
                 moves = self.jobs[write.job].moves
                 for move in write.rows:
                     if move.kind:
@@ -252,7 +252,7 @@ class Disk:
                 stored.state,
                 closure,
                 tuple(row for _, row in sorted(stored.units.items())),
-                tuple(ef.Move(*of, kind) for of, kind in stored.moves.items()),
+                tuple(ef.ReputationUpdate(*of, kind) for of, kind in stored.moves.items()),
                 tuple(_snapshot(sealed) for sealed in stored.snapshots.values()),
                 tuple(stored.seeds.values()),
                 _earnings(stored) if due else (),

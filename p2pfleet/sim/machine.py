@@ -148,8 +148,8 @@ class Machine:
         incarnation = self.disk.next_incarnation(wall_ms)
         self.world.trace.note(kernel.now, self.name, "starts")
         life = self.life
-        coin = kernel.random.randbytes(32)
-        self.tell(ev.Started(incarnation, wall_ms, "simulated", (), coin))
+        sampling_secret = kernel.random.randbytes(32)
+        self.tell(ev.Started(incarnation, wall_ms, "simulated", (), sampling_secret))
         for event in list(self.disk.restore(self.peer)):
             self._inbox.append(event)
         self._turn()

@@ -92,7 +92,7 @@ class Story:
                     for row in rows
                     if row.unit == self.unit
                 ]
-            case ef.SaveMoves(job=self.job, rows=moves):
+            case ef.SaveReputationUpdates(job=self.job, rows=moves):
                 return [
                     f"judges {self._name(move.peer)}: {move.kind}"
                     for move in moves

@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from p2pfleet.sim.table_job import JobRun, Outcome, Terms
+from p2pfleet.sim.table_job import JobRun, Outcome, TableTerms
 from p2pfleet.sim.table_rivals import Fleet, Majority, adaptive, majority
 
 PEERS = 200
@@ -188,7 +188,7 @@ def _measure(
 ) -> Row:
     peers, units = (QUICK_PEERS, QUICK_UNITS) if quick else (PEERS, JOB_UNITS)
     jobs = 1 if quick else cell.jobs
-    terms = Terms(
+    terms = TableTerms(
         round(cell.faulty_ppm * cell.guess),
         cell.error_ppb,
         online=cell.online,
@@ -284,7 +284,7 @@ def _theta(error_ppb: int) -> str:
 
 def lines(made: Table) -> list[str]:
     """The table for people: a paragraph on how to read it, a block after the other, the targets."""
-    units, terms = QUICK_UNITS if made.quick else JOB_UNITS, Terms(FAULTY_PPM[0], ERROR_PPB[0])
+    units, terms = QUICK_UNITS if made.quick else JOB_UNITS, TableTerms(FAULTY_PPM[0], ERROR_PPB[0])
     text = [
         f"Credibility, seed {made.seed}"
         + (" (quick: the intervals are unreliable)" if made.quick else ""),

@@ -26,7 +26,7 @@ from p2pfleet.sim.scenario import (
     Scenario,
 )
 from p2pfleet.sim.table import HISTORY, Share
-from p2pfleet.sim.table_job import JobRun, Terms
+from p2pfleet.sim.table_job import JobRun, TableTerms
 from p2pfleet.sim.table_rivals import Fleet
 
 PEERS = 10
@@ -91,11 +91,11 @@ def cross_check(seed: int, quick: bool, progress: Callable[[str], None]) -> Cros
         for rate in SABOTAGE:
             progress(f"f = {faulty_ppm / 1e6:g}, s = {rate:g}, in the full simulator")
             fleet = Fleet(PEERS, UNITS, faulty_ppm, rate, HISTORY)
-            made.cells.append(compare(fleet, Terms(faulty_ppm, error_ppb), seeds))
+            made.cells.append(compare(fleet, TableTerms(faulty_ppm, error_ppb), seeds))
     return made
 
 
-def compare(fleet: Fleet, terms: Terms, seeds: range) -> Compared:
+def compare(fleet: Fleet, terms: TableTerms, seeds: range) -> Compared:
     """Run one cell in the model, and in the full simulator under two or more ``seeds``."""
     cell = f"{fleet.faulty_ppm}/{terms.error_ppb}/{fleet.sabotage}"
     model = [
@@ -133,7 +133,7 @@ def _standard_error(values: Sequence[float]) -> float:
     return stdev(values) / math.sqrt(len(values))
 
 
-def _scenario(fleet: Fleet, terms: Terms, seeds: int, chance: random.Random) -> Scenario:
+def _scenario(fleet: Fleet, terms: TableTerms, seeds: int, chance: random.Random) -> Scenario:
     """Return the cell as a scenario, with each peer's history in the publisher's records."""
     peers = zip(fleet.faulty(), fleet.records(chance), strict=True)
     adversary: Adversary = "on-off" if fleet.on_off else "sybil"

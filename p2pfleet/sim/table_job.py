@@ -28,7 +28,7 @@ their chance at a unit."""
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class TableTerms:
     """What the publisher assumes and asks for; all other terms are the defaults.
 
     Attributes:
@@ -77,7 +77,7 @@ class Outcome:
 class JobRun:
     """One job from its first vote to its last lot. A vote or result is ``True`` if it is right."""
 
-    def __init__(self, fleet: Fleet, terms: Terms, chance: random.Random) -> None:
+    def __init__(self, fleet: Fleet, terms: TableTerms, chance: random.Random) -> None:
         self._fleet = fleet
         self._terms = terms
         self._chance = chance

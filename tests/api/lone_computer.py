@@ -26,7 +26,7 @@ from p2pfleet.jobs.results.batches import Batching, failures_among, items_in
 from p2pfleet.jobs.results.outcomes import LETTERS, Answer, Changes
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate
 from p2pfleet.jobs.submit.packing import read_input
-from p2pfleet.jobs.submit.prepare import Draft, prepare, read_signature
+from p2pfleet.jobs.submit.prepare import PreparedJob, prepare, read_signature
 from p2pfleet.jobs.submit.submission import limits_of
 from p2pfleet.jobs.submit.submitter import answer, request_of, told_of
 from p2pfleet.node.data_dir import DataDir
@@ -40,7 +40,7 @@ CONFIG = SandboxConfig(idle=False, nice=0)
 class LoneJob:
     """``states`` and ``digests`` by protocol unit; what is not in there is open."""
 
-    def __init__(self, draft: Draft) -> None:
+    def __init__(self, draft: PreparedJob) -> None:
         self.draft = draft
         self.state = "active"
         self.removed = False
@@ -105,7 +105,7 @@ class LoneComputer:
         here = NetworkCapacity(slots=(1,), publishers=0, checks=None, cpu_w=10.0, told=True)
         return {**estimate(draft.manifest, draft.first, here), **told_of([draft])}
 
-    async def _draft(self, params: dict[str, Any]) -> Draft:
+    async def _draft(self, params: dict[str, Any]) -> PreparedJob:
         return await prepare(
             request_of(params),
             packs=self._packs,

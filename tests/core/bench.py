@@ -289,9 +289,9 @@ def states(effects: list[Any]) -> list[tuple[int, str]]:
     return [(row.unit, row.state) for each in only(ef.SaveUnits, effects) for row in each.rows]
 
 
-def moves(effects: list[Any]) -> list[ef.Move]:
+def moves(effects: list[Any]) -> list[ef.ReputationUpdate]:
     """Every move of a record that was written."""
-    return [move for each in only(ef.SaveMoves, effects) for move in each.rows]
+    return [move for each in only(ef.SaveReputationUpdates, effects) for move in each.rows]
 
 
 def publishing(

@@ -55,8 +55,10 @@ class Machine(machine.Machine):
         consent = Consent(self.capability, trusted=self.cluster.trusted, owner=OWNER)
         self.node = Node.create(self.peer, NETWORK, self.kind.slots, roles, consent)
         self.clock = Clock(kernel.random.randrange(10**9), 0, 0)
-        wall_ms, coin = self.clock.wall(kernel.now), kernel.random.randbytes(32)
-        self.tell(ev.Started(self.disk.next_incarnation(wall_ms), wall_ms, "test", (), coin))
+        wall_ms, sampling_secret = self.clock.wall(kernel.now), kernel.random.randbytes(32)
+        self.tell(
+            ev.Started(self.disk.next_incarnation(wall_ms), wall_ms, "test", (), sampling_secret)
+        )
         for event in list(self.disk.restore(self.peer)):
             self.tell(event)
         self.world.network.rewire(self.number)

@@ -21,7 +21,7 @@ from p2pfleet.core.model.ids import Digest, JobId, NetworkId, PeerId, cid_of, sh
 from p2pfleet.core.model.job import Exact, UnitInput, UnitTable
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.jobs.submit.prepare import Draft, Pin
+from p2pfleet.jobs.submit.prepare import Pin, PreparedJob
 from p2pfleet.jobs.submit.submission import lease_ms, limits_of, stop_of
 from p2pfleet.node.app import RunningNode, SubmitRequest
 from p2pfleet.ports.bulk import Packs
@@ -39,7 +39,7 @@ async def prepare_unseen(
     snapshot: bytes | None,
     unfinished: Mapping[str, JobId],
     **unused: object,
-) -> Draft:
+) -> PreparedJob:
     """The manifest and its blobs, whatever is in them; a new job each time."""
     model, *members = _read([request.model, *request.inputs])
     units, offset = [], 0
@@ -71,7 +71,7 @@ async def prepare_unseen(
         expires_ms=wall_ms + 3600 * 1000,
         salt=secrets.token_bytes(16),
     )
-    return Draft(manifest, tuple(map(cid_of, blobs)), tuple(map(str, range(len(units)))))
+    return PreparedJob(manifest, tuple(map(cid_of, blobs)), tuple(map(str, range(len(units)))))
 
 
 def _read(paths: list[str]) -> list[bytes]:

@@ -15,7 +15,7 @@ from p2pfleet.core.model.network import NetworkParameters, network_terms
 from p2pfleet.core.rules import credit as rule
 from p2pfleet.core.state.publisher.credit import Answer, Dues
 from p2pfleet.core.state.publisher.judge import Judge
-from p2pfleet.core.state.publisher.trials import Trial
+from p2pfleet.core.state.publisher.trials import OutputComparison
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.state.voting.units import Endorsement, EntryPosition, Vote
 from p2pfleet.core.wire import messages as ms
@@ -179,7 +179,7 @@ def test_the_sum_over_receipts_is_the_sum_of_what_the_votes_of_settled_units_ear
             case ("settle", number, votes):
                 books.settle(number, votes)
             case ("doubt", number):
-                books.judge.trials[number] = Trial(ANSWER, "contradicted")
+                books.judge.trials[number] = OutputComparison(ANSWER, "contradicted")
             case ("sure",):
                 books.judge.trials.clear()
             case ("credit",):

@@ -8,7 +8,7 @@ import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pfleet.core.effects import Move
+from p2pfleet.core.effects import ReputationUpdate
 from p2pfleet.core.model.ids import Digest, JobId, Millis, PeerId
 from p2pfleet.core.model.job import Confidence, FixedQuorum, StopRule
 from p2pfleet.core.model.record import Record
@@ -173,7 +173,10 @@ STEPS = st.lists(
             st.sampled_from(JOBS),
             st.lists(
                 st.builds(
-                    Move, st.integers(0, 4), st.sampled_from(PEERS[:2]), st.sampled_from(KINDS)
+                    ReputationUpdate,
+                    st.integers(0, 4),
+                    st.sampled_from(PEERS[:2]),
+                    st.sampled_from(KINDS),
                 ),
                 max_size=4,
             ),
@@ -202,7 +205,7 @@ def test_records_are_the_totals_and_the_moves_of_open_jobs_in_their_order(steps:
     for job, moves in standing.moves.items():
         again.open(job, standing.classes[job])
         for who, kinds in moves.items():
-            again.move(job, [Move(unit, who, kind) for unit, kind in kinds.items()])
+            again.move(job, [ReputationUpdate(unit, who, kind) for unit, kind in kinds.items()])
     for key in {*standing.current, *again.current}:
         assert standing.current.get(key, Record()) == again.current.get(key, Record())
 

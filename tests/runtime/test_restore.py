@@ -16,15 +16,15 @@ from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import (
     CloseJob,
-    Move,
     OwnSeed,
     RecordRow,
+    ReputationUpdate,
     SaveAudits,
     SaveFrame,
     SaveJob,
-    SaveMoves,
     SaveProof,
     SaveRecords,
+    SaveReputationUpdates,
     SaveSeed,
     SaveSnapshot,
     SaveUnits,
@@ -120,14 +120,14 @@ async def test_everything_is_told_in_the_order_that_the_core_expects(
     store: SqliteStore, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     rows = (RecordRow("any", BOB.peer, Record(1, 2, 3, 0)),)
-    moves = (Move(9, BOB.peer, "matched"), Move(1, CAROL.peer, "audited"))
+    moves = (ReputationUpdate(9, BOB.peer, "matched"), ReputationUpdate(1, CAROL.peer, "audited"))
     proof = (frame(OWN_JOB, 0, CAROL), frame(OWN_JOB, 1, CAROL))
     store.apply(
         [
             SaveFrame(FOREIGN_JOB, frame(FOREIGN_JOB)),
             SaveSeed(FOREIGN_JOB, SEED),
             SaveUnits(OWN_JOB, (UnitRow(5, "failed", b"no memory"),)),
-            SaveMoves(OWN_JOB, moves),
+            SaveReputationUpdates(OWN_JOB, moves),
             SaveAudits(OWN_JOB, AuditTally(executed=3)),
             SaveSnapshot(OWN_JOB, snapshot(1)),
             SaveSnapshot(OWN_JOB, snapshot(2)),

@@ -36,7 +36,7 @@ def test_a_judgement_that_never_reached_the_disk_is_missed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def forget(self: Behaviour, effects: list[ef.Effect]) -> list[ef.Effect]:
-        lost = (ef.SaveMoves, ef.SaveRecords)
+        lost = (ef.SaveReputationUpdates, ef.SaveRecords)
         return [effect for effect in effects if not isinstance(effect, lost)]
 
     monkeypatch.setattr(Behaviour, "decide", forget)

@@ -75,10 +75,12 @@ def anything(chance: random.Random) -> Iterator[ef.Write]:
         match chance.randrange(9):
             case 0:
                 rows = tuple(
-                    ef.Move(chance.randrange(4), chance.choice(PEERS), chance.choice(KINDS))
+                    ef.ReputationUpdate(
+                        chance.randrange(4), chance.choice(PEERS), chance.choice(KINDS)
+                    )
                     for _ in range(chance.randint(1, 6))
                 )
-                yield ef.SaveMoves(job, rows)
+                yield ef.SaveReputationUpdates(job, rows)
             case 1:
                 yield ef.SaveSeed(job, own_seed(chance.randrange(6)))
             case 2:
@@ -147,7 +149,7 @@ def test_a_crash_loses_the_transaction_that_was_under_way() -> None:
     disk.write(
         [
             ef.SaveSeed(JOBS[0], own_seed(2)),
-            ef.SaveMoves(JOBS[0], (ef.Move(1, PEERS[0], "matched"),)),
+            ef.SaveReputationUpdates(JOBS[0], (ef.ReputationUpdate(1, PEERS[0], "matched"),)),
             ef.SaveProof(PEERS[0], frame(JOBS[0], 0), frame(JOBS[0], 1)),
         ]
     )

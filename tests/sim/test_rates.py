@@ -17,7 +17,7 @@ from p2pfleet.sim.rates import wrong_rate
 from p2pfleet.sim.run import simulate
 from p2pfleet.sim.scenario import Expectation, Scenario, is_simulation, load_scenario
 from p2pfleet.sim.table_check import compare
-from p2pfleet.sim.table_job import Terms
+from p2pfleet.sim.table_job import TableTerms
 from p2pfleet.sim.table_rivals import Fleet
 
 PATHS = sorted(resource_path("testnet", "scenarios").glob("*.toml"))
@@ -127,7 +127,7 @@ def test_the_command_judges_the_mean_over_its_seeds(
 @pytest.mark.parametrize("audits", [True, False])
 def test_the_check_of_the_table_fails_for_an_on_off_cheat_without_audits(audits: bool) -> None:
     fleet = Fleet(peers=3, units=60, faulty_ppm=333_333, sabotage=1.0, history=40, on_off=True)
-    cell = compare(fleet, Terms(100_000, 10_000_000, audits=audits), range(3))
+    cell = compare(fleet, TableTerms(100_000, 10_000_000, audits=audits), range(3))
     assert cell.held
     assert cell.agrees == audits
     assert audits or min(cell.full.rate, cell.model.rate) > 0.1

@@ -98,19 +98,19 @@ class _Router(GossipSub):  # type: ignore[misc]
 
     fleet_topic: str
     score: Score
-    stirred_at: float = -math.inf
+    disturbed_at: float = -math.inf
 
-    def stirred(self) -> None:
+    def note_disturbance(self) -> None:
         """Something happened that the next heartbeats have to deal with."""
-        self.stirred_at = trio.current_time()
+        self.disturbed_at = trio.current_time()
         self.heartbeat_interval = _BEAT_S
 
     def add_peer(self, peer_id: Any, protocol_id: Any) -> None:
-        self.stirred()
+        self.note_disturbance()
         super().add_peer(peer_id, protocol_id)
 
     def remove_peer(self, peer_id: Any) -> None:
-        self.stirred()
+        self.note_disturbance()
         super().remove_peer(peer_id)
 
     async def heartbeat(self) -> None:
@@ -154,7 +154,7 @@ class _Router(GossipSub):  # type: ignore[misc]
         return kept
 
     async def publish(self, msg_forwarder: Any, pubsub_msg: Any) -> None:
-        self.stirred()
+        self.note_disturbance()
         await super().publish(msg_forwarder, pubsub_msg)
         # Only the adaptive mode, which is off, ever takes something out of this again.
         self.recent_message_deliveries.clear()
@@ -169,7 +169,7 @@ class _Router(GossipSub):  # type: ignore[misc]
         # what an idle node does: it can do it less often, as long as scores fade as fast. But who
         # has too few peers for a mesh takes in the next one at once.
         met = len(self.mesh.get(topic, ())) >= self.degree_low
-        if met and trio.current_time() - self.stirred_at > _CALM_AFTER_S:
+        if met and trio.current_time() - self.disturbed_at > _CALM_AFTER_S:
             self.heartbeat_interval = _CALM_BEAT_S
             for _ in range(_CALM_BEAT_S - _BEAT_S):
                 self.score.fade()

@@ -7,7 +7,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from p2pfleet.adapters.sandbox.inside.terms import Terms
+from p2pfleet.adapters.sandbox.inside.terms import ChildLimits
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.ports.sandbox import ExecutionFault
@@ -65,7 +65,7 @@ class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     weights_on_top: bool = False
     """Whether ``memory_bytes`` grows with a model's weights: for the owner's own models."""
 
-    def terms(self, limits: Limits, model_bytes: int, options: RunOptions = PLAIN) -> Terms:
+    def terms(self, limits: Limits, model_bytes: int, options: RunOptions = PLAIN) -> ChildLimits:
         """The limits of a child for a job with ``limits`` and a model of so many bytes.
 
         Raises :class:`ExecutionFault` if there is no room for such a model.
@@ -80,7 +80,7 @@ class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 f"the model of {model_bytes + weights} bytes is larger than the memory limit of "
                 f"{memory_bytes + weights}",
             )
-        return Terms(
+        return ChildLimits(
             memory_bytes=memory_bytes,
             cpu_ms=min(limits.cpu_ms, self.cpu_ms),
             load_cpu_ms=min(self.load_cpu_ms * _load_factor(weights), self.cpu_ms),
@@ -97,7 +97,7 @@ class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             weights_bytes=weights,
         )
 
-    def load_wall_limit_ms(self, terms: Terms) -> int:
+    def load_wall_limit_ms(self, terms: ChildLimits) -> int:
         """The wall limit of loading a child's model."""
         return self.load_wall_ms * _load_factor(terms.weights_bytes)
 

@@ -19,7 +19,7 @@ import trio
 
 from p2pfleet.adapters.sandbox.arena import memory_file
 from p2pfleet.adapters.sandbox.inside import boot
-from p2pfleet.adapters.sandbox.inside.terms import Terms
+from p2pfleet.adapters.sandbox.inside.terms import ChildLimits
 from p2pfleet.adapters.sandbox.interpreter import ENVIRONMENT, library_folders
 from p2pfleet.adapters.sandbox.peak_memory import pid_of
 from p2pfleet.adapters.sandbox.probe import ProbeReport
@@ -148,7 +148,7 @@ class ForkServer:
         poll.register(self._server_pidfd, select.POLLIN)
         return not poll.poll(0)
 
-    async def fork(self, terms: Terms, fds: list[int]) -> tuple[int, int]:
+    async def fork(self, terms: ChildLimits, fds: list[int]) -> tuple[int, int]:
         """A new child that holds ``fds``; returns its number and its pidfd.
 
         Raises :class:`ServerGone`, :class:`ForkFailed`.

@@ -20,7 +20,7 @@ from p2pfleet.adapters.sandbox.inside.terms import (
     CALL_UNITS_MAX,
     INLINE_BYTES,
     MAX_MESSAGE_BYTES,
-    Terms,
+    ChildLimits,
 )
 from p2pfleet.adapters.sandbox.peak_memory import PeakMemory, pid_of
 from p2pfleet.adapters.sandbox.replies import (
@@ -57,7 +57,7 @@ class ChildJob:
         channel: socket.socket,
         pidfd: int,
         arena: Arena,
-        terms: Terms,
+        terms: ChildLimits,
         wall_ms: int,
         load_wall_ms: int,
         exit_of: ExitOf,

@@ -23,7 +23,7 @@ from p2pfleet.adapters.sandbox.fork_server import (
     Start,
 )
 from p2pfleet.adapters.sandbox.grading import Denial, grade
-from p2pfleet.adapters.sandbox.inside.terms import Terms
+from p2pfleet.adapters.sandbox.inside.terms import ChildLimits
 from p2pfleet.adapters.sandbox.job import ChildJob
 from p2pfleet.adapters.sandbox.probe import ProbeReport
 from p2pfleet.adapters.sandbox.weights import Blobs, ReadBlob, SharedWeights
@@ -215,7 +215,7 @@ class SandboxPool:
                     await self._server.aclose()
                     self._server = None
 
-    async def _start(self, terms: Terms, model_fd: int, weights_fds: list[int]) -> ChildJob:
+    async def _start(self, terms: ChildLimits, model_fd: int, weights_fds: list[int]) -> ChildJob:
         reason = ""
         for _ in range(_FORK_ATTEMPTS):
             try:
@@ -234,7 +234,7 @@ class SandboxPool:
         raise ExecutionFault("crash", f"the sandbox does not start: {reason}")
 
     async def _fork(
-        self, server: ForkServer, terms: Terms, model_fd: int, weights_fds: list[int]
+        self, server: ForkServer, terms: ChildLimits, model_fd: int, weights_fds: list[int]
     ) -> ChildJob:
         arena = Arena(terms.output_capacity)
         try:

@@ -25,7 +25,7 @@ from msgspec import Meta
 from p2pfleet.adapters.sandbox.config import SandboxConfig
 from p2pfleet.adapters.sandbox.inside.terms import (
     EXIT_MEMORY,
-    Terms,
+    ChildLimits,
 )
 from p2pfleet.adapters.sandbox.peak_memory import PeakMemory
 from p2pfleet.adapters.sandbox.piped_child import PipedChild, start_child
@@ -169,7 +169,7 @@ class UnconfinedJob:
     """One child process with one model: the port ``SandboxJob``."""
 
     def __init__(
-        self, child: PipedChild, model: bytes, terms: Terms, wall_ms: int, load_wall_ms: int
+        self, child: PipedChild, model: bytes, terms: ChildLimits, wall_ms: int, load_wall_ms: int
     ) -> None:
         self._child = child
         self._model = model

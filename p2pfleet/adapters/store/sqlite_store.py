@@ -17,9 +17,9 @@ from p2pfleet.adapters.store.store_writes import SeedData, carry_out
 from p2pfleet.core.effects import (
     Earning,
     KeyGiven,
-    Move,
     OwnSeed,
     RecordRow,
+    ReputationUpdate,
     SaveDelegation,
     Write,
 )
@@ -255,7 +255,7 @@ class SqliteStore:
             )
         ]
 
-    def moves(self, job: JobId) -> list[Move]:
+    def moves(self, job: JobId) -> list[ReputationUpdate]:
         """The moves of a job of one's own, in the order in which they were first saved."""
         rows = self._database.rows(
             "SELECT unit, peers.peer, kind FROM moves JOIN peers ON peers.number = moves.peer"
@@ -263,7 +263,7 @@ class SqliteStore:
             (job,),
         )
         return [
-            Move(unit, peer, kind)
+            ReputationUpdate(unit, peer, kind)
             for unit, peer, kind in self._checked(rows, tuple[UnitIndex, PeerIdField, Kind])
         ]
 

@@ -25,10 +25,10 @@ from p2pfleet.core.effects import (
     SaveJobsRecord,
     SaveKeysGiven,
     SaveMembers,
-    SaveMoves,
     SaveProof,
     SaveReceipt,
     SaveRecords,
+    SaveReputationUpdates,
     SaveRequirement,
     SaveSeed,
     SaveSnapshot,
@@ -169,7 +169,7 @@ def _save_seeds(connection: sqlite3.Connection, writes: Sequence[SaveSeed]) -> N
     )
 
 
-def _save_moves(connection: sqlite3.Connection, writes: Sequence[SaveMoves]) -> None:
+def _save_moves(connection: sqlite3.Connection, writes: Sequence[SaveReputationUpdates]) -> None:
     rows = [(write.job, row) for write in writes for row in write.rows]
     for kept, run in itertools.groupby(rows, key=lambda each: bool(each[1].kind)):
         if kept:
@@ -386,7 +386,7 @@ _WRITERS = cast(
         SaveFrame: _save_frames,
         SaveUnits: _save_units,
         SaveSeed: _save_seeds,
-        SaveMoves: _save_moves,
+        SaveReputationUpdates: _save_moves,
         SaveAudits: _save_audits,
         SaveRecords: _save_records,
         SaveEarnings: _save_earnings,

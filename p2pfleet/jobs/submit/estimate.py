@@ -22,7 +22,7 @@ from p2pfleet.core.rules import audit, certificate, error_bound
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.core.state.node.node import Node
-from p2pfleet.core.state.node.survey import ABLE, Survey, Terms, survey
+from p2pfleet.core.state.node.survey import ABLE, JobNeeds, Survey, survey
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.submit.sizing import COST_MS
 from p2pfleet.ports.sandbox import Execution
@@ -53,7 +53,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
     auditors: int = 1
 
     @classmethod
-    def of(cls, node: Node, terms: Terms, meter: MeterConfig, now: Millis) -> NetworkCapacity:
+    def of(cls, node: Node, terms: JobNeeds, meter: MeterConfig, now: Millis) -> NetworkCapacity:
         """Return the capacity that the running ``node`` sees for a job with these ``terms``."""
         records = node.membership.records
         others = {job.manifest.publisher for job in node.jobs.values() if not job.own}

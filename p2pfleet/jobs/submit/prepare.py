@@ -83,7 +83,7 @@ from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, Sa
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.unit_keys import SecretOf
 
-__all__ = ["Draft", "Pin", "SubmitRequest", "prepare", "read_signature"]
+__all__ = ["Pin", "PreparedJob", "SubmitRequest", "prepare", "read_signature"]
 
 MAX_WORK = 2**53 - 1
 RETRY_CPU_MS = 300_000
@@ -99,7 +99,7 @@ DELEGATE_NOTE = (
 )
 
 
-class Draft(msgspec.Struct, frozen=True):
+class PreparedJob(msgspec.Struct, frozen=True):
     """A manifest whose blobs are all durably in the packs, and the names of its items.
 
     ``warnings``: why volunteers may not agree on it; ``notes``: what was not tested, or took long.
@@ -157,7 +157,7 @@ async def prepare(
     stored: StoredUnits | None = None,
     survey: Survey | None = None,
     spare: SpareBench | None = None,
-) -> Draft:
+) -> PreparedJob:
     """Read, check and store a job's model and inputs, and fit its limits.
 
     Args:
@@ -323,7 +323,7 @@ async def prepare(
         effort=effort,
     )
     check_bounds(manifest)
-    return Draft(
+    return PreparedJob(
         manifest,
         (model_cid, table_cid, *(blob.cid for blob in weights), *table.packs, *ringers.blobs),
         names,

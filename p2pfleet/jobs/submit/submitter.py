@@ -28,7 +28,7 @@ from p2pfleet.durable_file import replace_file
 from p2pfleet.jobs.submit.batching import LARGE_JOB, Audience, first_replicas
 from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.input_files import input_files
-from p2pfleet.jobs.submit.prepare import Draft, SubmitRequest
+from p2pfleet.jobs.submit.prepare import PreparedJob, SubmitRequest
 from p2pfleet.jobs.submit.retry import Retried, StoredUnits
 from p2pfleet.jobs.submit.row_staging import StagedRows
 from p2pfleet.jobs.submit.sizing import measures
@@ -71,7 +71,7 @@ class Submitter:
     async def submit(
         self,
         request: SubmitRequest,
-        drafted: Callable[[Draft], None] | None = None,
+        drafted: Callable[[PreparedJob], None] | None = None,
         retried: Retried | None = None,
     ) -> JobId:
         """Read, check and publish a job; when this returns the job is durable.
@@ -123,7 +123,7 @@ class Submitter:
                 )
             return sealed_id
 
-    async def draft(self, request: SubmitRequest) -> Draft:
+    async def draft(self, request: SubmitRequest) -> PreparedJob:
         """Read and check a job as :meth:`submit` does, and publish nothing. What was written down
         for it may go whenever room is needed."""
         async with self._staging(request) as (holder, rows):
@@ -143,7 +143,7 @@ class Submitter:
 
     async def _redraft(
         self, request: SubmitRequest, holder: bytes, rows: StagedRows, retried: Retried
-    ) -> Draft:
+    ) -> PreparedJob:
         """Draft a retry from the job's packs, or from its files if the packs were evicted."""
         stored = await trio.to_thread.run_sync(StoredUnits.pinned, retried, self._packs, holder)
         if stored is None:
@@ -169,13 +169,13 @@ class Submitter:
         rows: StagedRows,
         notes: Mapping[JobId, Mapping[str, Any]],
         stored: StoredUnits | None = None,
-    ) -> Draft:
+    ) -> PreparedJob:
         """``holder`` holds the blobs; ``notes`` are those of unfinished jobs, which it may be."""
         node = self._driver.node
         if node.clock_fault:  # the job would carry the wrong time for good
             raise P2pfleetError(f"{node.clock_fault}.", "Submit the job once the clocks agree.")
         snapshot = node.snapshot_for(request.model_class)
-        draft: Draft = await self.prepare(
+        draft: PreparedJob = await self.prepare(
             request,
             network=self._network,
             publisher=node.me,
@@ -228,7 +228,7 @@ class Submitter:
         manifest: Manifest,
         units: Sequence[int],
         changes: Mapping[str, Any],
-        drafted: Callable[[Draft], None],
+        drafted: Callable[[PreparedJob], None],
     ) -> JobId:
         """Publish a job of these ``units`` of an own ``job`` that is over, with some terms changed.
 
@@ -274,7 +274,7 @@ class Submitter:
         return made
 
     def _note(
-        self, job: JobId, request: SubmitRequest, draft: Draft, retried: Retried | None
+        self, job: JobId, request: SubmitRequest, draft: PreparedJob, retried: Retried | None
     ) -> None:
         """What only the publisher knows of a job, durable before anybody else hears of it: where it
         came from, what its units are called, and its ringers until it opens them."""
@@ -355,7 +355,7 @@ def request_of(params: Mapping[str, Any]) -> SubmitRequest:
         ) from error
 
 
-def answer(job: JobId, drafts: list[Draft]) -> dict[str, Any]:
+def answer(job: JobId, drafts: list[PreparedJob]) -> dict[str, Any]:
     """What whoever asked for a job over the control socket hears of it; without a draft it was
     under way already."""
     return {
@@ -365,7 +365,7 @@ def answer(job: JobId, drafts: list[Draft]) -> dict[str, Any]:
     }
 
 
-def told_of(drafts: Sequence[Draft]) -> dict[str, Any]:
+def told_of(drafts: Sequence[PreparedJob]) -> dict[str, Any]:
     """What the checks of a job found, and its terms; of one or none."""
     return {
         "warnings": [text for draft in drafts for text in draft.warnings],

@@ -116,7 +116,7 @@ class JobPipeline:
         self._done: list[Finished] = []
         self._done_bytes = 0
         self._due: trio.Event | None = None
-        self._stirred = False
+        self._dirty = False
         self._shut = False
 
     def __contains__(self, unit: int) -> bool:
@@ -188,12 +188,12 @@ class JobPipeline:
 
     def _stir(self) -> None:
         """Move on in a moment: the core's other orders are being given right now."""
-        if not self._stirred:
-            self._stirred = True
+        if not self._dirty:
+            self._dirty = True
             self._tools.start(self._job, self._move_soon, lambda why: [])
 
     async def _move_soon(self) -> None:
-        self._stirred = False
+        self._dirty = False
         self._move()
 
     def _move(self) -> None:

@@ -146,7 +146,7 @@ class PowerController:
         self._saved = Kept()
         self._saved_at: int | None = None
         self.recent: deque[Turn] = deque(maxlen=RECENT)
-        self._stirred = trio.Event()
+        self._dirty = trio.Event()
         self.decided = trio.Event()
         self.house: Reporting | None = None
         self._listeners: trio.Nursery | None = None
@@ -240,7 +240,7 @@ class PowerController:
 
     def stir(self) -> None:
         """Something has changed: decide anew, soon."""
-        self._stirred.set()
+        self._dirty.set()
 
     def now(self) -> Millis:
         """By the policy's clock."""
@@ -308,8 +308,8 @@ class PowerController:
         if self.preferences.windows or self._departures:
             seconds = min(seconds, LOCAL_TIME_S)
         with trio.move_on_after(seconds):
-            await self._stirred.wait()
-        self._stirred = trio.Event()
+            await self._dirty.wait()
+        self._dirty = trio.Event()
 
     async def _decide(self) -> None:
         if hasattr(time, "tzset"):

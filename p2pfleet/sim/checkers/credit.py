@@ -39,7 +39,7 @@ class Credit(Checker):
         self.authors: dict[JobId, dict[FrameHash, PeerId]] = {}
         self.numbers: dict[tuple[PeerId, JobId, PeerId], int] = {}
 
-    looks_at = (ef.SaveFrame, ef.SaveMoves, ef.SaveEarnings, ef.SaveReceipt)
+    looks_at = (ef.SaveFrame, ef.SaveReputationUpdates, ef.SaveEarnings, ef.SaveReceipt)
 
     def synced(self, machine: Machine, write: ef.Write) -> None:
         if not machine.honest:
@@ -50,7 +50,7 @@ class Credit(Checker):
                     frame = unseal(sealed)
                     assert isinstance(frame, VerifiedFrame)
                     self.authors.setdefault(job, {})[frame.hash] = frame.author
-            case ef.SaveMoves(job=job, rows=rows):
+            case ef.SaveReputationUpdates(job=job, rows=rows):
                 moves = self.moves.setdefault(job, {})
                 for row in rows:
                     moves.setdefault(row.unit, {})[row.peer] = row.kind

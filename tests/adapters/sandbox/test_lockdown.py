@@ -266,9 +266,9 @@ def test_libraries_can_cope_with_the_filter_and_the_limits_still_end_a_child(end
 _LOCKED = """
 import ctypes, os, resource, sys, threading, time
 from p2pfleet.adapters.sandbox.inside import lockdown
-from p2pfleet.adapters.sandbox.inside.terms import Terms
+from p2pfleet.adapters.sandbox.inside.terms import ChildLimits
 
-terms = Terms(2**28, 1000, 1000, 0, 0, 0, 0, nice=0, idle=False)
+terms = ChildLimits(2**28, 1000, 1000, 0, 0, 0, 0, nice=0, idle=False)
 memory = lockdown.Memory().measure()
 locks = lockdown.offered()
 server = os.getpid()

@@ -11,7 +11,13 @@ import sys
 from pathlib import Path
 
 from p2pfleet.adapters.store import FilePacks, SqliteStore
-from p2pfleet.core.effects import Move, SaveMoves, SaveSeed, SaveUnits, UnitRow
+from p2pfleet.core.effects import (
+    ReputationUpdate,
+    SaveReputationUpdates,
+    SaveSeed,
+    SaveUnits,
+    UnitRow,
+)
 from p2pfleet.core.model.ids import PeerId, cid_of, sha256
 from tests.adapters.store.stored_values import JOB, content, own_seed, save_frame, save_job, wanted
 
@@ -32,7 +38,7 @@ def write_frames(folder: Path, first: int) -> None:
                 SaveSeed(JOB, own_seed(number)),
                 save_frame(number),
                 SaveUnits(job=JOB, rows=(UnitRow(number, "certified", b"%d" % number),)),
-                SaveMoves(JOB, (Move(number, peer, "matched"),)),
+                SaveReputationUpdates(JOB, (ReputationUpdate(number, peer, "matched"),)),
             ]
         )
         acknowledge(number)

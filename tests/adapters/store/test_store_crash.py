@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from p2pfleet.adapters.store import FilePacks, SqliteStore
-from p2pfleet.core.effects import Move
+from p2pfleet.core.effects import ReputationUpdate
 from p2pfleet.core.model.ids import PeerId, cid_of, parse_cid, sha256
 from tests.adapters.store import crash_points
 from tests.adapters.store.crash_child import blob, pack
@@ -64,7 +64,7 @@ def test_acknowledged_writes_survive_a_kill_and_transactions_are_whole(
         assert store.units(JOB) == [(n, "certified", b"%d" % n) for n in range(count)]
         assert store.seeds(JOB) == [own_seed(n) for n in range(count)]
         assert store.moves(JOB) == [
-            Move(n, PeerId(sha256(b"%d" % n)), "matched") for n in range(count)
+            ReputationUpdate(n, PeerId(sha256(b"%d" % n)), "matched") for n in range(count)
         ]
         store.apply([save_frame(count - 1)])
         store.close()

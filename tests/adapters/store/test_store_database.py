@@ -15,10 +15,10 @@ from p2pfleet.adapters.store import SqliteStore, schema, sqlite_store
 from p2pfleet.adapters.store.database import Database, DatabaseKind
 from p2pfleet.core.effects import (
     CloseJob,
-    Move,
     RecordRow,
+    ReputationUpdate,
     SaveFrame,
-    SaveMoves,
+    SaveReputationUpdates,
 )
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import PeerId
@@ -160,12 +160,15 @@ def test_judgements_of_an_older_store_become_moves_and_those_of_ended_jobs_recor
 
     store = SqliteStore.open(path)
 
-    assert store.moves(JOB) == [Move(1, BOB, "matched"), Move(2, CAROL, "contradicted")]
+    assert store.moves(JOB) == [
+        ReputationUpdate(1, BOB, "matched"),
+        ReputationUpdate(2, CAROL, "contradicted"),
+    ]
     assert sorted(store.moves(ended), key=lambda move: (move.unit, move.kind)) == [
-        Move(3, BOB, "contradicted"),
-        Move(3, CAROL, "matched"),
-        Move(7, CAROL, "matched"),
-        Move(9, CAROL, "contradicted"),
+        ReputationUpdate(3, BOB, "contradicted"),
+        ReputationUpdate(3, CAROL, "matched"),
+        ReputationUpdate(7, CAROL, "matched"),
+        ReputationUpdate(9, CAROL, "contradicted"),
     ]
     assert [line[:3] for line in store.story(BOB)] == [
         (JOB, 1, "matched"),
@@ -179,7 +182,13 @@ def test_judgements_of_an_older_store_become_moves_and_those_of_ended_jobs_recor
     assert store.requirement() == save_requirement(1).requirement
     tables = store._database.rows("SELECT name FROM sqlite_master WHERE name = 'judgements'")
     assert tables == []
-    store.apply([SaveMoves(JOB, (Move(2, CAROL, "matched"), Move(0, CAROL, "audited")))])
+    store.apply(
+        [
+            SaveReputationUpdates(
+                JOB, (ReputationUpdate(2, CAROL, "matched"), ReputationUpdate(0, CAROL, "audited"))
+            )
+        ]
+    )
     assert [move.unit for move in store.moves(JOB)] == [1, 2, 0]
     store.close()
 

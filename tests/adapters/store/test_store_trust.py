@@ -11,12 +11,12 @@ from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.core.effects import (
     CloseJob,
     ForgetJob,
-    Move,
     RecordRow,
+    ReputationUpdate,
     SaveAudits,
-    SaveMoves,
     SaveProof,
     SaveRecords,
+    SaveReputationUpdates,
     SaveSeed,
     SaveSnapshot,
     SaveUnits,
@@ -64,53 +64,89 @@ def again(store: Store, path: Path) -> Store:
     return store
 
 
-def moves(*rows: Move, job: JobId = JOB) -> SaveMoves:
-    return SaveMoves(job, rows)
+def moves(*rows: ReputationUpdate, job: JobId = JOB) -> SaveReputationUpdates:
+    return SaveReputationUpdates(job, rows)
 
 
 def test_moves_come_back_in_the_order_in_which_they_were_first_saved(
     store: Store, path: Path
 ) -> None:
-    store.apply([moves(Move(9, BOB, "matched"), Move(1, CAROL, "confirmed"))])
-    store.apply([moves(Move(5, BOB, "audited"), job=OTHER), moves(Move(0, BOB, "ringer"))])
+    store.apply(
+        [moves(ReputationUpdate(9, BOB, "matched"), ReputationUpdate(1, CAROL, "confirmed"))]
+    )
+    store.apply(
+        [
+            moves(ReputationUpdate(5, BOB, "audited"), job=OTHER),
+            moves(ReputationUpdate(0, BOB, "ringer")),
+        ]
+    )
 
     store = again(store, path)
 
     assert store.moves(JOB) == [
-        Move(9, BOB, "matched"),
-        Move(1, CAROL, "confirmed"),
-        Move(0, BOB, "ringer"),
+        ReputationUpdate(9, BOB, "matched"),
+        ReputationUpdate(1, CAROL, "confirmed"),
+        ReputationUpdate(0, BOB, "ringer"),
     ]
-    assert store.moves(OTHER) == [Move(5, BOB, "audited")]
+    assert store.moves(OTHER) == [ReputationUpdate(5, BOB, "audited")]
     assert store.moves(save_job(2).job) == []
 
 
 def test_a_move_that_is_replaced_keeps_its_place(store: Store, path: Path) -> None:
-    store.apply([moves(Move(1, BOB, "matched"), Move(2, BOB, "matched"))])
-    store.apply([moves(Move(1, BOB, "failed audit"), Move(1, BOB, "contradicted"))])
-    store.apply([moves(Move(1, CAROL, "confirmed"))])
+    store.apply([moves(ReputationUpdate(1, BOB, "matched"), ReputationUpdate(2, BOB, "matched"))])
+    store.apply(
+        [moves(ReputationUpdate(1, BOB, "failed audit"), ReputationUpdate(1, BOB, "contradicted"))]
+    )
+    store.apply([moves(ReputationUpdate(1, CAROL, "confirmed"))])
 
     assert again(store, path).moves(JOB) == [
-        Move(1, BOB, "contradicted"),
-        Move(2, BOB, "matched"),
-        Move(1, CAROL, "confirmed"),
+        ReputationUpdate(1, BOB, "contradicted"),
+        ReputationUpdate(2, BOB, "matched"),
+        ReputationUpdate(1, CAROL, "confirmed"),
     ]
 
 
 def test_a_move_without_a_kind_is_taken_back_and_comes_last_if_made_again(
     store: Store, path: Path
 ) -> None:
-    store.apply([moves(Move(1, BOB, "matched"), Move(2, BOB, "matched"), Move(3, BOB, "matched"))])
-    store.apply([moves(Move(1, BOB, ""), Move(3, BOB, ""), Move(9, CAROL, ""))])
-    assert store.moves(JOB) == [Move(2, BOB, "matched")]
+    store.apply(
+        [
+            moves(
+                ReputationUpdate(1, BOB, "matched"),
+                ReputationUpdate(2, BOB, "matched"),
+                ReputationUpdate(3, BOB, "matched"),
+            )
+        ]
+    )
+    store.apply(
+        [
+            moves(
+                ReputationUpdate(1, BOB, ""),
+                ReputationUpdate(3, BOB, ""),
+                ReputationUpdate(9, CAROL, ""),
+            )
+        ]
+    )
+    assert store.moves(JOB) == [ReputationUpdate(2, BOB, "matched")]
 
-    store.apply([moves(Move(2, BOB, ""), Move(3, BOB, "audited"), Move(2, BOB, "confirmed"))])
+    store.apply(
+        [
+            moves(
+                ReputationUpdate(2, BOB, ""),
+                ReputationUpdate(3, BOB, "audited"),
+                ReputationUpdate(2, BOB, "confirmed"),
+            )
+        ]
+    )
 
-    assert again(store, path).moves(JOB) == [Move(3, BOB, "audited"), Move(2, BOB, "confirmed")]
+    assert again(store, path).moves(JOB) == [
+        ReputationUpdate(3, BOB, "audited"),
+        ReputationUpdate(2, BOB, "confirmed"),
+    ]
 
 
 def test_a_move_taken_back_in_the_transaction_that_made_it_never_was(store: Store) -> None:
-    store.apply([moves(Move(1, BOB, "matched")), moves(Move(1, BOB, ""))])
+    store.apply([moves(ReputationUpdate(1, BOB, "matched")), moves(ReputationUpdate(1, BOB, ""))])
 
     assert store.moves(JOB) == store.story(BOB) == []
 
@@ -126,9 +162,16 @@ def test_the_last_audit_counts_of_a_job_are_known_after_a_restart(store: Store, 
 def test_the_story_of_a_peer_tells_its_moves_over_all_jobs_in_order(
     store: Store, path: Path
 ) -> None:
-    store.apply([moves(Move(7, BOB, "matched"), Move(7, CAROL, "contradicted"))])
-    store.apply([moves(Move(3, BOB, "ringer"), job=OTHER)])
-    store.apply([moves(Move(1, BOB, "audited")), moves(Move(7, BOB, "failed audit"))])
+    store.apply(
+        [moves(ReputationUpdate(7, BOB, "matched"), ReputationUpdate(7, CAROL, "contradicted"))]
+    )
+    store.apply([moves(ReputationUpdate(3, BOB, "ringer"), job=OTHER)])
+    store.apply(
+        [
+            moves(ReputationUpdate(1, BOB, "audited")),
+            moves(ReputationUpdate(7, BOB, "failed audit")),
+        ]
+    )
     store.apply([CloseJob(JOB, "completed", closure(JOB, True)), ForgetJob(JOB)])
 
     story = again(store, path).story(BOB)
@@ -215,7 +258,7 @@ def test_a_forgotten_job_loses_seeds_and_snapshots_and_keeps_its_moves(
                 SaveUnits(job, (UnitRow(1, "settled", b"c"),)),
                 SaveSeed(job, own_seed(1)),
                 SaveSnapshot(job, snapshot(1)),
-                moves(Move(1, BOB, "matched"), job=job),
+                moves(ReputationUpdate(1, BOB, "matched"), job=job),
             ]
         )
     store.apply([SaveRecords((record,)), SaveProof(BOB, frame(0), frame(1))])
@@ -225,7 +268,7 @@ def test_a_forgotten_job_loses_seeds_and_snapshots_and_keeps_its_moves(
     store = again(store, path)
     assert (store.job_frames(JOB), store.units(JOB)) == ([], [])
     assert (store.seeds(JOB), store.snapshots(JOB)) == ([], [])
-    assert store.moves(JOB) == [Move(1, BOB, "matched")]
+    assert store.moves(JOB) == [ReputationUpdate(1, BOB, "matched")]
     assert store.records() == [record]
     assert store.proofs() == [(BOB, frame(0), frame(1))]
     assert (store.seeds(OTHER), store.snapshots(OTHER)) == ([own_seed(1)], [snapshot(1)])
@@ -235,7 +278,7 @@ def test_a_forgotten_job_loses_seeds_and_snapshots_and_keeps_its_moves(
 def fill(store: Store) -> None:
     store.apply(
         [
-            SaveMoves(JOB, (Move(1, BOB, "audited"),)),
+            SaveReputationUpdates(JOB, (ReputationUpdate(1, BOB, "audited"),)),
             SaveRecords((RecordRow("any", BOB, Record(1, 2, 3, 4)),)),
             SaveProof(BOB, frame(0), frame(1)),
             SaveSeed(JOB, own_seed(1)),

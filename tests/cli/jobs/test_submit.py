@@ -69,7 +69,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     licence: str = ""
 
 
-class Draft(msgspec.Struct, frozen=True):
+class PreparedJob(msgspec.Struct, frozen=True):
     """The part of a draft that the command line looks at."""
 
     warnings: tuple[str, ...] = ()
@@ -85,7 +85,7 @@ class EmbeddedNode:
     def __init__(self, app: FakeApp) -> None:
         self._app = app
 
-    async def submit(self, request: SubmitRequest, drafted: Callable[[Draft], None]) -> bytes:
+    async def submit(self, request: SubmitRequest, drafted: Callable[[PreparedJob], None]) -> bytes:
         await trio.lowlevel.checkpoint()
         if self._app.refusal is not None:
             raise self._app.refusal
@@ -133,7 +133,7 @@ class FakeApp(ModuleType):
         super().__init__("p2pfleet.node.app")
         self.states = [job(), DONE]
         self.refusal: P2pfleetError | None = None
-        self.draft = Draft()
+        self.draft = PreparedJob()
         self.requests: list[SubmitRequest] = []
         self.configs: list[NodeConfig] = []
         self.closed = 0
@@ -629,7 +629,7 @@ def test_a_node_of_another_network_is_not_used(invoke: Invoke, files: Path, home
 def test_warnings_of_the_own_node_reach_the_person_as_well(
     invoke: Invoke, files: Path, app: FakeApp
 ) -> None:
-    app.draft = Draft(warnings=("it wavers",), notes=("slow",))
+    app.draft = PreparedJob(warnings=("it wavers",), notes=("slow",))
     result = invoke("submit", "model.onnx", "in", "--network", "fake.toml", "--strict", "--json")
     assert result.exit_code == 0, result.output
     assert document(result)["warnings"] == ["it wavers"]

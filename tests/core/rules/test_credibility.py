@@ -28,7 +28,7 @@ from p2pfleet.core.rules.credibility import (
     within_newcomer_share,
 )
 from p2pfleet.sim.table import ABSENT, ONLINE, PRODUCT, Share, lines, table
-from p2pfleet.sim.table_job import JobRun, Terms
+from p2pfleet.sim.table_job import JobRun, TableTerms
 from p2pfleet.sim.table_rivals import Fleet, adaptive, majority, majority_error
 from p2pfleet.sim.table_rule import QuickRule
 
@@ -191,14 +191,14 @@ def test_an_interval_after_wilson_holds_at_its_ends() -> None:
 
 def test_without_faulty_peers_on_the_move_a_job_costs_its_votes_and_its_audits() -> None:
     fleet = Fleet(40, 1000, TWENTIETH, 0.0, history=20)
-    outcome = JobRun(fleet, Terms(TWENTIETH, PER_MILLE), random.Random(1)).run()
+    outcome = JobRun(fleet, TableTerms(TWENTIETH, PER_MILLE), random.Random(1)).run()
     assert outcome.settled_wrong == outcome.accepted_wrong == outcome.reopened == 0
     assert outcome.executions == 2 * 1000 + outcome.audits + outcome.ringers
 
 
 def test_what_a_caught_cheat_had_given_is_reopened_before_it_settles() -> None:
     fleet = Fleet(200, 5000, TWENTIETH, 1.0, history=20, on_off=True)
-    ours = JobRun(fleet, Terms(TWENTIETH, PER_CENT), random.Random(2)).run()
+    ours = JobRun(fleet, TableTerms(TWENTIETH, PER_CENT), random.Random(2)).run()
     rival = adaptive(fleet, random.Random(2))
     assert ours.accepted_wrong > 0
     assert ours.reopened >= ours.accepted_wrong - ours.settled_wrong > 0
@@ -219,10 +219,10 @@ def test_the_quick_table_has_every_cell_and_tells_what_was_missed() -> None:
 
 def test_the_same_seed_gives_the_same_job_whatever_the_hash_seed() -> None:
     program = (
-        "import random; from p2pfleet.sim.table_job import JobRun, Terms;"
+        "import random; from p2pfleet.sim.table_job import JobRun, TableTerms;"
         "from p2pfleet.sim.table_rivals import Fleet, adaptive;"
         "fleet = Fleet(40, 800, 350_000, 0.3, 20);"
-        "print(JobRun(fleet, Terms(350_000, 100_000), random.Random('7/x')).run(),"
+        "print(JobRun(fleet, TableTerms(350_000, 100_000), random.Random('7/x')).run(),"
         " adaptive(fleet, random.Random('7/x')))"
     )
     seen = {

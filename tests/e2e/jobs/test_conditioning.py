@@ -27,7 +27,7 @@ from p2pfleet.jobs.submit.conditioning import (
     examine,
     perturb,
 )
-from p2pfleet.jobs.submit.prepare import Draft, SubmitRequest, prepare
+from p2pfleet.jobs.submit.prepare import PreparedJob, SubmitRequest, prepare
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature
 from tests.adapters.sandbox import models
 from tests.adapters.sandbox.models import arrays, bundle
@@ -305,7 +305,7 @@ async def test_real_units_are_told_apart() -> None:
 # ---- at submit -------------------------------------------------------------------------------
 
 
-async def prepared(folder: Path, model: bytes, given: dict[str, Any], **terms: Any) -> Draft:
+async def prepared(folder: Path, model: bytes, given: dict[str, Any], **terms: Any) -> PreparedJob:
     (folder / "model.onnx").write_bytes(model)
     np.savez(folder / "first.npz", **given)
     request = SubmitRequest(

@@ -39,7 +39,7 @@ from p2pfleet.core.wire.tensors import decode_bundle, digest_of
 from p2pfleet.jobs.submit import ringers as ringing
 from p2pfleet.jobs.submit.fingerprint import Fingerprint, SameJob
 from p2pfleet.jobs.submit.packing import read_input
-from p2pfleet.jobs.submit.prepare import Draft, SubmitRequest, prepare
+from p2pfleet.jobs.submit.prepare import PreparedJob, SubmitRequest, prepare
 from p2pfleet.jobs.submit.ringers import Bench, Ringers, compute, how_many
 from p2pfleet.jobs.submit.submission import (
     audit_ppm,
@@ -397,7 +397,7 @@ def save(folder: Path, model: bytes, given: dict[str, Any]) -> None:
 async def prepared(
     folder: Path, model: bytes, given: dict[str, Any], crowd: int = 5, snapshot: Any = None,
     unfinished: Any = (), **terms: Any,
-) -> Draft:  # fmt: skip
+) -> PreparedJob:  # fmt: skip
     save(folder, model, given)
     asked = SubmitRequest(
         str(folder / "model.onnx"), (str(folder / "first.npz"),), "job", split="0", **terms
@@ -638,7 +638,7 @@ async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_cor
         tmp_path / "made", models.matmul(16), {"x": ROWS[:4]}, tolerance=True, ringers=2
     )
 
-    async def prepare_job(request: SubmitRequest, **terms: Any) -> Draft:
+    async def prepare_job(request: SubmitRequest, **terms: Any) -> PreparedJob:
         await trio.lowlevel.checkpoint()
         asked.append(terms)
         return draft

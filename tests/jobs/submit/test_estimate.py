@@ -9,7 +9,7 @@ from p2pfleet.cli.jobs.estimate import estimate_lines
 from p2pfleet.core.model.job import Confidence, Effort, FixedQuorum, Limits, Trust
 from p2pfleet.core.model.metering import MeterConfig
 from p2pfleet.core.rules.audit import default_ppm
-from p2pfleet.core.state.node.survey import Terms
+from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, shortfall
 from p2pfleet.ports.sandbox import Execution
@@ -78,7 +78,7 @@ def test_audits_use_the_cores_that_memory_allows(monkeypatch, memory_gib, audito
     monkeypatch.setattr(f"{module}.usable_cores", lambda: 8)
     monkeypatch.setattr("p2pfleet.system.usable_memory", lambda: Memory(memory_gib * 2**30, 0))
     bench, _ = publisher({})
-    terms = Terms(msgspec.structs.replace(MANIFEST, limits=Limits(2**30, 1_000, 1_000)))
+    terms = JobNeeds(msgspec.structs.replace(MANIFEST, limits=Limits(2**30, 1_000, 1_000)))
     assert NetworkCapacity.of(bench.node, terms, MeterConfig(), bench.now).auditors == auditors
 
 
@@ -142,7 +142,7 @@ def test_only_volunteers_that_can_take_the_job_count(
 ) -> None:
     offers = [offer(memory_bytes=2**33)] * large + [offer()] * (3 - large)
     bench, _ = publisher(dict(zip((ALICE, BOB, CAROL), offers, strict=True)))
-    terms = Terms(msgspec.structs.replace(MANIFEST, limits=Limits(2**32, 1_000, 1_000)))
+    terms = JobNeeds(msgspec.structs.replace(MANIFEST, limits=Limits(2**32, 1_000, 1_000)))
     network = NetworkCapacity.of(bench.node, terms, MeterConfig(), bench.now)
     found, lacking = estimate(terms.manifest, FIRST, network), shortfall(terms.manifest, network)
     assert (found["seconds"], found["volunteers"]) == (seconds, large)

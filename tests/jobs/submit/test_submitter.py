@@ -18,7 +18,7 @@ from p2pfleet.core.model.ids import JobId, cid_of, sha256
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE
-from p2pfleet.jobs.submit.prepare import Draft
+from p2pfleet.jobs.submit.prepare import PreparedJob
 from p2pfleet.jobs.submit.sizing import measures
 from p2pfleet.jobs.submit.submission import SubmitRequest
 from p2pfleet.jobs.submit.submitter import Submitter
@@ -58,7 +58,7 @@ class Desk:
         job = JobId(sha256(encode(manifest)))
         self.node.jobs[job] = SimpleNamespace(id=job, own=True)
 
-    async def prepare(self, request: SubmitRequest, **how: Any) -> Draft:
+    async def prepare(self, request: SubmitRequest, **how: Any) -> PreparedJob:
         await trio.lowlevel.checkpoint()
         self.looked_at.append(request)
         mark = f"{request.name} {request.memory_mb}"
@@ -70,7 +70,7 @@ class Desk:
         )
         names = tuple(f"x[{unit}]" for unit in request.units or range(6))
         split = "0:7" if measures(request) else request.split
-        return Draft(manifest, (), names, fingerprint=mark, inputs=self.inputs, split=split)
+        return PreparedJob(manifest, (), names, fingerprint=mark, inputs=self.inputs, split=split)
 
     def submit(self, **changes: Any) -> JobId:
         return trio.run(self.submitter.submit, msgspec.structs.replace(self.asked, **changes))

@@ -34,7 +34,7 @@ from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, SpareBench
 from p2pfleet.jobs.submit.limits import MIB
 from p2pfleet.jobs.submit.packing import read_input
-from p2pfleet.jobs.submit.prepare import Draft, prepare, read_signature
+from p2pfleet.jobs.submit.prepare import PreparedJob, prepare, read_signature
 from p2pfleet.jobs.submit.submission import SubmitRequest, limits_of
 from p2pfleet.jobs.submit.submitter import Submitter
 from p2pfleet.ports.sandbox import Sandbox
@@ -67,7 +67,7 @@ class Publisher:
         self.files.mkdir(parents=True)
         self.data_dir = folder / "data"
         self.packs = FilePacks(folder / "packs", 2**30, 0)
-        self.drafts: list[Draft] = []
+        self.drafts: list[PreparedJob] = []
         self.indexed_when_published: list[bool] = []
         self.durable: list[object] = []
         self.own_class = sandbox.report.capability.numeric_class
@@ -126,8 +126,8 @@ class Publisher:
                 np.save(paths[-1], given)
         return SubmitRequest(str(self.files / "model.onnx"), tuple(map(str, paths)), "job", **terms)
 
-    def draft(self, model: bytes, *inputs: Any, **terms: Any) -> Draft:
-        draft: Draft = self.run(self.submitter.draft, self.request(model, *inputs, **terms))
+    def draft(self, model: bytes, *inputs: Any, **terms: Any) -> PreparedJob:
+        draft: PreparedJob = self.run(self.submitter.draft, self.request(model, *inputs, **terms))
         return draft
 
     def submit(self, model: bytes, *inputs: Any, **terms: Any) -> JobId:
@@ -299,7 +299,7 @@ def test_a_retry_needs_none_of_the_original_files(publisher: Publisher, private:
 # ---- batches ---------------------------------------------------------------------------------
 
 
-def inputs_of(publisher: Publisher, draft: Draft) -> list[list[bytes]]:
+def inputs_of(publisher: Publisher, draft: PreparedJob) -> list[list[bytes]]:
     salt = draft.manifest.salt
     lock = JobCipher(sha256(salt), salt) if isinstance(draft.table, PrivateTable) else None
     assert table_fault(draft.table, draft.manifest) is None

@@ -149,11 +149,11 @@ def _work(
     from .cpu_time import CpuWatch
     from .generation.decoder import load
     from .model import ModelError
-    from .terms import INLINE_BYTES, MAX_REASON_CHARS, Terms
+    from .terms import INLINE_BYTES, MAX_REASON_CHARS, ChildLimits
     from .warm import warm_up
     from .work import count_for
 
-    terms = Terms(*raw_terms)
+    terms = ChildLimits(*raw_terms)
     limits = channel.limits
     warm_up()
     limits.begin(terms)

@@ -14,7 +14,7 @@ from .generation.decoder import load
 from .kernel import SharedMapping
 from .lockdown import CpuBudget, Locks, lock_down
 from .model import Model, ModelError
-from .terms import CALL_US, INLINE_BYTES, MAX_MESSAGE_BYTES, MAX_REASON_CHARS, OWN_FD, Terms
+from .terms import CALL_US, INLINE_BYTES, MAX_MESSAGE_BYTES, MAX_REASON_CHARS, OWN_FD, ChildLimits
 from .work import count_for
 
 CHANNEL = 0
@@ -43,7 +43,7 @@ def keep_only(channel_fd: int, null_fd: int) -> None:
     os.closerange(OWN_FD, os.sysconf("SC_OPEN_MAX"))
 
 
-def live(terms: Terms, origin: Origin, fds: tuple[int, ...]) -> None:
+def live(terms: ChildLimits, origin: Origin, fds: tuple[int, ...]) -> None:
     """The whole life of a child; returns when the node hangs up.
 
     ``fds``: the channel, the model, the input half and the output half of the arena, and the
@@ -94,7 +94,11 @@ def live(terms: Terms, origin: Origin, fds: tuple[int, ...]) -> None:
 
 
 def _run(
-    model: Model, bundles: Iterable[memoryview], arena: memoryview, terms: Terms, budget: CpuBudget
+    model: Model,
+    bundles: Iterable[memoryview],
+    arena: memoryview,
+    terms: ChildLimits,
+    budget: CpuBudget,
 ) -> list[tuple[bytes | int, int]]:
     """The answer and the microseconds of each unit, until the reply is full or overdue.
 
@@ -122,7 +126,7 @@ def _run(
     return done
 
 
-def _answer(model: Model, bundle: memoryview, arena: memoryview, terms: Terms) -> bytes | int:
+def _answer(model: Model, bundle: memoryview, arena: memoryview, terms: ChildLimits) -> bytes | int:
     """The output bundle itself, or, if it is large, its size in the arena."""
     result = model.run(bundle, terms.output_bytes)
     if result.size <= INLINE_BYTES:

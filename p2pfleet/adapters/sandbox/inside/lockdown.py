@@ -27,7 +27,7 @@ from .kernel import (
     prctl,
 )
 from .syscalls import this_machine
-from .terms import Terms
+from .terms import ChildLimits
 
 NOBODY = 65534
 _ADDRESS_SPACE_SLACK = 64 * 2**20
@@ -99,7 +99,7 @@ class Memory:
 
 
 def lock_down(
-    terms: Terms, server: int, memory: tuple[int, int], locks: Locks, *, filtered: bool = True
+    terms: ChildLimits, server: int, memory: tuple[int, int], locks: Locks, *, filtered: bool = True
 ) -> None:
     """Everything a child gives up. Raises :class:`LockDownFailed`.
 
@@ -136,7 +136,7 @@ def _give_up_rights(server: int, locks: Locks) -> None:
         landlock.forbid_everything(locks.landlock)
 
 
-def _stand_back(terms: Terms) -> None:
+def _stand_back(terms: ChildLimits) -> None:
     os.setpriority(os.PRIO_PROCESS, 0, max(terms.nice, os.getpriority(os.PRIO_PROCESS, 0)))
     if terms.idle:
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
@@ -158,7 +158,7 @@ def _knows_mdwe() -> bool:
     return True
 
 
-def _limit_resources(terms: Terms, data: int, address_space: int) -> None:
+def _limit_resources(terms: ChildLimits, data: int, address_space: int) -> None:
     page = resource.getpagesize()
     shared = sum(
         -(-size // page) * page

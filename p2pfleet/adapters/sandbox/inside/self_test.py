@@ -23,9 +23,9 @@ from .child import CHANNEL, Origin, keep_only
 from .escapes import ATTEMPTS, SECOND_LOCK, Attempt
 from .lockdown import LockDownFailed, lock_down
 from .numeric import numeric_class
-from .terms import EXIT_UNLOCKED, Terms
+from .terms import EXIT_UNLOCKED, ChildLimits
 
-_TERMS = Terms(
+_TERMS = ChildLimits(
     memory_bytes=256 * 2**20,
     cpu_ms=10_000,
     load_cpu_ms=10_000,

@@ -36,7 +36,7 @@ from .lockdown import (
     offered,
 )
 from .self_test import SelfTest
-from .terms import EXIT_MEMORY, EXIT_UNLOCKED, Terms
+from .terms import EXIT_MEMORY, EXIT_UNLOCKED, ChildLimits
 from .warm import warm_up
 
 _MAX_ORDER_BYTES = 4096
@@ -167,14 +167,14 @@ class _Server:
             return False
         number, order, *rest = msgpack.unpackb(data)
         if order == "fork":
-            self._fork(number, rest[0], Terms(*rest[1]), fds)
+            self._fork(number, rest[0], ChildLimits(*rest[1]), fds)
         elif order == "exit":
             self._tell_exit(number, rest[0])
         else:
             raise AssertionError(order)
         return True
 
-    def _fork(self, number: int, name: int, terms: Terms, fds: list[int]) -> None:
+    def _fork(self, number: int, name: int, terms: ChildLimits, fds: list[int]) -> None:
         origin = self.origin()
         try:
             pid = os.fork()
@@ -196,7 +196,7 @@ class _Server:
         self._poll.register(pidfd, select.POLLIN)
         self._answer([number, "forked"], [pidfd])
 
-    def _become_child(self, terms: Terms, origin: Origin, fds: list[int]) -> None:
+    def _become_child(self, terms: ChildLimits, origin: Origin, fds: list[int]) -> None:
         status = 70
         try:
             child.live(terms, origin, tuple(fds))

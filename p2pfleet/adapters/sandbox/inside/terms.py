@@ -26,7 +26,7 @@ OWN_FD = 3
 """The first descriptor a child does not have: 0 is its channel, 1 and 2 are /dev/null."""
 
 
-class Terms(NamedTuple):
+class ChildLimits(NamedTuple):
     """The limits of one child, decided by the node (the smaller of manifest and owner)."""
 
     memory_bytes: int

@@ -131,7 +131,7 @@ def apply(
         if decide and voted:
             decision.decide(settlement, number, now, counts, outcome)
         else:
-            settlement.touched[number] = settlement.stirred[number] = True
+            settlement.touched[number] = settlement.dirty[number] = True
     return outcome
 
 
@@ -213,7 +213,7 @@ def _claimed(
         if corner is None or not _full(settlement, number, author, now, corner):
             allowed.append(number)
     for number in settlement.leases.claim(author, allowed, now, settlement.in_debt(author, now)):
-        settlement.begun[number] = settlement.stirred[number] = True
+        settlement.begun[number] = settlement.dirty[number] = True
 
 
 def _committed(

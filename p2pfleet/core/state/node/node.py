@@ -123,8 +123,8 @@ class Node(NodeState):
 
     def _started(self, event: ev.Started, now: Millis) -> list[Effect]:
         self.incarnation = event.incarnation
-        self.coin = event.coin
-        self.turn = int.from_bytes(event.coin[:4], "big")
+        self.sampling_secret = event.sampling_secret
+        self.turn = int.from_bytes(event.sampling_secret[:4], "big")
         self.wall_offset = event.wall_ms - now
         self.skew.set_at = now
         self.software = event.software

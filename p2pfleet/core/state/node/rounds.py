@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from p2pfleet.core.effects import Effect, SaveMoves, SaveUnits
+from p2pfleet.core.effects import Effect, SaveReputationUpdates, SaveUnits
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.permission import FREE, Permission
 from p2pfleet.core.rules.effort import until
@@ -90,7 +90,7 @@ def publisher_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         if not settlement.touched:
             break
     effects.extend(judge.settling.save(settlement))
-    settlement.stirred.clear()  # a volunteer's concern
+    settlement.dirty.clear()  # a volunteer's concern
     if publisher.complete(settlement):
         job.write(judge.ringers.open(), now)
     if job.private is not None:
@@ -183,7 +183,7 @@ def _move(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
     exposed, conduct.moves, conduct.barred = conduct.barred, [], []
     standing.move(job.id, moves)
     exposed += [move.peer for move in moves if conduct.note(move.peer, move.kind)]
-    effects: list[Effect] = [SaveMoves(job.id, tuple(moves))] if moves else []
+    effects: list[Effect] = [SaveReputationUpdates(job.id, tuple(moves))] if moves else []
     excluded = job.settlement.excluded
     if any(peer not in excluded for peer in exposed):
         told = sorted(p for p in job.participants if around.present(p) and p not in excluded)

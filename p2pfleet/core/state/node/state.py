@@ -69,7 +69,7 @@ class NodeState(msgspec.Struct):
     model_bytes: int = MODEL_BYTES
     frames_grown: int = 0
     rationed: dict[JobId, bool] = {}
-    coin: bytes = bytes(32)
+    sampling_secret: bytes = bytes(32)
     snapshots: dict[str, VerifiedSnapshot] = {}
     snapshot_at: dict[str, Millis] = {}
     refused: dict[PeerId, Millis] = {}

@@ -66,7 +66,7 @@ class Survey(msgspec.Struct, frozen=True):
         return [peer for group in self.groups if group.cause in causes for peer in group.peers]
 
 
-class Terms(msgspec.Struct, frozen=True):
+class JobNeeds(msgspec.Struct, frozen=True):
     """What decides who may run a job, published or not. ``chosen`` is empty if anybody may."""
 
     manifest: Manifest
@@ -76,7 +76,7 @@ class Terms(msgspec.Struct, frozen=True):
     joined: Collection[PeerId] = ()
 
 
-def survey(node: NodeState, terms: Terms, needed: int, now: Millis) -> Survey:
+def survey(node: NodeState, terms: JobNeeds, needed: int, now: Millis) -> Survey:
     """Group the connected volunteers by the first cause that applies to each."""
     found: dict[Cause, dict[PeerId, int]] = {cause: {} for cause in get_args(Cause)}
     for peer in sorted({*node.membership.candidates(), *terms.joined}):
@@ -101,12 +101,12 @@ def job_survey(node: NodeState, job: Job, now: Millis) -> Survey | None:
     if not short_of_volunteers(node, job, now):
         return None
     chosen = () if job.private is None else job.private.chosen or ()
-    terms = Terms(job.manifest, job.needs, chosen, job.settlement.excluded, job.participants)
+    terms = JobNeeds(job.manifest, job.needs, chosen, job.settlement.excluded, job.participants)
     found = survey(node, terms, job.settlement.at_first, now)
     return found if len(found.peers("working")) < found.needed else None
 
 
-def _cause(node: NodeState, terms: Terms, peer: PeerId, now: Millis) -> tuple[Cause, int]:
+def _cause(node: NodeState, terms: JobNeeds, peer: PeerId, now: Millis) -> tuple[Cause, int]:
     """Permanent obstacles come before a pause, since waiting would not remove them."""
     at, offer = node.membership.offers.get(peer, (now, None))
     if now - at > OFFER_LIFE_MS:
@@ -133,7 +133,7 @@ def _cause(node: NodeState, terms: Terms, peer: PeerId, now: Millis) -> tuple[Ca
     return "unknown" if offer is None else "unavailable", 0
 
 
-def _obstacle(terms: Terms, offer: Offer) -> tuple[Cause, int] | None:
+def _obstacle(terms: JobNeeds, offer: Offer) -> tuple[Cause, int] | None:
     missing = set(terms.needs).difference(offer.accepts)
     if CONTRIB_OPS in missing:
         return "contrib_ops", 0

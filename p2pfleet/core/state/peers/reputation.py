@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import msgspec
 
-from p2pfleet.core.effects import Move, RecordRow
+from p2pfleet.core.effects import RecordRow, ReputationUpdate
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.rules.reputation import moved, served
@@ -65,7 +65,7 @@ class ReputationTable(msgspec.Struct):
         self.classes[job] = model_class
         self.moves.setdefault(job, {})
 
-    def move(self, job: JobId, rows: list[Move]) -> None:
+    def move(self, job: JobId, rows: list[ReputationUpdate]) -> None:
         """Count moves; one of a (unit, peer) that moved already replaces the earlier one."""
         name = self.classes[job]
         for row in rows:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable
 
 import msgspec
 
-from p2pfleet.core.effects import Move
+from p2pfleet.core.effects import ReputationUpdate
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.needs import CLASS, class_need
 from p2pfleet.core.rules.reputation import DIFFERED, EXECUTED, PROVED
@@ -28,7 +28,7 @@ class Conduct(msgspec.Struct):
     passes: dict[PeerId, int] = {}
     mismatches: dict[PeerId, int] = {}
     most_passes: int = 0
-    moves: list[Move] = []
+    moves: list[ReputationUpdate] = []
     pinned: str = ""
     barred: list[PeerId] = []
 

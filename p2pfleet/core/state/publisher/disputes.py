@@ -17,7 +17,7 @@ from p2pfleet.core.state.publisher.conduct import Conduct
 from p2pfleet.core.state.publisher.context import Context
 from p2pfleet.core.state.publisher.lots import Lots
 from p2pfleet.core.state.publisher.settling import Settling
-from p2pfleet.core.state.publisher.trials import Trial
+from p2pfleet.core.state.publisher.trials import OutputComparison
 from p2pfleet.core.state.voting import ballots
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.state.voting.units import Unit
@@ -37,7 +37,7 @@ class Disputes(msgspec.Struct):
     """
 
     uncompared: dict[int, bool] = {}
-    dissent: dict[int, Trial] = {}
+    dissent: dict[int, OutputComparison] = {}
     doubted: dict[int, bool] = {}
     checking: dict[int, bool] = {}
     optional: int = 0
@@ -57,7 +57,7 @@ class Disputes(msgspec.Struct):
         known = self.dissent[number].verdicts if number in self.dissent else {}
         return sorted({other for other in others.values() if other not in known})
 
-    def compared(self, number: int, trial: Trial) -> None:
+    def compared(self, number: int, trial: OutputComparison) -> None:
         """Keep the verdicts on a unit's dissenting answers."""
         earlier = self.dissent.get(number)
         if earlier is not None and earlier.digest == trial.digest:

@@ -9,9 +9,9 @@ from p2pfleet.core.model.ids import Digest, PeerId
 from p2pfleet.core.state.voting.settlement import Settlement
 
 UNAVAILABLE = "unavailable"
-MISHAPS = ("wall", "killed", "crash", UNAVAILABLE)
+LOCAL_FAULTS = ("wall", "killed", "crash", UNAVAILABLE)
 """Faults that may not happen again."""
-MISHAPS_MAX = 3
+LOCAL_FAULTS_MAX = 3
 ON_EVERY_MACHINE = ("model", "input", "output")
 
 
@@ -41,7 +41,7 @@ class Executions(msgspec.Struct):
     opening: bool = False
     running: dict[int, bool] = {}
     unstarted: list[int] = []
-    mishaps: dict[int, int] = {}
+    local_faults: dict[int, int] = {}
     answers: dict[int, Digest] = {}
     unable: dict[int, Fault] = {}
 
@@ -81,7 +81,7 @@ class Executions(msgspec.Struct):
         """Note an execution's answer; return whether it was asked for."""
         if self.running.pop(number, None) is None:
             return False
-        self.mishaps.pop(number, None)
+        self.local_faults.pop(number, None)
         self.answers[number] = digest
         return True
 
@@ -89,9 +89,9 @@ class Executions(msgspec.Struct):
         """Try a failed execution again, or return ``True`` and give it up."""
         if number not in self.running:
             return False
-        tries = self.mishaps.pop(number, 0) + 1
-        if fault.kind in MISHAPS and tries < MISHAPS_MAX:
-            self.mishaps[number] = tries
+        tries = self.local_faults.pop(number, 0) + 1
+        if fault.kind in LOCAL_FAULTS and tries < LOCAL_FAULTS_MAX:
+            self.local_faults[number] = tries
             self.unstarted.append(number)
             return False
         del self.running[number]

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from itertools import islice
 
-from p2pfleet.core.effects import CheckItems, Effect, Move, SaveUnits
+from p2pfleet.core.effects import CheckItems, Effect, ReputationUpdate, SaveUnits
 from p2pfleet.core.events import CommitmentsChecked
 from p2pfleet.core.model.ids import Digest
 from p2pfleet.core.model.job import RunOptions
@@ -23,7 +23,7 @@ from p2pfleet.core.state.publisher import verdicts
 from p2pfleet.core.state.publisher.context import Context
 from p2pfleet.core.state.publisher.disputes import Doubt
 from p2pfleet.core.state.publisher.executions import (
-    MISHAPS,
+    LOCAL_FAULTS,
     ON_EVERY_MACHINE,
     UNAVAILABLE,
     Fault,
@@ -32,7 +32,7 @@ from p2pfleet.core.state.publisher.lots import Lots
 from p2pfleet.core.state.publisher.ringers import Ringers
 from p2pfleet.core.state.publisher.settling import Settling
 from p2pfleet.core.state.publisher.state import JudgeState
-from p2pfleet.core.state.publisher.trials import Trial
+from p2pfleet.core.state.publisher.trials import OutputComparison
 from p2pfleet.core.state.voting.settlement import Outcome, Settlement
 from p2pfleet.core.wire.messages import Entry, Manifest, Ringer
 
@@ -45,9 +45,9 @@ class Judge(JudgeState):
     """The judge of one job."""
 
     @classmethod
-    def create(cls, coin: bytes, manifest: Manifest) -> Judge:
+    def create(cls, sampling_secret: bytes, manifest: Manifest) -> Judge:
         """Return the judge of a job in which nothing has happened yet."""
-        return cls(Settling(coin, Lots(manifest.trust.audit_ppm, manifest.units)))
+        return cls(Settling(sampling_secret, Lots(manifest.trust.audit_ppm, manifest.units)))
 
     # ---- events ------------------------------------------------------------------------------
 
@@ -66,7 +66,9 @@ class Judge(JudgeState):
         """Note which commitments held the bytes. Those to a lost output wait until it is back."""
         self.outputs.opened(settlement, event.good, held=True)
         self.outputs.opened(settlement, event.bad, held=False)
-        self.conduct.moves += [Move(unit, peer, "false commitment") for unit, _, peer in event.bad]
+        self.conduct.moves += [
+            ReputationUpdate(unit, peer, "false commitment") for unit, _, peer in event.bad
+        ]
         for key in event.lost:
             self.outputs.here.pop(event.digest, None)
             self.outputs.checking.pop(key, None)
@@ -96,9 +98,11 @@ class Judge(JudgeState):
         if unit.certificate is not None:
             if not invented:  # this machine may be too small for it
                 return []
-            self.conduct.moves += [Move(number, peer, DIFFERED) for peer in unit.voters_for]
+            self.conduct.moves += [
+                ReputationUpdate(number, peer, DIFFERED) for peer in unit.voters_for
+            ]
             self.settling.overturn(settlement, number, unit.certificate.digest)
-        if fault.kind != UNAVAILABLE and (unit.failures or fault.kind not in MISHAPS):
+        if fault.kind != UNAVAILABLE and (unit.failures or fault.kind not in LOCAL_FAULTS):
             return _fail(settlement, number, str(fault))
         if unit.used >= settlement.manifest.stop.replicas_max:
             said = f"{unit.used} replicas gave no answers that count together"
@@ -121,7 +125,7 @@ class Judge(JudgeState):
         if unit.audit is None and not audited and not self.under_way(number):
             if number in self.ringers.answers and (stuck or unit.state != "open"):
                 self.disputes.checking[number] = True
-                trial = Trial(self.ringers.answers[number], "ringer")
+                trial = OutputComparison(self.ringers.answers[number], "ringer")
                 return verdicts.begin(self, settlement, number, trial, context)
             if stuck and number in self.executions.unable:
                 return _fail(settlement, number, settlement.stuck[number])
@@ -184,7 +188,9 @@ class Judge(JudgeState):
             small = failures and lots.options.batch and lots.audit_ppm and not lots.draws_all
             if small and self.disputes.qualifies(settlement, unit, context, lots):
                 self.disputes.optional += 1
-                items.append(lots.chance(self.settling.coin + settlement.job, lots.size(number)))
+                items.append(
+                    lots.chance(self.settling.sampling_secret + settlement.job, lots.size(number))
+                )
             check = CheckItems(settlement.job, number, digest, tuple(items), failures)
             self.items.start(check, screening=True)
         return False

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from p2pfleet.core.effects import Effect, Move, SaveAudits, SaveUnits
+from p2pfleet.core.effects import Effect, ReputationUpdate, SaveAudits, SaveUnits
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest
 from p2pfleet.core.model.job import RunOptions
@@ -37,7 +37,7 @@ class Settling(msgspec.Struct):
         saved: The tally as the store has it.
     """
 
-    coin: bytes
+    sampling_secret: bytes
     lots: Lots
     listed: dict[int, Digest] = {}
     drawn: dict[int, Digest] = {}
@@ -78,7 +78,7 @@ class Settling(msgspec.Struct):
 
     def draw(self, settlement: Settlement, last: bool) -> int | None:
         """Return the next unit to audit, if a block is complete or is the ``last``."""
-        number = self.lots.draw(self.coin + settlement.job, last)
+        number = self.lots.draw(self.sampling_secret + settlement.job, last)
         if number is not None:
             self.drawn[number] = self.listed[number]
         return number
@@ -112,7 +112,7 @@ class Settling(msgspec.Struct):
         last: bool,
         outputs: Mapping[int, Output],
         opening: Iterable[Key],
-    ) -> tuple[list[int], list[Move]]:
+    ) -> tuple[list[int], list[ReputationUpdate]]:
         """Count a lot that is full or the ``last``; return its units and their voters' moves.
 
         A unit with a late commitment among those ``opening`` stays for the next lot.

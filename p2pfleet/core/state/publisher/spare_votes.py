@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from p2pfleet.core.effects import Move
+from p2pfleet.core.effects import ReputationUpdate
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.rules import certificate as rule
@@ -28,7 +28,7 @@ class SpareVotes(msgspec.Struct):
 
     def weigh(
         self, settlement: Settlement, lot: dict[int, rule.Candidate], checks: Checks
-    ) -> list[Move]:
+    ) -> list[ReputationUpdate]:
         """Return the moves that follow when ``lot`` is settled, by the current ``checks``."""
         moves = [
             move
@@ -49,10 +49,10 @@ class SpareVotes(msgspec.Struct):
 
 def _moves(
     settlement: Settlement, number: int, winner: rule.Candidate, checks: Checks
-) -> list[Move]:
+) -> list[ReputationUpdate]:
     moves = []
     for ballot in winner.votes:
         others = [checks(each.peer) for each in winner.votes if each is not ballot]
         spare = rule.holds(settlement.manifest.stop, others, winner.others, settlement.trusting)
-        moves.append(Move(number, ballot.peer, "confirmed" if spare else "matched"))
+        moves.append(ReputationUpdate(number, ballot.peer, "confirmed" if spare else "matched"))
     return moves

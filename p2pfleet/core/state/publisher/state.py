@@ -12,7 +12,7 @@ from p2pfleet.core.state.publisher.outputs import LocalOutputs
 from p2pfleet.core.state.publisher.ringers import Ringers
 from p2pfleet.core.state.publisher.settling import Settling
 from p2pfleet.core.state.publisher.stalls import Stalls
-from p2pfleet.core.state.publisher.trials import Trial
+from p2pfleet.core.state.publisher.trials import OutputComparison
 
 
 class JudgeState(msgspec.Struct):
@@ -32,8 +32,8 @@ class JudgeState(msgspec.Struct):
     conduct: Conduct = msgspec.field(default_factory=Conduct)
     stalls: Stalls = msgspec.field(default_factory=Stalls)
     ringers: Ringers = msgspec.field(default_factory=Ringers)
-    draws: dict[int, Trial] = {}
-    trials: dict[int, Trial] = {}
+    draws: dict[int, OutputComparison] = {}
+    trials: dict[int, OutputComparison] = {}
     audited: dict[int, bool] = {}
 
     @property

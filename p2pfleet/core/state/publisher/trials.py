@@ -14,7 +14,7 @@ from p2pfleet.core.state.voting.units import Unit
 DISSENT = "dissent"
 
 
-class Trial(msgspec.Struct):
+class OutputComparison(msgspec.Struct):
     """A comparison of the answers to a unit with the output ``digest``.
 
     Attributes:

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from p2pfleet.core.effects import CheckItems, Compare, Effect, Move
+from p2pfleet.core.effects import CheckItems, Compare, Effect, ReputationUpdate
 from p2pfleet.core.model.ids import Digest, PeerId
 from p2pfleet.core.rules.reputation import DIFFERED, PROVED
 from p2pfleet.core.state.publisher.context import Context
 from p2pfleet.core.state.publisher.settling import NO_VERDICT
 from p2pfleet.core.state.publisher.state import JudgeState
-from p2pfleet.core.state.publisher.trials import DISSENT, Trial
+from p2pfleet.core.state.publisher.trials import DISSENT, OutputComparison
 from p2pfleet.core.state.voting import ballots
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.messages import Audit, Entry
@@ -24,7 +24,7 @@ def answered(
     judge: JudgeState, settlement: Settlement, number: int, digest: Digest, context: Context
 ) -> list[Effect]:
     """Begin to judge a unit by the publisher's own answer to it."""
-    trial, drawn = Trial(digest, "audited"), judge.settling.drawn.get(number)
+    trial, drawn = OutputComparison(digest, "audited"), judge.settling.drawn.get(number)
     if drawn is None or judge.settling.lots.options.batch:
         return begin(judge, settlement, number, trial, context)
     judge.draws[number] = trial
@@ -32,7 +32,11 @@ def answered(
 
 
 def begin(
-    judge: JudgeState, settlement: Settlement, number: int, trial: Trial, context: Context
+    judge: JudgeState,
+    settlement: Settlement,
+    number: int,
+    trial: OutputComparison,
+    context: Context,
 ) -> list[Effect]:
     """Compare every answer that counts with the trial's, which is known to be right."""
     unit = settlement.unit(number)
@@ -47,7 +51,7 @@ def dissent(
     judge: JudgeState, settlement: Settlement, number: int, digest: Digest, others: Iterable[Digest]
 ) -> list[Effect]:
     """Compare dissenting answers with the certified one."""
-    trial = judge.trials[number] = Trial(digest, DISSENT)
+    trial = judge.trials[number] = OutputComparison(digest, DISSENT)
     return _compare(judge, settlement, number, trial, others)
 
 
@@ -55,7 +59,7 @@ def _compare(
     judge: JudgeState,
     settlement: Settlement,
     number: int,
-    trial: Trial,
+    trial: OutputComparison,
     others: Iterable[Digest],
     fetch: bool = True,
 ) -> list[Effect]:
@@ -106,7 +110,11 @@ def conclude(
 
 
 def _audit(
-    judge: JudgeState, settlement: Settlement, number: int, trial: Trial, context: Context
+    judge: JudgeState,
+    settlement: Settlement,
+    number: int,
+    trial: OutputComparison,
+    context: Context,
 ) -> Audit:
     unit, settling = settlement.unit(number), judge.settling
     judge.audited[number] = True
@@ -130,8 +138,8 @@ def _audit(
 def _move(judge: JudgeState, number: int, peer: PeerId, kind: str) -> None:
     # In the place of a check that the same batch has earned, it would spare the later ones.
     if kind in PROVED and judge.settling.lots.options.batch:
-        judge.conduct.moves.append(Move(number, peer, ""))
-    judge.conduct.moves.append(Move(number, peer, kind))
+        judge.conduct.moves.append(ReputationUpdate(number, peer, ""))
+    judge.conduct.moves.append(ReputationUpdate(number, peer, kind))
 
 
 def items_checked(
@@ -156,7 +164,9 @@ def items_checked(
         if check.items and not output.credited:
             output.credited = True
             opened = {peer for (peer, _), held in unit.opened.items() if held}
-            judge.conduct.moves += [Move(number, p, "audited") for p in voters if p in opened]
+            judge.conduct.moves += [
+                ReputationUpdate(number, p, "audited") for p in voters if p in opened
+            ]
     elif verdict != "near" or settling.lots.audit_ppm:
         output.refuted = True
         settling.overturn(settlement, number, check.digest)

@@ -32,7 +32,7 @@ class Challenges(msgspec.Struct):
     blobs that each keeper has shown; ``probing`` says until when a keeper gets no further probe."""
 
     me: PeerId
-    coin: bytes
+    sampling_secret: bytes
     failed: dict[tuple[Digest, PeerId], int] = {}
     liars: dict[PeerId, int] = {}
     tried: dict[PeerId, Millis] = {}
@@ -128,5 +128,5 @@ class Challenges(msgspec.Struct):
     def _drawn(self, what: bytes, below: int) -> int:
         """A number below ``below``, by this node's private coin."""
         turn = self.turn.to_bytes(8, "big")
-        seed = hashlib.sha256(b"custody:" + what + self.coin + self.me + turn).digest()
+        seed = hashlib.sha256(b"custody:" + what + self.sampling_secret + self.me + turn).digest()
         return int.from_bytes(seed[:8], "big") % max(1, below)

@@ -72,7 +72,7 @@ class Custody(msgspec.Struct):
     away counts as a keeper for ``grace_ms``, who ``parted`` in good order for ``PARTED_MS``.
     An output may be given for custody to so many of the first by rank as are ``offered`` it, of the
     volunteers that were ``nearby`` at the last look; ``entitled`` are those who were. ``arrived``
-    waits to be signed for. ``stirred`` are blobs about which something changed since the last look;
+    waits to be signed for. ``dirty`` are blobs about which something changed since the last look;
     those that are short are looked at again when they have been ``waiting`` for a while;
     ``around`` is who was there then. Inputs are looked at in ``turn``. ``kept_inputs`` says how
     many inputs each custodian keeps, by which ``ordered`` sources are; it is counted anew when
@@ -106,7 +106,7 @@ class Custody(msgspec.Struct):
     arrived: dict[Digest, bool] = {}
     away_at: Millis | None = None
     look_at: Millis | None = None
-    stirred: dict[Digest, bool] = {}
+    dirty: dict[Digest, bool] = {}
     waiting: dict[Digest, Millis] = {}
     around: tuple[tuple[PeerId, ...], ...] = ()
     kept_inputs: dict[PeerId, int] = {}
@@ -119,10 +119,10 @@ class Custody(msgspec.Struct):
     pacing: Pacing = msgspec.field(default_factory=Pacing)
 
     @classmethod
-    def create(cls, me: PeerId, coin: bytes, visits: bool = False) -> Custody:
-        """Of a job of which nothing is known yet; ``coin`` draws challenges. Who ``visits`` the
-        keepers in turn, as the publisher of many shards, believes them until its next round."""
-        return cls(me, Challenges(me, coin), ROUND_MS if visits else GRACE_MS)
+    def create(cls, me: PeerId, sampling_secret: bytes, visits: bool = False) -> Custody:
+        """Create the state of a new job. A node that ``visits`` the keepers one after another, as
+        the publisher of many shards does, trusts their declarations until its next round."""
+        return cls(me, Challenges(me, sampling_secret), ROUND_MS if visits else GRACE_MS)
 
     # ---- what is known -----------------------------------------------------------------------
 
@@ -170,7 +170,7 @@ class Custody(msgspec.Struct):
     def _stir_output(self, digest: Digest) -> None:
         """Queue an output for review. Invented digests would delay the real ones."""
         if digest in self.outputs:
-            self.stirred[digest] = True
+            self.dirty[digest] = True
 
     def certified(self, settlement: Settlement, numbers: Iterable[int]) -> None:
         """These units changed: note which digest is certified for each now."""
@@ -180,7 +180,7 @@ class Custody(msgspec.Struct):
                 continue
             units = self.outputs.setdefault(unit.certificate.digest, [number])
             if self.around:  # else all are looked at, once the publisher is away
-                self.stirred[unit.certificate.digest] = True
+                self.dirty[unit.certificate.digest] = True
             if number not in units:
                 units.append(number)
 
@@ -358,17 +358,17 @@ class Custody(msgspec.Struct):
         self.nearby = tuple(near.volunteers)
         for digest in self._waited(now):
             del self.waiting[digest]
-            self.stirred[digest] = True
+            self.dirty[digest] = True
         seen = (self.nearby, tuple(self._gone(now)))
         if not self.around:
-            self.stirred.update((digest, True) for digest in self.outputs)
+            self.dirty.update((digest, True) for digest in self.outputs)
         elif self.around != seen:
             for before, after in zip(self.around, seen, strict=True):
                 for peer in sorted({*before} ^ {*after}):
                     self._stir(settlement, peer)
         self.around = seen
-        for digest in list(self.stirred)[:OUTPUTS_A_LOOK]:
-            del self.stirred[digest]
+        for digest in list(self.dirty)[:OUTPUTS_A_LOOK]:
+            del self.dirty[digest]
             if self._lasting(settlement, digest):
                 length = self._length(settlement, digest)
                 self._review(settlement, digest, length, near, now, output=True)
@@ -401,11 +401,11 @@ class Custody(msgspec.Struct):
         for number in settlement.answered.get(peer, ()):
             certificate = settlement.units[number].certificate
             if certificate is not None:
-                self.stirred[certificate.digest] = True
+                self.dirty[certificate.digest] = True
         if peer in self.custodians:
             for digest in self.outputs:
                 if peer in self.claimed.get(digest, ()):
-                    self.stirred[digest] = True
+                    self.dirty[digest] = True
 
     def _gone(self, now: Millis) -> list[PeerId]:
         return sorted(peer for peer in self.absent if not self._short_of_grace(peer, now))

@@ -228,8 +228,8 @@ class Answers(msgspec.Struct):
             if waits and patient:
                 batch.looked = False
                 continue
-            known = batch.looked and not settlement.stirred_all
-            if waits and known and batch.units.isdisjoint(settlement.stirred):
+            known = batch.looked and not settlement.all_dirty
+            if waits and known and batch.units.isdisjoint(settlement.dirty):
                 continue
             batch.looked = True
             if waits and not all(

@@ -80,8 +80,9 @@ _NO_STEAL = Steal()
 class Volunteer(msgspec.Struct):
     """Claims of our own, and how long units take here; ``answers`` are what came of them.
 
-    ``refused`` are units that this machine leaves to others or has called a failure; ``mishaps``
-    counts executions that failed for our own sake. ``order`` are all units as this volunteer
+    ``refused`` are units that this machine leaves to others or has called a failure.
+    ``local_faults`` counts executions that this machine broke.
+    ``order`` are all units as this volunteer
     prefers them, ``places`` where each stands in it; ``classes`` says whether numeric classes
     disagree, and ``eligible_at`` from when on this volunteer may take a unit, by the trust
     snapshot of a number and as a debtor or not: ``eligible_by``. Before ``quiet_until`` no claim
@@ -107,7 +108,7 @@ class Volunteer(msgspec.Struct):
     steals: dict[int, Steal] = {}
     quiet_until: Millis = Millis(0)
     refused: dict[int, bool] = {}
-    mishaps: dict[int, int] = {}
+    local_faults: dict[int, int] = {}
     eligible_at: dict[int, Millis] = {}
     eligible_by: tuple[int, bool] = (-1, False)
     rescan_at: Millis | None = None
@@ -138,7 +139,7 @@ class Volunteer(msgspec.Struct):
             until = settlement.leases.until(self.me, number)
             if until is not None and until > now and number not in self.held:
                 self._hold([number], now, until)
-                settlement.stirred[number] = True
+                settlement.dirty[number] = True
                 effects.append(Execute(settlement.job, number, sources))
         return effects
 
@@ -156,7 +157,7 @@ class Volunteer(msgspec.Struct):
             numbers.extend(shards.units_of(terms.salt, terms.units, terms.shards, shard))
         self._prefer(rule.preferred(terms.salt, terms.units, terms.shards, numbers, self.me))
         self.rescan_at = None
-        settlement.stirred_all = True
+        settlement.all_dirty = True
         for number in [n for n in settlement.begun if settlement.shard(n) not in self.served]:
             del settlement.begun[number]
 
@@ -223,15 +224,15 @@ class Volunteer(msgspec.Struct):
         effects: list[Effect] = []
         if self.held:
             entries, effects = self._give_up(settlement, now, counts)
-            if settlement.stirred or settlement.stirred_all:
+            if settlement.dirty or settlement.all_dirty:
                 beyond = budget.beyond(settlement, self.me, now)
                 given, withdrawn = self.give_back(settlement, self.held.keys() & beyond)
                 entries, effects = entries + given, effects + withdrawn
         if self.answers.batches:
             patient = not paused and self._commits_soon()
             entries.extend(self.answers.reveal(settlement, now, counts, patient))
-        settlement.stirred.clear()
-        settlement.stirred_all = False
+        settlement.dirty.clear()
+        settlement.all_dirty = False
         if self.answers.ready:
             effects.extend(self.answers.commit(settlement))
         if paused:
@@ -363,15 +364,15 @@ class Volunteer(msgspec.Struct):
         released: list[int] = []
         lapsed: list[int] = []
         stop_now: list[int] = []
-        stirred, stirred_all = settlement.stirred, settlement.stirred_all
-        if now < self.quiet_until and not stirred_all and self.held.keys().isdisjoint(stirred):
+        dirty, all_dirty = settlement.dirty, settlement.all_dirty
+        if now < self.quiet_until and not all_dirty and self.held.keys().isdisjoint(dirty):
             return [], []
         for number, held in self.held.items():
             if held.until <= now:
                 lapsed.append(number)
                 continue
             # A claim that was worth keeping stays so, unless something happens to its unit.
-            if not (stirred_all or number in stirred):
+            if not (all_dirty or number in dirty):
                 continue
             steal = self.steals.get(number, _NO_STEAL)
             if settlement.crowded_out(number, self.me, now, counts, steal.earlier, steal.later):
@@ -602,8 +603,8 @@ class Volunteer(msgspec.Struct):
         """
         held = self.held.pop(number, None)
         if kind in ("wall", "crash"):
-            self.mishaps[number] = self.mishaps.get(number, 0) + 1
-        often = self.mishaps.get(number, 0) >= GIVE_UP_TRIES
+            self.local_faults[number] = self.local_faults.get(number, 0) + 1
+        often = self.local_faults.get(number, 0) >= GIVE_UP_TRIES
         if kind in RELEASED_FAULTS and not (often and kind == "crash"):
             if often:
                 self.refused[number] = True

@@ -28,7 +28,7 @@ def decide(
     """Apply the stop rule to the votes that count now; ``keep`` what is certified by it."""
     unit = settlement.unit(number)
     outcome.touched.append(number)
-    settlement.touched[number] = settlement.stirred[number] = True
+    settlement.touched[number] = settlement.dirty[number] = True
     if unit.final:
         return
     unit.used = len(_answering(unit, now, counts))
@@ -205,7 +205,7 @@ def exclude(
         settlement.excluded[peer] = True
         budget.refund(settlement, peer)
         numbers.update(settlement.answered.get(peer, ()), settlement.failed_by.get(peer, ()))
-    settlement.stirred_all, settlement.active_at = True, now
+    settlement.all_dirty, settlement.active_at = True, now
     for number in sorted(numbers):
         if settlement.units[number].state == "failed" and not settlement.judge:
             settlement.enter(number, "open", None, "", outcome)

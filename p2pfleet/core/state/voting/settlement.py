@@ -85,8 +85,8 @@ class Settlement(msgspec.Struct):
     ``since`` is the first sight of the job on the monotonic clock (of the past, after a restart).
     ``judge`` is true at the publisher, whose word is final. ``begun`` are undecided units that
     somebody claimed or answered, ``answered`` all by who voted on them, ``touched`` those
-    that changed since the node last looked; ``stirred`` those on which somebody may have become
-    too many since the volunteer last looked (``stirred_all``: any of them). ``stuck`` says of units
+    that changed since the node last looked; ``dirty`` those on which somebody may have become
+    too many since the volunteer last looked (``all_dirty``: any of them). ``stuck`` says of units
     that are left to the publisher why volunteers cannot decide them. ``typical`` are the checks of
     a middling peer in the snapshot: of who may answer next. ``heard`` are all frames that are here,
     ``pending`` by author the reveals of commitments in frames that are not.
@@ -133,8 +133,8 @@ class Settlement(msgspec.Struct):
     begun: dict[int, bool] = {}
     answered: dict[PeerId, dict[int, bool]] = {}
     touched: dict[int, bool] = {}
-    stirred: dict[int, bool] = {}
-    stirred_all: bool = True
+    dirty: dict[int, bool] = {}
+    all_dirty: bool = True
     typical: int = 0
     trusting: bool = False
     at_first: int = 0
@@ -451,7 +451,7 @@ class Settlement(msgspec.Struct):
         stop = self.manifest.stop
         self.trusting = not isinstance(stop, FixedQuorum)
         self.at_first = rule.missing(stop, (), (), self.typical, self.trusting)
-        self.stirred_all = True
+        self.all_dirty = True
 
     # ---- the ledger --------------------------------------------------------------------------
 
@@ -475,6 +475,6 @@ class Settlement(msgspec.Struct):
         """Put a ledger line back, before the frames are taken in again."""
         unit = self.unit(number)
         self.move(number, state)
-        self.touched[number] = self.stirred[number] = True
+        self.touched[number] = self.dirty[number] = True
         unit.certificate = certificate
         unit.reason = why

@@ -229,7 +229,7 @@ async def test_hearts_beat_slower_where_nothing_happens_and_scores_fade_as_fast(
         for _ in range(6):
             gossip.score.judged(ONE, Reject("wrong"))
         before = gossip.score.of(ONE)
-        router.stirred_at = -math.inf
+        router.disturbed_at = -math.inf
         await router._maintain_mesh_quality(gossip._topic)
         assert router.heartbeat_interval == 1, "whoever comes next is awaited"
         router.degree_low = 0

@@ -108,7 +108,7 @@ def test_invented_digests_are_neither_challenged_nor_queued_for_review() -> None
     bench.meet(MALLORY)
     invented = tuple(sorted(digest(f"invented {number}") for number in range(200)))
     bench.hear(Voter(MALLORY, job).says(ms.Keep(invented), ms.Keep((PACK,))))
-    assert bench.node.jobs[job].custody.stirred == {}
+    assert bench.node.jobs[job].custody.dirty == {}
     asked = answer(bench, 200_000, {MALLORY: (PACK,)})
     assert len(asked) > 1
     assert {one.digest for one in asked} == {PACK}

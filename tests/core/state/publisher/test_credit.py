@@ -42,7 +42,7 @@ from p2pfleet.core.state.publisher.credit import (
     Dues,
 )
 from p2pfleet.core.state.publisher.judge import Judge
-from p2pfleet.core.state.publisher.trials import Trial
+from p2pfleet.core.state.publisher.trials import OutputComparison
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.state.voting.units import EntryPosition, Vote
 from p2pfleet.core.wire import messages as ms
@@ -316,7 +316,7 @@ def test_an_answer_that_was_not_committed_to_earns_nothing_even_if_it_is_right()
 
 def test_a_unit_under_comparison_waits_unless_the_job_ends() -> None:
     table = Table()
-    table.judge.trials[0] = Trial(Digest(sha256(b"answer")), "contradicted")
+    table.judge.trials[0] = OutputComparison(Digest(sha256(b"answer")), "contradicted")
     assert table.credit(table.settle(0, ALICE)) == []
     assert len(table.credit(ending=True)) == 1
     assert table.credit(ending=True) == []

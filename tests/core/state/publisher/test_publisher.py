@@ -200,7 +200,7 @@ def test_an_expired_job_ends_by_itself_everywhere() -> None:
 def test_a_publisher_that_comes_back_goes_on_fetching_what_is_certified() -> None:
     bench, job, _ = publishing()
     again = restarted(bench)
-    assert only(ef.SaveMoves, again.effects) == []
+    assert only(ef.SaveReputationUpdates, again.effects) == []
     (local,) = only(ef.Fetch, again.effects)
     again.tell(ev.BlobFailed(job, local.ref, "not on this disk"))
     (fetch,) = only(ef.Fetch, again.meet(BOB))
@@ -226,7 +226,7 @@ def output(answer: bytes) -> BlobRef:
 def test_moves_that_a_kill_cut_off_are_made_up_for_at_the_next_start(told_before: bool) -> None:
     bench, job, _ = publishing(votes=(ALICE, BOB, CAROL), stop=None)
     arrive(bench, job)
-    lost = () if told_before else (ef.SaveMoves, ef.SaveUnits)
+    lost = () if told_before else (ef.SaveReputationUpdates, ef.SaveUnits)
     again = restarted(bench, lost=lost)
     again.meet(ALICE)
     told = again.tell(ev.BlobArrived(JobId(job), output(GOOD)))

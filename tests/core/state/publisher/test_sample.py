@@ -17,14 +17,14 @@ from tests.core.samples import ALICE, BAD, BOB, CAROL, DAVE, GOOD, MALLORY, dige
 TENTH = 100_000
 
 
-def block(answer, units=100, coin=None, slots=1, voted=10):
+def block(answer, units=100, sampling_secret=None, slots=1, voted=10):
     """A publisher whose first block of ``answer`` is drawn; returns the units under audit too."""
     bench, job, poll = publishing(votes=(), units=units, trust=Trust(audit_ppm=TENTH))
     bench.meet(DAVE, MALLORY)
     bench.seasoned(ALICE, BOB, CAROL, DAVE, MALLORY)
     bench.tell(ev.JobOpened(job, slots))
-    if coin:
-        bench.publisher().judge.settling.coin = coin
+    if sampling_secret:
+        bench.publisher().judge.settling.sampling_secret = sampling_secret
     bench.hear(*poll.closed({who: dict.fromkeys(range(voted), answer) for who in (DAVE, MALLORY)}))
     return bench, job, poll, executed_units(arrive(bench, job))
 
@@ -43,8 +43,8 @@ def test_a_drawn_result_is_a_finding_although_it_is_withdrawn_during_its_executi
 
 def test_peers_see_the_same_whichever_result_is_drawn():
     seen, drawn = set(), set()
-    for coin in range(6):
-        bench, _, poll, (unit,) = block(GOOD, coin=bytes([coin]) * 32)
+    for sampling_secret in range(6):
+        bench, _, poll, (unit,) = block(GOOD, sampling_secret=bytes([sampling_secret]) * 32)
         dissent = {CAROL: {n: digest(f"close {n}") for n in range(8)}}
         bench.hear(*poll.closed(dissent, attempt=1))
         bench.wait(5_000)

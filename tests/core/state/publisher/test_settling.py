@@ -10,7 +10,7 @@ import pytest
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.effects import Move
+from p2pfleet.core.effects import ReputationUpdate
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, JobId
 from p2pfleet.core.model.job import Confidence, Limits, Trust
@@ -121,9 +121,9 @@ def test_the_draw_is_uniform_and_depends_on_the_publishers_secret() -> None:
         drawn[lots.draw(b"secret %d" % number, last=False)] += 1
     assert all(150 < drawn[unit] < 250 for unit in range(10))
     samples = set()
-    for coin in (b"a" * 32, b"b" * 32):
+    for sampling_secret in (b"a" * 32, b"b" * 32):
         bench, _, poll = sampled(100)
-        bench.publisher().judge.settling.coin = coin
+        bench.publisher().judge.settling.sampling_secret = sampling_secret
         samples.add(tuple(executed_units(vote(bench, poll, range(90)))))
     assert len(samples) == 2
 
@@ -376,4 +376,4 @@ def test_an_audit_that_a_crash_cut_off_is_not_forgotten() -> None:
     told += again.wait(60)
     assert again.node.ended[job].counts == {"settled": 1}
     assert kinds(told) == {(0, ALICE): "failed audit", (0, MALLORY): "failed audit"}
-    assert Move(0, ALICE, "failed audit") in moves(told)
+    assert ReputationUpdate(0, ALICE, "failed audit") in moves(told)

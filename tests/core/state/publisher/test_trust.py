@@ -8,7 +8,7 @@ import pytest
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.effects import Move, RecordRow
+from p2pfleet.core.effects import RecordRow, ReputationUpdate
 from p2pfleet.core.errors import Reject
 from p2pfleet.core.model.ids import JobId, NetworkId, PeerId
 from p2pfleet.core.model.job import Confidence, Trust
@@ -218,7 +218,7 @@ def test_who_asks_with_an_older_snapshot_is_sent_the_newer_one() -> None:
 JOB, OTHER = JobId(bytes(31) + b"1"), JobId(bytes(31) + b"2")
 
 
-def standing(*moves: Move, model_class: str = "any") -> ReputationTable:
+def standing(*moves: ReputationUpdate, model_class: str = "any") -> ReputationTable:
     found = ReputationTable()
     found.open(JOB, model_class)
     found.move(JOB, list(moves))
@@ -226,7 +226,7 @@ def standing(*moves: Move, model_class: str = "any") -> ReputationTable:
 
 
 def test_a_check_that_is_passed_counts_and_a_vote_that_only_agreed_does_not() -> None:
-    found = standing(Move(0, ALICE, "matched"), Move(1, ALICE, "confirmed"))
+    found = standing(ReputationUpdate(0, ALICE, "matched"), ReputationUpdate(1, ALICE, "confirmed"))
     assert found.record(ALICE, "any") == Record(2, 0, MILLI)
     assert found.snapshot("any") == (ms.PeerChecks(ALICE, 1),)
 
@@ -235,33 +235,33 @@ def test_a_check_that_is_passed_counts_and_a_vote_that_only_agreed_does_not() ->
     "kind", ["contradicted", "failed audit", "failed ringer", "false commitment"]
 )
 def test_to_be_caught_once_costs_every_check(kind: str) -> None:
-    passed = [Move(unit, ALICE, "audited") for unit in range(50)]
-    found = standing(*passed, Move(50, ALICE, kind))
+    passed = [ReputationUpdate(unit, ALICE, "audited") for unit in range(50)]
+    found = standing(*passed, ReputationUpdate(50, ALICE, kind))
     assert found.record(ALICE, "any") == Record(50, 1, 0)
     assert found.snapshot("any") == ()
 
 
 def test_a_later_move_of_a_unit_replaces_the_earlier_one_in_its_place() -> None:
     kinds = ("audited", "matched", "audited")
-    found = standing(*(Move(unit, ALICE, kind) for unit, kind in enumerate(kinds)))
-    found.move(JOB, [Move(1, ALICE, "contradicted")])
+    found = standing(*(ReputationUpdate(unit, ALICE, kind) for unit, kind in enumerate(kinds)))
+    found.move(JOB, [ReputationUpdate(1, ALICE, "contradicted")])
     assert found.record(ALICE, "any") == Record(2, 1, MILLI), "what came after it still counts"
-    found.move(JOB, [Move(1, ALICE, "")])
+    found.move(JOB, [ReputationUpdate(1, ALICE, "")])
     assert found.record(ALICE, "any").contradicted == 0
 
 
 def test_records_of_one_class_say_nothing_in_another() -> None:
-    found = standing(*(Move(unit, ALICE, "contradicted") for unit in range(5)))
+    found = standing(*(ReputationUpdate(unit, ALICE, "contradicted") for unit in range(5)))
     found.open(OTHER, "other")
     assert not found.served(ALICE, "any")
     assert found.served(ALICE, "other")
-    found.move(OTHER, [Move(0, ALICE, "audited")])
+    found.move(OTHER, [ReputationUpdate(0, ALICE, "audited")])
     assert found.record(ALICE, "other") == Record(1, 0, MILLI)
     assert found.record(ALICE) == Record(1, 5, MILLI), "for people, all together"
 
 
 def test_a_job_that_ends_leaves_totals() -> None:
-    found = standing(Move(0, ALICE, "audited"), Move(1, ALICE, "differed"))
+    found = standing(ReputationUpdate(0, ALICE, "audited"), ReputationUpdate(1, ALICE, "differed"))
     assert found.end(JOB) == [RecordRow("any", ALICE, Record(1, 0, MILLI))]
     assert found.totals == {("any", ALICE): Record(1, 0, MILLI)}
     assert found.current["any", ALICE] == Record(1, 0, MILLI)

@@ -8,7 +8,7 @@ import numpy as np
 
 from ..bundle import Entry
 from ..model import Model, ModelError, Spec
-from ..terms import Terms
+from ..terms import ChildLimits
 from ..work import output_shapes
 from .layout import Layout
 from .loop import Answer
@@ -24,7 +24,7 @@ CHECK_INPUTS = (Spec("draft", "int32", (None,)), Spec("gap", "float64", ()))
 OUTPUTS = (Spec("tokens", "int32", (None,)), Spec("sketch", "float32", (None, SKETCH_COLUMNS)))
 
 
-def load(model: memoryview, terms: Terms, weights: memoryview | None = None) -> Model:
+def load(model: memoryview, terms: ChildLimits, weights: memoryview | None = None) -> Model:
     """Load a child's model as its terms say. Raises :class:`ModelError`."""
     if terms.decoding is not None:
         return Decoder(model, terms, weights)
@@ -39,7 +39,9 @@ def load(model: memoryview, terms: Terms, weights: memoryview | None = None) -> 
 class Decoder(Model):
     """Runs the decoding loop. The KV cache and the logits never leave it."""
 
-    def __init__(self, model: memoryview, terms: Terms, weights: memoryview | None = None) -> None:
+    def __init__(
+        self, model: memoryview, terms: ChildLimits, weights: memoryview | None = None
+    ) -> None:
         super().__init__(
             model.tobytes,
             contrib_ops=terms.contrib_ops,

@@ -208,7 +208,7 @@ def _retell(node: NodeState, job: Job, frame: VerifiedFrame) -> list[Effect]:
             break
     else:
         return []
-    if sha256(node.coin + frame.hash)[0] % RETELL_ONE_IN:
+    if sha256(node.sampling_secret + frame.hash)[0] % RETELL_ONE_IN:
         return []
     mates = job.mates(frame.frame.shard, node.membership.present())
     others = [peer for peer in mates if peer != frame.author]

@@ -51,13 +51,13 @@ def new_job(node: NodeState, sealed: VerifiedManifest, own: bool, now: Millis) -
         own=own,
         settlement=Settlement.create(sealed.job, sealed.manifest, now, judge=own),
         shards=Shards.create(node.me, sealed.manifest, now),
-        custody=Custody.create(node.me, node.coin, own and sealed.manifest.shards > 1),
+        custody=Custody.create(node.me, node.sampling_secret, own and sealed.manifest.shards > 1),
         asking=FrameSync(due_at=now, turn=node.turn),  # not all nodes ask the same one
         first_seen=now,
     )
     if own:
         many = sealed.manifest.shards > 1  # not everybody will be connected with this node
-        judge = Judge.create(node.coin, sealed.manifest)
+        judge = Judge.create(node.sampling_secret, sealed.manifest)
         job.publisher = Publisher(judge, REACH_MS if many else 0)
         node.record_at = now if many else node.record_at
         node.standing.open(job.id, sealed.manifest.trust.model_class)
