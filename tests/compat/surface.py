@@ -146,7 +146,7 @@ def _arguments(function: Any, name: str) -> Iterator[str]:
 
 def imports(checkout: Path) -> Iterator[str]:
     """``module:name`` for all that the docs, examples and protocol scripts import or use."""
-    folders = [checkout / name for name in ("nodes", "protocol", "testnet")]
+    folders = [checkout / name for name in ("docs", "nodes", "protocol", "testnet")]
     pages = [*checkout.glob("*.md"), *(page for each in folders for page in each.rglob("*.md"))]
     for page in pages:
         pattern = r"from (p2pfleet[\w.]*) import (\w+(?:, \w+)*)"
