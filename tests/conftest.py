@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import signal
 import sys
 from collections.abc import Generator
@@ -23,11 +24,25 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # Simulations and Hypothesis allocate many objects that reference counting frees.
 gc.set_threshold(50_000, 10, 10)
 
-# No test may fail because the machine is busy.
-settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("untimed")
+# No test may fail by chance or because the machine is busy. `make long` draws fresh examples.
+settings.register_profile(
+    "repeatable",
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    derandomize=True,
+    database=None,
+)
+settings.register_profile(
+    "fresh", settings.get_profile("repeatable"), derandomize=False, print_blob=True
+)
+settings.load_profile("repeatable")
 
 TESTS = Path(__file__).parent
+
+# Nodes that tests start compute at normal priority.
+os.environ["PYTHONPATH"] = os.pathsep.join(
+    filter(None, [os.environ.get("PYTHONPATH"), str(TESTS / "foreground")])
+)
 
 # What takes longest comes last; folders that neither line names run in between.
 QUICK = ("core", "properties", "spec", "adapters")

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import onnx
@@ -40,6 +41,14 @@ class SharedForkServer(ForkServer):
 STARTER = SharedForkServer(
     [f"p2pfleet.cli.jobs.{name}" for name in ("submit", "job", "unit", "verify", "credit")]
 )
+
+
+def real_priority() -> contextlib.AbstractContextManager[Any]:
+    """Leave the sandboxes of nodes that start in the block at the priority that the program sets.
+
+    All other test nodes compute at normal priority (``tests/foreground``).
+    """
+    return patch.dict(os.environ, P2PFLEET_TEST_REAL_PRIORITY="1")
 
 
 def p2pfleet(

@@ -28,7 +28,7 @@ from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.jobs.results.verify import verify_results
 from p2pfleet.jobs.submit.fingerprint import Fingerprint
 from tests.adapters.sandbox import models
-from tests.e2e.local import wait_until
+from tests.e2e.local import real_priority, wait_until
 from tests.training.steps import LEAST_SQUARES, line, zeros
 
 pytestmark = pytest.mark.e2e
@@ -49,7 +49,9 @@ PICK = models.model(
 def client() -> Iterator[Client]:
     """With four volunteers of whom one lies."""
     with Client.local(nodes=4, liars=1) as opened:
-        yield opened.start()
+        with real_priority():
+            opened.start()
+        yield opened
 
 
 def test_hundreds_of_units_come_back_right_though_one_volunteer_lies(client: Client) -> None:

@@ -48,7 +48,7 @@ class MaskedNode(NodeProcess):
             data_dir, "testnet", "node", "--data-dir", data_dir, "--network", network,
             "--listen", LOOPBACK, "--slots", "1", "--role", "volunteer",
         )  # fmt: skip
-        self._paths = os.pathsep.join(map(str, (package, CHECKOUT)))
+        self._paths = os.pathsep.join([str(package), str(CHECKOUT), os.environ["PYTHONPATH"]])
 
     def begin(self, starter: ForkServer) -> None:
         """Start without waiting. ``starter`` keeps the PYTHONPATH of its first node."""

@@ -16,7 +16,15 @@ import psutil
 import pytest
 
 from tests.e2e.jobs.test_hostile_models import bundle_of
-from tests.e2e.local import COMMAND, affine_model, document, finished, p2pfleet, wait_until
+from tests.e2e.local import (
+    COMMAND,
+    affine_model,
+    document,
+    finished,
+    p2pfleet,
+    real_priority,
+    wait_until,
+)
 from tests.e2e.small_network import SmallNetwork, Volunteer, cpu_s, small_network
 
 pytestmark = pytest.mark.e2e
@@ -77,17 +85,27 @@ def seconds_until(condition: object, began: float, within_s: float) -> float:
     return time.monotonic() - began
 
 
-def test_children_have_the_lowest_priority_there_is(net: SmallNetwork, tmp_path: Path) -> None:
+def test_children_have_the_lowest_priority_there_is(tmp_path: Path) -> None:
+    with real_priority(), small_network(tmp_path / "net", checked=False) as net:
+        volunteer = net.volunteer()
+        net.submit(*long_unit(tmp_path))
+        # A child is in lockdown before it computes, and this much takes it beyond its start.
+        child = wait_until("a child computes", volunteer.computing, 300)
+
+        assert (child.nice(), os.sched_getscheduler(child.pid)) == (19, os.SCHED_IDLE)
+        assert child.num_threads() == 1
+        assert os.sched_getscheduler(volunteer.process.pid) == os.SCHED_OTHER
+
+
+def test_the_volunteers_of_other_tests_compute_at_normal_priority(
+    net: SmallNetwork, tmp_path: Path
+) -> None:
     job = net.submit(*long_unit(tmp_path))
-    volunteer, child = who_computes(net)
-    niceness, policy = child.nice(), os.sched_getscheduler(child.pid)
-    threads = child.num_threads()
+    _, child = who_computes(net)
+    priority = child.nice(), os.sched_getscheduler(child.pid)
     net.owner.client.call("cancel", job=job)
 
-    assert niceness == 19
-    assert policy == os.SCHED_IDLE
-    assert threads == 1
-    assert os.sched_getscheduler(volunteer.process.pid) == os.SCHED_OTHER
+    assert priority == (psutil.Process().nice(), os.SCHED_OTHER)
 
 
 def test_status_shows_the_limits(net: SmallNetwork) -> None:

@@ -1,0 +1,42 @@
+"""Run the sandboxes of every node that a test starts at normal priority.
+
+At idle priority they starve beside other tests. ``tests/conftest.py`` puts this folder on
+``PYTHONPATH``, so the change reaches nodes however they are started: by a fork, in a network
+namespace, or by another command. ``tests.e2e.local.real_priority`` turns it off.
+"""
+
+import os
+import sys
+from importlib.machinery import PathFinder
+
+
+def _patch(app):
+    real = app.SandboxConfig
+
+    def config(**fields):
+        # Read at each call: a forked node gets its environment after the imports.
+        if "P2PFLEET_TEST_REAL_PRIORITY" not in os.environ:
+            fields |= {"nice": 0, "idle": False}
+        return real(**fields)
+
+    app.SandboxConfig = config
+
+
+class _Finder:
+    """Patches the module when it is imported; importing it here would slow every process."""
+
+    @staticmethod
+    def find_spec(name, path=None, target=None):
+        if name != "p2pfleet.node.app" or (spec := PathFinder.find_spec(name, path)) is None:
+            return None
+        load = spec.loader.exec_module
+
+        def load_and_patch(module):
+            load(module)
+            _patch(module)
+
+        spec.loader.exec_module = load_and_patch
+        return spec
+
+
+sys.meta_path.insert(0, _Finder)
