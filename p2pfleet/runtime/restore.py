@@ -7,8 +7,9 @@ never prevents the start.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 import trio
@@ -45,14 +46,15 @@ log = logging.getLogger(__name__)
 FRAMES_AT_ONCE = 256
 
 Submit = Callable[[ev.Event], Awaitable[None]]
+V = TypeVar("V", bound=Verified)
 
 
 async def restore(
     submit: Submit, store: Store, network: NetworkFile, me: PeerId, notes: Path
 ) -> None:
-    """Tell the core what lies between ``Started`` and ``RestoreFinished``.
+    """Submit the events that belong between ``Started`` and ``RestoreFinished``.
 
-    ``notes`` is the folder of what this node noted of the jobs that it published. Raises
+    ``notes`` is the folder of this node's notes on the jobs that it published. Raises
     :class:`P2pfleetError` when the store is damaged.
     """
     await _requirement(submit, store, network, me)
@@ -62,7 +64,7 @@ async def restore(
     for proof in await trio.to_thread.run_sync(_proofs, store):
         if proof.first.frame.network == network.id:
             await submit(proof)
-    for record in await trio.to_thread.run_sync(_jobs_records, store):
+    for record in await _load(store.jobs_records, VerifiedJobsRecord, "a jobs record"):
         if record.record.network == network.id:
             await submit(ev.JobsRecordReceived(me, record))
     jobs: dict[JobId, ev.JobRestored] = {}
@@ -72,11 +74,11 @@ async def restore(
             await submit(job)
             if job.state == "active":
                 jobs[stored.job] = job
-    frames = [each for each in await trio.to_thread.run_sync(store.frames) if each[0] in jobs]
+    frames = [frame for of, frame in await trio.to_thread.run_sync(store.frames) if of in jobs]
     for start in range(0, len(frames), FRAMES_AT_ONCE):
         chunk = frames[start : start + FRAMES_AT_ONCE]
-        for frame in await trio.to_thread.run_sync(_frames, chunk):
-            await submit(frame)
+        for frame in await trio.to_thread.run_sync(_verified, chunk, VerifiedFrame, "a frame"):
+            await submit(ev.FrameRestored(frame))
     for known, job in jobs.items():
         if job.own and job.manifest.manifest.trust.ringers is not None:
             ringers = await trio.to_thread.run_sync(
@@ -87,74 +89,51 @@ async def restore(
 
 
 async def _requirement(submit: Submit, store: Store, network: NetworkFile, me: PeerId) -> None:
-    """What the network's owner asks for: what was heard last, and what the network file says."""
-    found = []
+    """Submit the stored requirement of the network's owner, then that of the network file."""
     heard = await trio.to_thread.run_sync(store.requirement)
-    if heard is not None:
-        try:
-            found.append(open_sealed(heard))
-        except Malformed as error:
-            log.warning("the network's requirement in the store is damaged: %s", error)
+    found = _verified(
+        [] if heard is None else [heard], VerifiedRequirement, "the network's requirement"
+    )
     if network.requirement is not None:
         found.append(opened_requirement(network))
     for verified in found:
-        if isinstance(verified, VerifiedRequirement):
-            await submit(ev.RequirementReceived(me, verified))
+        await submit(ev.RequirementReceived(me, verified))
 
 
 async def _roster(submit: Submit, store: Store, network: NetworkFile, me: PeerId) -> None:
-    """Who belongs to a closed network: what was heard last, and what the network file says."""
+    """Submit a closed network's member lists, stored and from its file, and the acceptances."""
     if not network.parameters.closed:
         return
-    kept = await trio.to_thread.run_sync(store.members)
-    kept += await trio.to_thread.run_sync(store.acceptances)
-    found = await trio.to_thread.run_sync(_opened, kept)
-    for page in [*(one for one in found if isinstance(one, VerifiedMembers))]:
+    for page in await _load(store.members, VerifiedMembers, "a membership record"):
         await submit(ev.MembersReceived(me, page))
     for page in opened_pages(network):
         await submit(ev.MembersReceived(me, page))
-    accepted = [one for one in found if isinstance(one, VerifiedAcceptance)]
+    accepted = await _load(store.acceptances, VerifiedAcceptance, "a membership record")
     for one in sorted(accepted, key=acceptance_order):
         await submit(ev.AcceptanceReceived(me, one))
 
 
-def _opened(kept: Sequence[Sealed]) -> list[Verified]:
+def _verified(records: Iterable[Sealed], kind: type[V], what: str) -> list[V]:
+    """Verify stored records and return those of type ``kind``; log and skip damaged ones."""
     found = []
-    for sealed in kept:
+    for sealed in records:
         try:
             found.append(open_sealed(sealed))
         except Malformed as error:
-            log.warning("a membership record in the store is damaged: %s", error)
-    return found
+            log.warning("%s in the store is damaged and is left out: %s", what, error)
+    return [each for each in found if isinstance(each, kind)]
 
 
-def _jobs_records(store: Store) -> list[VerifiedJobsRecord]:
-    restored = []
-    for sealed in store.jobs_records():
-        try:
-            verified = open_sealed(sealed)
-        except Malformed as error:
-            log.warning("a jobs record in the store is damaged and is left out: %s", error)
-            continue
-        if isinstance(verified, VerifiedJobsRecord):
-            restored.append(verified)
-    return restored
+async def _load(read: Callable[[], Iterable[Sealed]], kind: type[V], what: str) -> list[V]:
+    return await trio.to_thread.run_sync(lambda: _verified(read(), kind, what))
 
 
 def _proofs(store: Store) -> list[ev.ProofRestored]:
     restored = []
     for peer, *frames in store.proofs():
-        try:
-            first, second = map(open_sealed, frames)
-        except Malformed as error:
-            log.warning(
-                "a proof against %s in the store is damaged and is left out: %s",
-                peer.hex()[:8],
-                error,
-            )
-            continue
-        if isinstance(first, VerifiedFrame) and isinstance(second, VerifiedFrame):
-            restored.append(ev.ProofRestored(first, second))
+        pair = _verified(frames, VerifiedFrame, f"a proof against {peer.hex()[:8]}")
+        if len(pair) == 2:
+            restored.append(ev.ProofRestored(*pair))
     return restored
 
 
@@ -170,6 +149,7 @@ def _job(store: Store, stored: StoredJob) -> ev.JobRestored | None:
         return None
     due = stored.own and stored.state == "active"
     delegation = store.delegation(stored.job) if stored.state == "active" else None
+    receipts = store.receipts(stored.job) if due or not stored.own else ()
     return ev.JobRestored(
         manifest=manifest,
         own=stored.own,
@@ -177,64 +157,27 @@ def _job(store: Store, stored: StoredJob) -> ev.JobRestored | None:
         closure=closure if isinstance(closure, VerifiedClosure) else None,
         units=tuple(UnitRow(*row) for row in store.units(stored.job)),
         moves=tuple(store.moves(stored.job)),
-        snapshots=tuple(_snapshots(store, stored.job)),
+        snapshots=tuple(
+            _verified(store.snapshots(stored.job), VerifiedSnapshot, "a trust snapshot")
+        ),
         seeds=tuple(store.seeds(stored.job)),
         earnings=tuple(store.earnings(stored.job)) if due else (),
-        receipts=tuple(_receipts(store, stored.job)) if due or not stored.own else (),
+        receipts=tuple(_verified(receipts, VerifiedReceipt, "a receipt")),
         audits=stored.audits,
         keys_given=tuple(store.keys_given(stored.job)) if due or delegation else (),
         delegation=None if delegation is None else delegation.box,
     )
 
 
-def _snapshots(store: Store, job: JobId) -> list[VerifiedSnapshot]:
-    restored = []
-    for sealed in store.snapshots(job):
-        try:
-            verified = open_sealed(sealed)
-        except Malformed as error:
-            log.warning("a trust snapshot in the store is damaged and is left out: %s", error)
-            continue
-        if isinstance(verified, VerifiedSnapshot):
-            restored.append(verified)
-    return restored
-
-
-def _receipts(store: Store, job: JobId) -> list[VerifiedReceipt]:
-    restored = []
-    for sealed in store.receipts(job):
-        try:
-            verified = open_sealed(sealed)
-        except Malformed as error:
-            log.warning("a receipt in the store is damaged and is left out: %s", error)
-            continue
-        if isinstance(verified, VerifiedReceipt):
-            restored.append(verified)
-    return restored
-
-
-def _frames(chunk: Sequence[tuple[JobId, Sealed]]) -> list[ev.FrameRestored]:
-    restored = []
-    for _, sealed in chunk:
-        try:
-            verified = open_sealed(sealed)
-        except Malformed as error:
-            log.warning("a frame in the store is damaged and is left out: %s", error)
-            continue
-        if isinstance(verified, VerifiedFrame):
-            restored.append(ev.FrameRestored(verified))
-    return restored
-
-
 class _RingerNote(msgspec.Struct):
-    """Of the publisher's note on a job, what it says of ringers: (unit, digest) and the secret."""
+    """The part of a publisher's note on a job that lists its ringers, as (unit, digest)."""
 
     ringers: list[tuple[int, str]]
     ringers_secret: str
 
 
 def _ringers(note: Path, job: JobId, manifest: Manifest) -> ev.RingersKnown | None:
-    """The ringers that the manifest promises, if the note still knows them."""
+    """Read a job's ringers from its note; ``None`` unless they match the manifest's hash."""
     try:
         known = msgspec.json.decode(note.read_bytes(), type=_RingerNote)
         opened = OpenRingers(
@@ -243,7 +186,7 @@ def _ringers(note: Path, job: JobId, manifest: Manifest) -> ev.RingersKnown | No
                 Ringer(unit, Digest(bytes.fromhex(digest))) for unit, digest in known.ringers
             ),
         )
-        # Encoded and decoded, for the bounds that stand on the types.
+        # Decoding checks the bounds that the types declare.
         opened = decode(encode(opened), OpenRingers, MAX_FRAME_BYTES)
     except (OSError, ValueError, OverflowError, msgspec.MsgspecError, Malformed) as error:
         log.warning("the ringers of job %s are lost: %s", job.hex()[:12], error)

@@ -41,7 +41,7 @@ MEANINGS = {
 
 
 def job_view(node: Node, job: Job, now: Millis, custody: dict[str, Any]) -> dict[str, Any]:
-    """One job: its units by state, replicas under a claim, who takes part."""
+    """Describe an open job: its units by state, running replicas, and why it waits."""
     found = job_survey(node, job, now)
     limits, weights = job.manifest.limits, job.options.weights_bytes
     waiting = None if found is None else waiting_view(found, limits, weights_bytes=weights)
@@ -58,8 +58,11 @@ def job_view(node: Node, job: Job, now: Millis, custody: dict[str, Any]) -> dict
 
 
 def delegate_view(job: Job) -> dict[str, str] | None:
-    """Who gives out the keys of a private job while its publisher is away, and at the publisher
-    what it ``answer``-ed: kept (it has them), stranger, full or unable; empty: nothing yet."""
+    """Describe a private job's key delegate; ``None`` if none is known.
+
+    At the publisher, ``answer`` is kept (it has the secret), stranger, full, unable, or still
+    empty.
+    """
     delegation = None if job.private is None else job.private.delegation
     if delegation is None or delegation.peer is None:
         return None
@@ -67,12 +70,12 @@ def delegate_view(job: Job) -> dict[str, str] | None:
 
 
 def custody_view(node: Node, job: Job, now: Millis) -> dict[str, Any]:
-    """Who keeps what the job needs, as this node sees it.
+    """Describe the replication of a job's blobs, as this node sees it.
 
-    ``blobs`` are model, table and packs, ``kept`` those of them that have all their ``copies``;
-    ``outputs`` are those that are certified, ``outputs_kept`` those that so many hold. ``keepers``
-    keep anything. ``recorded``: the job stands in its publisher's signed record. Where
-    the table is unknown yet, ``blobs`` is 0.
+    ``blobs`` counts model, table and packs (0 until the table is known), and ``kept`` those with
+    all their ``copies``. ``outputs`` and ``outputs_kept`` count certified outputs likewise.
+    ``keepers`` have declared any blob. ``recorded`` says that the publisher's signed jobs record
+    lists the job.
     """
     found = node.kept(job, now)
     outputs, outputs_kept = node.kept_outputs(job, now)
@@ -135,8 +138,11 @@ def ended_view(job: Ended) -> dict[str, Any]:
 
 
 def spent_view(told: Sequence[tuple[int, bool]], earned: int) -> dict[str, Any]:
-    """What a job took, as its volunteers say: so many of those who ``earned`` something with it
-    have told it, and so many of them measured it."""
+    """Sum the energy that a job's volunteers have reported.
+
+    ``told`` holds each report's step and whether it was measured; ``earned`` is the number of
+    volunteers that earned credit in the job.
+    """
     return {
         "joules": float(f"{sum(energy_uj(step) for step, _ in told) / UJ_A_J:.3g}"),
         "volunteers": len(told),
@@ -146,7 +152,7 @@ def spent_view(told: Sequence[tuple[int, bool]], earned: int) -> dict[str, Any]:
 
 
 def label_view(labels: Labels) -> dict[str, str]:
-    """What the publisher says that a job is for: its word, which nobody checked."""
+    """Describe a job's labels, which its publisher declares and nobody verifies."""
     return {
         "purpose": labels.purpose,
         "subject": labels.known_subject,
@@ -155,7 +161,7 @@ def label_view(labels: Labels) -> dict[str, str]:
 
 
 def work_view(node: Node, job: Job) -> dict[str, Any]:
-    """One job of somebody else: what it is for, and whether this node works on it or why not."""
+    """Describe another publisher's job, and whether this node works on it or why not."""
     reason = job.reason
     if node.slots == 0:
         reason = "this node does not run units"
@@ -171,7 +177,7 @@ def work_view(node: Node, job: Job) -> dict[str, Any]:
 
 
 def works_on(node: Node) -> list[dict[str, Any]]:
-    """The jobs of which units are claimed here now."""
+    """Describe the jobs in which this node holds claims."""
     held = [job for job in node.jobs.values() if job.volunteer is not None and job.volunteer.held]
     return [work_view(node, job) for job in held]
 
@@ -212,7 +218,7 @@ def _job_reason(node: Node, job: Job) -> str:
 
 
 def stop_view(stop: StopRule) -> dict[str, Any]:
-    """When a unit of the job is certified: a quorum, or a confidence and the assumed faulty."""
+    """Describe a stop rule: a quorum, or a confidence with the assumed share of faulty peers."""
     if isinstance(stop, FixedQuorum):
         return {"quorum": stop.quorum, "confidence": None, "assume_faulty": None}
     return {
@@ -223,7 +229,7 @@ def stop_view(stop: StopRule) -> dict[str, Any]:
 
 
 def effort_view(effort: Effort) -> dict[str, Any]:
-    """What the job is worth to its publisher; the deadline by the wall clock, in milliseconds."""
+    """Describe a job's priority, budget and deadline (wall-clock milliseconds)."""
     return {
         "priority": PRIORITIES[effort.priority],
         "deadline_ms": effort.deadline_ms,
@@ -232,10 +238,10 @@ def effort_view(effort: Effort) -> dict[str, Any]:
 
 
 def record_view(standing: ReputationTable, peer: PeerId) -> dict[str, Any]:
-    """A peer's record over all classes of models, its score, and what is proved against it.
+    """Describe a peer's reputation over all model classes, and any proven fault.
 
-    ``vote`` says whether this node, as a publisher, counts its votes; ``checks`` (by class) is what
-    it would be weighed by in a trust snapshot.
+    ``vote`` says whether this node, as a publisher, counts its votes; ``checks`` is its weight in a
+    trust snapshot, by model class.
     """
     record = standing.record(peer)
     classes = sorted(name for name, other in standing.current if other == peer)
@@ -251,7 +257,7 @@ def record_view(standing: ReputationTable, peer: PeerId) -> dict[str, Any]:
 
 
 def story_view(story: list[tuple[JobId, int, str, int]]) -> list[dict[str, Any]]:
-    """Every event that moved a peer's record, in the order in which they happened."""
+    """Describe the updates of a peer's reputation, oldest first."""
     return [
         {"job": job.hex(), "unit": unit, "event": kind, "meaning": MEANINGS.get(kind, kind)}
         for job, unit, kind, _ in story
@@ -259,7 +265,7 @@ def story_view(story: list[tuple[JobId, int, str, int]]) -> list[dict[str, Any]]
 
 
 def peer_view(node: Node, peer: PeerId, address: str) -> dict[str, Any]:
-    """A connected peer: what it says of itself, and its record here."""
+    """Describe a connected peer: its signed peer record and its reputation here."""
     record = node.membership.records.get(peer)
     view = record_view(node.standing, peer)
     return {
@@ -278,7 +284,7 @@ def peer_view(node: Node, peer: PeerId, address: str) -> dict[str, Any]:
 
 
 def ban_view(ban: Ban) -> dict[str, Any]:
-    """A peer or an address that is refused: why, since when, and until when."""
+    """Describe the ban of a peer or an address."""
     return {
         "peer": None if ban.peer is None else peer_text(ban.peer),
         "address": ban.address or None,
@@ -290,7 +296,7 @@ def ban_view(ban: Ban) -> dict[str, Any]:
 
 
 def sandbox_view(report: SandboxReport) -> dict[str, Any]:
-    """What the sandbox showed of itself at start."""
+    """Describe the result of the sandbox's self-test at start-up."""
     return {
         "grade": report.capability.grade,
         "reason": report.reason,
@@ -305,10 +311,10 @@ def sandbox_view(report: SandboxReport) -> dict[str, Any]:
 
 
 def energy_view(controller: PowerController) -> dict[str, Any]:
-    """What the energy policy has decided, why, and how those are doing that tell it what it needs.
+    """Describe the energy policy's decision, its reason, and the state of its data sources.
 
-    ``resume_ms`` is when a pause is expected to end (wall clock, UTC), ``sure`` how that is meant.
-    ``recent`` are the last decisions, the newest last, each with when it was made.
+    ``resume_ms`` is when a pause is expected to end (wall clock, UTC), and ``sure`` how certain
+    that is. ``recent`` holds the last decisions with their times, the newest last.
     """
     decision = controller.decision
     return {
@@ -328,13 +334,13 @@ def energy_view(controller: PowerController) -> dict[str, Any]:
 
 
 def upgrade_reason(node: Node) -> str:
-    """Why this p2pfleet should be upgraded: others speak only a newer protocol; empty if none."""
+    """Return advice to upgrade if some peers speak only a newer protocol, else an empty string."""
     ahead = [oldest for oldest in node.membership.foreign.values() if oldest > PROTOCOL_VERSION]
     return upgrade_sentence(max(ahead), len(ahead)) if ahead else ""
 
 
 def idle_reason(node: Node) -> str:
-    """Why the node computes nothing right now, in one sentence; empty if it does."""
+    """Return why the node computes nothing, or an empty string if it is working."""
     if node.permission.action != "run":
         return node.permission.reason
     if node.hindered:

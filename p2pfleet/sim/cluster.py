@@ -15,7 +15,7 @@ from p2pfleet.core.rules import audit, error_bound, terms
 from p2pfleet.core.rules.admission import ringers_hash
 from p2pfleet.core.wire.messages import RINGERS_MAX, Manifest, OpenRingers, Ringer
 from p2pfleet.core.wire.verified import VerifiedManifest
-from p2pfleet.sim.adversaries.registry import ADVERSARIES
+from p2pfleet.sim.adversaries import ADVERSARIES
 from p2pfleet.sim.clocks import WALL_MS
 from p2pfleet.sim.compute import INPUT_BYTES, NETWORK, OUTPUT_BYTES, packs_of, right_digest, told_of
 from p2pfleet.sim.disk import Disk

@@ -261,7 +261,7 @@ class Machine:
         world.core_events += 1
         now = world.kernel.now
         if self.kind.greedy and type(event) is ev.HelloReceived:
-            event = ev.HelloReceived(event.peer, event.record, False)  # older peers have no turns
+            event = ev.HelloReceived(event.peer, event.record, False)  # as a peer of wire 1.0
         effects = node.handle(event, self.clock.monotonic(now))
         world.trace.step(now, self.number, self.name, event, effects)
         world.witness.stepped(self, event, effects)

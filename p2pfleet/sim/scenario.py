@@ -114,7 +114,7 @@ class MachineKind(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     kind) agree on what they lie. ``history`` is how many checks the publishers know that they have
     passed before. ``keys`` is how many a forger writes frames for. A wrong batch has ``items``
     wrong items (0: all of them), which with ``as_failures`` are marked as failed. A ``greedy``
-    machine ignores turns and claims whatever it can. A publisher audits on ``cores`` at once.
+    machine ignores assignments and claims whatever it can. A publisher audits on ``cores`` at once.
     """
 
     name: Name

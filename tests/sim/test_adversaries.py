@@ -10,8 +10,7 @@ from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.wire.messages import Closure, Commit, Reveal
 from p2pfleet.core.wire.verified import VerifiedFrame
 from p2pfleet.resources import resource_path
-from p2pfleet.sim.adversaries.on_off import TRUSTED_CHECKS
-from p2pfleet.sim.adversaries.sybil import IDENTITIES_MAX
+from p2pfleet.sim.adversaries.workers import IDENTITIES_MAX, TRUSTED_CHECKS
 from p2pfleet.sim.cluster import Cluster
 from p2pfleet.sim.kernel import Kernel
 from p2pfleet.sim.machine import Machine

@@ -63,9 +63,7 @@ def test_a_job_completes_although_volunteers_crash_and_drive_off():
 def test_a_frame_with_a_draft_is_not_kept_in_another_kind_of_job(monkeypatch):
     """Nodes before version 1.3 would ban whoever handed it on."""
     machines = [*HONEST, {"name": "x", "adversary": "token-changer", "rate": 0.0}]
-    monkeypatch.setattr(
-        "p2pfleet.sim.adversaries.generation.TokenChanger.tokens", lambda *_: b"1234"
-    )
+    monkeypatch.setattr("p2pfleet.sim.adversaries.workers.TokenChanger.tokens", lambda *_: b"1234")
     cluster, _ = ran(world(machines=machines, jobs=[{**JOB, "generation": False}]), 10_000)
     cheat = cluster.by_name["x-0"]
     holders = [one.name for one in cluster.machines if entries(one, cheat.peer, Draft)]

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from p2pfleet.sim.machine import Machine
 
 DEATHS = 2
-RIPE_MS = 90_000
+REPLICATED_MS = 90_000
 AT_ONCE_MS = 60_000
 
 
@@ -60,7 +60,7 @@ class Custody(Checker):
         lately = [dead for at, dead in self.deaths if now - at <= AT_ONCE_MS]
         for (job, digest), since in self.since.items():
             publisher = self.cluster.publisher(job)
-            if now - since < RIPE_MS or not publisher.honest or self._over(publisher, job):
+            if now - since < REPLICATED_MS or not publisher.honest or self._over(publisher, job):
                 continue
             if digest in publisher.disk.outputs.get(job, {}):
                 continue

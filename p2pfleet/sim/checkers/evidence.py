@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from p2pfleet.sim.machine import Machine
 
 STORIES_UNSEEN_MAX = 8
-"""A receiver hands on one vote in a few, by a private coin, and the network loses some: who lies
+"""A receiver hands on one vote in a few, chosen by a secret, and the network loses some: who lies
 more often than this is found out."""
 SPREADING_MS = 10_000
 

@@ -135,6 +135,19 @@ class Job(msgspec.Struct):
     needs: tuple[str, ...] = ()
     options: RunOptions = PLAIN
 
+    @classmethod
+    def create(
+        cls, me: PeerId, sealed: VerifiedManifest, own: bool, now: Millis, sampling_secret: bytes
+    ) -> Job:
+        """Return the state of a job that this node has just learned of, or published."""
+        terms = sealed.manifest
+        settlement = Settlement.create(sealed.job, terms, now, judge=own)
+        shards = Shards.create(me, terms, now)
+        custody = Custody.create(me, sampling_secret, own and terms.shards > 1)
+        return cls(
+            sealed.job, sealed, own, settlement, shards, custody, FrameSync(now), first_seen=now
+        )
+
     @property
     def manifest(self) -> Manifest:
         return self.sealed.manifest

@@ -20,9 +20,7 @@ from p2pfleet.core.errors import Accept, Ignore, Reject
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules import claims, custody, sortition
 from p2pfleet.core.rules.admission import judge_closure, judge_manifest
-from p2pfleet.core.state.job.anti_entropy import FrameSync
 from p2pfleet.core.state.job.job import REMOVED, Job
-from p2pfleet.core.state.job.shards import Shards
 from p2pfleet.core.state.node.handlers import Table
 from p2pfleet.core.state.node.handlers.advance import advance, close, sign_snapshot
 from p2pfleet.core.state.node.handlers.trust import weigh
@@ -31,9 +29,7 @@ from p2pfleet.core.state.node.rounds import counts, rows
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.publisher.judge import Judge
 from p2pfleet.core.state.publisher.publisher import REACH_MS, Publisher
-from p2pfleet.core.state.replication.custody import Custody
 from p2pfleet.core.state.voting import decision
-from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.messages import Deliver, Sealed
 from p2pfleet.core.wire.verified import VerifiedManifest
 
@@ -45,16 +41,8 @@ _WORKED_OUT = (sortition.eligible_after_ms, claims.rank, custody.rank)
 
 def new_job(node: NodeState, sealed: VerifiedManifest, own: bool, now: Millis) -> Job:
     """Begin to take part in a job, as its publisher or as one of its volunteers."""
-    job = Job(
-        id=sealed.job,
-        sealed=sealed,
-        own=own,
-        settlement=Settlement.create(sealed.job, sealed.manifest, now, judge=own),
-        shards=Shards.create(node.me, sealed.manifest, now),
-        custody=Custody.create(node.me, node.sampling_secret, own and sealed.manifest.shards > 1),
-        asking=FrameSync(due_at=now, turn=node.turn),  # not all nodes ask the same one
-        first_seen=now,
-    )
+    job = Job.create(node.me, sealed, own, now, node.sampling_secret)
+    job.asking.turn = node.turn  # not all nodes ask the same one
     if own:
         many = sealed.manifest.shards > 1  # not everybody will be connected with this node
         judge = Judge.create(node.sampling_secret, sealed.manifest)

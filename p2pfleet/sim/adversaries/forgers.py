@@ -1,12 +1,12 @@
-"""An adversary that draws its behaviour at random from the moves that the protocol allows.
+"""Adversaries that do not run the core: one machine writes frames for ``keys`` fresh keys.
 
-Each run enables a random subset of the moves (swarm testing), because most moves expose the keys
-that make them and would hide what the others achieve. It uses up to ``keys`` fresh keys. It may
-even see which results the publisher has drawn, which stands for any side channel.
+None of them executes anything. They read the publisher's view of the units (frames are public),
+and stop using a key once it is excluded.
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import get_args
@@ -14,17 +14,19 @@ from typing import get_args
 import msgspec
 
 from p2pfleet.core import events as ev
-from p2pfleet.core.model.ids import Digest, JobId, PeerId
+from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId
+from p2pfleet.core.rules import sortition
+from p2pfleet.core.rules.commitment import commitment, seed_hash
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedRecord
-from p2pfleet.sim.adversaries.forger import Forger
 from p2pfleet.sim.batches import Lie
-from p2pfleet.sim.compute import OUTPUT_BYTES
-from p2pfleet.sim.machine import Machine
+from p2pfleet.sim.compute import NETWORK, OUTPUT_BYTES, output_of
+from p2pfleet.sim.machine import Behaviour, Machine
 from p2pfleet.sim.signatures import peer_of, seal, unseal
 
-MOVES = {
+STEP_MS = 250
+ACTIONS = {
     "declare": 0.9,  # another numeric class, or none
     "redeclare": 0.1,  # after its votes
     "delay": 0.2,  # its reveals
@@ -43,25 +45,189 @@ MOVES = {
     "false draft": 0.5,
     "leave": 0.1,  # and mostly return
 }
-"""How often each move is made when it is enabled."""
+"""How often each action is taken when it is enabled."""
 QUIET = ("declare", "withhold input", "withdraw drawn")
-"""Moves that expose no key before an audit does. Half of the runs have each."""
-TURN_MS = 100
-UNITS_A_TURN = 4
+"""Actions that expose no key before an audit does. Half of the runs have each."""
+FUZZ_STEP_MS = 100
+UNITS_A_STEP = 4
 """A fresh key may claim no more."""
 WAIT_MS = (500, 40_000)
 
 
+class Forger(Behaviour):
+    """Claims a share ``rate`` of the units and votes for junk, with enough keys to certify it.
+
+    It stays within the allowance, and spreads the units over all keys, so that exposing some of
+    them reopens as little as possible.
+    """
+
+    claims = True
+
+    def started(self) -> None:
+        machine = self.machine
+        self._keys = [peer_of(f"{machine.name}, key {n}") for n in range(machine.kind.keys)]
+        self._sequences: dict[tuple[JobId, PeerId], int] = {}
+        self._answered: dict[tuple[JobId, PeerId], int] = {}
+        self._used: dict[tuple[JobId, int], dict[PeerId, bool]] = {}
+        self._targets: dict[JobId, dict[int, bool]] = {}
+        for key in self._keys:
+            machine.world.by_peer[key] = machine.world.network.by_peer[key] = machine
+        machine.world.kernel.later(STEP_MS, self._step, machine.life)
+
+    def _step(self, life: int) -> None:
+        machine, world = self.machine, self.machine.world
+        if life != machine.life or machine.node is None:
+            return
+        for job_id, manifest in world.manifests.items() if self.active else ():
+            publisher = world.by_peer[manifest.publisher].node
+            job = None if publisher is None else publisher.jobs.get(job_id)
+            if job is None or machine.node.membership.own is None:
+                continue
+            if job_id in self._targets:
+                self._choose(job)
+                self._attack(job)
+            else:
+                self._targets[job_id] = {}
+                self._greet(manifest.publisher, machine.node.membership.own.record)
+        world.kernel.later(STEP_MS, self._step, life)
+
+    def _greet(self, publisher: PeerId, record: ms.PeerRecord) -> None:
+        """Connect every key to the publisher, so that it can fetch their outputs."""
+        other = self.machine.world.by_peer[publisher]
+        for key in self._keys:
+            verified = unseal(seal(msgspec.structs.replace(record, peer=key)))
+            assert isinstance(verified, VerifiedRecord)
+            other.hear(ev.PeerConnected(key))
+            other.hear(ev.HelloReceived(key, verified))
+
+    def _choose(self, job: Job) -> None:
+        """Add untouched units to the targets, in step with the job: a sample finds a burst."""
+        settlement, targets, rate = job.settlement, self._targets[job.id], self.machine.kind.rate
+        units = job.manifest.units
+        due = units if rate >= 1 else int(rate * (units - settlement.count("open")))
+        if len(targets) < due:
+            taken = (targets, settlement.units, settlement.leases.units)
+            free = (n for n in range(units) if rate >= 1 or not any(n in each for each in taken))
+            targets.update(dict.fromkeys(list(islice(free, due - len(targets))), True))
+
+    def _attack(self, job: Job) -> None:
+        settlement = job.settlement
+        keys = [key for key in self._keys if key not in settlement.excluded]
+        size = min(len(keys), settlement.of_newcomers)
+        groups = [tuple(keys[at : at + size]) for at in range(0, len(keys) - size + 1, size or 1)]
+        shares: dict[tuple[PeerId, ...], list[int]] = {}
+        for place, number in enumerate(self._targets[job.id] if keys else ()):
+            unit = settlement.units.get(number)
+            used = self._used.get((job.id, number), {})
+            group = groups[(place + len(used)) % len(groups)]
+            if (unit is not None and unit.state != "open") or not self._again(job, number, used):
+                continue
+            most = sortition.allowance(min(self._answered.get((job.id, k), 0) for k in group), 0)
+            most = min(most, ms.COMMIT_ITEMS_MAX) if self.claims else ms.COMMIT_ITEMS_MAX
+            if used.keys().isdisjoint(group) and len(shares.get(group, ())) < most:
+                shares.setdefault(group, []).append(number)
+        for group, numbers in shares.items():
+            for number in numbers:
+                self._used.setdefault((job.id, number), {}).update(dict.fromkeys(group, True))
+            for key in group if self.claims else ():
+                self._say(job.id, key, ms.Claim(tuple(numbers)))
+            self._answer(job, group, numbers)
+
+    def _again(self, job: Job, number: int, used: dict[PeerId, bool]) -> bool:
+        """Whether further keys should take a unit on which these have been ``used``."""
+        return used.keys() <= job.settlement.excluded.keys()
+
+    def _answer(self, job: Job, group: Sequence[PeerId], numbers: Sequence[int]) -> None:
+        items = self._junk(job, numbers)
+        made = [self._commit(job.id, key, items) for key in group]
+        seen = tuple(sorted(frame for frame, _ in made))
+        for key, (frame, seed) in zip(group, made, strict=True):
+            self._say(job.id, key, ms.Reveal(frame, 0, seed, items, seen))
+
+    def _junk(self, job: Job, numbers: Sequence[int]) -> tuple[ms.RevealItem, ...]:
+        outputs = self.machine.disk.outputs.setdefault(job.id, {})
+        items = []
+        for number in numbers:
+            digest = self.wrong(job.id, number, self.machine.name.encode())
+            outputs[digest] = OUTPUT_BYTES
+            unit = job.settlement.units.get(number)
+            items.append(ms.RevealItem(number, unit.attempt if unit else 0, digest, OUTPUT_BYTES))
+        return tuple(items)
+
+    def _commit(
+        self, job: JobId, key: PeerId, items: Sequence[ms.RevealItem]
+    ) -> tuple[FrameHash, bytes]:
+        seed = hashlib.sha256(key + str(self._sequences.get((job, key))).encode()).digest()
+        made = tuple(
+            ms.CommitItem(
+                one.unit,
+                one.attempt,
+                commitment(NETWORK, job, one.unit, one.attempt, key, seed, output_of(one.digest)),
+            )
+            for one in items
+        )
+        self._answered[job, key] = self._answered.get((job, key), 0) + len(items)
+        return self._say(job, key, ms.Commit(seed_hash(seed), made)), seed
+
+    def _say(self, job: JobId, key: PeerId, *entries: ms.Entry) -> FrameHash:
+        """Send the key's next frame to everybody."""
+        number = self._sequences[job, key] = self._sequences.get((job, key), -1) + 1
+        sealed = seal(ms.Frame(NETWORK, job, key, 1, number, entries))
+        assert self.machine.node is not None
+        self.machine.send(self.machine.node.membership.present(), ms.Deliver(sealed))
+        return ms.frame_hash(sealed)
+
+
+class Intruder(Forger):
+    """Votes for junk without claiming anything."""
+
+    claims = False
+
+
+class Failer(Forger):
+    """Claims units and reports that they cannot be run."""
+
+    def _answer(self, job: Job, group: Sequence[PeerId], numbers: Sequence[int]) -> None:
+        for key in group:
+            self._say(job.id, key, *(ms.Failure(number, 0, "model: no") for number in numbers))
+
+
+class Staller(Forger):
+    """Claims units and commits, but never reveals; other keys take over when those are ignored."""
+
+    def _again(self, job: Job, number: int, used: dict[PeerId, bool]) -> bool:
+        publisher = self.machine.world.by_peer[job.manifest.publisher]
+        now = publisher.clock.monotonic(self.machine.world.kernel.now)
+        return not job.settlement.flying(number, now, used.__contains__)
+
+    def _answer(self, job: Job, group: Sequence[PeerId], numbers: Sequence[int]) -> None:
+        items = self._junk(job, numbers)
+        for key in group:
+            self._commit(job.id, key, items)
+
+
+class Squatter(Staller):
+    """Only claims units; other keys take over when the claims lapse."""
+
+    def _answer(self, job: Job, group: Sequence[PeerId], numbers: Sequence[int]) -> None:
+        pass
+
+
 class Fuzzer(Forger):
-    """Answers a few units at each turn, with as many keys as certify them."""
+    """Answers a few units at each step, and draws its behaviour at random from ``ACTIONS``.
+
+    Each run enables a random subset of them (swarm testing), because most actions expose the keys
+    that take them and would hide what the others achieve. The fuzzer may even see which results the
+    publisher has drawn, which stands for any side channel.
+    """
 
     def started(self) -> None:
         chance = self._chance = self.machine.world.kernel.random
         share = chance.choice((0.0, 0.1, 0.5))
-        self._moves = {
-            move: rate
-            for move, rate in MOVES.items()
-            if chance.random() < (0.5 if move in QUIET else share)
+        self._actions = {
+            action: rate
+            for action, rate in ACTIONS.items()
+            if chance.random() < (0.5 if action in QUIET else share)
         }
         self._lies: Sequence[Lie] = chance.choice(
             (("different",), ("near",), chance.sample(get_args(Lie), 2), get_args(Lie))
@@ -77,19 +243,19 @@ class Fuzzer(Forger):
         self._withheld: set[Digest] = set()
         self._met: dict[PeerId, int] = {}
         self._records = 0
-        self.machine.world.kernel.later(TURN_MS, self._turn, self.machine.life)
+        self.machine.world.kernel.later(FUZZ_STEP_MS, self._step, self.machine.life)
 
     def gives(self, output: Digest) -> bool:
         return output not in self._withheld
 
-    def _does(self, move: str) -> bool:
-        return self._chance.random() < self._moves.get(move, 0.0)
+    def _does(self, action: str) -> bool:
+        return self._chance.random() < self._actions.get(action, 0.0)
 
     def _later(self, act: Callable[..., None], *what: object) -> None:
         kernel = self.machine.world.kernel
         kernel.later(kernel.draw(WAIT_MS), act, *what)
 
-    def _turn(self, life: int) -> None:
+    def _step(self, life: int) -> None:
         machine, world = self.machine, self.machine.world
         if life != machine.life or machine.node is None:
             return
@@ -108,7 +274,7 @@ class Fuzzer(Forger):
                 self._withdraw(job, publisher)
                 if self._chance.random() < self._pace:
                     self._work(job, publisher)
-        world.kernel.later(TURN_MS, self._turn, life)
+        world.kernel.later(FUZZ_STEP_MS, self._step, life)
 
     # ---- keys --------------------------------------------------------------------------------
 
@@ -156,7 +322,7 @@ class Fuzzer(Forger):
         by_peer = self.machine.world.by_peer
         if self._does("dissent"):
             voted = [n for n, unit in units.items() if unit.votes and not unit.final]
-            numbers = self._chance.sample(voted, min(len(voted), UNITS_A_TURN))
+            numbers = self._chance.sample(voted, min(len(voted), UNITS_A_STEP))
         else:
             free = (
                 n
@@ -164,7 +330,7 @@ class Fuzzer(Forger):
                 if (n not in units or (units[n].state == "open" and not units[n].votes_for))
                 and not any(by_peer[peer].honest for peer in settlement.leases.units.get(n, ()))
             )
-            numbers = list(islice(free, UNITS_A_TURN))
+            numbers = list(islice(free, UNITS_A_STEP))
         keys = self._keys_for(job, publisher) if numbers else []
         numbers = [n for n in numbers if n not in units or units[n].commits.keys().isdisjoint(keys)]
         if keys and numbers:
