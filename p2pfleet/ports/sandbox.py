@@ -1,14 +1,17 @@
-"""The sandbox port: load a model and execute units."""
+"""The sandbox port: what a back end states, and how it loads a model and executes units."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Any, Protocol
 
 import msgspec
 
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
+from p2pfleet.core.model.needs import CLASS, EVERY_NEED, accepted_needs
+from p2pfleet.core.rules.consent import version_at_least
 
 
 class TensorSpec(msgspec.Struct, frozen=True):
@@ -75,6 +78,50 @@ class SandboxProperty(msgspec.Struct, frozen=True):
     detail: str
 
 
+class Backend(msgspec.Struct, frozen=True, kw_only=True):
+    """One way to execute models (``docs/adding-a-back-end.md``).
+
+    Attributes:
+        engine: What computes, and on which hardware.
+        confinement: What stands between a model and the machine. The report grades it.
+        limits: Whether and how the ``wall limit``, ``CPU limit`` and ``memory limit`` are enforced.
+        accepts: The needs that it can meet. ``CLASS`` stands for jobs of its own numeric class.
+        since: For some of those, the oldest onnxruntime that meets the need.
+        exact: Whether it takes jobs whose outputs are compared byte for byte.
+        available: Whether it can be opened on this system.
+        open: Opens it, given a ``SandboxConfig`` and a function that reads blobs of weights.
+    """
+
+    name: str
+    engine: str
+    confinement: str
+    limits: tuple[SandboxProperty, ...]
+    accepts: frozenset[str]
+    since: Mapping[str, str] = {}
+    exact: bool = True
+    available: bool = True
+    open: Callable[..., AbstractAsyncContextManager[Sandbox]]
+
+    def describe(self) -> dict[str, Any]:
+        """Return what it states, for ``status`` and ``doctor``."""
+        skips = sorted(need.strip() for need in EVERY_NEED - self.accepts)
+        return {
+            "name": self.name,
+            "engine": self.engine,
+            "confinement": self.confinement,
+            "limits": [msgspec.structs.asdict(limit) for limit in self.limits],
+            "skips": skips if self.exact else [*skips, "exact comparison"],
+        }
+
+    def refusal(self, needs: Collection[str], exact: bool) -> str:
+        """Return why this back end skips a job, whatever its owner allows; else an empty text."""
+        if exact and not self.exact:
+            return f"it is compared exactly, which the {self.name} back end does not support"
+        kinds = {CLASS if need.startswith(CLASS) else need for need in needs}
+        lacking = ", ".join(sorted(map(str.strip, kinds & EVERY_NEED - self.accepts)))
+        return lacking and f"it needs {lacking}, which the {self.name} back end does not support"
+
+
 class SandboxReport(msgspec.Struct, frozen=True):
     """What a sandbox showed of itself when it was opened, by property and not by name of a layer.
 
@@ -86,6 +133,15 @@ class SandboxReport(msgspec.Struct, frozen=True):
     properties: tuple[SandboxProperty, ...]
     reason: str
     advice: str
+    backend: Backend
+
+    def accepts(self, contrib_ops: bool | None) -> tuple[str, ...]:
+        """Return the needs that a node with this sandbox and this setting accepts and offers."""
+        backend, version = self.backend, self.capability.onnxruntime
+        newer = {
+            need for need in backend.since if not version_at_least(version, backend.since[need])
+        }
+        return accepted_needs(contrib_ops, self.capability.numeric_class, backend.accepts - newer)
 
 
 class SandboxJob(Protocol):
@@ -118,7 +174,7 @@ class SandboxJob(Protocol):
         Raises :class:`ExecutionFault`; after any fault but ``input`` and ``output`` the child is
         dead. Cancelling kills the child.
         """
-        ...
+        return (await self.execute_some([inputs]))[0]
 
     async def execute_some(self, inputs: Sequence[bytes]) -> list[Execution]:
         """Run the first of these units, and as many after it as fit into one short call.
@@ -138,7 +194,7 @@ class SandboxJob(Protocol):
         ...
 
     def freeze(self) -> None:
-        """Stop the child at once (SIGSTOP)."""
+        """Stop the child at once; its wall limit stands still as well."""
         ...
 
     def thaw(self) -> None:
@@ -146,7 +202,7 @@ class SandboxJob(Protocol):
         ...
 
     def kill(self) -> None:
-        """End the child at once; idempotent."""
+        """End the child at once; a unit that is running raises ``killed``. Idempotent."""
         ...
 
 
@@ -167,4 +223,6 @@ class Sandbox(Protocol):
 
     async def load(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> SandboxJob:
         """Start a child and load the model there. Raises :class:`ExecutionFault`."""
-        ...
+        job = await self.start(model, limits, options)
+        await job.load()
+        return job

@@ -8,19 +8,21 @@ from typing import Any
 
 import trio
 
+from p2pfleet.adapters.sandbox.pool import LINUX
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.ports.sandbox import (
     Execution,
     ExecutionFault,
     ModelSignature,
+    Sandbox,
     SandboxJob,
     SandboxReport,
     TensorSpec,
 )
 
 LIMITS = Limits(memory_bytes=2**26, cpu_ms=1000, output_bytes=2**20)
-REPORT = SandboxReport(Capability("A", b"", "1.0.0"), (), "", "")
+REPORT = SandboxReport(Capability("A", b"", "1.0.0"), (), "", "", LINUX)
 FOREVER = math.inf
 
 
@@ -110,7 +112,7 @@ class FakeChild(SandboxJob):
         self._wake()
 
 
-class FakeSandbox:
+class FakeSandbox(Sandbox):
     """Starts :class:`FakeChild`; ``started`` are all of them."""
 
     def __init__(self, load_s: float = 0.0, unit_s: float = 0.0) -> None:
@@ -135,9 +137,4 @@ class FakeSandbox:
         child.options = options
         self.started.append(child)
         self.on_start()
-        return child
-
-    async def load(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> FakeChild:
-        child = await self.start(model, limits, options)
-        await child.load()
         return child

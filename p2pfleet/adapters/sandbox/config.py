@@ -10,9 +10,14 @@ from msgspec import Meta
 from p2pfleet.adapters.sandbox.inside.terms import ChildLimits
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
+from p2pfleet.core.model.needs import WEIGHTS
 from p2pfleet.ports.sandbox import ExecutionFault
 
 Milliseconds = Annotated[int, Meta(ge=1, le=7 * 24 * 3600 * 1000)]
+
+ENGINE = "onnxruntime on the CPU, one thread per job"
+ENGINE_SINCE = {WEIGHTS: "1.32"}
+"""The oldest onnxruntime that is known to compute on separate weights without copying them."""
 
 
 class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -18,7 +18,7 @@ import msgspec
 from p2pfleet.adapters.sandbox.inside.syscalls import MACHINES
 from p2pfleet.adapters.sandbox.probe import ProbeReport, Tried
 from p2pfleet.core.model.capability import Capability, Grade
-from p2pfleet.ports.sandbox import SandboxProperty, SandboxReport
+from p2pfleet.ports.sandbox import Backend, SandboxProperty, SandboxReport
 
 # Every property that the attempts can disprove, and what it says when it holds.
 _PROPERTIES = {
@@ -58,7 +58,7 @@ class Denial(msgspec.Struct, frozen=True):
         )
 
 
-def grade(findings: ProbeReport, denial: Denial) -> SandboxReport:
+def grade(backend: Backend, findings: ProbeReport, denial: Denial) -> SandboxReport:
     """The report on a sandbox that showed these ``findings``."""
     properties = _properties(findings)
     given, reason, advice = _verdict(findings, denial)
@@ -67,6 +67,7 @@ def grade(findings: ProbeReport, denial: Denial) -> SandboxReport:
         properties=tuple(properties),
         reason=reason,
         advice=advice,
+        backend=backend,
     )
 
 

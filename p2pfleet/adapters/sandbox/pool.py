@@ -1,4 +1,4 @@
-"""Manage the fork server and all of a node's children; implements ``Sandbox``."""
+"""The Linux back end: a fork server and its locked-down children."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.sandbox.arena import Arena, sealed_model
-from p2pfleet.adapters.sandbox.config import SandboxConfig
+from p2pfleet.adapters.sandbox.config import ENGINE, ENGINE_SINCE, SandboxConfig
 from p2pfleet.adapters.sandbox.fork_server import (
     ForkFailed,
     ForkServer,
@@ -29,7 +29,8 @@ from p2pfleet.adapters.sandbox.probe import ProbeReport
 from p2pfleet.adapters.sandbox.weights import Blobs, ReadBlob, SharedWeights
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
-from p2pfleet.ports.sandbox import ExecutionFault, SandboxReport
+from p2pfleet.core.model.needs import EVERY_NEED
+from p2pfleet.ports.sandbox import Backend, ExecutionFault, Sandbox, SandboxProperty, SandboxReport
 
 logger = logging.getLogger(__name__)
 
@@ -49,7 +50,7 @@ async def open_sandbox(
     :class:`P2pfleetError` if there can be no sandbox on this machine. ``read`` gives the blobs
     of weights.
     """
-    if not sys.platform.startswith("linux"):
+    if not LINUX.available:
         raise P2pfleetError(
             "Untrusted models can only be run on Linux.",
             "Run this node as a publisher, or volunteer from a Linux machine.",
@@ -69,7 +70,23 @@ async def open_sandbox(
         await pool.aclose()
 
 
-class SandboxPool:
+LINUX = Backend(
+    name="linux",
+    engine=ENGINE,
+    confinement="a system call filter; Landlock and namespaces where the kernel allows them",
+    limits=(
+        SandboxProperty("wall limit", True, "enforced by the node"),
+        SandboxProperty("CPU limit", True, "a process timer and RLIMIT_CPU"),
+        SandboxProperty("memory limit", True, "RLIMIT_DATA and RLIMIT_AS"),
+    ),
+    accepts=EVERY_NEED,
+    since=ENGINE_SINCE,
+    available=sys.platform.startswith("linux"),
+    open=open_sandbox,
+)
+
+
+class SandboxPool(Sandbox):
     """Starts children and keeps count of them. Use it through :func:`open_sandbox`."""
 
     def __init__(self, config: SandboxConfig, weights: SharedWeights | None = None) -> None:
@@ -98,12 +115,6 @@ class SandboxPool:
     def children(self) -> int:
         """How many children are alive, as far as is known."""
         return len(self._jobs)
-
-    async def load(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> ChildJob:
-        """Start a child and load the model there; see the port."""
-        job = await self.start(model, limits, options)
-        await job.load()
-        return job
 
     async def start(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> ChildJob:
         """A child that holds the model, unread; see the port."""
@@ -140,7 +151,7 @@ class SandboxPool:
         """
         findings = await self._first_findings()
         self._namespaces = "yes" if findings.namespaces else "no"
-        self._report = grade(findings, Denial.on_this_machine(self._config.user_namespaces))
+        self._report = grade(LINUX, findings, Denial.on_this_machine(self._config.user_namespaces))
         capability = self._report.capability
         if capability.grade == "none":
             logger.error("the sandbox failed its self-test: %s", self._report.reason)

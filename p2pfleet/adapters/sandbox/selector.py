@@ -1,18 +1,20 @@
-"""Choose the confined or unconfined executor for a model on this machine."""
+"""Choose the back ends for strangers' models and for the node's own."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 
 import msgspec
 
 from p2pfleet.adapters.sandbox.config import SandboxConfig
-from p2pfleet.adapters.sandbox.pool import open_sandbox
-from p2pfleet.adapters.sandbox.unconfined import open_unconfined
+from p2pfleet.adapters.sandbox.pool import LINUX, SandboxPool, open_sandbox
+from p2pfleet.adapters.sandbox.unconfined import UNCONFINED, UnconfinedSandbox, open_unconfined
 from p2pfleet.adapters.sandbox.weights import ReadBlob
 from p2pfleet.ports.sandbox import Sandbox
+
+BACKENDS = [LINUX, UNCONFINED]
+"""Every back end. The first that is available runs strangers' models."""
 
 
 class SandboxSelector(msgspec.Struct, frozen=True):
@@ -29,10 +31,10 @@ async def open_executors(
 ) -> AsyncIterator[SandboxSelector]:
     """Open the executors for strangers' models and for the node's own.
 
-    Own models run at normal priority, because their publisher is waiting. That takes a second fork
-    server: desktop kernels schedule by session, and a lowered priority cannot be raised again.
-    Where the sandbox does not hold, it runs nothing and own models run in ordinary processes.
-    Systems other than Linux have only those.
+    Own models may have any need, so they run in the Linux sandbox, or in ordinary processes where
+    it is missing or does not hold. They run at normal priority, because their publisher is waiting.
+    That takes a second fork server: desktop kernels schedule by session, and a lowered priority
+    cannot be raised again.
 
     Args:
         config: The limits of both, and the priority of strangers' models.
@@ -45,14 +47,24 @@ async def open_executors(
     """
     config = config or SandboxConfig()
     normal = msgspec.structs.replace(config, nice=0, idle=False, weights_on_top=True)
-    if not sys.platform.startswith("linux"):
-        async with open_unconfined(config, read) as polite, aclosing(polite.sibling(normal)) as own:
-            yield SandboxSelector(polite, own)
-        return
-    async with open_sandbox(config if volunteer else normal, read) as first:
+    chosen = next(backend for backend in BACKENDS if backend.available)
+    native = chosen is (LINUX if LINUX.available else UNCONFINED)
+    polite = volunteer and native
+    async with AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        first: SandboxPool | UnconfinedSandbox
+        if LINUX.available:
+            first = await enter(open_sandbox(config if polite else normal, read))
+        else:
+            first = await enter(open_unconfined(config if polite else normal, read))
+        strangers: Sandbox = first
+        own: Sandbox = first
         if first.report.capability.grade == "none":
-            async with open_unconfined(normal, read) as own:
-                yield SandboxSelector(first, own)
-            return
-        async with aclosing(first.sibling(normal if volunteer else config)) as second:
-            yield SandboxSelector(first, second) if volunteer else SandboxSelector(second, first)
+            own = await enter(open_unconfined(normal, read))
+        elif polite:
+            own = await enter(aclosing(first.sibling(normal)))
+        elif native:
+            strangers = await enter(aclosing(first.sibling(config)))
+        if not native:
+            strangers = await enter(chosen.open(config, read))
+        yield SandboxSelector(strangers, own)

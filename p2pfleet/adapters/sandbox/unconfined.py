@@ -22,7 +22,7 @@ import msgspec
 import trio
 from msgspec import Meta
 
-from p2pfleet.adapters.sandbox.config import SandboxConfig
+from p2pfleet.adapters.sandbox.config import ENGINE, ENGINE_SINCE, SandboxConfig
 from p2pfleet.adapters.sandbox.inside.terms import (
     EXIT_MEMORY,
     ChildLimits,
@@ -45,7 +45,9 @@ from p2pfleet.adapters.sandbox.weights import ReadBlob, SharedWeights
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.capability import Capability, Grade, RuntimeVersion
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
+from p2pfleet.core.model.needs import EVERY_NEED
 from p2pfleet.ports.sandbox import (
+    Backend,
     Execution,
     ExecutionFault,
     ModelSignature,
@@ -56,6 +58,7 @@ from p2pfleet.ports.sandbox import (
 _GRACE_SECONDS = 1
 _SURVIVED = ("input", "output")
 _LINUX = sys.platform.startswith("linux")
+_UNIX = sys.platform != "win32"
 
 
 class Probed(
@@ -85,6 +88,25 @@ async def open_unconfined(
         yield sandbox
     finally:
         await sandbox.aclose()
+
+
+UNCONFINED = Backend(
+    name="unconfined",
+    engine=ENGINE,
+    confinement="an ordinary process per job",
+    limits=(
+        SandboxProperty("wall limit", True, "enforced by the node"),
+        SandboxProperty(
+            "CPU limit", _UNIX, "a process timer" if _UNIX else "only reported afterwards"
+        ),
+        SandboxProperty(
+            "memory limit", _LINUX, "RLIMIT_DATA" if _LINUX else "not enforced on this system"
+        ),
+    ),
+    accepts=EVERY_NEED,
+    since=ENGINE_SINCE,
+    open=open_unconfined,
+)
 
 
 class UnconfinedSandbox:
@@ -392,21 +414,15 @@ def _report(probed: Probed) -> SandboxReport:
         capability=Capability(grade, probed.numeric_class, probed.onnxruntime),
         properties=(
             SandboxProperty("processes", True, "one process per job; a crash affects no other job"),
-            SandboxProperty("wall limit", True, "enforced by the node"),
-            SandboxProperty(
-                "CPU limit", sys.platform != "win32",
-                "a process timer" if sys.platform != "win32" else "only reported afterwards",
-            ),
-            SandboxProperty(
-                "memory limit", _LINUX, "RLIMIT_DATA" if _LINUX else "not enforced on this system"
-            ),
+            *UNCONFINED.limits,
             SandboxProperty("no files", False, "a model that escapes can access the user's files"),
             SandboxProperty("no network", False, "a model that escapes can access the network"),
         ),
         reason="Models run in ordinary processes here: only onnxruntime keeps them from this "
         "user's files and the network.",
         advice="Run only your own models; to compute for others, use the sandbox on Linux.",
-    )  # fmt: skip
+        backend=UNCONFINED,
+    )
 
 
 def _misbehaved(reason: str) -> ExecutionFault:

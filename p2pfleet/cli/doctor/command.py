@@ -113,6 +113,8 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[dict[str, Any],
         obstacles = [one for one in await start.obstacles(context) if one.seen != folder.seen]
     return sandbox, [
         _sandbox(sandbox, context),
+        # A running node of an older release does not name its back end.
+        *([_backend(sandbox["backend"], context)] if "backend" in sandbox else ()),
         folder,
         *obstacles,
         *installation.agreement(context),
@@ -151,6 +153,15 @@ def _sandbox(sandbox: dict[str, Any], context: CheckContext) -> Finding:
     if not context.volunteers:
         return Finding("sandbox", "ok", f"{seen} This node runs no untrusted jobs.")
     return Finding("sandbox", "warning" if grade == "B" else "problem", seen, sandbox["advice"])
+
+
+def _backend(backend: dict[str, Any], context: CheckContext) -> Finding:
+    seen = f"{backend['name']}: {backend['engine']}; confinement: {backend['confinement']}"
+    if backend["skips"]:
+        seen += f"; skips jobs that need {', '.join(backend['skips'])}"
+    loose = [limit for limit in backend["limits"] if not limit["held"]]
+    seen += "".join(f"; {limit['name']}: {limit['detail']}" for limit in loose)
+    return Finding("back end", "warning" if loose and context.volunteers else "ok", seen)
 
 
 def _lines(found: Sequence[Finding], context: CheckContext) -> list[str]:

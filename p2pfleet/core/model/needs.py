@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Set
 from typing import Annotated
 
 from msgspec import Meta
@@ -28,8 +29,12 @@ CLASS = "class "
 """The start of a need that only volunteers of one numeric class accept."""
 
 NEEDS_MAX = 16
-_ALWAYS = (BATCHES, DRAFTS, FULL_OPTIMIZATION, GENERATION, MANY_TENSORS, WEIGHTS)
-DEFAULT_ACCEPTS = tuple(sorted((CONTRIB_OPS, *_ALWAYS)))
+EVERY_NEED = frozenset(
+    {ALL_CONTRIB_OPS, CLASS, CONTRIB_OPS, MANY_TENSORS}
+    | {BATCHES, DRAFTS, FULL_OPTIMIZATION, GENERATION, WEIGHTS}
+)
+"""The needs that this version knows. ``CLASS`` stands for the need of a node's own class."""
+DEFAULT_ACCEPTS = tuple(sorted(EVERY_NEED - {ALL_CONTRIB_OPS, CLASS}))
 
 Need = Annotated[str, Meta(min_length=1, max_length=32)]
 
@@ -39,14 +44,17 @@ def class_need(numeric_class: bytes) -> str:
     return CLASS + numeric_class[:12].hex()
 
 
-def accepted_needs(contrib_ops: bool | None, numeric_class: bytes = b"") -> tuple[str, ...]:
+def accepted_needs(
+    contrib_ops: bool | None, numeric_class: bytes = b"", supported: Set[str] = EVERY_NEED
+) -> tuple[str, ...]:
     """Return the needs that a node accepts, sorted.
 
     Args:
         contrib_ops: The owner's setting: all ``com.microsoft`` operators, none of them, or with
             ``None`` the reviewed list.
         numeric_class: The node's own, if it is known.
+        supported: The needs that its back end can meet.
     """
-    contrib = {None: (CONTRIB_OPS,), True: (ALL_CONTRIB_OPS, CONTRIB_OPS), False: ()}[contrib_ops]
-    own = (class_need(numeric_class),) if numeric_class else ()
-    return tuple(sorted((*contrib, *own, *_ALWAYS)))
+    unwanted = {None: [ALL_CONTRIB_OPS], True: [], False: [ALL_CONTRIB_OPS, CONTRIB_OPS]}
+    own = [class_need(numeric_class)] if numeric_class and CLASS in supported else []
+    return tuple(sorted((*own, *supported - {CLASS, *unwanted[contrib_ops]})))

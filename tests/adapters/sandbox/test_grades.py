@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +15,10 @@ import msgspec
 import numpy as np
 import pytest
 
-from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
-from p2pfleet.adapters.sandbox.grading import Denial, grade
+from p2pfleet.adapters.sandbox import SandboxConfig, grading, open_sandbox
+from p2pfleet.adapters.sandbox.grading import Denial
 from p2pfleet.adapters.sandbox.inside import boot
+from p2pfleet.adapters.sandbox.pool import LINUX
 from p2pfleet.adapters.sandbox.probe import Looked, ProbeReport, Tried
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.sandbox import ExecutionFault
@@ -30,6 +32,7 @@ PREVENTED = (
     "files", "network", "processes", "descriptors", "memory", "kernel", "privileges",
 )  # fmt: skip
 SHOWN = {*PREVENTED, "second lock"}
+grade = partial(grading.grade, LINUX)
 
 BEST = ProbeReport(
     machine="x86_64",
