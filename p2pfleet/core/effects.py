@@ -24,7 +24,7 @@ class _Effect(msgspec.Struct, frozen=True):
 
 
 class SaveJob(_Effect, frozen=True, tag="SaveJob"):
-    """A job that this node publishes (``own``) or takes notice of."""
+    """Store a job that this node publishes (``own``) or has admitted."""
 
     job: JobId
     manifest: Sealed
@@ -32,7 +32,7 @@ class SaveJob(_Effect, frozen=True, tag="SaveJob"):
 
 
 class CloseJob(_Effect, frozen=True, tag="CloseJob"):
-    """The job needs no more work. ``state``: completed, cancelled, expired."""
+    """Record that a job has ended. ``state`` is completed, cancelled or expired."""
 
     job: JobId
     state: str
@@ -40,17 +40,17 @@ class CloseJob(_Effect, frozen=True, tag="CloseJob"):
 
 
 class SaveFrame(_Effect, frozen=True, tag="SaveFrame"):
-    """A verified frame of a job that matters to this node. Saving it twice changes nothing."""
+    """Store a verified frame. Idempotent."""
 
     job: JobId
     frame: Sealed
 
 
 class UnitRow(_Effect, frozen=True):
-    """The ledger line of one unit.
+    """One row of the unit ledger.
 
-    ``state``: certified, settled, contested, failed, or open again. ``detail``: the canonical
-    certificate, or for a failed unit the reason as UTF-8.
+    ``state`` is certified, settled, contested, failed or open (again). ``detail`` is the encoded
+    certificate, or the UTF-8 reason of a failed unit.
     """
 
     unit: int
@@ -59,14 +59,14 @@ class UnitRow(_Effect, frozen=True):
 
 
 class SaveUnits(_Effect, frozen=True, tag="SaveUnits"):
-    """Ledger lines; each replaces the unit's earlier one."""
+    """Store ledger rows, replacing earlier rows of the same units."""
 
     job: JobId
     rows: tuple[UnitRow, ...]
 
 
 class OwnSeed(_Effect, frozen=True):
-    """What this node needs to reveal one entry of commitments: the seed, and its own answers."""
+    """The seed and answers that this node needs to reveal one of its Commit entries."""
 
     seed_hash: bytes
     seed: bytes
@@ -74,14 +74,14 @@ class OwnSeed(_Effect, frozen=True):
 
 
 class SaveSeed(_Effect, frozen=True, tag="SaveSeed"):
-    """A seed of this node's own, before anything that was committed to with it is announced."""
+    """Store a seed before the commitments made with it are sent."""
 
     job: JobId
     seed: OwnSeed
 
 
 class ReputationUpdate(_Effect, frozen=True):
-    """What one unit means for a peer's record; ``kind`` as in ``rules.reputation``."""
+    """One unit's effect on a peer's reputation; ``kind`` as in ``rules.reputation``."""
 
     unit: int
     peer: PeerId
@@ -89,22 +89,24 @@ class ReputationUpdate(_Effect, frozen=True):
 
 
 class SaveReputationUpdates(_Effect, frozen=True, tag="SaveMoves"):
-    """Moves of records by a job of this node's own. Of one (job, unit, peer) the last one counts;
-    an empty ``kind`` takes it back. They are part of the totals once the job has ended."""
+    """Store an own job's reputation updates, which join the totals when the job ends.
+
+    The last update of a (job, unit, peer) wins, and an empty ``kind`` deletes it.
+    """
 
     job: JobId
     rows: tuple[ReputationUpdate, ...]
 
 
 class SaveAudits(_Effect, frozen=True, tag="SaveAudits"):
-    """The audit counts of a job of this node's own; they replace the earlier ones."""
+    """Replace the audit counts of an own job."""
 
     job: JobId
     tally: AuditTally
 
 
 class RecordRow(_Effect, frozen=True):
-    """A peer's record in a class of models over all jobs that have ended."""
+    """A peer's reputation in one model class, over all ended jobs."""
 
     model_class: str
     peer: PeerId
@@ -112,13 +114,13 @@ class RecordRow(_Effect, frozen=True):
 
 
 class SaveRecords(_Effect, frozen=True, tag="SaveRecords"):
-    """Totals; each replaces the earlier one of its (class, peer)."""
+    """Replace the reputation totals of these (class, peer) pairs."""
 
     rows: tuple[RecordRow, ...]
 
 
 class Earning(_Effect, frozen=True):
-    """What one settled unit earned one volunteer."""
+    """The credit that one volunteer earned with one settled unit."""
 
     unit: int
     peer: PeerId
@@ -126,23 +128,21 @@ class Earning(_Effect, frozen=True):
 
 
 class SaveEarnings(_Effect, frozen=True, tag="SaveEarnings"):
-    """What settled units of a job of this node's own earned. Each (job, unit, peer) earns once."""
+    """Store the credit earned in an own job. Each (job, unit, peer) earns once."""
 
     job: JobId
     rows: tuple[Earning, ...]
 
 
 class SaveReceipt(_Effect, frozen=True, tag="SaveReceipt"):
-    """A receipt, of this node's own as a publisher or for it as a volunteer, before it is announced
-    or used. Of one (job, peer) the highest number stays."""
+    """Store an issued or received receipt before use. The highest number per (job, peer) wins."""
 
     job: JobId
     receipt: Sealed
 
 
 class SaveSpent(_Effect, frozen=True, tag="SaveSpent"):
-    """What ``peer`` tells of the energy that a job of this node's own took. Kept only of who has a
-    receipt for the job, and only the first time."""
+    """Store a peer's first energy report for an own job, if that peer has a receipt for the job."""
 
     job: JobId
     peer: PeerId
@@ -151,14 +151,14 @@ class SaveSpent(_Effect, frozen=True, tag="SaveSpent"):
 
 
 class SaveSnapshot(_Effect, frozen=True, tag="SaveSnapshot"):
-    """A trust snapshot that weighs votes in a job here."""
+    """Store a trust snapshot that weighs the job's votes."""
 
     job: JobId
     snapshot: Sealed
 
 
 class SaveProof(_Effect, frozen=True, tag="SaveProof"):
-    """Two frames that prove a fault of ``peer``; of each peer the first proof is kept."""
+    """Store two frames that prove a fault of ``peer``. Only its first proof is kept."""
 
     peer: PeerId
     first: Sealed
@@ -166,20 +166,20 @@ class SaveProof(_Effect, frozen=True, tag="SaveProof"):
 
 
 class SaveRequirement(_Effect, frozen=True, tag="SaveRequirement"):
-    """The newest requirement of the network; it replaces the one before."""
+    """Replace the stored requirement of the network owner."""
 
     requirement: Sealed
 
 
 class SaveMembers(_Effect, frozen=True, tag="SaveMembers"):
-    """The newest page of that number of the network's members; it replaces the one before."""
+    """Replace one page of the stored membership list."""
 
     page: int
     members: Sealed
 
 
 class SaveAcceptance(_Effect, frozen=True, tag="SaveAcceptance"):
-    """The acceptance of a peer by an invitation's key; it replaces another of the same two."""
+    """Store the acceptance of ``peer`` under the invitation ``key``, replacing any other."""
 
     key: PeerId
     peer: PeerId
@@ -187,43 +187,44 @@ class SaveAcceptance(_Effect, frozen=True, tag="SaveAcceptance"):
 
 
 class DropAcceptance(_Effect, frozen=True, tag="DropAcceptance"):
-    """An acceptance that was overtaken: the invitation was used up before it."""
+    """Delete an acceptance whose invitation turned out to be used up by earlier ones."""
 
     key: PeerId
     peer: PeerId
 
 
 class SaveJobsRecord(_Effect, frozen=True, tag="SaveJobsRecord"):
-    """A publisher's newest record of its jobs; it replaces the one before."""
+    """Replace a publisher's stored jobs record."""
 
     record: Sealed
 
 
 class ForgetJobsRecord(_Effect, frozen=True, tag="ForgetJobsRecord"):
-    """No job of this publisher's is kept here any more."""
+    """Delete the jobs record of a publisher whose jobs this node no longer keeps."""
 
     publisher: PeerId
 
 
 class KeyGiven(_Effect, frozen=True):
-    """Somebody was given the key of a unit of a private job, and can read it from then on."""
+    """A peer that received the key of a private job's unit, and so can read the unit."""
 
     unit: int
     peer: PeerId
 
 
 class SaveKeysGiven(_Effect, frozen=True, tag="SaveKeysGiven"):
-    """Who is given keys of a private job of this node's own, before they are sent. Saving one
-    twice changes nothing."""
+    """Record who receives unit keys of a private job, before the keys are sent. Idempotent."""
 
     job: JobId
     rows: tuple[KeyGiven, ...]
 
 
 class SaveDelegation(_Effect, frozen=True, tag="SaveDelegation"):
-    """The secret of a private job is with its delegate. There, it lies in ``box``; at the
-    publisher that is empty, and ``listed`` says whether all to whom the delegate gave keys are
-    known. Replaces what was saved before."""
+    """Record that a private job's delegate holds the job's secret, replacing the earlier record.
+
+    At the delegate, ``box`` is the encrypted secret. At the publisher it is empty, and ``listed``
+    says whether the publisher knows every peer that the delegate gave keys to.
+    """
 
     job: JobId
     box: bytes
@@ -231,9 +232,9 @@ class SaveDelegation(_Effect, frozen=True, tag="SaveDelegation"):
 
 
 class ForgetJob(_Effect, frozen=True, tag="ForgetJob"):
-    """Drop the frames, seeds, snapshots and the ledger of a job; moves, receipts and earnings stay.
+    """Delete a job's frames, seeds, snapshots and unit ledger; an own job becomes ``removed``.
 
-    One of this node's own has the state ``removed`` from then on.
+    Reputation updates, receipts and earnings stay.
     """
 
     job: JobId
@@ -268,25 +269,24 @@ Write = (
 
 
 class Sign(_Effect, frozen=True, tag="Sign"):
-    """Sign this body with the node's key.
+    """Sign a body with the node's key.
 
-    The runtime feeds it back at once, before any other event, as the event of its kind with the
-    node's own id as source; from there it is saved and sent.
+    The runtime feeds it back before any other event, as if received from the node's own id. The
+    core then saves and sends it.
     """
 
     body: SignedBody
 
 
 class Send(_Effect, frozen=True, tag="Send"):
-    """Send one stream message to each of these peers (sorted). May be lost: pulls repair it."""
+    """Send a stream message to ``peers`` (sorted). Anti-entropy repairs a lost one."""
 
     peers: tuple[PeerId, ...]
     message: Message
 
 
 class SendFrames(_Effect, frozen=True, tag="SendFrames"):
-    """Send ``peer`` the stored frames of an author's incarnation in a shard, from ``first`` below
-    ``end``."""
+    """Send ``peer`` one author's stored frames of a shard, numbered ``first`` to ``end - 1``."""
 
     peer: PeerId
     job: JobId
@@ -298,8 +298,7 @@ class SendFrames(_Effect, frozen=True, tag="SendFrames"):
 
 
 class TellSpent(_Effect, frozen=True, tag="TellSpent"):
-    """Tell ``peer``, who published a job that is over, how much energy it took here, if the owner
-    lets it be told and it is not above ``most_uj``."""
+    """Report an ended job's energy to its publisher, if allowed and not above ``most_uj``."""
 
     peer: PeerId
     job: JobId
@@ -307,8 +306,7 @@ class TellSpent(_Effect, frozen=True, tag="TellSpent"):
 
 
 class SendReceipts(_Effect, frozen=True, tag="SendReceipts"):
-    """Send ``peer`` the stored receipts for it of the jobs of this node's own in which it earned
-    something, the last ``most`` jobs."""
+    """Send ``peer`` its stored receipts for the last ``most`` own jobs that it earned in."""
 
     peer: PeerId
     most: int
@@ -327,36 +325,35 @@ class PublishRecord(_Effect, frozen=True, tag="PublishRecord"):
 
 
 class Report(_Effect, frozen=True, tag="Report"):
-    """Hold a verdict against (or for) the peer a message came from."""
+    """Apply a verdict to the score of the peer that sent a message."""
 
     peer: PeerId
     verdict: Verdict
 
 
 class Leave(_Effect, frozen=True, tag="Leave"):
-    """Close the connections to a peer in a moment, when what was sent to it has left, and do not
-    take new ones for a while. Nobody is to blame."""
+    """Disconnect a peer without penalty once its messages are sent, and refuse it for a while."""
 
     peer: PeerId
 
 
 class Reconsider(_Effect, frozen=True, tag="Reconsider"):
-    """Who belongs to the closed network has changed: part at once from whoever does not, and dial
-    those who do now."""
+    """Apply a changed membership list: disconnect non-members at once, and dial new members."""
 
 
 class Watch(_Effect, frozen=True, tag="Watch"):
-    """These peers (sorted) hold claims in a job that this node takes part in: let it be known
-    within 10 s that one of them has stopped. It replaces what was asked for before."""
+    """Detect within 10 s if one of these claim holders (sorted) stops. Replaces the last list."""
 
     peers: tuple[PeerId, ...]
 
 
 class PeerTarget(_Effect, frozen=True):
-    """So many ``peers`` that provide a key of the DHT are wanted as connections; ``provide``: this
-    node says that it is one of them. ``here`` are those of them that are connected. ``whom`` are
-    wanted beside, whether they provide it or not. With ``callers``, peers that call for a moment
-    take turns in the connections that are not wanted."""
+    """A request for connections to ``peers`` providers of the DHT key ``key``.
+
+    With ``provide``, this node provides the key too. ``here`` are the providers already connected,
+    and ``whom`` are further specific peers to connect to. With ``callers``, short-lived inbound
+    connections rotate through the slots that no target needs.
+    """
 
     key: bytes
     peers: int
@@ -367,13 +364,13 @@ class PeerTarget(_Effect, frozen=True):
 
 
 class SetPeerTargets(_Effect, frozen=True, tag="Attend"):
-    """Be connected with those who serve the same shards. It replaces what was asked for before."""
+    """Replace the connection targets, which keep the members of a shard connected."""
 
     wants: tuple[PeerTarget, ...]
 
 
 class OpenJob(_Effect, frozen=True, tag="OpenJob"):
-    """Get model and unit table and check them; ends in JobOpened or JobUnavailable."""
+    """Fetch and check the model and unit table. Answered by JobOpened or JobUnavailable."""
 
     job: JobId
     manifest: Manifest
@@ -381,10 +378,9 @@ class OpenJob(_Effect, frozen=True, tag="OpenJob"):
 
 
 class Execute(_Effect, frozen=True, tag="Execute"):
-    """Get the input of a unit and run it.
+    """Fetch a unit's input and execute it. ``draft`` is a peer's answer to check, not regenerate.
 
-    The runtime answers with exactly one of UnitExecuted, UnitFaulted, UnitUnavailable, unless the
-    unit is withdrawn first. ``draft`` is another peer's answer to check instead of generating one.
+    Exactly one UnitExecuted, UnitFaulted or UnitUnavailable follows, unless the unit is withdrawn.
     """
 
     job: JobId
@@ -394,7 +390,7 @@ class Execute(_Effect, frozen=True, tag="Execute"):
 
 
 class Withdraw(_Effect, frozen=True, tag="Withdraw"):
-    """Do not run these units any more. ``kill``: not even if they are running already."""
+    """Cancel queued executions of these units; with ``kill``, running ones too."""
 
     job: JobId
     units: tuple[int, ...]
@@ -402,10 +398,7 @@ class Withdraw(_Effect, frozen=True, tag="Withdraw"):
 
 
 class ShutJob(_Effect, frozen=True, tag="ShutJob"):
-    """Stop everything for this job and end its child; unless ``keep``, let its blobs be evicted.
-
-    The blobs in ``unpin`` may be evicted in either case.
-    """
+    """Stop a job's work and its sandbox. Unpin the blobs in ``unpin``, or all unless ``keep``."""
 
     job: JobId
     keep: bool
@@ -413,15 +406,14 @@ class ShutJob(_Effect, frozen=True, tag="ShutJob"):
 
 
 class SetPaused(_Effect, frozen=True, tag="SetPaused"):
-    """Freeze (or thaw) the children that run strangers' models, and start none while paused.
-    ``kill``: end them instead, with whatever they are at."""
+    """Freeze or thaw untrusted sandboxes (``kill``: end them). None starts while paused."""
 
     paused: bool
     kill: bool = False
 
 
 class Fetch(_Effect, frozen=True, tag="Fetch"):
-    """Get a blob from one of these peers and keep it for the job."""
+    """Fetch a blob from one of ``sources`` and pin it for the job."""
 
     job: JobId
     ref: BlobRef
@@ -429,10 +421,7 @@ class Fetch(_Effect, frozen=True, tag="Fetch"):
 
 
 class Challenge(_Effect, frozen=True, tag="Challenge"):
-    """Have one peer show a piece, drawn at random, of a blob of ``length`` bytes that is here too.
-
-    The runtime answers with ChallengeAnswered. Nobody else hears of it.
-    """
+    """Ask ``peer`` privately for a random range of a local blob. Answered by ChallengeAnswered."""
 
     job: JobId
     digest: Digest
@@ -441,10 +430,9 @@ class Challenge(_Effect, frozen=True, tag="Challenge"):
 
 
 class MakeCommitments(_Effect, frozen=True, tag="MakeCommitments"):
-    """Draw a seed and commit with it to these outputs, which are durably here.
+    """Draw a seed and commit to these durably stored outputs.
 
-    The runtime answers with CommitmentsMade for those that it could read, and UnitUnavailable for
-    the others.
+    Answered by CommitmentsMade, and by UnitUnavailable for each output that cannot be read.
     """
 
     job: JobId
@@ -452,7 +440,7 @@ class MakeCommitments(_Effect, frozen=True, tag="MakeCommitments"):
 
 
 class OpenedCommitment(_Effect, frozen=True):
-    """A commitment of a peer, and the seed that it revealed."""
+    """A peer's commitment, with the seed that it revealed."""
 
     unit: int
     attempt: int
@@ -462,10 +450,7 @@ class OpenedCommitment(_Effect, frozen=True):
 
 
 class CheckCommitments(_Effect, frozen=True, tag="CheckCommitments"):
-    """Hold commitments against the output of ``digest``, which is durably here.
-
-    The runtime answers with CommitmentsChecked, also if the output is here no more.
-    """
+    """Verify commitments against a stored output. CommitmentsChecked always follows."""
 
     job: JobId
     digest: Digest
@@ -473,10 +458,7 @@ class CheckCommitments(_Effect, frozen=True, tag="CheckCommitments"):
 
 
 class Prove(_Effect, frozen=True, tag="Prove"):
-    """Take a stored frame of an author, by its number, together with another one.
-
-    The runtime answers with ProofReceived from the node itself, if the stored frame is there.
-    """
+    """Pair a stored frame with ``other`` as a proof. ProofReceived follows if it is found."""
 
     job: JobId
     author: PeerId
@@ -487,10 +469,9 @@ class Prove(_Effect, frozen=True, tag="Prove"):
 
 
 class Compare(_Effect, frozen=True, tag="Compare"):
-    """Get another's output for a unit and compare it with one that is here, ``own``.
+    """Fetch a peer's output and compare it with the local output ``own``. Answered by Compared.
 
-    The runtime answers with Compared. A publisher says whether the outputs are ``batched``, since
-    its job may not be open.
+    A publisher states whether the outputs are ``batched``, since its job may not be open.
     """
 
     job: JobId
@@ -519,7 +500,7 @@ class CheckItems(_Effect, frozen=True, tag="CheckItems"):
 
 
 class AskKeys(_Effect, frozen=True, tag="AskKeys"):
-    """Ask ``peer``, the publisher of a private job, for the keys of these units."""
+    """Ask ``peer`` for the keys of these units of a private job."""
 
     job: JobId
     peer: PeerId
@@ -527,9 +508,10 @@ class AskKeys(_Effect, frozen=True, tag="AskKeys"):
 
 
 class GiveKeys(_Effect, frozen=True, tag="GiveKeys"):
-    """Send ``peer`` the keys of these units of a private job, whose manifest has this ``salt``, in
-    a box for ``recipient``. The job is this node's own, or its secret is in ``secret``, a box for
-    this node's identity."""
+    """Send ``peer`` the keys of these units, encrypted for ``recipient``.
+
+    ``salt`` is the manifest's. A delegate passes ``secret``: the job's secret, encrypted for it.
+    """
 
     job: JobId
     peer: PeerId
@@ -540,8 +522,7 @@ class GiveKeys(_Effect, frozen=True, tag="GiveKeys"):
 
 
 class HandSecret(_Effect, frozen=True, tag="HandSecret"):
-    """Send ``peer``, the delegate of a private job of this node's own, the job's secret, and ask
-    for its readers but for the first ``rows``."""
+    """Send an own private job's secret to its delegate; ask for the readers after ``rows``."""
 
     job: JobId
     peer: PeerId
@@ -550,10 +531,7 @@ class HandSecret(_Effect, frozen=True, tag="HandSecret"):
 
 
 class Unlock(_Effect, frozen=True, tag="Unlock"):
-    """The keys of these units are in ``box``: let those of them go on that wait to be executed.
-
-    The runtime answers for each whose key cannot be had with UnitUnavailable.
-    """
+    """Resume the units whose keys are in ``box``. UnitUnavailable follows for each unusable key."""
 
     job: JobId
     units: tuple[int, ...]

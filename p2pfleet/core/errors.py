@@ -69,31 +69,31 @@ class Malformed(Exception):
 
 
 class BadSignature(Malformed):
-    """A signature that does not match what it is said to sign."""
+    """A signature that does not verify."""
 
 
 class Reject(msgspec.Struct, frozen=True, tag="reject"):
-    """The sender's fault; counts against it."""
+    """The message is invalid through its sender's fault, and counts against the sender."""
 
     reason: str
 
 
 class Forged(Reject, frozen=True, tag="forged"):
-    """A Reject for a signature that does not match: counts more, for finding out cost more."""
+    """A Reject for a bad signature. It weighs more, because detecting it costs more."""
 
 
 class Proven(Reject, frozen=True, tag="proven"):
-    """A Reject that needs no second one: a fault that two frames of the peer's own prove."""
+    """A Reject that suffices on its own: two of the peer's frames prove its fault."""
 
 
 class Ignore(msgspec.Struct, frozen=True, tag="ignore"):
-    """Bad luck (late, duplicate, unknown job, a clock that differs); nobody's fault."""
+    """The message is useless through nobody's fault: late, duplicate, unknown job or clock skew."""
 
     reason: str
 
 
 class Accept(msgspec.Struct, frozen=True, tag="accept"):
-    """Well-formed, signed, and useful."""
+    """The message is valid and useful."""
 
 
 Verdict = Accept | Ignore | Reject

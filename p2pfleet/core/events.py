@@ -59,13 +59,13 @@ class Started(_Event, frozen=True, tag="Started"):
 
 
 class AddressesChanged(_Event, frozen=True, tag="AddressesChanged"):
-    """This node can be reached at other addresses than before."""
+    """This node's advertised addresses changed."""
 
     addresses: tuple[str, ...]
 
 
 class RecordsRestored(_Event, frozen=True, tag="RecordsRestored"):
-    """The records over all jobs that have ended, as the store has them."""
+    """The stored reputation totals of all ended jobs."""
 
     rows: tuple[RecordRow, ...]
 
@@ -78,14 +78,13 @@ class ProofRestored(_Event, frozen=True, tag="ProofRestored"):
 
 
 class JobRestored(_Event, frozen=True, tag="JobRestored"):
-    """A job from the store, with its ledger, the moves of records that it brought about so far (in
-    the order in which they were first saved), its trust snapshots and this node's own seeds.
+    """A job from the store.
 
-    ``earnings`` are what its settled units earned so far, ``receipts`` those issued for them, both
-    for an open job of this node's own; of somebody else's job the receipt that this node holds.
-    ``audits`` counts what this node executed of it as its publisher,
-    ``keys_given`` who got keys of it, if it is private; ``delegation`` is there if its delegate was
-    given its secret: at the delegate, in a box."""
+    ``moves`` are its reputation updates, in order of first saving. For an open own job,
+    ``earnings`` and ``receipts`` are the credit given so far; for another publisher's job,
+    ``receipts`` holds this node's receipt. ``delegation`` is set once a private job's delegate has
+    the secret; at the delegate it is that secret, encrypted.
+    """
 
     manifest: VerifiedManifest
     own: bool
@@ -103,43 +102,43 @@ class JobRestored(_Event, frozen=True, tag="JobRestored"):
 
 
 class FrameRestored(_Event, frozen=True, tag="FrameRestored"):
-    """A frame from the store, in the order in which it was saved."""
+    """A frame from the store. Frames are restored in the order of saving."""
 
     frame: VerifiedFrame
 
 
 class RestoreFinished(_Event, frozen=True, tag="RestoreFinished"):
-    """Everything that the store holds has been told."""
+    """All stored state has been restored."""
 
 
 class Tick(_Event, frozen=True, tag="Tick"):
-    """The time that ``deadline`` named has come."""
+    """The core's ``deadline`` has been reached."""
 
 
 class StopRequested(_Event, frozen=True, tag="StopRequested"):
-    """The node is about to end: give every claim back, so that others take over at once."""
+    """The node is shutting down. The core releases its claims, so that others take over at once."""
 
 
 class PermissionChanged(_Event, frozen=True, tag="PermissionChanged"):
-    """The owner, or the energy policy for him, allows this from now on."""
+    """The owner or the energy policy changed what the node may run."""
 
     permission: Permission
 
 
 class ChoiceMade(_Event, frozen=True, tag="ChoiceMade"):
-    """The owner wants this work done from now on, and no other."""
+    """The owner changed the work filter."""
 
     choice: Choice
 
 
 class ClockSet(_Event, frozen=True, tag="ClockSet"):
-    """Somebody set the machine's wall clock: it is ``offset_ms`` ahead of the monotonic one now."""
+    """The wall clock was set; it is now ``offset_ms`` ahead of the monotonic clock."""
 
     offset_ms: int
 
 
 class DiskChanged(_Event, frozen=True, tag="DiskChanged"):
-    """The disk takes no blobs for this ``reason``, or does again (empty)."""
+    """The disk rejects blobs for ``reason``, or accepts them again (empty ``reason``)."""
 
     reason: str
 
@@ -148,20 +147,20 @@ class DiskChanged(_Event, frozen=True, tag="DiskChanged"):
 
 
 class PeerConnected(_Event, frozen=True, tag="PeerConnected"):
-    """A connection to ``peer`` stands; ``address`` is its multiaddress as the connection has it."""
+    """``peer`` connected; ``address`` is the connection's remote multiaddress."""
 
     peer: PeerId
     address: str = ""
 
 
 class PeerDisconnected(_Event, frozen=True, tag="PeerDisconnected"):
-    """The last connection to ``peer`` is gone."""
+    """The last connection to ``peer`` closed."""
 
     peer: PeerId
 
 
 class PeerRefused(_Event, frozen=True, tag="PeerRefused"):
-    """``peer`` sent too much that was wrong: nothing is done for it for ``for_ms`` (0: it is)."""
+    """``peer`` is banned for ``for_ms`` because of invalid messages; 0 lifts the ban."""
 
     peer: PeerId
     for_ms: int
@@ -176,7 +175,7 @@ class HelloReceived(_Event, frozen=True, tag="HelloReceived"):
 
 
 class JobsSummaryReceived(_Event, frozen=True, tag="JobsSummaryReceived"):
-    """``peer`` knows these jobs and asks for what we know more."""
+    """``peer`` listed the jobs that it knows, and asks for the others."""
 
     peer: PeerId
     open: tuple[JobId, ...]
@@ -184,9 +183,7 @@ class JobsSummaryReceived(_Event, frozen=True, tag="JobsSummaryReceived"):
 
 
 class FramesSummaryReceived(_Event, frozen=True, tag="FramesSummaryReceived"):
-    """``peer`` holds these frames of a shard (and the trust snapshot of this number), and asks for
-    the others (without ``whole``: for those that this node wrote), but for those that ``direct``
-    ones wrote; ``serving``: it takes part in the shard."""
+    """``peer`` listed its frames of a shard, and asks for the others. See ``FramesSummary``."""
 
     peer: PeerId
     job: JobId
@@ -206,21 +203,21 @@ class FollowRequested(_Event, frozen=True, tag="FollowRequested"):
 
 
 class SyncRequested(_Event, frozen=True, tag="SyncRequested"):
-    """``peer`` asks up to which frame this node has claimed units of a shard."""
+    """``peer`` asks which of this node's frames hold its claims in a shard so far."""
 
     peer: PeerId
     request: Sync
 
 
 class SyncAnswered(_Event, frozen=True, tag="SyncAnswered"):
-    """``peer`` says up to which frame it has claimed units of a shard."""
+    """``peer`` answered a Sync."""
 
     peer: PeerId
     answer: Synced
 
 
 class ShardsSummaryReceived(_Event, frozen=True, tag="ShardsSummaryReceived"):
-    """``peer`` tells what it has heard of some shards of a job."""
+    """``peer`` reported the state of some shards of a job."""
 
     peer: PeerId
     job: JobId
@@ -228,7 +225,7 @@ class ShardsSummaryReceived(_Event, frozen=True, tag="ShardsSummaryReceived"):
 
 
 class WantedReceived(_Event, frozen=True, tag="WantedReceived"):
-    """``peer`` says that these units of a job want one more replica each."""
+    """``peer`` asks for one more replica of each of these units."""
 
     peer: PeerId
     job: JobId
@@ -268,7 +265,7 @@ class OfferReceived(_Event, frozen=True, tag="OfferReceived"):
 
 
 class SpentReceived(_Event, frozen=True, tag="SpentReceived"):
-    """``peer`` says how much energy its part of a job took: a step of ``rules/spending.py``."""
+    """``peer`` reported its energy use in a job, as a step of ``rules/spending.py``."""
 
     peer: PeerId
     job: JobId
@@ -277,7 +274,7 @@ class SpentReceived(_Event, frozen=True, tag="SpentReceived"):
 
 
 class KeysRequested(_Event, frozen=True, tag="KeysRequested"):
-    """``peer`` asks for the keys of these units of a private job, in a box for ``recipient``."""
+    """``peer`` asks for the keys of these units of a private job, encrypted for ``recipient``."""
 
     peer: PeerId
     job: JobId
@@ -286,7 +283,7 @@ class KeysRequested(_Event, frozen=True, tag="KeysRequested"):
 
 
 class KeysReceived(_Event, frozen=True, tag="KeysReceived"):
-    """``peer`` sent a box with the keys of these units."""
+    """``peer`` sent the keys of these units, encrypted in ``box``."""
 
     peer: PeerId
     job: JobId
@@ -295,7 +292,7 @@ class KeysReceived(_Event, frozen=True, tag="KeysReceived"):
 
 
 class SecretReceived(_Event, frozen=True, tag="SecretReceived"):
-    """``peer`` entrusts this node with the keys of a private job, and knows of ``rows`` readers."""
+    """``peer`` makes this node a private job's delegate, and already knows ``rows`` readers."""
 
     peer: PeerId
     job: JobId
@@ -304,7 +301,7 @@ class SecretReceived(_Event, frozen=True, tag="SecretReceived"):
 
 
 class DelegateAnswered(_Event, frozen=True, tag="DelegateAnswered"):
-    """``peer`` says whether it gives out the keys of a private job, and to whom it did."""
+    """``peer`` says whether it acts as a private job's delegate, and whom it gave keys to."""
 
     peer: PeerId
     answer: Entrusted
@@ -341,22 +338,21 @@ class RecordSigned(_Event, frozen=True, tag="RecordSigned"):
 
 
 class RecordReceived(_Event, frozen=True, tag="RecordReceived"):
-    """``peer`` hands on what another says of itself."""
+    """``peer`` forwarded another node's peer record."""
 
     peer: PeerId
     record: VerifiedRecord
 
 
 class RequirementReceived(_Event, frozen=True, tag="RequirementReceived"):
-    """What a network's owner asks for, from ``source`` (the node's own id: from its own files)."""
+    """The network owner's requirement, from ``source`` (the node's own id: from local files)."""
 
     source: PeerId
     requirement: VerifiedRequirement
 
 
 class VersionsDiffer(_Event, frozen=True, tag="VersionsDiffer"):
-    """``peer`` speaks the major versions from ``oldest`` to ``newest``, and we have none in common;
-    ``told``: it is the one that said goodbye."""
+    """``peer`` shares no major protocol version with this node. ``told``: it sent the Goodbye."""
 
     peer: PeerId
     oldest: int
@@ -372,22 +368,21 @@ class MembersReceived(_Event, frozen=True, tag="MembersReceived"):
 
 
 class AdmissionShown(_Event, frozen=True, tag="AdmissionShown"):
-    """``peer`` showed in its handshake that it was invited."""
+    """``peer`` presented an invitation in its handshake."""
 
     peer: PeerId
     admission: VerifiedAdmission
 
 
 class AcceptanceReceived(_Event, frozen=True, tag="AcceptanceReceived"):
-    """A member's word on somebody invited, from ``source`` (the node's own id: signed or kept
-    here)."""
+    """A member's acceptance of an invited peer, from ``source`` (own id: signed or stored here)."""
 
     source: PeerId
     acceptance: VerifiedAcceptance
 
 
 class RosterSummaryReceived(_Event, frozen=True, tag="RosterSummaryReceived"):
-    """What a peer holds of the list of members and of acceptances."""
+    """``peer`` listed the membership pages and acceptances that it holds."""
 
     peer: PeerId
     summary: RosterSummary
@@ -408,20 +403,18 @@ class ReceiptReceived(_Event, frozen=True, tag="ReceiptReceived"):
 
 
 class JobsRecordReceived(_Event, frozen=True, tag="JobsRecordReceived"):
-    """A publisher's record of its jobs, from ``source`` (the node's own id: signed here, or found
-    in the store or the DHT)."""
+    """A jobs record, from ``source`` (own id: signed here, or read from the store or the DHT)."""
 
     source: PeerId
     record: VerifiedJobsRecord
 
 
 class JobsWanted(_Event, frozen=True, tag="JobsWanted"):
-    """The person at this node wants its own jobs back that others still know, whatever became of
-    its folder."""
+    """The user asked to recover this node's own jobs from peers, as after losing its data."""
 
 
 class ProofReceived(_Event, frozen=True, tag="ProofReceived"):
-    """Two frames that are said to prove a fault of their author, from ``source``."""
+    """Two frames from ``source`` that allegedly prove a fault of their author."""
 
     source: PeerId
     first: VerifiedFrame
@@ -438,8 +431,7 @@ class BoundRequested(_Event, frozen=True, tag="BoundRequested"):
 
 
 class RingersKnown(_Event, frozen=True, tag="RingersKnown"):
-    """The ringers of a job of this node's own, whose answers it computed when it published, and the
-    secret that hides them in the manifest."""
+    """An own job's ringers, and the secret that hides them in the manifest's hash."""
 
     job: JobId
     secret: bytes
@@ -447,26 +439,27 @@ class RingersKnown(_Event, frozen=True, tag="RingersKnown"):
 
 
 class CancelRequested(_Event, frozen=True, tag="CancelRequested"):
-    """The publisher at this node wants its job ended."""
+    """The user cancelled an own job."""
 
     job: JobId
 
 
 class RemovalRequested(_Event, frozen=True, tag="RemovalRequested"):
-    """The publisher at this node wants nothing kept of its job, which is over."""
+    """The user asked to delete the data of an own job that has ended."""
 
     job: JobId
 
 
 KnownPacks = tuple[tuple[Digest, int, tuple[int, ...]], ...]
-"""Packs of a job: of each its SHA-256, its length in bytes, and the shards (ascending) whose units'
-inputs lie in it."""
+"""A job's packs: SHA-256, length in bytes, and the shards (ascending) with inputs in the pack."""
 
 
 class InputsKnown(_Event, frozen=True, tag="InputsKnown"):
-    """The unit table of a job is here: the packs it names; and of a private job, who was ``chosen``
-    to get keys (nobody in particular: empty), else ``None``, and its ``delegate``. ``needs`` and
-    ``options`` are those that the table declares."""
+    """A job's unit table was read.
+
+    ``chosen`` lists who may get a private job's keys. It is empty if any claimant may, and ``None``
+    if the job is not private.
+    """
 
     job: JobId
     packs: KnownPacks
@@ -477,17 +470,14 @@ class InputsKnown(_Event, frozen=True, tag="InputsKnown"):
 
 
 class JobOpened(_Event, frozen=True, tag="JobOpened"):
-    """Model and unit table are here, and agree with the manifest.
-
-    Of an own job, this machine can execute ``slots`` units at once.
-    """
+    """Model and table are here and match the manifest. An own job runs ``slots`` at once."""
 
     job: JobId
     slots: int = 1
 
 
 class JobUnavailable(_Event, frozen=True, tag="JobUnavailable"):
-    """Model or table could not be had (``final``: it never will, they are wrong)."""
+    """The model or table is unavailable. ``final``: it is invalid, so retrying cannot help."""
 
     job: JobId
     reason: str
@@ -495,10 +485,7 @@ class JobUnavailable(_Event, frozen=True, tag="JobUnavailable"):
 
 
 class UnitExecuted(_Event, frozen=True, tag="UnitExecuted"):
-    """The output of a unit is durably here: its digest, its size, and what it took.
-
-    ``draft`` is what to offer others to check, in a job with drafts.
-    """
+    """A unit's output is durably stored. In a job with drafts, ``draft`` is offered to checkers."""
 
     job: JobId
     unit: int
@@ -518,7 +505,7 @@ class UnitFaulted(_Event, frozen=True, tag="UnitFaulted"):
 
 
 class UnitUnavailable(_Event, frozen=True, tag="UnitUnavailable"):
-    """The input of a claimed unit could not be had."""
+    """A claimed unit's input, key or output is unavailable."""
 
     job: JobId
     unit: int
@@ -535,9 +522,11 @@ class CommitmentsMade(_Event, frozen=True, tag="CommitmentsMade"):
 
 
 class CommitmentsChecked(_Event, frozen=True, tag="CommitmentsChecked"):
-    """Of the peers whose commitments to ``digest`` were to be opened, (unit, attempt, peer): the
-    good ones, those who had committed to something else, and those of whom nothing is known,
-    because the output is ``lost``: here no more."""
+    """The answer to CheckCommitments, as (unit, attempt, peer) triples.
+
+    ``good`` commitments match the output, ``bad`` ones do not, and ``lost`` ones could not be
+    checked because the output is no longer stored.
+    """
 
     job: JobId
     digest: Digest
@@ -547,11 +536,11 @@ class CommitmentsChecked(_Event, frozen=True, tag="CommitmentsChecked"):
 
 
 class Compared(_Event, frozen=True, tag="Compared"):
-    """Another's output for a unit was compared with ``own``.
+    """The answer to Compare.
 
-    ``verdict``: same (the same answer by the job's rule), near (not the same, but no further off
-    than processors may differ: a hundred times the tolerance), incomplete (batches that differ only
-    in which items failed), different, or unavailable.
+    ``verdict`` is same (by the job's comparison rule), near (within a hundred times the tolerance,
+    which differences between processors can explain), incomplete (batches that differ only in which
+    items failed), different, or unavailable.
     """
 
     job: JobId
@@ -577,17 +566,17 @@ class ItemsChecked(_Event, frozen=True, tag="ItemsChecked"):
 
 
 class BlobArrived(_Event, frozen=True, tag="BlobArrived"):
-    """What a :class:`~p2pfleet.core.effects.Fetch` asked for is durably here."""
+    """The blob that a Fetch asked for is durably stored."""
 
     job: JobId
     ref: BlobRef
 
 
 class ChallengeAnswered(_Event, frozen=True, tag="ChallengeAnswered"):
-    """A keeper was asked for a piece of a blob that is here, too.
+    """The answer to Challenge.
 
-    ``verdict``: good, absent (it has it not, or did not answer), wrong (other bytes), or lost (it
-    is this node that has it not, or not as it was).
+    ``verdict`` is good, absent (the keeper lacks the blob or did not answer), wrong (it sent other
+    bytes), or lost (this node's own copy is missing or damaged).
     """
 
     job: JobId
@@ -597,7 +586,7 @@ class ChallengeAnswered(_Event, frozen=True, tag="ChallengeAnswered"):
 
 
 class BlobFailed(_Event, frozen=True, tag="BlobFailed"):
-    """No source delivered it."""
+    """No source delivered the blob that a Fetch asked for."""
 
     job: JobId
     ref: BlobRef
@@ -605,8 +594,7 @@ class BlobFailed(_Event, frozen=True, tag="BlobFailed"):
 
 
 class EventBatch(_Event, frozen=True, tag="Several"):
-    """What came of several units of ``job`` at once: all of it is taken in before anything follows,
-    which takes one round of the job instead of one a unit."""
+    """Several unit events of one job, which the core handles in one round instead of one each."""
 
     job: JobId
     events: tuple[UnitNews, ...]

@@ -12,48 +12,42 @@ from p2pfleet.core.model.job import BlobRef
 
 
 class BlobNotFound(Exception):
-    """No source delivered the blob; says what each one answered."""
+    """No source delivered the blob. The message gives each source's answer."""
 
 
 class ArrivingPieces(Protocol):
-    """A blob that arrives in pieces of PIECE_BYTES (the last may be shorter), in any order.
-
-    May be used from several threads at once. Survives a restart like the blob itself.
-    """
+    """A blob that arrives in pieces of PIECE_BYTES, in any order. Thread-safe and resumable."""
 
     def held(self) -> bytearray:
-        """One byte a piece: 1 if it is here. A copy."""
+        """Return a fresh map with one byte per piece: 1 if it is present."""
         ...
 
     def write(self, piece: int, data: bytes | memoryview) -> bool:
-        """Keep one whole piece; ``False`` if it was here already (the first that comes counts).
-
-        Raises :class:`P2pfleetError` when the quota or the disk is full.
-        """
+        """Store a piece; ``False`` if already present. Raises :class:`P2pfleetError` if full."""
         ...
 
     def read(self, piece: int) -> bytes:
-        """The bytes of a piece that is here."""
+        """Return a piece that is present."""
         ...
 
     def right(self) -> bool:
-        """Whether all pieces are here and have the blob's hash. Changes nothing; blocks."""
+        """Whether all pieces are present and match the blob's hash. Blocks; changes nothing."""
         ...
 
     def open(self) -> int | None:
-        """A descriptor to read pieces from, at their place; ``None`` when it is gone."""
+        """Return a descriptor with the pieces at their offsets; ``None`` if the file is gone."""
         ...
 
 
 class PartialBlob(Protocol):
-    """A blob that is arriving. Survives a restart: what was written is found again."""
+    """A blob download that can be resumed after a restart."""
 
     @property
     def ref(self) -> BlobRef: ...
 
     @property
     def present(self) -> int:
-        """Bytes from the start that are there already; the next ``write`` continues there."""
+        """The number of leading bytes already stored. ``write`` continues there."""
         ...
 
     def write(self, data: bytes) -> None:
@@ -61,111 +55,109 @@ class PartialBlob(Protocol):
         ...
 
     def pieces(self) -> ArrivingPieces | None:
-        """Let it arrive in pieces from now on; whole pieces that are here stay.
+        """Switch to piecewise download, keeping whole pieces; ``None`` if that is unsupported.
 
-        ``None`` if this one only grows from the front. After it, ``write`` is not for use until
-        ``restart``. Blocks; raises :class:`P2pfleetError` when there is no room for all of it.
+        ``write`` is then unusable until ``restart``. Blocks, and raises :class:`P2pfleetError` if
+        the whole blob does not fit.
         """
         ...
 
     def restart(self) -> None:
-        """Throw away what is there (the bytes turned out wrong)."""
+        """Discard the stored bytes, which turned out to be wrong."""
         ...
 
     def finish(self) -> bool:
-        """Check the hash and keep the blob durably; ``False`` (and restarted) if it is wrong."""
+        """Verify the hash and store the blob durably; if it is wrong, restart and return False."""
         ...
 
 
 class BlobReader(Protocol):
-    """Where a serving node looks up what it may give away."""
+    """Read access to the blobs that a node serves."""
 
     def locate(self, cid: Cid) -> tuple[Path, int, int] | None:
-        """File, offset and length of the blob ``cid`` (which may be a member of a pack)."""
+        """Return the file, offset and length of a blob, which may lie inside a pack."""
         ...
 
     def ranges(
         self, wanted: Sequence[tuple[Cid, int, int]], room: float = math.inf
     ) -> Iterator[bytes | None]:
-        """The bytes of each (blob, offset, length), unchecked; ``None`` for what is not here.
-        Looked up together, and read as they are taken: ``room`` bytes at most, and ``None`` for
-        what does not fit any more."""
+        """Lazily yield each (blob, offset, length), unverified; ``None`` if absent or over
+        ``room``.
+        """
         ...
 
 
 BlobGate = Callable[[PeerId, Cid], bool]
-"""Whether a peer may have a blob (or a range of it) from here; must be quick and must not raise."""
+"""Whether a peer may fetch a blob, or a range of it. Must be quick and must not raise."""
 
 
 class Bulk(Protocol):
-    """Models, tables, packs and outputs: large, verified by hash, resumable."""
+    """Resumable, hash-verified transfer of models, tables, packs and outputs."""
 
     async def fetch(self, partial: PartialBlob, sources: Sequence[PeerId]) -> PeerId:
-        """Fill ``partial``; returns who completed it.
+        """Complete ``partial`` and return the peer that finished it, or raise
+        :class:`BlobNotFound`.
 
-        Small ones come from the first source that can; large ones, if ``partial`` takes pieces,
-        from several at once, and what is here of them is served to others meanwhile. Continues
-        where it stands; a source that sends wrong bytes is reported and left. Raises
-        :class:`BlobNotFound` when every source failed.
+        A small blob comes from the first source that has it. A large one comes from several at once
+        if ``partial`` supports pieces, which are served to others meanwhile. A source that sends
+        wrong bytes is reported and dropped.
         """
         ...
 
     async def fetch_several(self, refs: Sequence[BlobRef], source: PeerId) -> list[bytes | None]:
-        """Ask ``source`` for up to ``RANGES_MAX`` ranges of up to ``SMALL_RANGE_BYTES`` at once,
-        or for up to ``REQUESTS_AHEAD`` larger ones, which arrive in memory as well.
-        Each in order, its hash checked; ``None`` for what did not come."""
+        """Fetch ranges into memory and verify them; ``None`` for each that did not arrive.
+
+        Takes ``RANGES_MAX`` ranges of up to ``SMALL_RANGE_BYTES``, or ``REQUESTS_AHEAD`` larger
+        ones.
+        """
         ...
 
     @property
     def moved_bytes(self) -> int:
-        """Bytes of blobs that were fetched, and that others were given, since the start."""
+        """The blob bytes fetched and served since the start."""
         ...
 
 
 class Packs(BlobReader, Protocol):
-    """Blobs on disk by CID, within a quota; written atomically, never half."""
+    """Blob storage by CID, with a quota and atomic writes."""
 
     def partial(self, ref: BlobRef) -> PartialBlob:
-        """Begin or continue to fetch. The finished range is kept under the CID of its SHA-256."""
+        """Start or resume a download. The finished range is stored under its own CID."""
         ...
 
     def add(self, data: bytes, cid: Cid | None = None, owner: bytes | None = None) -> Cid:
-        """Keep one blob durably and return its CID, which a caller who has computed it may pass.
-
-        It is pinned for ``owner``. Raises :class:`P2pfleetError` (quota, disk).
-        """
+        """Store a blob durably, pinned for ``owner``. Raises ``P2pfleetError`` (quota, disk)."""
         ...
 
     def add_pack(
         self, members: Sequence[bytes], owner: bytes | None = None
     ) -> list[tuple[Cid, int, int]]:
-        """Keep several blobs durably in one file, which is pinned for ``owner``.
+        """Store blobs durably in one file, pinned for ``owner``. Each keeps its own CID too.
 
-        Returns (pack CID, offset, length) of each; each can be located by its own CID as well.
+        Returns the (pack CID, offset, length) of each.
         """
         ...
 
     def check_room(self) -> None:
-        """Write something small. Raises :class:`P2pfleetError` when the disk does not take it."""
+        """Probe the disk with a small write. Raises :class:`P2pfleetError` if it fails."""
         ...
 
     def has(self, cid: Cid) -> bool: ...
 
     def read(self, cid: Cid) -> bytes:
-        """The blob's bytes, verified. Raises KeyError, or :class:`P2pfleetError` if damaged."""
+        """Return a verified blob. Raises KeyError, or :class:`P2pfleetError` if it is damaged."""
         ...
 
     def read_each(self, cids: Sequence[Cid]) -> Iterator[bytes | Exception]:
-        """What :meth:`read` returns or raises for each. Looked up together, and read as they are
-        taken."""
+        """Lazily yield what :meth:`read` returns or raises for each blob, after one look-up."""
         ...
 
     def pin_present(self, owner: bytes, cids: Sequence[Cid]) -> set[Cid]:
-        """Those of these that are here; they are pinned for ``owner``."""
+        """Pin those of ``cids`` that are stored, and return them."""
         ...
 
     def pin(self, owner: bytes, cids: Sequence[Cid]) -> None:
-        """Keep these as long as ``owner`` (a job id) needs them; the rest may be evicted."""
+        """Protect these blobs from eviction until ``owner`` (a job id) unpins them."""
         ...
 
     def unpin(self, owner: bytes, cids: Sequence[Cid] | None = None) -> None:

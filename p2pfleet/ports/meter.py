@@ -12,32 +12,30 @@ from p2pfleet.core.model.metering import Amount, Entry, Interval, Kind, Method
 
 
 class MeterState(msgspec.Struct, frozen=True):
-    """By which method was metered last, and why not by a better one: a sentence a method."""
+    """The method last used, and for each better method one sentence on why it is unavailable."""
 
     method: Method
     missing: tuple[str, ...] = ()
 
 
 class EnergyMeter(Protocol):
-    """What this machine draws, by the best method there is at each look."""
+    """Measures the machine's energy use by the best method available at each reading."""
 
     def take(self, *, must: bool = False) -> Interval | None:
-        """What was drawn since the last :class:`Interval` that this returned, or since it was made.
+        """Return the measurements since the last interval. Blocks; call it in a thread.
 
-        ``None``: not yet; an external meter counts in steps, and its next is waited for, unless it
-        ``must`` tell what it knows. Blocks; call it in a thread.
+        Returns ``None`` while it waits for an external meter's next step, unless ``must`` is set.
         """
         ...
 
     @property
     def state(self) -> MeterState:
-        """How it did at the last look."""
+        """The state at the last reading."""
         ...
 
 
 class EnergyRow(msgspec.Struct, frozen=True):
-    """One row of the ledger. What it is not kept by is ``None``: a day's row has no job, a job's
-    may be over all days."""
+    """One row of the energy ledger. A field that the query does not group by is ``None``."""
 
     day: int | None
     kind: Kind
@@ -48,27 +46,24 @@ class EnergyRow(msgspec.Struct, frozen=True):
 
 
 class EnergyLedger(Protocol):
-    """Energy by day, by job and by unit. Days are local dates, counted since 1970. All calls block
-    and raise :class:`P2pfleetError`."""
+    """Energy by local day (since 1970), job and unit. Calls block and raise ``P2pfleetError``."""
 
     def add(self, day: int, entries: Sequence[Entry]) -> None:
-        """Add lines to a day, durably, all or none; a job that the store does not know gets no row
-        of its own."""
+        """Add entries to a day in one durable transaction. An unknown job gets no row."""
         ...
 
     def forget_before(self, day: int) -> None:
-        """Let go of the units' rows (30 days) and the jobs' (400 days) that are too old on
-        ``day``, and of the oldest of too many. Days are kept."""
+        """Prune unit rows (30 days), job rows (400 days) and any excess. Day rows stay."""
         ...
 
     def days(self, since: int, job: JobId | None = None) -> list[EnergyRow]:
-        """The rows of the days from ``since`` on, the oldest first; of one job, if named."""
+        """Return the daily rows from ``since`` on, oldest first, optionally of one job."""
         ...
 
     def jobs(self, since: int, job: JobId | None = None) -> list[EnergyRow]:
-        """Sums of the days from ``since`` on by job and method, the last active job first."""
+        """Return sums by job and method from ``since`` on, most recently active job first."""
         ...
 
     def units(self, since: int, job: JobId, most: int) -> list[EnergyRow]:
-        """The rows of a job's units from ``since`` on, at most ``most``, by number."""
+        """Return up to ``most`` unit rows of a job from ``since`` on, by unit number."""
         ...

@@ -17,41 +17,41 @@ from p2pfleet.core.wire.own_machines import MachineReport
 
 
 class Connected(msgspec.Struct, frozen=True):
-    """A connection to ``peer`` stands (the first one; further ones are not reported)."""
+    """The first connection to ``peer`` opened. Further ones are not reported."""
 
     peer: PeerId
     address: str
 
 
 class Disconnected(msgspec.Struct, frozen=True):
-    """The last connection to ``peer`` is gone."""
+    """The last connection to ``peer`` closed."""
 
     peer: PeerId
 
 
 class Received(msgspec.Struct, frozen=True):
-    """One message of the frames protocol, from the peer at the other end."""
+    """``peer`` sent a message on the frames protocol."""
 
     peer: PeerId
     data: bytes
 
 
 class Announced(msgspec.Struct, frozen=True):
-    """One gossiped announcement that the validator accepted; ``peer`` handed it on."""
+    """``peer`` forwarded a gossiped announcement, which the validator accepted."""
 
     peer: PeerId
     data: bytes
 
 
 class Refused(msgspec.Struct, frozen=True):
-    """``peer`` is refused from now on for ``for_ms``, for what it sent (0: it may come again)."""
+    """``peer`` is banned for ``for_ms`` because of its messages; 0 lifts the ban."""
 
     peer: PeerId
     for_ms: int
 
 
 class Moved(msgspec.Struct, frozen=True):
-    """Strangers are told other addresses of this node than before."""
+    """This node's advertised addresses changed."""
 
     addresses: tuple[str, ...]
 
@@ -60,7 +60,7 @@ NetworkEvent = Connected | Disconnected | Received | Announced | Refused | Moved
 
 
 class PeerGone(Exception):
-    """The peer is not connected (any more), or does not take what it is sent."""
+    """The peer is not connected, or does not read its messages."""
 
 
 class Network(Protocol):
@@ -73,17 +73,16 @@ class Network(Protocol):
 
     @property
     def told(self) -> tuple[str, ...]:
-        """Those of them that strangers are told: none of a private network,
-        unless this one lives on such addresses."""
+        """The advertised addresses. Private ones are omitted unless the network uses them."""
         ...
 
     @property
     def events(self) -> trio.MemoryReceiveChannel[NetworkEvent]:
-        """What happens, in order; bounded, so a slow reader slows the peers' streams down."""
+        """Network events in order. The channel is bounded, so a slow reader throttles peers."""
         ...
 
     def peers(self) -> tuple[Connected, ...]:
-        """The peers connected now, sorted."""
+        """Return the connected peers, sorted."""
         ...
 
     async def send(self, peer: PeerId, data: bytes) -> None:
@@ -98,73 +97,68 @@ class Network(Protocol):
         ...
 
     def leave(self, peer: PeerId) -> None:
-        """Part from ``peer`` in a moment, and for a while; it did nothing wrong."""
+        """Disconnect ``peer`` shortly and refuse it for a while, without penalty."""
         ...
 
     def reconsider(self) -> None:
-        """Whom the :class:`MemberGate` admits has changed: part from all others, dial the new."""
+        """Ask the :class:`MemberGate` again: disconnect non-members and dial new members."""
         ...
 
     async def put_record(self, key: str, data: bytes) -> bool:
-        """Store a value under a key of the DHT; whether anybody took it. Slow, and may be lost."""
+        """Store a DHT value and return whether any peer took it. Slow and lossy."""
         ...
 
     async def get_record(self, key: str) -> bytes | None:
-        """The best value that the DHT has for a key, if it is found in time. Slow."""
+        """Return the best DHT value for a key that is found in time. Slow."""
         ...
 
     def hold_off(self, alone: bool) -> None:
-        """Part from everybody and meet nobody, until told otherwise; returns at once."""
+        """While ``alone``, drop all connections and make no new ones. Returns at once."""
         ...
 
     def attend(self, wants: Sequence[PeerTarget]) -> None:
-        """Be connected with those who provide these keys, as far as they are found, and part from
-        others for it where all places are taken. Replaces the earlier ones; returns at once."""
+        """Replace the connection targets, which may evict other peers. Returns at once."""
         ...
 
     def watch(self, peers: Sequence[PeerId]) -> None:
-        """Notice within 10 s when one of these stops, and within minutes when any other does.
-
-        Who stops is disconnected, like one whose cable was pulled. Replaces the earlier ones.
-        """
+        """Disconnect these peers within 10 s if they stop, others in minutes. Replaces the list."""
         ...
 
     def report(self, peer: PeerId, verdict: Verdict) -> None:
-        """Tell what a message of ``peer`` turned out to be; Rejects lead to disconnection."""
+        """Score ``peer`` by the verdict on its message. Rejects lead to disconnection."""
         ...
 
 
 class MemberGate(Protocol):
-    """Who may connect to this node of a closed network. Must be quick and must not raise."""
+    """Access control for a closed network. Must be quick and must not raise."""
 
     def admits(self, peer: PeerId) -> bool:
         """Whether this node talks to ``peer``."""
         ...
 
     def proves(self, peer: PeerId, proof: bytes) -> bool:
-        """Whether ``peer``, whose handshake brought ``proof``, is to be admitted for it."""
+        """Whether the ``proof`` in a peer's handshake admits it."""
         ...
 
     def proof(self) -> bytes:
-        """What this node shows in the handshake of connections that it opens; may be empty."""
+        """Return the proof that this node presents when it dials; may be empty."""
         ...
 
 
 class RecordRule(Protocol):
-    """What may be stored under a key of the DHT. Must be quick."""
+    """Validation of DHT values. Must be quick."""
 
     def validate(self, key: str, data: bytes) -> None:
-        """Raises :class:`Malformed` for what must not be stored under ``key``."""
+        """Raise :class:`Malformed` if ``data`` must not be stored under ``key``."""
         ...
 
     def select(self, key: str, values: Sequence[bytes]) -> int:
-        """Which of several valid values of ``key`` stays."""
+        """Return the index of the best of several valid values."""
         ...
 
 
 class OwnMachine(msgspec.Struct, frozen=True):
-    """Another machine of this node's owner: what it is called here, and what it ``report``ed when
-    it was ``seen_ms`` last (wall clock); both ``None`` before that."""
+    """Another machine of this node's owner, with its last report and that report's wall time."""
 
     name: str
     peer: PeerId
@@ -173,36 +167,33 @@ class OwnMachine(msgspec.Struct, frozen=True):
 
 
 class MachineStore(Protocol):
-    """Where the list of the owner's machines outlives the process. Both methods block, and raise
-    :class:`P2pfleetError`."""
+    """Storage for the owner's machines. Both methods block and raise :class:`P2pfleetError`."""
 
     def load(self) -> tuple[OwnMachine, ...]:
-        """The machines saved last."""
+        """Return the saved machines."""
         ...
 
     def save(self, machines: Sequence[OwnMachine]) -> None:
-        """Keep these, and no others."""
+        """Replace the saved machines."""
         ...
 
 
 class AddressBook(Protocol):
-    """The saved addresses of peers, so that a node comes back without any bootstrap."""
+    """Saved peer addresses, so that a node can rejoin without a bootstrap node."""
 
     def load_addresses(self) -> list[tuple[PeerId, str]]:
-        """Known addresses, the most recently useful first."""
+        """Return the known addresses, most recently useful first."""
         ...
 
     def save_address(self, peer: PeerId, address: str, now_ms: int) -> None:
-        """Remember an address that a connection proved to work. Bounded: the oldest go."""
+        """Save an address that worked. The oldest are evicted."""
         ...
 
 
 class Ban(msgspec.Struct, frozen=True):
-    """A peer or an address that this node refuses, or refused lately.
+    """A current or recent ban of a ``peer`` or else of an ``address`` (IPv4, or an IPv6 /64).
 
-    ``peer`` is ``None`` for an address, ``address`` empty for a peer; an address is an IPv4 address
-    or an IPv6 /64. It lasts ``lasts_ms`` from ``since_ms`` (wall clock); ``times`` counts the bans
-    of this one that followed each other, this one included.
+    ``since_ms`` is by the wall clock. ``times`` counts consecutive bans, including this one.
     """
 
     peer: PeerId | None
@@ -214,16 +205,16 @@ class Ban(msgspec.Struct, frozen=True):
 
 
 class BanStore(Protocol):
-    """Where bans outlive the process. Both methods block."""
+    """Storage for bans. Both methods block."""
 
     def load_bans(self) -> list[Ban]:
-        """What was saved last."""
+        """Return the saved bans."""
         ...
 
     def save_bans(self, bans: Sequence[Ban]) -> None:
-        """Keep these, durably, and no others."""
+        """Replace the saved bans durably."""
         ...
 
 
 Validator = Callable[[PeerId, bytes], Verdict]
-"""Judges a gossiped announcement before it is handed on; must be quick and must not raise."""
+"""Validates a gossiped announcement before it is forwarded. Must be quick and must not raise."""

@@ -25,10 +25,9 @@ from p2pfleet.ports.network import (
 
 
 class StoredJob(msgspec.Struct, frozen=True):
-    """A job as it lies in the store. ``state``: active, completed, cancelled, expired, refused;
-    removed: one of this node's own, of which nothing else is kept.
+    """A stored job. ``state`` is active, completed, cancelled, expired, refused or removed.
 
-    ``audits``: what this node executed of it as its publisher.
+    Of a removed own job nothing else is kept. ``audits`` counts the publisher's own executions.
     """
 
     job: JobId
@@ -40,62 +39,60 @@ class StoredJob(msgspec.Struct, frozen=True):
 
 
 class Store(AddressBook, Protocol):
-    """SQLite: the truth and the recovery. One writer; an ``apply`` is one durable transaction."""
+    """The node's durable state. It has one writer, and each ``apply`` is one transaction."""
 
     def apply(self, writes: Sequence[Write]) -> None:
-        """Make all of these durable, in order, or none. Blocks; call it in a thread."""
+        """Make all writes durable, in order, or none. Blocks; call it in a thread."""
         ...
 
     def next_incarnation(self, now_ms: int) -> int:
-        """``max(now_ms, last + 1)``, made durable before it is returned."""
+        """Store and return ``max(now_ms, last + 1)``."""
         ...
 
     def requirement(self) -> Sealed | None:
-        """What the network's owner asked for last, if anything was ever heard."""
+        """Return the network owner's latest requirement, if any."""
         ...
 
     def members(self) -> list[Sealed]:
-        """The pages of the closed network's list of members, by number."""
+        """Return the pages of a closed network's membership list, by number."""
         ...
 
     def acceptances(self) -> list[Sealed]:
-        """The acceptances of invited peers, in the order in which they were first saved."""
+        """Return the acceptances of invited peers, in order of first saving."""
         ...
 
     def jobs_records(self) -> list[Sealed]:
-        """The newest record of its jobs of each publisher that one is kept of, by publisher."""
+        """Return each publisher's newest jobs record, sorted by publisher."""
         ...
 
     def jobs(self) -> list[StoredJob]:
-        """Every job known, in the order in which they were first seen."""
+        """Return all jobs, in order of first sight."""
         ...
 
     def job(self, job: JobId) -> StoredJob | None:
-        """One job, if it is known."""
+        """Return one job, if it is known."""
         ...
 
     def find_jobs(self, prefix: str) -> list[JobId]:
-        """At most two jobs whose id, in lower-case hexadecimal, begins with ``prefix``; none that
-        was removed."""
+        """Return up to two jobs, not removed, whose lower-case hex id starts with ``prefix``."""
         ...
 
     def frames(self) -> list[tuple[JobId, Sealed]]:
-        """Every frame of every active job, in the order in which they were saved."""
+        """Return the frames of all active jobs, in order of saving."""
         ...
 
     def job_frames(self, job: JobId) -> list[Sealed]:
-        """Every frame of one job, in the order in which they were saved."""
+        """Return the frames of one job, in order of saving."""
         ...
 
     def frame_range(
         self, job: JobId, author: PeerId, incarnation: int, first: int, end: int, shard: int = 0
     ) -> list[Sealed]:
-        """The frames of one author's incarnation in a shard, from number ``first`` below
-        ``end``."""
+        """Return one author's frames of a shard, numbered ``first`` to ``end - 1``."""
         ...
 
     def units(self, job: JobId) -> list[tuple[int, str, bytes]]:
-        """The ledger of a job: (unit, state, canonical certificate or b"" or UTF-8 reason)."""
+        """Return a job's unit ledger: (unit, state, encoded certificate, b"" or UTF-8 reason)."""
         ...
 
     def units_among(self, job: JobId, units: Sequence[int]) -> list[tuple[int, str, bytes]]:
@@ -103,63 +100,57 @@ class Store(AddressBook, Protocol):
         ...
 
     def unit_times(self, job: JobId) -> list[tuple[int | None, int | None]]:
-        """When each unit in the ledger was first certified here, and when it was settled or failed
-        (wall clock, UTC milliseconds; ``None``: not yet, or not noted), by unit."""
+        """Return when each unit was first certified and became final (UTC ms, or ``None``)."""
         ...
 
     def records(self) -> list[RecordRow]:
-        """The records over all jobs that have ended, sorted by (class, peer)."""
+        """Return the reputation totals of all ended jobs, sorted by (class, peer)."""
         ...
 
     def moves(self, job: JobId) -> list[ReputationUpdate]:
-        """The moves of a job of one's own, in the order in which they were first saved."""
+        """Return an own job's reputation updates (table ``moves``), in order of first saving."""
         ...
 
     def keys_given(self, job: JobId) -> list[KeyGiven]:
-        """Who was given keys of a private job of one's own, or of one whose delegate this node is,
-        sorted by (unit, peer)."""
+        """Return who got keys of an own or delegated private job, sorted by (unit, peer)."""
         ...
 
     def delegation(self, job: JobId) -> SaveDelegation | None:
-        """What was saved of a private job's delegate last."""
+        """Return the last saved delegation of a private job."""
         ...
 
     def latest_moves(self, most: int) -> list[tuple[PeerId, str, int | None]]:
-        """The last ``most`` moves, newest first: (peer, kind, when its unit was decided)."""
+        """Return the last reputation updates, newest first: (peer, kind, decision time)."""
         ...
 
     def story(self, peer: PeerId) -> list[tuple[JobId, int, str, int]]:
-        """Every move of one peer's record over all jobs: (job, unit, kind, place), by place.
-
-        Places grow in the order of first saving, over all jobs and peers.
-        """
+        """Return a peer's updates over all jobs as (job, unit, kind, order of first saving)."""
         ...
 
     def proofs(self) -> list[tuple[PeerId, Sealed, Sealed]]:
-        """Of each peer that was caught, the two frames that prove it; sorted by peer."""
+        """Return the two frames that prove each caught peer's fault, sorted by peer."""
         ...
 
     def seeds(self, job: JobId) -> list[OwnSeed]:
-        """This node's own seeds in a job, in the order in which they were saved."""
+        """Return this node's seeds in a job, in order of saving."""
         ...
 
     def snapshots(self, job: JobId) -> list[Sealed]:
-        """The trust snapshots of a job, in the order in which they were saved."""
+        """Return a job's trust snapshots, in order of saving."""
         ...
 
     def earnings(self, job: JobId) -> list[Earning]:
-        """What the settled units of a job of one's own earned, sorted by (unit, peer)."""
+        """Return the credit earned in an own job, sorted by (unit, peer)."""
         ...
 
     def receipts(self, job: JobId | None = None) -> list[Sealed]:
-        """The newest receipts of a job, or of all jobs in the order of first sight; by peer."""
+        """Return the newest receipts of one job or all, by first sight of the job, then peer."""
         ...
 
     def spent(self, job: JobId) -> tuple[list[tuple[int, bool]], int]:
-        """What volunteers told of the energy that a job of one's own took: a step of
-        ``rules/spending.py`` each, and whether it was measured; and how many have a receipt."""
+        """Return an own job's energy reports as (step, measured), and its number of receipts."""
         ...
 
     def receipts_for(self, peer: PeerId, most: int) -> list[Sealed]:
-        """The newest receipts for a peer of the last ``most`` jobs of one's own that have one."""
+        """Return a peer's newest receipt in each of the last ``most`` own jobs that have one."""
         ...

@@ -10,28 +10,27 @@ from p2pfleet.core.model.energy import Kept, Plan, Source, Tariff
 
 
 class Listener(Protocol):
-    """Whom sources tell what they hear. All calls are cheap, never raise, and come from the main
-    thread; what cannot be is taken for something that nobody knows."""
+    """Receives readings from sources, on the main thread. Calls are cheap and never raise. An
+    implausible value counts as unknown.
+    """
 
     def say(self, name: str, value: float | bool | None, *, fresh: bool = True) -> None:
-        """A sensor of :data:`p2pfleet.core.model.energy.KINDS` says ``value``, in its unit, or that
-        it does not know.
+        """Report the value of a sensor in ``model.energy.KINDS``; ``None`` is unknown.
 
-        Not ``fresh``: it was said some time ago (a message that a broker had kept), and counts once
-        its source gives a sign of life.
+        A value that is not ``fresh`` (a retained message) counts from the source's next heartbeat.
         """
         ...
 
     def alive(self, source: Source) -> None:
-        """What the car, or the house, said until now still holds."""
+        """Report a heartbeat: the source's earlier readings are still current."""
         ...
 
     def tariff(self, tariff: Tariff) -> None:
-        """Prices and carbon intensities to come, in place of all that this source said before."""
+        """Replace this source's forecast of prices and carbon intensities."""
         ...
 
     def plan(self, plan: Plan | None) -> None:
-        """The next trip, or that none is planned."""
+        """Report the next trip, or that none is planned."""
         ...
 
 
@@ -51,8 +50,7 @@ class SourceValue(msgspec.Struct, frozen=True):
 
 
 class SourceState(msgspec.Struct, frozen=True):
-    """How a source is doing: ``trouble`` is empty or a sentence on what happened, ``advice`` on
-    what to do; ``sensors`` are the names of those that it has told of, ascending.
+    """A source's status: ``trouble`` and ``advice`` are sentences, ``sensors`` those it reported.
 
     ``hints`` says what to do if the policy lacks a sensor. The controller keeps those that apply,
     and fills in ``values``.
@@ -68,27 +66,25 @@ class SourceState(msgspec.Struct, frozen=True):
 
 
 class Telemetry(Protocol):
-    """One source of sensors, tariffs or plans. It only listens: it never wakes a car, and never
-    asks for a place or a route."""
+    """A passive source of readings, tariffs or plans. It never wakes a car or asks its location."""
 
     async def run(self, listener: Listener) -> None:
-        """Tell ``listener`` what is heard, until cancelled. Connects again by itself, ever more
-        slowly; nothing that comes from outside makes it raise."""
+        """Feed ``listener`` until cancelled. Reconnects with back-off; bad input never raises."""
         ...
 
     @property
     def state(self) -> SourceState:
-        """How it is doing now."""
+        """The source's current status."""
         ...
 
 
 class PolicyStateStore(Protocol):
-    """Where what the energy policy has to remember is written down. Both block."""
+    """Storage for the energy policy's state. Both methods block."""
 
     def load(self) -> Kept:
-        """What was saved last. Raises :class:`P2pfleetError` if it is damaged."""
+        """Return the saved state. Raises :class:`P2pfleetError` if it is damaged."""
         ...
 
     def save(self, kept: Kept) -> None:
-        """Keep this, durably. Raises :class:`P2pfleetError`."""
+        """Save the state durably. Raises :class:`P2pfleetError`."""
         ...

@@ -8,23 +8,20 @@ import msgspec
 from msgspec import Meta
 
 Grade = Literal["A", "B", "C", "none"]
-"""How strongly a stranger's model is confined; see protocol/volunteers.md.
+"""How strongly untrusted models are confined (``protocol/volunteers.md``).
 
-A: everything; B: everything but user namespaces; C: a system without these locks (only work of
-publishers that the owner trusts); none: locks that must hold do not, so nothing is run.
+A: fully. B: without user namespaces. C: the system lacks these mechanisms, so only trusted
+publishers' jobs run. none: a required mechanism fails, so nothing runs.
 """
 
 NumericClass = Annotated[bytes, Meta(max_length=32)]
-"""SHA-256 over the results of the numeric probe suite; empty where it did not run.
-
-Two nodes of equal class are expected to compute equal bytes.
-"""
+"""SHA-256 of the numeric probe's results, or empty. Equal classes should compute equal bytes."""
 
 RuntimeVersion = Annotated[str, Meta(max_length=32)]
 
 
 Version = Annotated[str, Meta(max_length=32, pattern=r"^[0-9]{1,6}(\.[0-9]{1,6}){0,3}\Z")]
-"""A version as one asks for it: one to four numbers with points between them."""
+"""A required version: one to four numbers, separated by dots."""
 
 
 class Capability(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -16,11 +16,11 @@ Weight = Annotated[int, Meta(ge=1, le=SHARE_MAX)]
 
 
 class Choice(msgspec.Struct, frozen=True):
-    """Nothing in it: everybody's work is done, and all publishers get the same share.
+    """The work filter. The default accepts every job and gives all publishers equal shares.
 
-    ``deny`` are publishers whose work is not done; ``allow`` those whose work is, whatever it is
-    about. For all others ``strangers`` says whether anything is done, ``subjects`` (empty: all) and
-    ``not_subjects`` what. ``shares`` are the weights of publishers; who has none has 1.
+    Jobs of ``deny`` publishers never run, and those of ``allow`` publishers run whatever their
+    subject. Other jobs run if ``strangers`` is set, filtered by ``subjects`` (empty: all) and
+    ``not_subjects``. ``shares`` are fair-share weights, 1 by default.
     """
 
     strangers: bool = True
@@ -32,15 +32,11 @@ class Choice(msgspec.Struct, frozen=True):
 
     @property
     def weights(self) -> dict[PeerId, int]:
-        """The shares by publisher."""
         return dict(self.shares)
 
 
 class Said(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What the owner said while the node ran; ``None``, and who is not named, as configured.
-
-    ``allowed`` and ``shares`` are by peer id, as text.
-    """
+    """Run-time overrides of the filter, by peer id text. ``None`` or no entry means no override."""
 
     allowed: dict[str, bool] = {}
     shares: dict[str, Weight] = {}
@@ -49,7 +45,7 @@ class Said(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     not_subjects: tuple[str, ...] | None = None
 
     def over(self, configured: Choice) -> Choice:
-        """What holds now. Raises :class:`Malformed` for what is no peer id."""
+        """Apply the overrides to ``configured``. Raises :class:`Malformed` for a bad peer id."""
         allowed = {parse_peer(text): yes for text, yes in self.allowed.items()}
         weights = configured.weights | {parse_peer(text): n for text, n in self.shares.items()}
         allow = [peer for peer in configured.allow if peer not in allowed]

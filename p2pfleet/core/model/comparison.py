@@ -13,27 +13,23 @@ import msgspec
 from msgspec import Meta
 
 ABSOLUTE_UNIT = 10**12
-"""``absolute`` counts in 1e-12."""
+"""``absolute`` is in units of 1e-12."""
 
 RELATIVE_UNIT = 10**9
-"""``relative`` counts in 1e-9 of the largest magnitude in the reference."""
+"""``relative`` is in units of 1e-9 of the reference's largest magnitude."""
 
 MAX_ABSOLUTE = 10**9
-"""1e-3: more, and an output of probabilities or small scores could be answered with zeros."""
+"""1e-3. With more, zeros would pass for an output of probabilities or small scores."""
 
 MAX_RELATIVE = 10**7
-"""1e-2: more, and an answer computed in eight bits passes for one that was computed as asked."""
+"""1e-2. With more, an answer computed in eight bits would pass."""
 
 MAX_OUTPUTS = 64
 """Outputs with a tolerance of their own. Release 0.1.0 rejects a manifest that names more."""
 
 
 class OutputTolerance(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What one floating output is allowed, instead of the default of its dtype.
-
-    ``absolute`` is in units of 1e-12, ``relative`` in units of 1e-9 of the reference's largest
-    magnitude; both zero asks for equal values.
-    """
+    """The tolerance of one floating-point output, instead of the default. Zeros mean equality."""
 
     name: Annotated[str, Meta(min_length=1, max_length=256)]
     absolute: Annotated[int, Meta(ge=0, le=MAX_ABSOLUTE)]
@@ -43,11 +39,10 @@ class OutputTolerance(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
 class Tolerance(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="tolerance"
 ):
-    """Floating outputs are compared with one representative, all others value by value.
+    """Floating-point outputs are compared within a tolerance, all others exactly.
 
-    ``outputs`` names those that do not follow the default of their dtype, in ascending order of
-    their names, each once, so that one rule has one encoding. A wrong order is a ValueError, which
-    a decoder reports as malformed.
+    ``outputs`` overrides the dtypes' defaults. Its names must strictly ascend, so that a rule has
+    one encoding; a decoder reports the ValueError as malformed.
     """
 
     outputs: Annotated[tuple[OutputTolerance, ...], Meta(max_length=MAX_OUTPUTS)] = ()

@@ -45,7 +45,7 @@ class Decoding(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
     @property
     def needs(self) -> tuple[str, ...]:
-        """What a volunteer must accept to run such a job."""
+        """The needs that a volunteer must accept to run such a job."""
         drafts = (DRAFTS,) if self.gap_ppm else ()
         pinned = (class_need(self.numeric_class),) if self.numeric_class else ()
         return (*pinned, *drafts, GENERATION)

@@ -18,39 +18,36 @@ from msgspec import Meta
 
 from p2pfleet.core.model.ids import Millis
 
-# ---- what is known ---------------------------------------------------------------------------
+# ---- sensors ---------------------------------------------------------------------------------
 
 
 class Reading(msgspec.Struct, frozen=True, array_like=True):
-    """A number, and when it was said; ``None``: the source said that it does not know."""
+    """A numeric sensor value and its time. ``None``: the source reported it as unknown."""
 
     value: float | None
     at: Millis
 
 
 class Flag(msgspec.Struct, frozen=True, array_like=True):
-    """The same for what is either so or not."""
+    """A boolean :class:`Reading`."""
 
     value: bool | None
     at: Millis
 
 
 class Sensors(msgspec.Struct, frozen=True, kw_only=True):
-    """All that was last heard of the car, of the house, and of the machine that computes; ``None``
-    was never heard.
+    """The latest reading of each car, house and machine sensor; ``None`` if it never reported.
 
-    Many sources speak only when something changes. ``car_alive_at`` and ``house_alive_at`` are when
-    theirs was last known to be alive: what it had said until then still held at that time.
+    Many sources report only changes, so their readings count as current until their last heartbeat,
+    ``car_alive_at`` or ``house_alive_at``.
 
-    ``charging_power_w`` flows into the car's battery; ``grid_power_w`` is drawn from the grid
-    (negative: fed into it), ``home_battery_power_w`` from the house's battery (negative: stored).
-    ``battery_energy_kwh`` is what the car's battery, or the laptop's, holds now.
-    ``is_ignition_on``: somebody could drive off. ``price_per_kwh`` is in the currency of the
-    preferences. ``own_power_w`` is what this node draws; ``own_energy_kwh`` and ``own_traffic_mb``
-    count what it has used and moved, from any beginning: only differences matter, and a count that
-    falls began anew. ``others_cpu_pct`` is the share of the whole processor that is taken by what
-    is not this node's; ``idle_s`` how long nobody had touched the machine when it was read.
-    ``is_on_wifi``: by wireless LAN or cable, not by a mobile network.
+    - ``charging_power_w`` flows into the car's battery. ``grid_power_w`` and
+      ``home_battery_power_w`` are drawn from the grid and the home battery (negative: fed in).
+    - ``battery_energy_kwh`` is stored in the car's or laptop's battery now.
+    - ``own_*`` measure this node. Energy and traffic are counters; a fall means a reset.
+    - ``others_cpu_pct`` is other programs' share of the whole CPU.
+    - ``idle_s`` is the time without user input, as of the reading.
+    - ``is_on_wifi`` includes wired networks, but not mobile ones.
     """
 
     car_alive_at: Millis | None = None
@@ -95,8 +92,7 @@ Source = Literal["car", "house", "machine"]
 
 
 class Kind(NamedTuple):
-    """Whose a sensor is, the least and the most that it can say, and whether the lower or the
-    higher of two values is the one to be careful about."""
+    """A sensor's source and plausible range, and which of two values is the conservative one."""
 
     source: Source
     least: float
@@ -138,22 +134,20 @@ KINDS: dict[str, Kind] = {
     "idle_s": Kind("machine", 0, 1e9, "low"),
     "others_cpu_pct": Kind("machine", 0, 100, "high"),
 }
-"""Every sensor by its name. On a machine without a car, ``state_of_charge_pct`` and what else tells
-of a battery is the machine's own."""
+"""Every sensor by name. Without a car, the battery sensors describe the machine's own battery."""
 
 
 def plausible(name: str, value: float | None) -> bool:
-    """Whether the sensor ``name`` can say ``value``: neither NaN nor out of this world."""
+    """Whether ``value`` is within the range of the sensor ``name`` (NaN is not)."""
     kind = KINDS[name]
     return value is not None and kind.least <= value <= kind.most
 
 
 def hear(sensors: Sensors, name: str, value: float | bool | None, at: Millis) -> Sensors:
-    """``sensors`` after one of them was said to be ``value``, or to be unknown, at a time.
+    """Return ``sensors`` with a new reading. Raises KeyError for an unknown sensor.
 
-    What is older than what is known changes nothing. Of two values of the same time the one to be
-    careful about stays, whichever came first; the most careful is not to know. A value of the wrong
-    kind, or one that cannot be, counts as unknown. Raises KeyError if there is no such sensor.
+    An older reading changes nothing. Of two with the same time the conservative one stays, and
+    unknown is the most conservative. An implausible or wrongly typed value counts as unknown.
     """
     kind = KINDS[name]
     said: Reading | Flag
@@ -179,17 +173,13 @@ LONG_AGO_MS = 10**9
 
 
 def recall(sensors: Sensors, name: str, value: float | bool | None, now: Millis) -> Sensors:
-    """``sensors`` after a source told at ``now`` what one of them had said at some time before.
-
-    That replaces what was known, which is older still, but is no sign of life. Raises KeyError if
-    there is no such sensor.
-    """
+    """Like :func:`hear` for a retained value of unknown age, which replaces but is not fresh."""
     held = getattr(sensors, name)
     at = now - LONG_AGO_MS if held is None else min(now, held.at + 1)
     return hear(sensors, name, value, Millis(at))
 
 
-# ---- what the owner wants --------------------------------------------------------------------
+# ---- preferences -----------------------------------------------------------------------------
 
 DAY_MINUTES = 24 * 60
 
@@ -197,11 +187,10 @@ EVERY_DAY = (0, 1, 2, 3, 4, 5, 6)
 
 
 class Window(msgspec.Struct, frozen=True, forbid_unknown_fields=True, cache_hash=True):
-    """Hours in which the machine may compute, by local time, and with which share of the processor.
+    """A weekly period of local time in which the machine may use ``share_pct`` of the CPU.
 
-    ``days`` are those on which it begins, Monday 0. It lasts from ``start_minute`` until just
-    before ``end_minute`` of the day; an end that is not after the start is one of the next day, so
-    that two equal ones mean 24 hours. Where windows overlap, the larger share holds.
+    It starts on ``days`` (Monday is 0) at ``start_minute`` and ends before ``end_minute``, on the
+    next day if that is not later. Where windows overlap, the larger share applies.
     """
 
     days: Annotated[tuple[Annotated[int, Meta(ge=0, le=6)], ...], Meta(min_length=1)] = EVERY_DAY
@@ -220,20 +209,19 @@ class Window(msgspec.Struct, frozen=True, forbid_unknown_fields=True, cache_hash
 
 
 Windows = tuple[Window, ...]
-"""A week of them; none at all: any time is right."""
+"""A weekly schedule. An empty one allows any time."""
 
 PowerSource = Literal["any", "cheap", "solar", "solar-or-cheap"]
 
 
 class Preferences(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the owner of a machine wants. A limit that is ``None``, or a rule that is off, asks for
-    nothing, and needs no sensor; the defaults here are all off. Begin with ``VEHICLE`` or ``HOME``
-    and change what differs (``msgspec.structs.replace``). See ``docs/volunteering/policy.md``.
+    """The machine owner's energy preferences (``docs/volunteering/policy.md``).
 
-    Raises ValueError if a number is out of its bounds, or does not go with another.
+    Every limit is off by default, and then needs no sensor. Start from ``VEHICLE`` or ``HOME``.
+    Raises ValueError for a value that is out of bounds or conflicts with another.
     """
 
-    # The drive, and the car's own affairs.
+    # The state of the car.
     only_parked: bool = False
     pause_on_drive: bool = False
     never_wake_vehicle: bool = False
@@ -268,7 +256,7 @@ class Preferences(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     daily_mb: float | None = None
     metered_daily_mb: float | None = None
 
-    # Where the energy comes from.
+    # The power source.
     power_source: PowerSource = "any"
     max_price_per_kwh: float | None = None
     max_carbon_g_per_kwh: float | None = None
@@ -277,13 +265,13 @@ class Preferences(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     solar_enable_delay_s: float = 60.0
     solar_disable_delay_s: float = 180.0
 
-    # When it suits.
+    # Schedule and other use of the machine.
     windows: Windows = ()
     run_if_user_active: bool = True
     idle_before_running_s: float = 180.0
     max_others_cpu_pct: float | None = None
 
-    # How decisions are made, and what others are told.
+    # Debouncing and privacy.
     dwell_s: float = 60.0
     stale_after_s: float = 120.0
     share_location: bool = False
@@ -336,7 +324,7 @@ BOUNDS: dict[str, tuple[float, float]] = {
     "dwell_s": (0, 3_600),
     "stale_after_s": (1, 86_400),
 }
-"""The least and the most that each number of the preferences may be."""
+"""The allowed range of each numeric preference."""
 
 
 VEHICLE = Preferences(
@@ -369,15 +357,14 @@ HOME = Preferences(
     power_source="cheap",
     max_others_cpu_pct=25,
 )
-"""A laptop or desktop. The floor holds if the owner lets it run on its battery; a machine without
-a battery needs to say no more than that it is not on one."""
+"""A laptop or desktop. The charge floor applies only on battery power, so it needs no battery."""
 
 
-# ---- what the future may hold ----------------------------------------------------------------
+# ---- tariffs, plans and state ----------------------------------------------------------------
 
 
 class Stretch(msgspec.Struct, frozen=True, array_like=True):
-    """A value from ``start_ms`` until just before ``end_ms``, by the wall clock (UTC)."""
+    """A value for the interval [``start_ms``, ``end_ms``) of the wall clock (UTC)."""
 
     start_ms: int
     end_ms: int
@@ -385,9 +372,7 @@ class Stretch(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Tariff(msgspec.Struct, frozen=True):
-    """Prices of a kWh, and grams of CO2 for one, as far as they are known: where there is no
-    stretch, or its value cannot be, nothing is. Raises ValueError unless stretches are in order
-    and apart."""
+    """Price and grams of CO2 per kWh over time. Gaps and implausible values count as unknown."""
 
     price: tuple[Stretch, ...] = ()
     carbon: tuple[Stretch, ...] = ()
@@ -404,8 +389,7 @@ def _in_order(stretches: Sequence[Stretch]) -> bool:
 
 
 class Departure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A trip of every week: the days (Monday 0) and the minute of the day, by local time, at which
-    the car leaves, and how far it goes before it can be charged again."""
+    """A weekly trip: its local time, its days (Monday is 0) and the distance to the next charge."""
 
     minute: Annotated[int, Meta(ge=0, lt=DAY_MINUTES)]
     days: Annotated[tuple[Annotated[int, Meta(ge=0, le=6)], ...], Meta(min_length=1)] = EVERY_DAY
@@ -413,27 +397,27 @@ class Departure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """The next trip: when the car leaves by the wall clock (UTC), and how far it goes before it
-    can be charged again."""
+    """The next trip: its departure (wall clock, UTC) and the distance to the next charge."""
 
     departs_ms: int
     trip_km: float = 0.0
 
 
 class Order(msgspec.Struct, frozen=True):
-    """What the person said last. ``finish``: what runs may end, nothing is begun, then all stops;
-    ``pause``: everything stands still; both until ``until_ms`` (wall clock), or until further
-    notice. ``auto``: as the preferences say."""
+    """The owner's latest manual command, valid until ``until_ms`` (wall clock) or indefinitely.
+
+    ``finish`` lets running units end and then pauses; ``auto`` follows the preferences.
+    """
 
     kind: Literal["auto", "finish", "pause"] = "auto"
     until_ms: int | None = None
 
 
 class Used(msgspec.Struct, frozen=True):
-    """What this node has used: on the local day ``day`` (days since 1970), and since the car was
-    last driven or plugged in; and where the counts stood. Worth keeping over a restart.
+    """This node's usage on the local ``day`` (since 1970) and in the parking session. Persisted.
 
-    ``metered_mb`` is the day's traffic while the network was metered, or nobody knew.
+    A session starts when the car is driven or plugged in. ``metered_mb`` is the day's traffic on a
+    metered or unknown network. The ``count`` fields are the counters' last values.
     """
 
     day: int | None = None
@@ -446,17 +430,16 @@ class Used(msgspec.Struct, frozen=True):
 
 
 class Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What outlives the node: the last order, and what was used."""
+    """The policy state that survives a restart."""
 
     order: Order = Order()
     used: Used = Used()
 
 
 class Clock(msgspec.Struct, frozen=True):
-    """One moment, by both clocks: ``now`` never jumps, ``utc_ms`` counts from 1970.
+    """One instant by the monotonic clock (``now``) and the wall clock (``utc_ms``).
 
-    Local time is ``offset_s`` ahead of UTC (behind: negative), and ``next_offset_s`` ahead from
-    ``changes_ms`` on (UTC); ``None``: no change lies near.
+    Local time is UTC plus ``offset_s``, or plus ``next_offset_s`` from ``changes_ms`` (UTC) on.
     """
 
     now: Millis
@@ -466,7 +449,7 @@ class Clock(msgspec.Struct, frozen=True):
     next_offset_s: int = 0
 
 
-# ---- what is decided -------------------------------------------------------------------------
+# ---- decisions -------------------------------------------------------------------------------
 
 Action = Literal["run", "throttle", "pause"]
 
@@ -482,14 +465,15 @@ Code = Literal[
     "window", "user_active", "others_cpu", "climate", "sentry", "wifi",
     "cpu_share", "window_share", "max_power", "cabin_warm", "battery_warm", "cpu_warm",
 ]  # fmt: skip
-"""Why something was decided; names are stable, sentences are not."""
+"""The reason for a decision. Codes are stable; their sentences are not."""
 
 
 class Reason(msgspec.Struct, frozen=True):
-    """``value`` is what was measured, ``limit`` what it is held against, ``back`` where it has to
-    be again, all in the unit of the sensor. ``preference`` is what asks for it, and what the owner
-    can change. ``sensors`` are those that are missing (``stale``, ``unheard``): one of them
-    would do."""
+    """A reason with its measured ``value``, its ``limit`` and its resume threshold ``back``.
+
+    All three are in the sensor's unit. ``preference`` is the setting responsible. For ``stale`` and
+    ``unheard``, ``sensors`` are the missing ones, any one of which would suffice.
+    """
 
     code: Code
     preference: str = ""
@@ -500,12 +484,11 @@ class Reason(msgspec.Struct, frozen=True):
 
 
 class Way(msgspec.Struct, frozen=True):
-    """What ends a pause, besides a change of the reason's preference.
+    """The condition that ends a pause, other than changing the preference.
 
-    ``reading``: a sensor is at least, at most or exactly ``value`` (yes is 1, no is 0);
-    ``heard``: one of the sensors says something that can be; ``time``: nothing but time;
-    ``person``: another order; ``plan``: another plan; ``session``: the car is driven or plugged in
-    anew.
+    ``reading``: a sensor meets ``bound`` and ``value`` (true is 1); ``heard``: one of the sensors
+    reports a plausible value; ``time``: time passes; ``person``: a new order; ``plan``: a new trip
+    plan; ``session``: the car is driven or plugged in again.
     """
 
     kind: Literal["reading", "heard", "time", "person", "plan", "session"]
@@ -515,17 +498,15 @@ class Way(msgspec.Struct, frozen=True):
 
 
 Sure = Literal["", "at", "about", "not before"]
-"""How a resume time is meant: not known, by the clock, an estimate, or what is known of several
-reasons of which one has no known end."""
+"""How certain a resume time is: unknown, exact, estimated, or a lower bound."""
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """What the machine does from now on, with how much of the processor (percent; 0 paused), and
-    the one reason.
+    """The policy's action, CPU share (0 if paused) and strongest reason.
 
-    ``takes_units``: whether new units may be begun. ``resume_ms`` is when it is expected to run
-    again (wall clock, UTC), if that is known. ``way`` is what ends a pause, or lifts a throttle;
-    ``None`` where nothing holds it back, or only the preference. ``sentence`` says it to people.
+    ``takes_units`` says whether new units may start. ``resume_ms`` is the expected resume time
+    (wall clock, UTC), if known. ``way`` ends the pause or throttle; it is ``None`` if nothing or
+    only a preference restricts the machine. ``sentence`` is the text for the user.
     """
 
     action: Action

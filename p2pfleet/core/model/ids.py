@@ -38,35 +38,32 @@ _PEER_PREFIX = b"\x00\x24\x08\x01\x12\x20"
 
 
 def sha256(data: bytes) -> bytes:
-    """SHA-256 of ``data``, 32 bytes."""
     return hashlib.sha256(data).digest()
 
 
 def cid_of(data: bytes) -> Cid:
-    """The CIDv1 (raw, sha2-256) of ``data``."""
     return cid_from_sha256(sha256(data))
 
 
 def cid_from_sha256(digest: bytes) -> Cid:
-    """The CIDv1 of content whose SHA-256 is ``digest`` (32 bytes)."""
     assert len(digest) == 32
     return Cid(_CID_PREFIX + digest)
 
 
 def cid_sha256(cid: Cid) -> bytes:
-    """The SHA-256 inside a CID. Raises :class:`Malformed` if it is of another kind."""
+    """Return the SHA-256 in a CID. Raises :class:`Malformed` for another kind of CID."""
     if len(cid) != 36 or not cid.startswith(_CID_PREFIX):
         raise Malformed("not a CIDv1 with the raw codec and sha2-256")
     return bytes(cid[4:])
 
 
 def cid_text(cid: Cid) -> str:
-    """Multibase base32 (lower case, no padding), as other tools print a CID."""
+    """Format a CID as multibase base32 (lower case, no padding), as other tools do."""
     return "b" + base64.b32encode(cid).decode("ascii").lower().rstrip("=")
 
 
 def parse_cid(text: str) -> Cid:
-    """The CID written as ``text``. Raises :class:`Malformed`."""
+    """Parse a CID's canonical text. Raises :class:`Malformed`."""
     if not text.startswith("b") or len(text) > 80:
         raise Malformed(f"not a base32 CID: {text[:80]!r}")
     body = text[1:].upper()
@@ -81,12 +78,12 @@ def parse_cid(text: str) -> Cid:
 
 
 def peer_text(peer: PeerId) -> str:
-    """The libp2p peer id of a public key: ``12D3Koo...``."""
+    """Format a public key as a libp2p peer id: ``12D3Koo...``."""
     return str(base58.b58encode(_PEER_PREFIX + peer), "ascii")
 
 
 def parse_peer(text: str) -> PeerId:
-    """The public key behind a libp2p peer id. Raises :class:`Malformed`."""
+    """Return the public key in a libp2p peer id. Raises :class:`Malformed`."""
     if len(text) > 80:
         raise Malformed("not a peer id: too long")
     try:
@@ -102,12 +99,12 @@ def parse_peer(text: str) -> PeerId:
 
 
 def short_peer(peer: PeerId) -> str:
-    """The last eight characters: enough to tell peers apart on a screen."""
+    """Return the last eight characters of a peer id, for display."""
     return peer_text(peer)[-8:]
 
 
 def parse_job(text: str) -> JobId:
-    """A job id from 64 hexadecimal digits. Raises :class:`Malformed`."""
+    """Parse a job id of 64 hexadecimal digits. Raises :class:`Malformed`."""
     try:
         raw = bytes.fromhex(text)
     except ValueError as error:

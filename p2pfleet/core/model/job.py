@@ -34,7 +34,7 @@ Bytes = Annotated[int, Meta(ge=0, le=MAX_BLOB_BYTES)]
 
 
 class Limits(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What one unit may use at most; the owner's own limits apply too, the smaller wins."""
+    """The resource limits of one unit, as a job requests them or a machine owner allows them."""
 
     memory_bytes: Annotated[int, Meta(ge=2**20, le=2**40)]
     cpu_ms: Annotated[int, Meta(ge=1, le=24 * 3600 * 1000)]
@@ -62,8 +62,7 @@ class Confidence(
 ):
     """Stop when one digest is credible enough; give up after ``replicas_max`` replicas.
 
-    ``error_ppb`` is the accepted error 1 - theta in billionths, ``faulty_ppm`` the share of peers
-    that the publisher takes for faulty, in millionths.
+    ``error_ppb`` is the accepted error, 1 - theta. ``faulty_ppm`` is the assumed faulty share.
     """
 
     error_ppb: Annotated[int, Meta(ge=1, le=500_000_000)]
@@ -75,15 +74,13 @@ StopRule = FixedQuorum | Confidence
 
 
 class Trust(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """How the answers of a job come to be trusted.
+    """A job's parameters for reputation, audits, sortition and commit-reveal.
 
-    ``model_class`` is the publisher's name for the kind of work: records are kept by it.
-    ``snapshot`` is the hash of the trust snapshot that weighs votes at first; without one every
-    peer is a newcomer. ``ringers`` is the hash over the units whose answers the publisher already
-    knows, opened at the end. ``audit_ppm`` of all certified units are executed once more, in
-    millionths. ``crowd`` is the publisher's guess of how many volunteers there are, ``step_ms``
-    the time after which twice as many become eligible for a unit, ``window_ms`` how long others
-    are waited for before a commitment is revealed.
+    Reputations are kept per ``model_class``. ``snapshot`` is the hash of the initial trust
+    snapshot; without one, every peer is a newcomer. ``ringers`` is the hash that commits to the
+    ringers until the job ends. ``audit_ppm`` is the sampling rate. ``crowd`` estimates the number
+    of volunteers, and those eligible for a unit double every ``step_ms``. A volunteer waits up to
+    ``window_ms`` for other commitments before it reveals.
     """
 
     model_class: Annotated[str, Meta(min_length=1, max_length=64)] = "any"
@@ -96,12 +93,10 @@ class Trust(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class Effort(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What a job is worth to its publisher.
+    """A job's priority, deadline and budget.
 
-    ``priority`` (an index of PRIORITIES): of several jobs of one publisher a volunteer serves the
-    one with the highest first; to other publishers' jobs it says nothing. ``deadline_ms`` (wall
-    clock): from then on no answer is of use any more. ``budget``: how often volunteers execute
-    units at most, over the whole job.
+    ``priority`` indexes ``PRIORITIES`` and orders only the jobs of one publisher. Answers are
+    useless after ``deadline_ms`` (wall clock). ``budget`` caps the executions by volunteers.
     """
 
     priority: Annotated[int, Meta(ge=0, lt=len(PRIORITIES))] = NORMAL
@@ -110,7 +105,7 @@ class Effort(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
 
 class UnitInput(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Where a unit's input lies: pack number, offset and length in bytes, and its SHA-256."""
+    """The location of a unit's input in a pack, and its SHA-256."""
 
     pack: Annotated[int, Meta(ge=0, lt=MAX_PACKS)]
     offset: Bytes
@@ -119,7 +114,7 @@ class UnitInput(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 class UnitTable(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The inputs of all units, in the order of their numbers. A blob, named by the manifest."""
+    """The blob that lists the inputs of all units, by unit number. The manifest names it."""
 
     packs: Annotated[tuple[CidField, ...], Meta(min_length=1, max_length=MAX_PACKS)]
     units: Annotated[tuple[UnitInput, ...], Meta(min_length=1, max_length=MAX_UNITS)]
@@ -130,8 +125,8 @@ class PrivateTable(
 ):
     """The unit table of a private job, whose inputs are encrypted (``protocol/private-jobs.md``).
 
-    ``chosen`` are the peers that get keys, in ascending order; without any, whoever has a claim.
-    ``delegate`` gives them out while the publisher is away, if anybody does.
+    Only ``chosen`` peers (ascending) get keys, or any claimant if that is empty. ``delegate`` hands
+    out keys while the publisher is offline.
     """
 
     chosen: Annotated[tuple[PeerIdField, ...], Meta(max_length=MAX_CHOSEN)] = ()
@@ -171,12 +166,10 @@ class WeightBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
     @property
     def cid(self) -> Cid:
-        """The blob's name."""
         return cid_from_sha256(self.sha256)
 
     @property
     def ref(self) -> BlobRef:
-        """What to fetch."""
         return BlobRef(self.cid, 0, self.length, self.sha256)
 
 
@@ -204,7 +197,7 @@ class RunOptions(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
     @property
     def needs(self) -> tuple[str, ...]:
-        """What a volunteer must accept to run such a job."""
+        """The needs that a volunteer must accept to run such a job."""
         used = {
             BATCHES: self.batch,
             FULL_OPTIMIZATION: self.full_optimization,
@@ -248,11 +241,7 @@ class PrivateOptionsTable(
 
 
 class BlobRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A range of a blob that is wanted, and what proves that the right bytes came.
-
-    ``cid`` is the blob (a model, a table, a pack, or a single output), ``offset`` and ``length``
-    the range in bytes, ``sha256`` the hash of that range.
-    """
+    """A byte range of the blob ``cid`` (model, table, pack or output), and the range's SHA-256."""
 
     cid: Cid
     offset: int

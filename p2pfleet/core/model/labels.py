@@ -22,14 +22,13 @@ SUBJECTS: Final = (
 PURPOSE_MAX: Final = 160
 LICENCE_MAX: Final = 64
 
-# Control characters, line separators and what turns the direction of writing: each of them could
-# make a terminal show something else than what was signed.
+# Excludes control characters, line separators and bidirectional controls, which could make a
+# terminal show something other than what was signed.
 _LINE = r"^[^\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*\Z"
 
 
 class Labels(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """``purpose`` is a short sentence, ``subject`` a word of ``SUBJECTS``, ``licence`` an SPDX
-    expression for model and results; empty where the publisher says nothing."""
+    """A short ``purpose``, one of ``SUBJECTS``, and the SPDX ``licence`` of model and results."""
 
     purpose: Annotated[str, Meta(max_length=PURPOSE_MAX, pattern=_LINE)] = ""
     subject: Annotated[str, Meta(max_length=32, pattern=r"^[a-z]+(-[a-z]+)*\Z")] = OTHER
@@ -37,5 +36,5 @@ class Labels(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
     @property
     def known_subject(self) -> str:
-        """The subject as this version knows it; a word that a later one added is ``other``."""
+        """The subject, or ``other`` if this version does not know it."""
         return self.subject if self.subject in SUBJECTS else OTHER

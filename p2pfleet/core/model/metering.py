@@ -16,37 +16,31 @@ from p2pfleet.core.model.ids import JobId
 
 UJ_A_KWH = 3_600_000_000_000
 GUESSED_CPU_W = 5.0
-"""Watts of a processor that is busy, for each of its threads, where the owner says nothing: a
-guess. Small boards need about 1, laptops 2 to 5, desktops and servers 4 to 10."""
+"""Default watts per busy thread. Small boards use about 1, laptops 2 to 5, larger ones 4 to 10."""
 
 Method = Literal["meter", "rapl", "battery", "calibrated", "configured"]
-"""How a figure came about, the best first. ``meter``: an external meter of this machine; ``rapl``:
-the processor's own counter; ``battery``: what the machine's battery gave; ``calibrated``: seconds
-of the processor times watts; ``configured``: the owner's word for watts, times seconds."""
+"""Metering methods, best first: an external meter, the CPU's energy counter, battery discharge, CPU
+seconds times watts, and configured watts times seconds.
+"""
 
 MEASURED: frozenset[str] = frozenset({"meter", "rapl", "battery"})
-"""Methods that measure what the machine draws; the others are estimates. The part of it that is
-this node's is found by processor time in any case."""
+"""Methods that measure instead of estimating. The node's part is always derived from CPU time."""
 
 Kind = Literal["units", "node", "awake"]
-"""What energy was for: units; all else that this node does (network, disk, loading models); or
-keeping a car awake that would otherwise sleep."""
+"""What energy was for: units, node overhead (network, disk, loading), or keeping a car awake."""
 
 Watts = Annotated[float, Meta(ge=0, le=10_000)]
 
 
 class MeterConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the owner says about this machine's power and battery.
+    """The owner's meter settings. Raises ValueError for invalid or conflicting values.
 
-    ``idle_w`` and ``full_w`` are what the whole machine draws with nothing to do and with all of
-    its processor busy; only together. ``awake_w`` is what the car around it draws more when it is
-    awake. ``pack_price`` (in ``currency``), ``pack_kwh`` (usable) and ``cycle_life`` (full cycles
-    until it is worn) are for the wear of the battery; without a price there is none.
-    ``battery_feeds``: whether what is used comes out of that battery: as the sensors say, always,
-    or never. ``tick_s`` is how often is metered while units run; a kill loses so much.
-    ``tell_publishers``: whether a job's publisher is told, once and roughly, what it took here.
-
-    Raises ValueError if a number is out of its bounds, or does not go with another.
+    - ``idle_w``, ``full_w``: the whole machine's draw when idle and at full load.
+    - ``awake_w``: the car's extra draw while awake.
+    - ``pack_price`` (in ``currency``), ``pack_kwh`` (usable), ``cycle_life``: for battery wear,
+      which is not computed without a price. ``battery_feeds``: whether that battery is the supply.
+    - ``tick_s``: the metering interval while units run; a kill loses that much.
+    - ``tell_publishers``: whether publishers get one rough energy figure per job.
     """
 
     idle_w: Watts | None = None
@@ -67,7 +61,7 @@ class MeterConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             raise ValueError("full_w must be more than idle_w")
         if (self.pack_price is None) != (self.pack_kwh is None):
             raise ValueError("pack_price and pack_kwh must be set together")
-        # Only what is decoded is held against the bounds above; Python may pass anything.
+        # msgspec checks the bounds above only when decoding, not on construction.
         in_order = (
             all(0 <= each <= 10_000 for each in (self.idle_w or 0.0, self.full_w or 0.0))
             and 0 <= self.awake_w <= 10_000
@@ -81,12 +75,11 @@ class MeterConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 class Interval(msgspec.Struct, frozen=True, kw_only=True):
-    """What was metered between two looks, ``span_s`` seconds of a running machine apart.
+    """The measurements over ``span_s`` seconds of uptime between two meter readings.
 
-    ``machine_uj`` is what the whole machine drew, or its processor (``rapl``); ``None`` where
-    nothing measures it (``calibrated``). ``own_cpu_s`` are the processor's seconds for this node
-    and all that it started, ``busy_cpu_s`` those for anybody, over all ``threads`` of the
-    processor. ``on_battery``: whether the machine's own battery fed it, if it has one.
+    ``machine_uj`` is the draw of the machine (``rapl``: of its CPU), or ``None`` if unmeasured.
+    ``own_cpu_s`` is the CPU time of this node and its children, and ``busy_cpu_s`` that of all
+    processes, over all ``threads``. ``on_battery`` refers to the machine's own battery.
     """
 
     method: Method
@@ -99,10 +92,9 @@ class Interval(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Circumstances(msgspec.Struct, frozen=True, kw_only=True):
-    """How things stood when energy was used; ``None`` is not known.
+    """The conditions under which energy was used; ``None`` is unknown.
 
-    ``surplus_w`` is what the sun gave beyond what others needed. ``keeps_awake``: a car is awake
-    only because this node runs.
+    ``surplus_w`` is the solar surplus. ``keeps_awake``: a car is awake only because this node runs.
     """
 
     price_per_kwh: float | None = None
@@ -116,10 +108,11 @@ UNKNOWN = Circumstances()
 
 
 class Amount(msgspec.Struct, frozen=True, gc=False):
-    """Energy, and what is known of it. Of ``energy_uj``, the price is known for ``priced_uj``
-    (which cost ``cost``), the carbon intensity for ``graded_uj`` (``carbon_g``), the sun's part for
-    ``sunlit_uj`` (``solar_uj``), and whether it came out of the battery for ``sourced_uj``
-    (``battery_uj``)."""
+    """An amount of energy, with its cost, emissions and origin where these are known.
+
+    ``cost``, ``carbon_g``, ``solar_uj`` and ``battery_uj`` each cover only the part of
+    ``energy_uj`` in the field before them.
+    """
 
     energy_uj: int = 0
     cpu_us: int = 0
@@ -138,15 +131,13 @@ class Amount(msgspec.Struct, frozen=True, gc=False):
 
     @staticmethod
     def total(amounts: Sequence[Amount]) -> Amount:
-        """All of them together."""
         if len(amounts) == 1:
             return amounts[0]
         return Amount(*map(sum, zip(*map(msgspec.structs.astuple, amounts), strict=True)))
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One line for the ledger: what for, by which method, of which job's unit (``unit`` is ``None``
-    where that detail is given up, both are where it is for no job)."""
+    """One row for the energy ledger. ``unit`` is ``None`` in a job's total, both for no job."""
 
     kind: Kind
     method: Method

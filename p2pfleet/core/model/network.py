@@ -13,7 +13,7 @@ from p2pfleet.core.model.ids import NetworkId, PeerId, PeerIdField, sha256
 MAX_PUZZLE_BITS = 40
 MAX_VOTES_A_SUBNET = 64
 DEFAULT_VOTES_A_SUBNET = 2
-# Clocks of honest nodes differ by so much; more is told, and ignored.
+# The tolerated difference between the wall clocks of honest nodes.
 CLOCK_SKEW_MS = 2 * 60 * 1000
 MEMBER_PAGES = 16
 MEMBERS_A_PAGE = 512
@@ -26,15 +26,12 @@ class NetworkParameters(
     forbid_unknown_fields=True,
     tag="p2pfleet/1/network",
 ):
-    """The normative part of a network file: whoever differs in one of these is on another network.
+    """The normative part of a network file. Changing any field makes it another network.
 
-    ``testnet`` marks networks for trying things: only there may nodes be told to misbehave.
-    ``owner``, if there is one, is the key that may sign requirements of the network.
-    ``puzzle_bits`` is how much work has to be in the key of everybody who takes part
-    (:mod:`p2pfleet.core.model.puzzle`); a bit more doubles it, 0 asks for none.
-    ``votes_a_subnet`` is how many claims on one unit a node accepts from one /24 (IPv4) or /48
-    (IPv6), 0 for any number. ``closed``: only those take part whom the owner, which a closed
-    network has to have, listed or invited (:mod:`p2pfleet.core.rules.closed`).
+    Only on a ``testnet`` may nodes be told to misbehave. ``owner`` may sign requirements.
+    ``puzzle_bits`` is the proof of work in every key (``model.puzzle``). ``votes_a_subnet`` caps
+    the claims on a unit from one /24 or /48 (0: no cap). A ``closed`` network admits only peers
+    that its owner listed or invited (``rules.closed``).
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=64, pattern=r"^[a-z0-9][a-z0-9.-]*\Z")]
@@ -50,8 +47,7 @@ class NetworkParameters(
 
 
 class NetworkTerms(msgspec.Struct, frozen=True):
-    """What makes a peer one of a network: the network's id, and the work its key has to show; how
-    many claims on a unit count from one subnet; whether it is closed, and to whom it belongs."""
+    """The network's id and the parameters that nodes enforce (:class:`NetworkParameters`)."""
 
     id: NetworkId
     puzzle_bits: int = 0
@@ -61,7 +57,7 @@ class NetworkTerms(msgspec.Struct, frozen=True):
 
 
 class SignedRequirement(msgspec.Struct, frozen=True):
-    """What the network's owner asks for, as the file has it; the signature is not checked yet."""
+    """The network owner's requirement as read from the network file, not yet verified."""
 
     onnxruntime: Version
     sequence: int
@@ -70,8 +66,7 @@ class SignedRequirement(msgspec.Struct, frozen=True):
 
 
 class SignedPage(msgspec.Struct, frozen=True):
-    """One page of a closed network's list of members, as the file has it: (peer, name, admitted)
-    in ascending order of peers; the signature is not checked yet."""
+    """A membership page from the network file, not yet verified: (peer, name, admitted) by peer."""
 
     page: int
     sequence: int
@@ -81,9 +76,7 @@ class SignedPage(msgspec.Struct, frozen=True):
 
 
 class NetworkFile(msgspec.Struct, frozen=True):
-    """A whole network file: the normative parameters, addresses to start from, and what may change
-    without making it another network: what the owner asks for, its list of members, and the key
-    that connections are encrypted with (:mod:`p2pfleet.core.model.swarm_key`)."""
+    """A network file. Only ``parameters`` define the network's id; the rest may change."""
 
     parameters: NetworkParameters
     bootstrap: tuple[str, ...] = ()
@@ -101,12 +94,11 @@ class NetworkFile(msgspec.Struct, frozen=True):
 
 
 def network_id(parameters: NetworkParameters) -> NetworkId:
-    """The hash of the canonical encoding of the normative part."""
+    """Return the hash of the parameters' canonical encoding."""
     return NetworkId(sha256(msgspec.msgpack.encode(parameters)))
 
 
 def network_terms(parameters: NetworkParameters) -> NetworkTerms:
-    """What whoever takes part in the network of these parameters has to keep."""
     return NetworkTerms(
         network_id(parameters),
         parameters.puzzle_bits,

@@ -12,12 +12,10 @@ Action = Literal["run", "pause", "leave"]
 
 
 class Permission(msgspec.Struct, frozen=True, array_like=True):
-    """``pause``: everything stands still, claims are kept for as long as they run. ``leave``: the
-    machine is wanted for something else at once: children end, claims are given back.
+    """``pause`` freezes work and keeps claims; ``leave`` kills the sandboxes and releases claims.
 
-    ``takes_units``: whether new units may be begun; ``ends_at``: by when those that are begun from
-    now on should be done (monotonic clock; ``None``: whenever). ``reason`` says in one sentence
-    why it is not more.
+    ``takes_units`` says whether new units may start, and ``ends_at`` by when they should finish
+    (monotonic clock). ``reason`` explains any restriction in one sentence.
     """
 
     action: Action = "run"

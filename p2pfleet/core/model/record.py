@@ -8,10 +8,9 @@ MILLI = 1_000
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """How many verdicts agreed with a peer and how many did not, and what it has passed.
+    """Counts of agreeing and contradicting verdicts, of passed checks, and of proved faults.
 
-    ``milli`` are checks in thousandths, after forgetting; ``faults`` proofs that it broke the
-    protocol.
+    ``milli`` is the passed checks in thousandths, with older ones discounted.
     """
 
     agreed: int = 0
@@ -21,5 +20,5 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def checks(self) -> int:
-        """k of the credibility rule: whole checks passed."""
+        """The number of passed checks, k of the credibility rule; 0 after a proved fault."""
         return 0 if self.faults else self.milli // MILLI

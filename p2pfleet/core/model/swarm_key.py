@@ -14,13 +14,13 @@ _CODEC = "/base16/"
 
 
 def swarm_key_text(key: bytes) -> str:
-    """The contents of a key file."""
+    """Return the contents of a key file."""
     assert len(key) == SWARM_KEY_BYTES
     return f"{_HEAD}\n{_CODEC}\n{key.hex()}\n"
 
 
 def parse_swarm_key(text: str) -> bytes:
-    """The 32 bytes that a key file holds. Raises :class:`Malformed`."""
+    """Return the 32-byte key in a key file. Raises :class:`Malformed`."""
     lines = [line.strip() for line in text[:MAX_SWARM_KEY_FILE_BYTES].strip().splitlines()]
     if len(lines) != 3 or lines[0] != _HEAD:
         raise Malformed(f"a swarm key has three lines, the first of them {_HEAD}")

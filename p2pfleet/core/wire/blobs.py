@@ -27,7 +27,7 @@ class BlobRequest(_Message, frozen=True, tag="want"):
 
 
 class BlobHeader(_Message, frozen=True, tag="have"):
-    """The answer: ``length`` bytes follow (0 with ``found`` false: the sender has it not)."""
+    """The answer to a BlobRequest: ``length`` bytes follow, or none if it was not ``found``."""
 
     found: bool
     length: Bytes
@@ -49,8 +49,7 @@ class RangesRequest(_Message, frozen=True, tag="some"):
 
 
 class Ranges(_Message, frozen=True, tag="these"):
-    """The answer: the bytes of each, in order; none for what the sender has not, and for what would
-    make it longer than ``RANGES_BYTES``."""
+    """The requested ranges in order. Missing ones, and those beyond ``RANGES_BYTES``, are empty."""
 
     ranges: Annotated[
         tuple[Annotated[bytes, Meta(max_length=SMALL_RANGE_BYTES)], ...],
@@ -69,16 +68,13 @@ Pause = Annotated[int, Meta(ge=0, le=3_600_000)]
 
 
 class TicketRequest(_Message, frozen=True, tag="ticket"):
-    """Ask to be let in on the bulk channel."""
+    """Ask for access to the bulk channel."""
 
     network: NetworkIdField
 
 
 class Ticket(_Message, frozen=True, tag="admit"):
-    """Opens one connection to ``port``, once, within ``lifetime_ms``.
-
-    ``certificate`` is the SHA-256 of the certificate that is shown there.
-    """
+    """Admit one connection to ``port``, whose TLS certificate has the SHA-256 ``certificate``."""
 
     port: Annotated[int, Meta(ge=1, le=65_535)]
     ticket: Hash
@@ -87,7 +83,7 @@ class Ticket(_Message, frozen=True, tag="admit"):
 
 
 class NoTicket(_Message, frozen=True, tag="refuse"):
-    """No ticket; worth asking again after ``wait_ms``."""
+    """Refuse a ticket; the peer may ask again after ``wait_ms``."""
 
     wait_ms: Pause
 
@@ -95,9 +91,8 @@ class NoTicket(_Message, frozen=True, tag="refuse"):
 class PiecesRequest(_Message, frozen=True, tag="pieces"):
     """Ask which pieces of a range the peer has, and which of them to fetch from it.
 
-    ``held`` maps the pieces that the sender has or gets elsewhere (bit ``i % 8`` of byte
-    ``i // 8``; what is left out is 0), ``most`` is how many it takes now, ``waited_ms`` how long it
-    has been without any.
+    ``held`` is a bitmap of the pieces that the sender has or gets elsewhere (bit ``i % 8`` of byte
+    ``i // 8``; omitted bytes are 0). It takes ``most`` now and has had none for ``waited_ms``.
     """
 
     network: NetworkIdField
@@ -110,10 +105,9 @@ class PiecesRequest(_Message, frozen=True, tag="pieces"):
 
 
 class Pieces(_Message, frozen=True, tag="holds"):
-    """The answer: which pieces are here, and which of them to ask for now.
+    """The pieces that the sender has, and those to ``take`` now (none: retry after ``wait_ms``).
 
-    ``complete``: all of them, and their hash was checked; then ``held`` is empty. An empty
-    ``take`` means to come back after ``wait_ms``.
+    ``complete`` means that it has all and has verified their hash; ``held`` is then empty.
     """
 
     complete: bool

@@ -25,16 +25,11 @@ def _decoder(kind: Any) -> msgspec.msgpack.Decoder[Any]:
 
 
 def encode(value: Any) -> bytes:
-    """The canonical encoding of a message."""
     return _encoder.encode(value)
 
 
 def decode(data: bytes, kind: Any, limit: int) -> Any:
-    """The message of type ``kind`` that ``data`` is the canonical encoding of.
-
-    ``limit`` is the largest size in bytes that is looked at at all. Raises :class:`Malformed` with
-    a reason that names the field.
-    """
+    """Decode a canonical ``kind`` of at most ``limit`` bytes, or raise :class:`Malformed`."""
     if len(data) > limit:
         raise Malformed(f"{len(data)} bytes where at most {limit} are allowed")
     try:

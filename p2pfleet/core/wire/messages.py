@@ -82,10 +82,9 @@ class _Body(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 class Manifest(_Body, frozen=True, tag="p2pfleet/1/manifest"):
     """A job as its publisher signed it. The job's id is the SHA-256 of this body's bytes.
 
-    Times are wall-clock milliseconds since 1970 by the publisher's clock; ``lease_ms`` is a
-    duration. ``total_bytes`` is what a volunteer that did every unit would fetch. ``work`` is what
-    running the model on one unit takes, in operations counted from its graph: what credit is given
-    for. ``labels`` are the publisher's word. ``effort`` is what the job is worth to it.
+    Timestamps are the publisher's wall clock, in milliseconds since 1970. ``total_bytes`` is the
+    size of all inputs. ``work`` is the operations per unit, counted from the model's graph, on
+    which credit is based.
     """
 
     network: NetworkIdField
@@ -112,7 +111,7 @@ class Manifest(_Body, frozen=True, tag="p2pfleet/1/manifest"):
 
 
 class Closure(_Body, frozen=True, tag="p2pfleet/1/closure"):
-    """The publisher's word that a job needs no more work: it is complete, or it is cancelled."""
+    """The publisher's statement that a job needs no more work: it is completed or cancelled."""
 
     network: NetworkIdField
     job: JobIdField
@@ -122,7 +121,7 @@ class Closure(_Body, frozen=True, tag="p2pfleet/1/closure"):
 
 
 class PeerRecord(_Body, frozen=True, tag="p2pfleet/1/peer"):
-    """What a node says of itself. A higher ``sequence`` replaces a lower one."""
+    """A node's self-description. A higher ``sequence`` replaces a lower one."""
 
     network: NetworkIdField
     peer: PeerIdField
@@ -139,10 +138,7 @@ class PeerRecord(_Body, frozen=True, tag="p2pfleet/1/peer"):
 
 
 class Requirement(_Body, frozen=True, tag="p2pfleet/1/requirement"):
-    """What the owner of a network asks of its nodes. A higher ``sequence`` replaces a lower one.
-
-    Below ``onnxruntime`` a node runs no strangers' work.
-    """
+    """The network owner's minimum ``onnxruntime`` for untrusted work. Higher ``sequence`` wins."""
 
     network: NetworkIdField
     owner: PeerIdField
@@ -159,10 +155,10 @@ class PeerChecks(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 class Snapshot(_Body, frozen=True, tag="p2pfleet/1/snapshot"):
-    """A publisher's records of peers for one class of models, which weigh their votes.
+    """A publisher's table of passed checks for one model class, used to weigh votes.
 
-    Its name is the SHA-256 of the body's bytes. A higher ``number`` replaces a lower one; peers
-    stand in ascending order of their keys, each once; who is not in it is a newcomer.
+    It is named by the SHA-256 of its bytes, and a higher ``number`` replaces a lower one. A peer
+    that it does not list is a newcomer.
     """
 
     network: NetworkIdField
@@ -179,8 +175,7 @@ class Snapshot(_Body, frozen=True, tag="p2pfleet/1/snapshot"):
 
 
 class MemberEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """One key of which the owner of a closed network says something: a member, or (``admitted``
-    false) a peer that was removed or an invitation that was withdrawn. ``name`` is for people."""
+    """A closed network's member or, if not ``admitted``, a removed peer or revoked invitation."""
 
     peer: PeerIdField
     name: MemberName
@@ -188,10 +183,9 @@ class MemberEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
 
 class Members(_Body, frozen=True, tag="p2pfleet/1/members"):
-    """One page of a closed network's list of members. A higher ``sequence`` replaces a lower one of
-    the same page.
+    """One page of a closed network's membership list. A higher ``sequence`` replaces a lower one.
 
-    A key stands on the page of its highest four bits; keys ascend, each once.
+    A key's page is its highest four bits.
     """
 
     network: NetworkIdField
@@ -208,8 +202,7 @@ class Members(_Body, frozen=True, tag="p2pfleet/1/members"):
 
 
 class Invitation(_Body, frozen=True, tag="p2pfleet/1/invitation"):
-    """The owner's word that whoever holds the private half of ``key`` may name up to ``uses``
-    peers as members. ``name`` is for people."""
+    """The owner's permission for the holder of ``key`` to admit up to ``uses`` peers."""
 
     network: NetworkIdField
     owner: PeerIdField
@@ -221,8 +214,7 @@ class Invitation(_Body, frozen=True, tag="p2pfleet/1/invitation"):
 
 
 class Admission(_Body, frozen=True, tag="p2pfleet/1/admission"):
-    """The word of an invitation's key that it is for ``peer``. ``invitation`` is the sealed
-    :class:`Invitation` of that key."""
+    """The admission of ``peer``, signed by the ``key`` of the enclosed :class:`Invitation`."""
 
     network: NetworkIdField
     key: PeerIdField
@@ -231,8 +223,7 @@ class Admission(_Body, frozen=True, tag="p2pfleet/1/admission"):
 
 
 class Acceptance(_Body, frozen=True, tag="p2pfleet/1/acceptance"):
-    """A member's word that it saw ``admission`` (a sealed :class:`Admission`) at this time by its
-    clock: the first ones use an invitation up."""
+    """A member's timestamp on an :class:`Admission`. The earliest ones use up the invitation."""
 
     network: NetworkIdField
     member: PeerIdField
@@ -245,19 +236,19 @@ class _Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
 
 class Claim(_Entry, frozen=True, tag=1):
-    """I am going to run these units: a lease that lapses by itself after the job's lease time."""
+    """The author will execute these units. The lease lapses after the job's ``lease_ms``."""
 
     units: Annotated[tuple[UnitIndex, ...], Meta(min_length=1, max_length=4096)]
 
 
 class Release(_Entry, frozen=True, tag=2):
-    """I shall not run these units after all: others may take them at once."""
+    """The author withdraws its claims, so that others may take these units at once."""
 
     units: Annotated[tuple[UnitIndex, ...], Meta(min_length=1, max_length=4096)]
 
 
 class VoteRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Points at one entry of one frame, and at one item of it (0 where an entry has no items)."""
+    """A pointer to one entry of a frame, and to one item of it (0 if the entry has no items)."""
 
     frame: FrameHashField
     index: Annotated[int, Meta(ge=0, lt=1024)]
@@ -276,11 +267,11 @@ class RevealItem(
 
 
 class Reveal(_Entry, frozen=True, tag=3):
-    """Votes: what the author committed to in entry ``index`` of its frame ``commit``.
+    """Votes: opens the Commit in entry ``index`` of the author's frame ``commit``.
 
-    ``seed`` is what the nonces of those commitments were made from; ``items`` are the same units
-    and attempts in the same order. ``seen`` are the frames (ascending, each once) whose commitments
-    to these units the author held when it revealed: it counts together with them only.
+    ``seed`` yields the nonces, and ``items`` has the Commit's units and attempts in the same order.
+    ``seen`` are the frames whose commitments to these units the author held when it revealed;
+    within an attempt, its votes count together only with those.
     """
 
     commit: FrameHashField
@@ -296,7 +287,7 @@ class Reveal(_Entry, frozen=True, tag=3):
 
 
 class Failure(_Entry, frozen=True, tag=4):
-    """The author tried ``unit`` and it cannot be run within the job's limits; says why."""
+    """The author's report that ``unit`` cannot be executed within the job's limits."""
 
     unit: UnitIndex
     attempt: Attempt
@@ -314,16 +305,14 @@ class CommitItem(
 
 
 class Commit(_Entry, frozen=True, tag=5):
-    """The author has run these units. Their nonces come from a seed of this hash, which reveals
-    them together. Each (unit, attempt) stands once."""
+    """Commitments to outputs, one per (unit, attempt). One seed of this hash opens them all."""
 
     seed_hash: Hash
     items: Annotated[tuple[CommitItem, ...], Meta(min_length=1, max_length=COMMIT_ITEMS_MAX)]
 
 
 class Endorse(_Entry, frozen=True, tag=6):
-    """A vote for another's digest: the author, whose own reveal for ``unit`` is ``own``, compared
-    that output with its own and holds them for the same answer."""
+    """A vote for a peer's ``digest``, within tolerance of the author's reveal ``own``."""
 
     unit: UnitIndex
     attempt: Attempt
@@ -332,23 +321,21 @@ class Endorse(_Entry, frozen=True, tag=6):
 
 
 class Audit(_Entry, frozen=True, tag=7):
-    """The publisher's word: it executed ``unit`` itself (or knew its answer from the beginning),
-    and ``digest`` is right. Final for the unit."""
+    """The publisher's final statement, from its own execution, that ``digest`` is correct."""
 
     unit: UnitIndex
     digest: DigestField
 
 
 class Ringer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A unit whose answer the publisher knew when it published."""
+    """A unit whose answer the publisher computed before publishing the job."""
 
     unit: UnitIndex
     digest: DigestField
 
 
 class OpenRingers(_Entry, frozen=True, tag=8):
-    """The publisher's word at the end of the job: these were the ringers that the manifest names
-    by hash (``ringers_hash``)."""
+    """The publisher's disclosure, at the job's end, of the ringers behind the manifest's hash."""
 
     secret: Hash
     ringers: Annotated[tuple[Ringer, ...], Meta(min_length=1, max_length=RINGERS_MAX)]
@@ -364,12 +351,11 @@ class _Blobs(_Entry, frozen=True):
 
 
 class Keep(_Blobs, frozen=True, tag=9):
-    """The author holds these blobs of the job durably (each named by its SHA-256), and serves them
-    to whom may have them until the job ends."""
+    """The author stores these blobs (by SHA-256) and serves entitled peers until the job ends."""
 
 
 class Drop(_Blobs, frozen=True, tag=10):
-    """The author holds these blobs no more."""
+    """The author no longer stores these blobs."""
 
 
 class Draft(_Entry, frozen=True, tag=11):
@@ -397,12 +383,11 @@ PUBLISHER_ENTRIES = Audit | OpenRingers
 
 
 class Frame(_Body, frozen=True, tag="p2pfleet/1/frame"):
-    """Many entries under one signature; the unit of evidence.
+    """A signed, numbered batch of one author's entries; the unit of evidence.
 
-    ``incarnation`` is the wall-clock millisecond at which the author's process started (never less
-    than an earlier one of the same identity); ``sequence`` counts the author's frames of this job,
-    shard and incarnation from 0 without a gap. Every unit that an entry names belongs to ``shard``
-    (``core/rules/shards.py``), but for opened ringers.
+    ``incarnation`` is the wall-clock millisecond at which the author's process started, and never
+    decreases. ``sequence`` counts from 0 without gaps per job, shard and incarnation. All units
+    named belong to ``shard``, except in OpenRingers.
     """
 
     network: NetworkIdField
@@ -415,10 +400,10 @@ class Frame(_Body, frozen=True, tag="p2pfleet/1/frame"):
 
 
 class Receipt(_Body, frozen=True, tag="p2pfleet/1/receipt"):
-    """A publisher's word on what ``peer`` has earned in one job so far (``core/rules/credit.py``).
+    """A publisher's statement of what ``peer`` has earned in one job so far (``rules/credit.py``).
 
-    Of (job, peer) a higher ``number`` replaces a lower one. ``units`` are settled units, ``work``
-    their operations, ``credit`` the same with the bonus for quick answers.
+    A higher ``number`` replaces a lower one. ``units`` counts settled units, ``work`` their
+    operations, and ``credit`` adds the bonus for quick answers.
     """
 
     network: NetworkIdField
@@ -440,9 +425,7 @@ class OwnJob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
 
 class JobsRecord(_Body, frozen=True, tag="p2pfleet/1/jobs"):
-    """A publisher's word on which jobs it has open, so that it finds them again whatever becomes of
-    its folder. A higher ``sequence`` replaces a lower one; jobs stand in ascending order.
-    """
+    """A publisher's open jobs, for recovery after data loss. A higher ``sequence`` wins."""
 
     network: NetworkIdField
     publisher: PeerIdField
@@ -474,7 +457,7 @@ SignedBody = (
 
 
 def signer_of(body: SignedBody) -> PeerId:
-    """Who has to sign a body: the peer that it names."""
+    """Return the peer that must have signed ``body``."""
     match body:
         case Manifest() | Closure() | Snapshot() | Receipt() | JobsRecord():
             return body.publisher
@@ -491,10 +474,7 @@ def signer_of(body: SignedBody) -> PeerId:
 
 
 class Sealed(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A signed body, as it travels and as it is kept.
-
-    ``signature`` is Ed25519 by ``signer`` over ``SIGNATURE_PREFIX + body``.
-    """
+    """A signed body as sent and stored. ``signature`` is Ed25519 of ``SIGNATURE_PREFIX + body``."""
 
     body: Annotated[bytes, Meta(min_length=1, max_length=MAX_FRAME_BYTES)]
     signer: PeerIdField
@@ -507,24 +487,21 @@ class Sealed(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
 
 def job_id(manifest: Sealed) -> JobId:
-    """The id of the job that a sealed manifest asks for."""
     return JobId(manifest.hash)
 
 
 def frame_hash(frame: Sealed) -> FrameHash:
-    """The name of a frame in certificates."""
     return FrameHash(frame.hash)
 
 
 class Certificate(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
 ):
-    """A closed set of votes that fulfils the job's stop rule for one digest of one unit.
+    """Pointers to a closed set of votes that satisfies the stop rule for one digest of one unit.
 
-    ``votes`` are reveals and endorsements for ``digest``, ``against`` those of others for anything
-    else that was counted against it; ``snapshot`` names the trust snapshot that weighs them.
-    ``audit`` points at the publisher's own word, where the unit rests on that. Carries no signature
-    of its own: anybody can recompute it from manifest, snapshot and frames.
+    ``against`` are the opposing votes that were counted, ``snapshot`` names the trust snapshot that
+    weighs them all, and ``audit`` is the publisher's Audit entry if the unit rests on one. It is
+    unsigned: anybody can recompute it from the manifest, the snapshot and the frames.
     """
 
     job: JobIdField
@@ -544,10 +521,9 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
 
 class Hello(_Message, frozen=True, tag="hello"):
-    """First message in each direction: the network, the protocol's versions, the sender's record.
+    """The first message in each direction. Its fields up to ``minor`` are the same in all versions.
 
-    The sender speaks the major versions from ``oldest`` to ``newest``, and of the newest the minor
-    version ``minor``. Up to there a greeting is the same in all versions.
+    The sender speaks the major versions ``oldest`` to ``newest``; ``minor`` belongs to the newest.
     """
 
     network: NetworkIdField
@@ -562,10 +538,7 @@ class Hello(_Message, frozen=True, tag="hello"):
 
 
 class Goodbye(_Message, frozen=True, tag="goodbye"):
-    """You speak none of my major versions, which are these. The same in all versions.
-
-    ``software`` is for people: what they would have to be like.
-    """
+    """The reply to a peer with no major version in common. All versions share its format."""
 
     oldest: VersionNumber
     newest: VersionNumber
@@ -578,16 +551,15 @@ class Goodbye(_Message, frozen=True, tag="goodbye"):
 
 
 class Deliver(_Message, frozen=True, tag="deliver"):
-    """A sealed body, the sender's or somebody else's: a manifest, closure, frame, requirement,
-    snapshot, receipt, page of members, acceptance or jobs record."""
+    """Carries a signed body, the sender's own or a forwarded one."""
 
     sealed: Sealed
 
 
 class JobsSummary(_Message, frozen=True, tag="jobs"):
-    """I know these jobs as open and as closed; tell me what you know more.
+    """The jobs that the sender knows as open and as closed.
 
-    The answer delivers manifests of open jobs in neither list, and closures of jobs in ``open``.
+    The receiver delivers the manifests of open jobs in neither list, and closures for ``open``.
     """
 
     open: Annotated[tuple[JobIdField, ...], Meta(max_length=512)]
@@ -595,7 +567,7 @@ class JobsSummary(_Message, frozen=True, tag="jobs"):
 
 
 class AuthorPosition(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Of this author and incarnation I have every frame below ``next_sequence``."""
+    """The sender holds every frame of this author and incarnation below ``next_sequence``."""
 
     author: PeerIdField
     incarnation: Counter
@@ -603,13 +575,11 @@ class AuthorPosition(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
 
 
 class FramesSummary(_Message, frozen=True, tag="frames"):
-    """I hold these frames of one shard of this job; send me the others that you have (``whole``),
-    or of those only the ones that you wrote yourself.
+    """The sender's frames of one shard. It asks for all others (``whole``) or the receiver's own.
 
-    ``snapshot`` is the number of the newest trust snapshot that I hold for it, -1 without one; send
-    me a newer one, too. ``serving``: I take part in this shard, and want to hear what happens in
-    it; without it I only keep what I have, for whoever asks. What ``direct`` ones wrote they send
-    me themselves: leave it out.
+    It also asks for a trust snapshot newer than number ``snapshot`` (-1: it has none). A
+    ``serving`` sender is a member of the shard and wants new frames; any other is only a holder.
+    Authors in ``direct`` send it their frames themselves, so the receiver omits them.
     """
 
     job: JobIdField
@@ -622,8 +592,9 @@ class FramesSummary(_Message, frozen=True, tag="frames"):
 
 
 class Follow(_Message, frozen=True, tag="follow"):
-    """Send me the frames of these authors in one shard, from these positions on, as they reach you.
-    It replaces my last request for the shard. Since version 1.3."""
+    """Ask for these authors' frames to be relayed, replacing the last request for the shard. Since
+    version 1.3.
+    """
 
     job: JobIdField
     shard: ShardIndex
@@ -631,8 +602,9 @@ class Follow(_Message, frozen=True, tag="follow"):
 
 
 class Sync(_Message, frozen=True, tag="sync"):
-    """Answer with :class:`Synced`, so that I know when I have heard every claim that you made in
-    this shard before you heard mine. Since version 1.3."""
+    """Ask for a :class:`Synced`, to learn when all the receiver's earlier claims have arrived.
+    Since version 1.3.
+    """
 
     job: JobIdField
     shard: ShardIndex
@@ -640,8 +612,9 @@ class Sync(_Message, frozen=True, tag="sync"):
 
 
 class Synced(_Message, frozen=True, tag="synced"):
-    """The answer to the :class:`Sync` of this ``number``: all my claims so far are in my frames
-    below ``written``; ``None`` if I do not volunteer in the shard. Since version 1.3."""
+    """The answer to :class:`Sync` ``number``: the sender's claims so far lie below ``written``.
+    That is ``None`` if it does not volunteer in the shard. Since version 1.3.
+    """
 
     job: JobIdField
     number: Counter
@@ -649,8 +622,7 @@ class Synced(_Message, frozen=True, tag="synced"):
 
 
 class ShardRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What was said of a shard ``age_s`` seconds ago: how many volunteers serve it, and how many of
-    its units are not decided."""
+    """A shard's volunteers and undecided units, as reported ``age_s`` seconds ago."""
 
     shard: ShardIndex
     members: Annotated[int, Meta(ge=0, le=65_535)]
@@ -659,8 +631,7 @@ class ShardRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
 
 class ShardsSummary(_Message, frozen=True, tag="shards"):
-    """What I have heard of some shards of a job. Hearsay: it decides where a volunteer looks for
-    work, and nothing else."""
+    """Unverified reports on some shards. They only guide where a volunteer looks for work."""
 
     job: JobIdField
     rows: Annotated[tuple[ShardRow, ...], Meta(min_length=1, max_length=SHARD_ROWS_MAX)]
@@ -672,10 +643,9 @@ class ShardsSummary(_Message, frozen=True, tag="shards"):
 
 
 class Wanted(_Message, frozen=True, tag="wanted"):
-    """From a job's publisher: by its ledger each of these units wants one more replica.
+    """From a job's publisher: each of these units needs one more replica.
 
-    The publisher's records decide what counts and may differ from a volunteer's; and an output that
-    nobody has any more has to be made again.
+    The publisher may count other votes than a volunteer does, or an output may be lost.
     """
 
     job: JobIdField
@@ -722,9 +692,9 @@ class Offer(_Message, frozen=True, tag="offer"):
 
 
 class Spent(_Message, frozen=True, tag="spent"):
-    """To a job's publisher, once the job is over: about so much energy my part of it took
-    (``rules/spending.py``). ``measured``: all of it was measured; else at least a part is an
-    estimate."""
+    """To an ended job's publisher: the sender's rough energy use (``rules/spending.py``).
+    ``measured`` is false if any part is an estimate.
+    """
 
     job: JobIdField
     step: Annotated[int, Meta(ge=0, lt=SPENT_STEPS)]
@@ -732,8 +702,7 @@ class Spent(_Message, frozen=True, tag="spent"):
 
 
 class KeysWanted(_Message, frozen=True, tag="unlock"):
-    """To the publisher of a private job: I have a claim on these units; give me their keys, in a
-    box for the X25519 key ``recipient``."""
+    """Ask for the keys of claimed private units, encrypted for the X25519 key ``recipient``."""
 
     job: JobIdField
     recipient: Hash
@@ -741,7 +710,7 @@ class KeysWanted(_Message, frozen=True, tag="unlock"):
 
 
 class UnitKeys(_Message, frozen=True, tag="keys"):
-    """The answer: the keys of these units, in their order, in a sealed box."""
+    """The answer to KeysWanted: the keys in the order of ``units``, encrypted in ``box``."""
 
     job: JobIdField
     units: Annotated[tuple[UnitIndex, ...], Meta(min_length=1, max_length=KEYS_MAX)]
@@ -749,8 +718,7 @@ class UnitKeys(_Message, frozen=True, tag="keys"):
 
 
 class Entrust(_Message, frozen=True, tag="entrust"):
-    """To the delegate of a private job: here is the job's secret, in a sealed box for your
-    identity; I know the first ``rows`` of those to whom you gave keys, tell me of the next."""
+    """To a delegate: the job's secret, encrypted for it. Asks for the readers after ``rows``."""
 
     job: JobIdField
     box: Annotated[bytes, Meta(min_length=112, max_length=112)]
@@ -758,17 +726,19 @@ class Entrust(_Message, frozen=True, tag="entrust"):
 
 
 class Reader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Somebody was given the key of a unit."""
+    """A peer that was given a unit's key."""
 
     unit: UnitIndex
     peer: PeerIdField
 
 
 class Entrusted(_Message, frozen=True, tag="entrusted"):
-    """The answer. ``kept``: the secret is durably here, and of ``total`` readers these are those
-    from the ``first`` on. Else the delegate has no secret of this job: its owner did not allow the
-    publisher by name (``stranger``), it serves too many jobs (``full``), or does not run the job
-    (``unable``)."""
+    """The answer to :class:`Entrust`, with the readers from number ``first`` on, out of ``total``.
+
+    ``kept``: the secret is durably stored. Otherwise the delegate's owner has not allowed the
+    publisher by name (``stranger``), it has too many jobs (``full``), or it does not run this one
+    (``unable``).
+    """
 
     job: JobIdField
     answer: Literal["kept", "stranger", "full", "unable"]
@@ -785,10 +755,10 @@ class Proof(_Message, frozen=True, tag="proof"):
 
 
 class RosterSummary(_Message, frozen=True, tag="roster"):
-    """I hold these pages of the list of members, and these acceptances; send me what I lack.
+    """The membership pages and acceptances that the sender holds; it asks for the rest.
 
-    By page: the lowest sequence that is news (0: none is held), and the hash over the acceptances
-    of the peers of that page (:func:`p2pfleet.core.rules.closed.acceptances_hash`).
+    Per page, ``pages`` is the lowest sequence that would be new (0: it has none), and ``accepted``
+    is ``rules.closed.acceptances_hash`` of the page's peers.
     """
 
     pages: Annotated[tuple[Counter, ...], Meta(min_length=MEMBER_PAGES, max_length=MEMBER_PAGES)]

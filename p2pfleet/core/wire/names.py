@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pfleet.core.model.ids import NetworkId, sha256
 
-# The oldest and the newest major version that are spoken here, and the minor one of the newest.
+# The range of supported major versions, and the minor version of the newest.
 PROTOCOL_OLDEST = 1
 PROTOCOL_VERSION = 1
 PROTOCOL_MINOR = 3
@@ -19,7 +19,7 @@ MAX_MESSAGE_BYTES = 68 * 1024  # a proof is two frames
 MAX_ANNOUNCEMENT_BYTES = 8 * 1024
 MAX_TABLE_BYTES = 64 * 2**20
 BLOB_CHUNK_BYTES = 64 * 1024
-SMALL_RANGE_BYTES = 16 * 1024  # so long may be what is asked for together with others
+SMALL_RANGE_BYTES = 16 * 1024  # the largest range in a RangesRequest
 RANGES_MAX = 256
 RANGES_BYTES = 256 * 1024
 PIECE_BYTES = 2**20
@@ -29,13 +29,10 @@ REQUESTS_AHEAD = 8
 
 
 def announcements_topic(network: NetworkId) -> str:
-    """The GossipSub topic of manifests and closures of one network."""
+    """Return a network's GossipSub topic for manifests and closures."""
     return f"/p2pfleet/1/{network.hex()[:32]}/announcements"
 
 
 def rendezvous_key(network: NetworkId) -> bytes:
-    """The DHT provider key under which the nodes of one network find each other.
-
-    A SHA-256 multihash: many libraries provide and look up nothing else.
-    """
+    """Return a network's DHT provider key: a SHA-256 multihash, as many libraries require."""
     return b"\x12\x20" + sha256(b"p2pfleet-rendezvous-1:" + network)

@@ -17,12 +17,11 @@ Sum = Annotated[int, Meta(ge=0, lt=2**53)]
 class MachineReport(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="machine"
 ):
-    """How a machine is doing.
+    """A machine's status.
 
-    ``action`` is what its owner's preferences allow now, ``sentence`` why; ``resumes_ms`` is when a
-    pause is expected to end (its wall clock). ``units`` are settled ones and ``credit`` what they
-    earned, both by its publishers' receipts; ``energy_j`` is what all its work has taken (J).
-    ``peers`` are connected now, ``up_s`` is since when the node runs (seconds).
+    ``action`` is the energy policy's decision, ``sentence`` its reason, and ``resumes_ms`` the
+    expected end of a pause (sender's wall clock). ``units`` and ``credit`` are totals from its
+    receipts, ``energy_j`` is its total energy use, and ``peers`` counts current connections.
     """
 
     software: Annotated[str, Meta(max_length=64)]

@@ -42,12 +42,11 @@ Bundle = Annotated[tuple[Tensor, ...], Meta(max_length=MAX_TENSORS)]
 
 
 def encode_bundle(tensors: tuple[Tensor, ...]) -> bytes:
-    """The canonical bytes of a bundle."""
     return encode(tensors)
 
 
 def decode_bundle(data: bytes, limit: int) -> tuple[Tensor, ...]:
-    """The tensors in ``data`` (at most ``limit`` bytes). Raises :class:`Malformed`."""
+    """Decode a bundle of at most ``limit`` bytes. Raises :class:`Malformed`."""
     tensors: tuple[Tensor, ...] = decode(data, Bundle, limit)
     names = set()
     for tensor in tensors:
@@ -66,5 +65,5 @@ def decode_bundle(data: bytes, limit: int) -> tuple[Tensor, ...]:
 
 
 def digest_of(bundle: bytes) -> Digest:
-    """The digest of a result: SHA-256 over its canonical bundle."""
+    """Return a result's digest: the SHA-256 of its canonical bundle."""
     return Digest(sha256(bundle))

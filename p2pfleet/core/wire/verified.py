@@ -127,7 +127,7 @@ class VerifiedAcceptance(msgspec.Struct, frozen=True, tag="acceptance"):
 
     @property
     def peer(self) -> PeerId:
-        """Whom it is about."""
+        """The invited peer."""
         return self.admission.peer
 
 

@@ -33,8 +33,7 @@ _version = msgspec.msgpack.Decoder(_Version)
 
 
 class Versions(msgspec.Struct, frozen=True):
-    """The major versions that a node speaks, and the minor one of the newest of them; whether it
-    said so to take its leave."""
+    """A node's range of major versions and newest minor version; ``goodbye`` if from a Goodbye."""
 
     oldest: int
     newest: int
@@ -53,12 +52,12 @@ class Versions(msgspec.Struct, frozen=True):
 
     @property
     def common(self) -> bool:
-        """Whether this p2pfleet speaks one of them."""
+        """Whether this node shares a major version with such a node."""
         return self.oldest <= PROTOCOL_VERSION and self.newest >= PROTOCOL_OLDEST
 
     @property
     def newer(self) -> bool:
-        """Whether such a node may say things that this p2pfleet does not know."""
+        """Whether such a node may send messages or fields that this version does not know."""
         return (self.newest, self.minor) > (PROTOCOL_VERSION, PROTOCOL_MINOR)
 
 
@@ -66,7 +65,7 @@ OURS = Versions(PROTOCOL_OLDEST, PROTOCOL_VERSION, PROTOCOL_MINOR)
 
 
 def told_versions(data: bytes) -> Versions | None:
-    """What a greeting or a goodbye of whatever version says; ``None`` if it is neither."""
+    """Return the versions in a Hello or Goodbye of any version; ``None`` for other data."""
     try:
         parts = _parts.decode(data[:MAX_MESSAGE_BYTES])
         tag = _text.decode(parts[0])
@@ -80,9 +79,9 @@ def told_versions(data: bytes) -> Versions | None:
 
 
 def read_newer(data: bytes) -> Message | None:
-    """A stream message of a peer of a newer minor version, without what it has more than ours.
+    """Decode a stream message of a newer minor version, dropping unknown trailing fields.
 
-    ``None``: it is of a kind that this version does not know. Raises :class:`Malformed`.
+    Returns ``None`` for an unknown message type. Raises :class:`Malformed`.
     """
     if len(data) > MAX_MESSAGE_BYTES:
         raise Malformed(f"{len(data)} bytes where at most {MAX_MESSAGE_BYTES} are allowed")
@@ -109,17 +108,15 @@ def unknown_body(body: bytes) -> bool:
 
 
 def hello(network: Any, record: Any) -> Hello:
-    """The greeting of this version."""
     return Hello(network, OURS.oldest, OURS.newest, OURS.minor, record)
 
 
 def goodbye(software: str) -> Goodbye:
-    """What a peer is told that speaks none of our versions."""
     return Goodbye(OURS.oldest, OURS.newest, OURS.minor, software[:64])
 
 
 def upgrade_sentence(newest_needed: int, peers: int) -> str:
-    """What a person is told whose node is too old for others."""
+    """Return the warning for a user whose node is too old for ``peers`` of its peers."""
     many = "A peer speaks" if peers == 1 else f"{peers} peers speak"
     return (
         f"{many} version {newest_needed} of the protocol and no older one; this node speaks "
