@@ -49,7 +49,7 @@ _BY_PUBLISHER = frozenset(get_args(PUBLISHER_ENTRIES))
 
 
 def judge_manifest(manifest: Manifest, terms: NetworkTerms, wall_ms: int) -> Verdict:
-    """Accept, or why not. Only what contradicts itself is the sender's fault."""
+    """Validate a manifest. An invalid one is Rejected, an untimely one Ignored."""
     if manifest.network != terms.id:
         return Reject("the manifest belongs to another network")
     if not fits(terms, manifest.publisher):
@@ -79,7 +79,7 @@ def judge_manifest(manifest: Manifest, terms: NetworkTerms, wall_ms: int) -> Ver
 
 
 def judge_frame(frame: Frame, manifest: Manifest, terms: NetworkTerms) -> Verdict:
-    """Accept a frame of the job that ``manifest`` asked for, or why not."""
+    """Validate a frame against its job's manifest."""
     if frame.network != manifest.network:
         return Reject("the frame belongs to another network")
     if not fits(terms, frame.author):
@@ -101,8 +101,8 @@ def judge_frame(frame: Frame, manifest: Manifest, terms: NetworkTerms) -> Verdic
 def _entry_fault(entry: Entry, manifest: Manifest) -> str:
     if max(named_units(entry), default=0) >= manifest.units:
         return "the frame names a unit that the job does not have"
-    # Every entry of every frame passes here, so this asks for its type instead of matching: the
-    # metaclass of message types makes a pattern that does not match cost 95 ns instead of 20.
+    # Hot path: with the message types' metaclass, a failing match pattern costs 95 ns, and a type
+    # test 20 ns.
     if type(entry) is Reveal:
         items = entry.items
         most = manifest.limits.output_bytes
@@ -132,7 +132,7 @@ def _astray(entry: Entry, shard: int, manifest: Manifest) -> str:
 
 
 def weight(entry: Entry) -> int:
-    """What an entry counts against its author's budget: one for each unit or blob it names."""
+    """Return an entry's cost in its author's frame budget: about one per unit or blob."""
     if type(entry) is Claim or type(entry) is Release:
         return len(entry.units)
     if type(entry) is Reveal or type(entry) is Commit:
@@ -145,7 +145,7 @@ def weight(entry: Entry) -> int:
 
 
 def named_units(entry: Entry) -> tuple[int, ...]:
-    """The units that an entry is about; none where it is about blobs."""
+    """Return the units that an entry names."""
     if type(entry) is Claim or type(entry) is Release:
         return entry.units
     if type(entry) is Reveal or type(entry) is Commit:
@@ -159,12 +159,12 @@ def named_units(entry: Entry) -> tuple[int, ...]:
 
 
 def ringers_hash(opened: OpenRingers) -> bytes:
-    """What the manifest tells of the ringers before they are opened: 32 bytes."""
+    """Return the hash with which a manifest commits to its ringers."""
     return sha256(_RINGERS + opened.secret + encode(opened.ringers))
 
 
 def judge_snapshot(snapshot: Snapshot, terms: NetworkTerms) -> Verdict:
-    """Accept a publisher's trust snapshot, or why not."""
+    """Validate a trust snapshot."""
     if snapshot.network != terms.id:
         return Reject("the trust snapshot belongs to another network")
     if not fits(terms, snapshot.publisher):
@@ -173,7 +173,7 @@ def judge_snapshot(snapshot: Snapshot, terms: NetworkTerms) -> Verdict:
 
 
 def judge_record(record: PeerRecord, terms: NetworkTerms, wall_ms: int) -> Verdict:
-    """Accept what a peer says of itself, or why not."""
+    """Validate a peer record."""
     if record.network != terms.id:
         return Reject("the peer record belongs to another network")
     if not fits(terms, record.peer):
@@ -190,7 +190,7 @@ def judge_record(record: PeerRecord, terms: NetworkTerms, wall_ms: int) -> Verdi
 
 
 def beyond(asked: Limits, most: Limits) -> str:
-    """Why a unit of such a job may not run under the owner's limits; empty if it may."""
+    """Return why the limits ``asked`` exceed the owner's limits ``most``; empty if they do not."""
     if asked.memory_bytes > most.memory_bytes:
         return (
             f"a unit may take {asked.memory_bytes >> 20} MiB of memory, "
@@ -210,7 +210,7 @@ def beyond(asked: Limits, most: Limits) -> str:
 
 
 def table_fault(table: UnitTable, manifest: Manifest) -> str | None:
-    """Why a unit table is not the one that the manifest promises, or ``None``."""
+    """Return why a unit table contradicts its manifest, or ``None``."""
     if len(table.units) != manifest.units:
         return f"it lists {len(table.units)} units where {manifest.units} are promised"
     if sum(unit.length for unit in table.units) != manifest.total_bytes:
@@ -242,7 +242,7 @@ def table_fault(table: UnitTable, manifest: Manifest) -> str | None:
 
 
 def judge_closure(closure: Closure, manifest: Manifest) -> Verdict:
-    """Accept a closure of the job that ``manifest`` asked for, if its publisher signed it."""
+    """Validate a closure against its job's manifest."""
     if closure.network != manifest.network:
         return Reject("the closure belongs to another network")
     if closure.publisher != manifest.publisher:

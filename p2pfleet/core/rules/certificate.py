@@ -41,11 +41,10 @@ VOTES_MAX = 64
 
 
 class Ballot(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One revealed vote, and what it is counted for.
+    """One vote for ``digest``: a reveal or an endorsement, at the entry ``ref``.
 
-    ``digest`` is what its author revealed, or what it endorsed instead; ``checks`` what the trust
-    snapshot says of the author; ``commit`` the frame that its commitment stands in, ``seen`` those
-    that it had seen; ``ref`` the entry that votes for ``digest``.
+    ``checks`` is the author's count in the trust snapshot. ``commit`` is the frame of its
+    commitment, and ``seen`` are the frames whose commitments it held when it revealed.
     """
 
     peer: PeerId
@@ -58,15 +57,14 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def together(one: Ballot, two: Ballot) -> bool:
-    """Whether two votes may count together: of different attempts, or each has seen the other."""
+    """Whether two votes count together: their attempts differ, or each saw the other's commit."""
     return one.attempt != two.attempt or (one.commit in two.seen and two.commit in one.seen)
 
 
 def closed(ballots: Sequence[Ballot]) -> list[Ballot]:
-    """The votes of ``ballots`` that count together; one a peer.
+    """Select a closed set with one ballot per peer: by attempt, then most checks, then key.
 
-    Earlier attempts first, then those who have passed more checks, then by key. A unit's votes are
-    few, and who is left out commits again in the next attempt.
+    A greedy choice suffices: votes are few, and a peer left out commits again in the next attempt.
     """
     if len(ballots) < 2:
         return list(ballots)
@@ -83,7 +81,7 @@ def closed(ballots: Sequence[Ballot]) -> list[Ballot]:
 
 
 def counted(votes: Sequence[int], snapshot: bool) -> list[int]:
-    """The checks of those voters for a result that count: newcomers as often as known peers."""
+    """Return the checks of the voters that count; a snapshot caps newcomers at the known ones."""
     known = sorted((checks for checks in votes if checks), reverse=True)
     newcomers = len(votes) - len(known)
     return known + [0] * credibility.countable_newcomers(len(known), newcomers, snapshot=snapshot)
@@ -106,10 +104,10 @@ def _fulfilled(
 def holds(
     stop: StopRule, votes: Sequence[int], against: Sequence[Sequence[int]], snapshot: bool
 ) -> bool:
-    """Whether votes for one result fulfil the stop rule.
+    """Whether the votes for one result satisfy the stop rule.
 
-    ``votes`` are the checks of its voters, ``against`` those of the voters for each other result;
-    ``snapshot`` whether the job has a trust snapshot, which limits newcomers.
+    ``votes`` are its voters' checks, and ``against`` those for each other result. With a trust
+    ``snapshot``, newcomers are capped.
     """
     return _holds(stop, tuple(votes), tuple(map(tuple, against)) if against else (), snapshot)
 
@@ -146,19 +144,19 @@ def missing(
     checks: int,
     snapshot: bool,
 ) -> int:
-    """How many more votes for a result would certify it, each of a peer with ``checks``."""
+    """Return how many more votes, each by a peer with ``checks``, would certify a result."""
     return _missing(
         stop, tuple(votes), tuple(map(tuple, against)) if against else (), checks, snapshot
     )
 
 
 def tie_break(salt: bytes, unit: int, digest: Digest) -> bytes:
-    """Which of two results of equal weight represents the unit: the lower hash."""
+    """Return the hash that orders results of equal weight, lowest first."""
     return hashlib.sha256(salt + unit.to_bytes(8, "big") + digest).digest()
 
 
 class Candidate(msgspec.Struct, frozen=True, gc=False):
-    """One result of a unit: the votes that count for it together, and those against it."""
+    """One result of a unit, with the closed set of votes for it and the votes against it."""
 
     digest: Digest
     votes: tuple[Ballot, ...]
@@ -166,12 +164,12 @@ class Candidate(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def checks(self) -> tuple[int, ...]:
-        """What its voters have passed."""
+        """The checks of its voters."""
         return tuple([ballot.checks for ballot in self.votes])
 
     @property
     def others(self) -> list[list[int]]:
-        """The same of the voters for each other result."""
+        """The checks of the voters for each other result."""
         if not self.against:
             return []
         groups: dict[Digest, list[int]] = {}
@@ -180,15 +178,14 @@ class Candidate(msgspec.Struct, frozen=True, gc=False):
         return [groups[digest] for digest in sorted(groups)]
 
     def holds(self, stop: StopRule, snapshot: bool) -> bool:
-        """Whether it is certified by these votes."""
+        """Whether these votes certify the result."""
         return holds(stop, self.checks, self.others, snapshot)
 
 
 def candidate(digest: Digest, ballots: Sequence[Ballot]) -> Candidate:
-    """What the ballots on a unit, all of them, mean for one result.
+    """Split all ballots on a unit into those for ``digest`` and those against it.
 
-    A peer with several ballots (in several attempts, or a reveal and an endorsement) supports
-    ``digest`` if one of them does; else the last of them speaks against it.
+    A peer supports ``digest`` if any of its ballots does; otherwise its last one counts against.
     """
     mine = [ballot for ballot in ballots if ballot.digest == digest]
     votes = closed(mine)
@@ -205,7 +202,7 @@ def candidate(digest: Digest, ballots: Sequence[Ballot]) -> Candidate:
 
 
 def weight(stop: StopRule, votes: Sequence[int]) -> Fraction:
-    """How much the votes for one result weigh: their number, or the product of their odds."""
+    """Return the weight of a result's votes: their number, or the product of their odds."""
     if isinstance(stop, FixedQuorum) or not votes:
         return Fraction(len(votes))
     return _product(tuple(votes), stop.faulty_ppm)
@@ -217,10 +214,7 @@ def _product(votes: tuple[int, ...], faulty_ppm: int) -> Fraction:
 
 
 def ranking(ballots: Sequence[Ballot], stop: StopRule, salt: bytes, unit: int) -> list[Candidate]:
-    """All results of a unit, the weightiest first, ties by the lowest hash.
-
-    The first one represents the unit where results are compared within a tolerance.
-    """
+    """Rank a unit's results by weight, then by hash. The first is the unit's representative."""
     if len(ballots) == 1:
         return [Candidate(ballots[0].digest, tuple(ballots), ())]
     digests = {ballot.digest: True for ballot in ballots}
@@ -233,11 +227,11 @@ def ranking(ballots: Sequence[Ballot], stop: StopRule, salt: bytes, unit: int) -
     )
 
 
-# ---- by anybody, later ---------------------------------------------------------------------------
+# ---- offline verification -------------------------------------------------------------------
 
 
 class _Invalid(Exception):
-    """Why a certificate does not hold."""
+    """Carries the reason why a certificate is invalid."""
 
 
 def check_certificate(
@@ -249,13 +243,11 @@ def check_certificate(
     output: bytes | None = None,
     trust: Snapshot | None = None,
 ) -> str | None:
-    """Why ``certificate`` does not hold, or ``None`` if it does.
+    """Return why ``certificate`` is invalid, or ``None``. Needs no network or clock.
 
-    ``frames`` and ``snapshots`` are those whose signatures have been verified, by name. With the
-    ``output`` itself, every commitment of a voter who revealed its digest is opened as well. The
-    records of ``trust``, of a verifier's own choice, weigh the votes instead of those of the
-    snapshot that the certificate names. Nothing else is needed: no network, no clock, no private
-    view.
+    ``frames`` and ``snapshots`` are keyed by hash. With ``output``, the commitments of the voters
+    that revealed its digest are opened too. ``trust`` replaces the certificate's trust snapshot
+    with one of the verifier's choice.
     """
     try:
         _check(manifest, job, certificate, frames, snapshots, output, trust)
@@ -306,7 +298,7 @@ def _check(
 
 
 def passed(snapshot: Snapshot | None, peer: PeerId) -> int:
-    """How many checks a peer has passed by a trust snapshot; 0: a newcomer."""
+    """Return a peer's checks in a trust snapshot; 0 for a newcomer."""
     records = () if snapshot is None else snapshot.records
     place = bisect_left(records, peer, key=lambda each: each.peer)
     if place < len(records) and records[place].peer == peer:
@@ -386,9 +378,9 @@ def _ballot(
 
 
 def matches(commit: Commit, reveal: Reveal) -> str:
-    """Why a reveal does not open the commitments that it names; empty if it may.
+    """Return why a reveal's seed or units do not match its Commit; empty if they do.
 
-    Whether the bytes are those that were committed to, only who has them can say.
+    The commitments themselves can be checked only with the outputs' bytes.
     """
     if commitment.seed_hash(reveal.seed) != commit.seed_hash:
         return "the seed is not the one that was committed to"
@@ -429,7 +421,7 @@ def _open(
     frame = frames[ref.frame].frame
     entry = frame.entries[ref.index]
     if not isinstance(entry, Reveal):
-        return  # an endorser committed to its own output, which is another
+        return  # an endorser committed to its own, different output
     item = entry.items[ref.item]
     wanted = _committed(manifest, job, entry, ref.item, frame.author, frames).commitment
     made = commitment.commitment(

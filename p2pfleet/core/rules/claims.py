@@ -1,8 +1,8 @@
-"""The order in which volunteers claim units, and whose turn a unit is (``protocol/claims.md``).
+"""The order in which volunteers claim units, and their assignment (``protocol/claims.md``).
 
 Volunteers are ranked for each run of units by a hash of the job's salt, the run and their keys
-(rendezvous hashing). The lowest ranks have the turn and win conflicts, and each volunteer starts
-with the runs for which its own rank is lowest.
+(rendezvous hashing). The lowest ranks are assigned the run and win conflicts, and each volunteer
+starts with the runs for which its own rank is lowest.
 """
 
 from __future__ import annotations
@@ -24,51 +24,49 @@ RUN_UNITS_MAX = 128
 
 @lru_cache(maxsize=4_096)
 def rank(salt: bytes, unit: int, peer: PeerId) -> bytes:
-    """The rank of ``peer`` for ``unit``: SHA-256 over salt, unit (8 bytes, big-endian) and key."""
+    """Return the rank of ``peer`` for ``unit``. Lower ranks come first."""
     return hashlib.sha256(salt + unit.to_bytes(8, "big") + peer).digest()
 
 
 def run_of(units: int, shards: int, unit: int) -> int:
-    """The first unit of the run that ``unit`` belongs to, by which peers are ranked for all of it.
+    """Return the first unit of the run of ``unit``. All units of a run share their ranks.
 
-    In a large job neighbours go together: they lie side by side in packs and in everybody's ledger,
-    where scattered ones cost a page of the disk each.
+    Runs keep access to packs and ledgers local; scattered units would cost a disk page each.
     """
     length = min(RUN_UNITS_MAX, units // shards // RUNS_MIN)
     return unit if length < 2 else unit - unit % (length * shards)
 
 
 def preference(salt: bytes, units: int, peer: PeerId) -> list[int]:
-    """All units of a job of one shard in the order in which ``peer`` would like to take them."""
+    """Return all units of a one-shard job in the order in which ``peer`` claims them."""
     return preferred(salt, units, 1, range(units), peer)
 
 
 def preferred(
     salt: bytes, units: int, shards: int, numbers: Iterable[int], peer: PeerId
 ) -> list[int]:
-    """Some units of a job in the order in which ``peer`` would like to take them."""
+    """Sort the units ``numbers`` into the order in which ``peer`` claims them."""
     runs = [(run, [*g]) for run, g in groupby(sorted(numbers), partial(run_of, units, shards))]
     runs.sort(key=lambda each: rank.__wrapped__(salt, each[0], peer))
     return [number for _, group in runs for number in group]
 
 
 def ahead_of(salt: bytes, run: int, peer: PeerId, crew: Iterable[PeerId]) -> tuple[PeerId, ...]:
-    """The members of ``crew`` that rank before ``peer`` for a run."""
+    """Return those of ``others`` that rank before ``peer`` for a run."""
     mine = rank(salt, run, peer)
     return tuple([other for other in crew if rank.__wrapped__(salt, run, other) < mine])
 
 
 def gives_way(salt: bytes, run: int, peer: PeerId, others: Iterable[PeerId], wanted: int) -> bool:
-    """Whether ``peer`` should give its claim up: ``wanted`` others rank before it."""
+    """Whether ``peer`` must release its claim because ``wanted`` others rank before it."""
     return len(ahead_of(salt, run, peer, others)) >= wanted
 
 
 def lease_units(mean_ms: float | None, slots: int, remaining: int, volunteers: int) -> int:
-    """How many units to hold at once: about four seconds of work, at least one a slot.
+    """Return how many units to hold at once: about four seconds of work, at least one per slot.
 
-    Never more than half a fair share of the ``remaining`` replicas among ``volunteers`` (guided
-    self-scheduling: Polychronopoulos and Kuck, 1987), so that nobody holds the last units while
-    others have nothing to do.
+    The cap is half a fair share of the ``remaining`` replicas, so that no volunteer holds the last
+    units while others idle (guided self-scheduling: Polychronopoulos and Kuck, 1987).
     """
     if mean_ms is None:
         return min(CLAIM_UNITS_MAX, LEASE_UNITS_FIRST * slots)
@@ -77,13 +75,12 @@ def lease_units(mean_ms: float | None, slots: int, remaining: int, volunteers: i
 
 
 def plenty(remaining: int, volunteers: int, units: int) -> bool:
-    """Whether half a fair share of the ``remaining`` replicas is more than so many units: then one
-    more claim keeps nobody waiting."""
+    """Whether half a fair share of the ``remaining`` replicas exceeds ``units``."""
     return remaining > 2 * max(1, volunteers) * units
 
 
 def lease_units_most(mean_ms: float | None, slots: int) -> int:
-    """The same while there is plenty of work for everybody."""
+    """Return :func:`lease_units` without the fair-share cap."""
     if mean_ms is None:
         return min(CLAIM_UNITS_MAX, LEASE_UNITS_FIRST * slots)
     each = round(LEASE_TARGET_MS / max(mean_ms, 1.0))

@@ -22,15 +22,12 @@ NO_ACCEPTANCES = bytes(32)
 
 
 def page_of(key: PeerId) -> int:
-    """The page of the list on which a key stands: its highest four bits."""
+    """Return a key's page in the membership list: its highest four bits."""
     return key[0] >> 4
 
 
 def judge_members(members: Members, terms: NetworkTerms, known: int | None) -> Verdict:
-    """Accept a page of the list, or why not.
-
-    ``known`` is the sequence of the same page that applies so far, if there is one.
-    """
+    """Validate a membership page. ``known`` is the sequence of the version in force, if any."""
     if members.network != terms.id:
         return Reject("the list of members belongs to another network")
     if not terms.closed or members.owner != terms.owner:
@@ -43,7 +40,7 @@ def judge_members(members: Members, terms: NetworkTerms, known: int | None) -> V
 
 
 def invitation_fault(invitation: Invitation, terms: NetworkTerms) -> str:
-    """What is wrong with an invitation by itself; empty if nothing is."""
+    """Return why an invitation is invalid; empty if it is valid."""
     if invitation.network != terms.id:
         return "the invitation is to another network"
     if not terms.closed or invitation.owner != terms.owner:
@@ -56,7 +53,7 @@ def invitation_fault(invitation: Invitation, terms: NetworkTerms) -> str:
 
 
 def judge_admission(shown: VerifiedAdmission, terms: NetworkTerms, wall_ms: int) -> Verdict:
-    """Accept what somebody shows who was invited, as far as it does not depend on others."""
+    """Validate an admission by itself, without counting the invitation's uses."""
     fault = invitation_fault(shown.invitation, terms)
     if fault:
         return Reject(fault)
@@ -70,7 +67,7 @@ def judge_admission(shown: VerifiedAdmission, terms: NetworkTerms, wall_ms: int)
 
 
 def judge_acceptance(heard: VerifiedAcceptance, terms: NetworkTerms, wall_ms: int) -> Verdict:
-    """Accept a member's word on somebody invited, as far as it does not depend on others."""
+    """Validate an acceptance by itself, without checking its signer or the invitation's uses."""
     fault = invitation_fault(heard.invitation, terms)
     if fault:
         return Reject(fault)
@@ -85,7 +82,7 @@ def judge_acceptance(heard: VerifiedAcceptance, terms: NetworkTerms, wall_ms: in
 
 
 def acceptance_order(one: VerifiedAcceptance) -> tuple[int, PeerId, PeerId]:
-    """Of two acceptances the lower one comes first."""
+    """Return the sort key that decides which acceptances use up an invitation."""
     return one.acceptance.accepted_ms, one.peer, one.acceptance.member
 
 
@@ -94,12 +91,11 @@ def invited(
     entries: Mapping[PeerId, MemberEntry],
     owner: PeerId | None,
 ) -> dict[PeerId, VerifiedAcceptance]:
-    """Whom invitations named, each by the acceptance that counts.
+    """Return the peers admitted by invitation, each with the acceptance that counts.
 
-    In ascending order, an acceptance counts if a witness signed it (the owner, whoever the list
-    names, removed or not, and those whom an earlier acceptance named) and its invitation is not
-    used up by others. That a key was removed or withdrawn is not looked at here, so that those whom
-    it witnessed stay.
+    In order, an acceptance counts if its invitation has uses left and its signer is the owner, on
+    the list, or admitted earlier. Removals are ignored here, so that the peers that a removed
+    member accepted stay.
     """
     used: Counter[PeerId] = Counter()
     found: dict[PeerId, VerifiedAcceptance] = {}
@@ -120,7 +116,7 @@ def belongs(
     named: Mapping[PeerId, VerifiedAcceptance],
     owner: PeerId | None,
 ) -> bool:
-    """Whether a peer is a member by this list and these invitations."""
+    """Whether a peer is a member, given the owner's list and the result of :func:`invited`."""
     if peer == owner:
         return True
     listed = entries.get(peer)
@@ -134,7 +130,6 @@ def belongs(
 
 
 def acceptances_hash(names: Iterable[bytes]) -> bytes:
-    """What a summary tells of the acceptances of one page: the SHA-256 over their bodies' hashes in
-    ascending order; 32 zero bytes if there are none."""
+    """Hash the sorted body hashes of one page's acceptances; 32 zero bytes if there are none."""
     ordered = sorted(names)
     return sha256(b"".join(ordered)) if ordered else NO_ACCEPTANCES

@@ -20,16 +20,13 @@ _COMMITMENT = b"p2pfleet-commitment-1:"
 
 
 def seed_hash(seed: bytes) -> bytes:
-    """What is told of a seed before it is revealed: 32 bytes."""
+    """Return the hash that commits to a seed."""
     assert len(seed) == SEED_BYTES
     return hashlib.sha256(_SEED + seed).digest()
 
 
 def nonce(seed: bytes, job: JobId, unit: int, attempt: int) -> bytes:
-    """The nonce of one unit, which tells nothing of the seed or of other units' nonces: 32 bytes.
-
-    Without it a small output could be guessed from its commitment.
-    """
+    """Derive a unit's nonce, which keeps a small output from being guessed from its commitment."""
     assert len(seed) == SEED_BYTES
     return hashlib.sha256(
         _NONCE + seed + job + unit.to_bytes(8, "big") + attempt.to_bytes(1, "big")
@@ -45,10 +42,9 @@ def commitment(
     seed: bytes,
     output: bytes | memoryview,
 ) -> bytes:
-    """The commitment of ``peer`` to the canonical output bundle ``output``: 32 bytes.
+    """Return the commitment of ``peer`` to the canonical bundle ``output``.
 
-    SHA-256 over the domain, network, job, unit (8 bytes, big-endian), attempt (1 byte), peer, nonce
-    and output. All parts but the last are of fixed length, so that no two inputs run together.
+    Every hashed field but the last has a fixed length, so the concatenation is unambiguous.
     """
     hasher = hashlib.sha256(
         _COMMITMENT

@@ -17,30 +17,26 @@ FLOATS = ("float16", "float32", "float64")
 
 
 class Allowance(NamedTuple):
-    """What a difference may amount to: ``absolute`` in 1e-12, ``relative`` in 1e-9."""
+    """The tolerance of one output: ``absolute`` in units of 1e-12, ``relative`` of 1e-9."""
 
     absolute: int
     relative: int
 
 
 DEFAULTS: dict[str, Allowance] = {
-    # Far above what kernels of different CPUs differ by (2e-4 and 4e-5 of the largest element at
-    # most, where outputs are not tiny), far below what eight-bit kernels or a shortened model do.
+    # Far above the differences between CPU kernels (at most 2e-4 and 4e-5 of the largest element,
+    # unless outputs are tiny), and far below those of eight-bit kernels or a truncated model.
     "float16": Allowance(0, 2_000_000),
     "float32": Allowance(10_000_000, 100_000),
-    # As many roundings above its own last digit as nothing but double arithmetic needs; single
-    # precision (6e-8) does not pass for double. A model that computes in single precision and
-    # only hands out doubles has to say so.
+    # Too tight for single precision (6e-8). A model that computes in single precision and returns
+    # doubles needs an explicit tolerance.
     "float64": Allowance(1, 1),
 }
-"""Per dtype; whatever is not named here (integers, truths) has to be equal."""
+"""The default tolerance per dtype. Other dtypes must be equal."""
 
 
 def allowance(tolerance: Tolerance, name: str, dtype: str) -> Allowance | None:
-    """What the output ``name`` of ``dtype`` is allowed; ``None`` if its values have to be equal.
-
-    An entry for an output that is not floating loosens nothing.
-    """
+    """Return an output's tolerance; ``None`` if it is not floating-point and must be equal."""
     if dtype not in FLOATS:
         return None
     for output in tolerance.outputs:
@@ -50,11 +46,10 @@ def allowance(tolerance: Tolerance, name: str, dtype: str) -> Allowance | None:
 
 
 def within(max_abs_diff: float, max_abs_ref: float, rule: Allowance) -> bool:
-    """Whether a largest difference is allowed beside a largest reference; both are >= 0.
+    """Whether the largest difference is within ``rule``, in exact rational arithmetic.
 
-    Exact: a double is a fraction, and so are the units. An infinite or undefined difference (two
-    doubles may lie further apart than a double can say) is never allowed. The reference is finite,
-    0 if it has no finite element.
+    A difference that is infinite (it can overflow) or NaN never is. ``max_abs_ref`` is taken over
+    the finite elements, and is 0 if there are none.
     """
     assert max_abs_ref >= 0
     assert math.isfinite(max_abs_ref)
@@ -69,8 +64,5 @@ def within(max_abs_diff: float, max_abs_ref: float, rule: Allowance) -> bool:
 
 
 def misplaced(tolerance: Tolerance, outputs: Mapping[str, str]) -> tuple[str, ...]:
-    """Names in ``tolerance`` that set nothing: no floating output (name to dtype) is called so.
-
-    For the publisher's eyes at submit; a volunteer ignores such entries.
-    """
+    """Return the names in ``tolerance`` that are no floating-point output (name to dtype)."""
     return tuple(one.name for one in tolerance.outputs if outputs.get(one.name) not in FLOATS)

@@ -19,11 +19,7 @@ _NUMBERS = re.compile(r"[0-9]+(?:\.[0-9]+){0,3}")
 
 
 def version_at_least(version: str, minimum: str) -> bool:
-    """Whether ``version`` is not older than ``minimum``.
-
-    Compared are the first four numbers, of which missing ones are 0; what follows them (rc, dev)
-    counts for nothing. A version that does not begin with a number is older than any.
-    """
+    """Compare the first four numbers, ignoring suffixes. An unparsable version fails."""
     have, want = _NUMBERS.match(version), _NUMBERS.match(minimum)
     if have is None or want is None:
         return False
@@ -36,10 +32,9 @@ def _padded(numbers: str) -> list[int]:
 
 
 def refused(capability: Capability, minimum: str | None, trusted: bool) -> str:
-    """Why a node with this capability runs no work of a publisher; empty if it does.
+    """Return why a node's sandbox or onnxruntime rules out a publisher's work; empty if neither.
 
-    ``minimum`` is the version of onnxruntime that the network asks for, ``trusted`` whether the
-    node's owner named the publisher.
+    ``minimum`` is the network's required version; ``trusted`` means the owner named the publisher.
     """
     if capability.grade not in TRUSTED_GRADES:
         return "no work is run: the sandbox does not work on this machine (grade none)"
@@ -60,10 +55,9 @@ def refused(capability: Capability, minimum: str | None, trusted: bool) -> str:
 
 
 def unwanted(choice: Choice, publisher: PeerId, subject: str, trusted: bool) -> str:
-    """Why the owner does not want a job of this publisher and subject; empty if he does.
+    """Return why the owner's work filter excludes a job; empty if it does not.
 
-    A publisher who is denied is denied, whatever else holds; one who is allowed or ``trusted`` is
-    no stranger, and a subject counts for strangers only.
+    Denial overrides everything. Subjects do not filter allowed or ``trusted`` publishers.
     """
     if publisher in choice.deny:
         return "its publisher is denied here"
@@ -95,10 +89,7 @@ def unaccepted(needs: Collection[str], accepts: Collection[str]) -> str:
 def judge_requirement(
     requirement: Requirement, network: NetworkId, owner: PeerId | None, known: int | None
 ) -> Verdict:
-    """Accept what a network's owner asks for, or why not.
-
-    ``known`` is the sequence of the requirement that applies so far, if there is one.
-    """
+    """Validate a requirement. ``known`` is the sequence of the one in force, if any."""
     if requirement.network != network:
         return Reject("the requirement belongs to another network")
     if owner is None or requirement.owner != owner:

@@ -19,7 +19,7 @@ MILLION = 1_000_000
 BILLION = 1_000_000_000
 
 FAULTY_PPM_MAX = 500_000
-"""With more than half of the peers faulty a vote would speak against its own result."""
+"""With more than half of the peers faulty, a vote would count against its own result."""
 CHECKS_MAX = 1_000_000
 VOTERS_MAX = 64
 
@@ -29,9 +29,9 @@ K = TypeVar("K")
 def beyond_bounds(
     groups: Mapping[K, Sequence[int]], faulty_ppm: int, error_ppb: int = 1
 ) -> str | None:
-    """Why these numbers are outside the rule's bounds, or ``None`` if they are inside.
+    """Return why the arguments are out of bounds, or ``None``.
 
-    For what comes from a peer; the other functions raise ``ValueError`` with the same sentence.
+    The other public functions that take them raise ``ValueError`` with this reason.
     """
     if not 1 <= faulty_ppm <= FAULTY_PPM_MAX:
         return f"the assumed faulty share is {faulty_ppm} ppm, not within 1..{FAULTY_PPM_MAX}"
@@ -55,20 +55,13 @@ def _demand_bounds(groups: Mapping[K, Sequence[int]], faulty_ppm: int, error_ppb
 
 
 def credibility(checks: int, faulty_ppm: int) -> Fraction:
-    """The probability that the next result of a peer with ``checks`` passed is right.
-
-    Sarmenta, no blacklist: Cr = 1 - f/k, and 1 - f for a newcomer (k = 0). Raises ``ValueError``
-    outside the bounds.
-    """
+    """Return the probability that a peer's next result is correct: Cr = 1 - f / max(k, 1)."""
     _demand_bounds({0: (checks,)}, faulty_ppm)
     return 1 - Fraction(faulty_ppm, MILLION * max(checks, 1))
 
 
 def odds(checks: int, faulty_ppm: int) -> Fraction:
-    """The weight of one vote: W = Cr / (1 - Cr) = (max(k, 1) * 10^6 - f_ppm) / f_ppm, at least 1.
-
-    Raises ``ValueError`` outside the bounds.
-    """
+    """Return the weight of one vote: W = Cr / (1 - Cr), at least 1."""
     _demand_bounds({0: (checks,)}, faulty_ppm)
     return _odds(checks, faulty_ppm)
 
@@ -85,12 +78,11 @@ def _weight(group: Sequence[int], faulty_ppm: int) -> Fraction:
 
 
 def joint(groups: Mapping[K, Sequence[int]], faulty_ppm: int) -> dict[K, Fraction]:
-    """The credibility of every distinct result, given the checks of each of its voters.
+    """Return each result's credibility, from its voters' checks, if voters err independently.
 
-    Cr(a) = W(a) / (1 + sum over all results b of W(b)), W(a) the product of its voters' odds: the
-    formula of Sarmenta's result groups, with numerator and denominator divided by the product of
-    all (1 - Cr). The 1 stands for "none of them is right". Assumes that voters err independently.
-    Raises ``ValueError`` outside the bounds (64 voters in all, none of the results without one).
+    Cr(a) = W(a) / (1 + sum of W(b) over all results b), where W is the product of the voters' odds
+    and the 1 stands for "none is right". This is Sarmenta's formula for result groups, divided
+    through by the product of all (1 - Cr).
     """
     _demand_bounds(groups, faulty_ppm)
     weights = {result: _weight(group, faulty_ppm) for result, group in groups.items()}
@@ -99,10 +91,9 @@ def joint(groups: Mapping[K, Sequence[int]], faulty_ppm: int) -> dict[K, Fractio
 
 
 def threshold(error_ppb: int) -> Fraction:
-    """What the joint credibility has to reach: 1 - (1 - theta) / 2.
+    """Return the credibility that :func:`joint` must reach: 1 - (1 - theta) / 2.
 
-    Half of the accepted error is kept back for what the formula does not know of, such as records
-    that lag behind. Raises ``ValueError`` outside the bounds.
+    Half of the accepted error is reserved for effects outside the model, such as stale records.
     """
     _demand_bounds({}, 1, error_ppb)
     return 1 - Fraction(error_ppb, 2 * BILLION)
@@ -112,10 +103,10 @@ _TABULATED = 64
 
 
 def luckiest(passed: int) -> Fraction:
-    """At least max over s of s (1 - s)^n: the best chance to pass ``n`` checks, then lie unseen.
+    """Bound max over s of s (1 - s)^n: the best chance to pass ``n`` checks and then lie.
 
-    The maximum lies at s = 1 / (n + 1) and is n^n / (n + 1)^(n + 1). From n = 65 on the bound
-    (64/65)^64 / (n + 1) stands in for it, at most 0.8 % above, so that no integer explodes.
+    The maximum is n^n / (n + 1)^(n + 1), at s = 1 / (n + 1). Above n = 64 the bound (64/65)^64 / (n
+    + 1), at most 0.8 % larger, keeps the integers small.
     """
     if passed <= _TABULATED:
         return Fraction(passed**passed, (passed + 1) ** (passed + 1))
@@ -123,7 +114,7 @@ def luckiest(passed: int) -> Fraction:
 
 
 def passed_together(group: Sequence[int]) -> int:
-    """Checks that all the peers of a group have got through: max over j of j * (j-th largest k)."""
+    """Return the checks that a group passed jointly: max over j of j * (j-th largest k)."""
     ranked = sorted(group, reverse=True)
     return max((place * checks for place, checks in enumerate(ranked, 1)), default=0)
 
@@ -134,14 +125,12 @@ def _common_weight(group: Sequence[int], faulty_ppm: int) -> Fraction:
 
 
 def joint_common_cause(groups: Mapping[K, Sequence[int]], faulty_ppm: int) -> dict[K, Fraction]:
-    """The credibility of every distinct result if faulty peers lie on the same units.
+    """Return each result's credibility if faulty peers lie on the same units.
 
-    Sarmenta's product takes voters to err independently. Colluders that agree *where* to lie are
-    wrong together with probability s, not s^m: m votes for a wrong result then have the likelihood
-    f^m s (1 - s)^n, after n checks passed together, against (1 - f)^m for a right one. So
-    W(a) = ((1 - f) / f)^m / max over s of s (1 - s)^n, and Cr(a) = W(a) / (1 + sum of W(b)) as in
-    :func:`joint`. (Own derivation; the simulated table in the chapter shows what the product alone
-    lets through.) Raises ``ValueError`` outside the bounds.
+    Colluders are wrong together with probability s, not s^m. After n checks passed together, m
+    votes for a wrong result have the likelihood f^m s (1 - s)^n, against (1 - f)^m for a right one.
+    So W(a) = ((1 - f) / f)^m / max over s of s (1 - s)^n, normalised as in :func:`joint`. This is
+    the project's own derivation; ``protocol/credibility.md`` has the simulation behind it.
     """
     _demand_bounds(groups, faulty_ppm)
     weights = {result: _common_weight(group, faulty_ppm) for result, group in groups.items()}
@@ -152,12 +141,9 @@ def joint_common_cause(groups: Mapping[K, Sequence[int]], faulty_ppm: int) -> di
 def reaches(
     groups: Mapping[K, Sequence[int]], candidate: K, faulty_ppm: int, error_ppb: int
 ) -> bool:
-    """Whether the votes make ``candidate`` credible enough to be certified.
+    """Whether the votes certify ``candidate``. ``groups`` maps each result to its voters' checks.
 
-    Two conditions: :func:`joint` reaches :func:`threshold` (theta with its margin), and
-    :func:`joint_common_cause` reaches theta itself. ``groups`` maps each distinct result to the
-    checks of its voters. A candidate nobody voted for never is. Raises ``ValueError`` outside the
-    bounds.
+    :func:`joint` must reach :func:`threshold`, and :func:`joint_common_cause` must reach theta.
     """
     _demand_bounds(groups, faulty_ppm, error_ppb)
     return candidate in groups and _Against(groups, candidate, faulty_ppm, error_ppb).certified(
@@ -166,7 +152,7 @@ def reaches(
 
 
 class _Against:
-    """What speaks against a candidate, summed once."""
+    """The weights that a candidate needs, computed once from the opposing votes."""
 
     def __init__(
         self, groups: Mapping[K, Sequence[int]], candidate: K, faulty_ppm: int, error_ppb: int
@@ -198,12 +184,9 @@ def replicas_missing(
     checks: int = 0,
     voters_max: int = VOTERS_MAX,
 ) -> int | None:
-    """The smallest number of further votes for ``candidate`` that would certify it.
+    """Return how many more votes, each by a peer with ``checks``, would certify ``candidate``.
 
-    Each of them from a peer that has passed ``checks`` (0: newcomers). ``candidate`` may be a
-    result that nobody voted for yet. ``None`` if the unit would then have more than ``voters_max``
-    voters. Says nothing of the newcomers' share (:func:`countable_newcomers`). Raises
-    ``ValueError`` outside the bounds.
+    ``None`` if that exceeds ``voters_max`` voters. :func:`countable_newcomers` is not applied.
     """
     _demand_bounds(groups, faulty_ppm, error_ppb)
     _demand_bounds({0: (checks,)}, faulty_ppm)
@@ -220,11 +203,10 @@ def replicas_missing(
 
 
 def countable_newcomers(known: int, newcomers: int, *, snapshot: bool) -> int:
-    """How many of a result's ``newcomers`` count for it, beside ``known`` voters.
+    """Return how many ``newcomers`` count for a result beside ``known`` voters.
 
-    With a trust snapshot, voters unknown to it are at most half of a certificate's votes: whoever
-    makes a thousand keys gets nothing certified without a peer that the publisher knows. In a first
-    job, without a snapshot, all count. *Against* a candidate every vote counts, always.
+    With a trust snapshot they are at most half of its votes, so fresh keys alone certify nothing.
+    Votes *against* a result always count.
     """
     if known < 0 or newcomers < 0:
         raise ValueError(f"{known} known voters and {newcomers} newcomers: a count is negative")
@@ -232,5 +214,5 @@ def countable_newcomers(known: int, newcomers: int, *, snapshot: bool) -> int:
 
 
 def within_newcomer_share(known: int, newcomers: int, *, snapshot: bool) -> bool:
-    """Whether a certificate with these votes keeps to :func:`countable_newcomers`."""
+    """Whether all ``newcomers`` count."""
     return countable_newcomers(known, newcomers, snapshot=snapshot) == newcomers

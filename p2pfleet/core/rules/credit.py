@@ -26,19 +26,15 @@ BONUS_SHARE = (3, 4)
 
 
 def base(work: int, units: int) -> int:
-    """What one unit is worth: ``work`` operations as the manifest says, at least 1.
-
-    At most what keeps the sum over all ``units`` within ``WORK_MAX``, so that no receipt of the job
-    overflows.
-    """
+    """Return one unit's base credit: ``work``, at least 1, capped so that no receipt overflows."""
     return max(1, min(work, WORK_MAX // units))
 
 
 def bonus_milli(lease_ms: int, elapsed_ms: int | None) -> int:
-    """The factor for a quick answer in thousandths, 1000 to 2000, rounded down.
+    """Return the quick-answer factor in thousandths, 1000 to 2000, rounded down.
 
-    ``elapsed_ms`` is the time from the first sight of the voter's claim to its commitment by the
-    publisher's clock; ``None``: the publisher did not see both, and there is no bonus.
+    ``elapsed_ms`` runs from the claim to the commitment, as the publisher saw them. If it did not
+    see both (``None``), there is no bonus.
     """
     if elapsed_ms is None:
         return MILLI
@@ -48,24 +44,23 @@ def bonus_milli(lease_ms: int, elapsed_ms: int | None) -> int:
 
 
 def earned(work: int, units: int, lease_ms: int, elapsed_ms: int | None) -> int:
-    """The credit that one settled unit earns one voter, rounded down."""
+    """Return the credit that one voter earns with one settled unit, rounded down."""
     return base(work, units) * bonus_milli(lease_ms, elapsed_ms) // MILLI
 
 
 def earners(
     voters: Collection[PeerId], right: Collection[PeerId], wrong: Collection[PeerId]
 ) -> list[PeerId]:
-    """Who earns credit for a settled unit; sorted, each once.
+    """Return who earns credit for a settled unit, sorted.
 
-    ``voters`` are the authors of the certificate's votes, ``right`` those whose answer the
-    publisher's own execution confirmed, ``wrong`` those whose answer was found to be another one,
-    or who had not committed to it.
+    ``voters`` are in the certificate, ``right`` were confirmed by the publisher's execution, and
+    ``wrong`` were caught with a wrong answer or a false commitment.
     """
     return sorted({*voters, *right} - {*wrong})
 
 
 def receipt_fault(receipt: Receipt, manifest: Manifest) -> str:
-    """Why no volunteer of the job can have earned what a receipt says; empty if one can."""
+    """Return why a receipt's figures are impossible for the job; empty if they are possible."""
     if receipt.units > manifest.units:
         return "the receipt counts more units than the job has"
     if receipt.work != receipt.units * base(manifest.work, manifest.units):
@@ -82,11 +77,7 @@ def judge_receipt(
     held: Receipt | None,
     terms: NetworkTerms,
 ) -> Verdict:
-    """Accept a receipt for work that ``me`` has done, or why not.
-
-    ``manifest`` is that of the receipt's job, if the job is known; ``held`` the receipt of this job
-    that is here already.
-    """
+    """Validate a receipt for ``me`` against its job's manifest and the receipt ``held``."""
     if receipt.network != terms.id:
         return Reject("the receipt belongs to another network")
     if not fits(terms, receipt.publisher):

@@ -11,20 +11,18 @@ from p2pfleet.core.model.permission import Permission
 
 COLLECT_MS = 120_000
 QUIET_MS = 30_000
-"""Who comes back after the deadline gives others this long to tell what they know, and goes on
-listening until nothing new came for that long."""
+"""A publisher that returns after the deadline listens for at least ``COLLECT_MS``, and until
+nothing new has come for ``QUIET_MS``.
+"""
 
 
 def part_of(budget: int, shards: int, shard: int) -> int:
-    """How many of a budget's executions fall to one shard; the parts of all add up to it.
-
-    So whoever serves a shard knows when to stop without hearing of the others.
-    """
+    """Return a shard's part of the budget, so that shards can stop without coordination."""
     return (shard + 1) * budget // shards - shard * budget // shards
 
 
 def until(permission: Permission, deadline_at: Millis | None) -> Permission:
-    """The same permission for a job whose answers are of no use after ``deadline_at``."""
+    """Return ``permission`` with ``ends_at`` capped at a job's deadline."""
     if deadline_at is None or (permission.ends_at is not None and permission.ends_at < deadline_at):
         return permission
     return msgspec.structs.replace(permission, ends_at=deadline_at)
@@ -33,10 +31,9 @@ def until(permission: Permission, deadline_at: Millis | None) -> Permission:
 def passed(
     deadline_at: Millis, now: Millis, *, since: Millis, quiet_since: Millis, company: bool
 ) -> bool:
-    """Whether a publisher that is here ``since`` then may give up what has no answer.
+    """Whether a publisher that has been running ``since`` may give up the unanswered units.
 
-    If it was away at the deadline, others may have answers that it does not know: it waits until
-    it has ``company`` and has heard nothing new from them for a while.
+    If it was away at the deadline, it first waits for peers (``company``) to deliver their answers.
     """
     if now < deadline_at:
         return False
@@ -48,8 +45,10 @@ def passed(
 def outranked(
     jobs: Mapping[JobId, tuple[PeerId, int]], working: Mapping[JobId, bool]
 ) -> set[JobId]:
-    """Which of ``jobs`` (publisher and priority of each) wait, because another one of the same
-    publisher with a higher priority is ``working``, that is, has work for all cores here."""
+    """Return the ``jobs`` (publisher, priority) that wait for their publisher's higher priority.
+
+    Only ``working`` jobs, which have work for all cores, make others wait.
+    """
     highest: dict[PeerId, int] = {}
     for job in working:
         publisher, priority = jobs[job]

@@ -18,10 +18,7 @@ Answer = tuple[str, int, int]
 
 
 def fault(first: VerifiedFrame, second: VerifiedFrame) -> str:
-    """What the two frames prove against their author, in one sentence; empty: nothing.
-
-    The order of the two does not matter.
-    """
+    """Return the fault that two frames, in either order, prove of their author; empty if none."""
     one, two = first.frame, second.frame
     if (one.network, one.job, one.author) != (two.network, two.job, two.author):
         return ""
@@ -33,7 +30,7 @@ def fault(first: VerifiedFrame, second: VerifiedFrame) -> str:
 
 
 def _answers(frame: Frame) -> Iterator[tuple[Answer, Digest]]:
-    """Every answer that a frame gives, by kind, unit and attempt."""
+    """Yield each answer in a frame, keyed by kind, unit and attempt."""
     for entry in frame.entries:
         if isinstance(entry, Reveal):
             for item in entry.items:

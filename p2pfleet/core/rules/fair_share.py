@@ -15,28 +15,28 @@ from typing import Final
 from p2pfleet.core.model.ids import PeerId
 
 CATCH_UP_MS: Final = 5 * 60_000.0
-"""The most core time (for a weight of 1) that is owed to a publisher who had no work."""
+"""The most CPU time, at weight 1, that an idle publisher can save up."""
 LEAD_MS: Final = 1_000.0
-"""How far ahead of the next one a publisher may get before its child has to make room."""
+"""The least lead that a publisher with a loaded model may gain before it is preempted."""
 LEAD_MAX_MS: Final = 60_000.0
 LOADS_A_LEAD: Final = 5
 
 
 def entering(tag: float | None, floor: float) -> float:
-    """The tag with which a publisher begins to have work, ``floor`` being the lowest tag of those
-    who have some. Whoever was never here is owed nothing."""
+    """Return the tag of a publisher that becomes active; ``floor`` is the lowest active tag."""
     return floor if tag is None else max(tag, floor - CATCH_UP_MS)
 
 
 def charged(tag: float, used_ms: float, weight: int) -> float:
-    """The tag after so much core time. Negative time gives back what had been charged too much."""
+    """Advance a tag by ``used_ms`` of CPU time. A negative time refunds an overcharge."""
     return tag + used_ms / weight
 
 
 def lead_ms(load_ms: float) -> float:
-    """How far ahead of another publisher one may get whose model is loaded, where loading that of
-    the other takes ``load_ms``. A turn goes from so far behind to so far ahead, so that a tenth of
-    the time at most is spent on loading."""
+    """Return the lead allowed over a publisher whose model takes ``load_ms`` to load.
+
+    A time slice spans twice the lead, so loading takes at most a tenth of the time.
+    """
     return min(LEAD_MAX_MS, max(LEAD_MS, LOADS_A_LEAD * load_ms))
 
 
@@ -46,9 +46,10 @@ def next_publisher(
     warm: Collection[PeerId] = (),
     load_ms: Mapping[PeerId, float] | None = None,
 ) -> PeerId:
-    """Whose unit gets the slot that is free: of those ``waiting`` (one at least, all with a tag)
-    the one with the lowest tag; before it comes one that is not far ahead and whose model is loaded
-    (``warm``). ``load_ms`` is how long it took to load those of the others."""
+    """Choose the ``waiting`` publisher with the lowest tag for a free slot.
+
+    One whose model is loaded (``warm``) goes first if its lead is within :func:`lead_ms`.
+    """
     first = min(waiting, key=lambda peer: (tags[peer], peer))
     if first in warm:
         return first

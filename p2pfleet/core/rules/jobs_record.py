@@ -15,12 +15,12 @@ NAMESPACE = "p2pfleet"
 
 
 def jobs_key(publisher: PeerId) -> str:
-    """Under which key of the DHT a publisher's record lies."""
+    """Return the DHT key of a publisher's jobs record."""
     return f"/{NAMESPACE}/jobs/{peer_text(publisher)}"
 
 
 def judge_jobs_record(record: JobsRecord, terms: NetworkTerms, wall_ms: int) -> Verdict:
-    """Accept a publisher's record of its jobs, or why not; its signature holds already."""
+    """Validate a jobs record whose signature has been verified."""
     if record.network != terms.id:
         return Reject("the jobs record belongs to another network")
     if not fits(terms, record.publisher):
@@ -37,5 +37,5 @@ def judge_jobs_record(record: JobsRecord, terms: NetworkTerms, wall_ms: int) -> 
 
 
 def newest(records: Sequence[JobsRecord]) -> int:
-    """Which of a publisher's records stays: that of the highest sequence, the first of equals."""
+    """Return the index of the first record with the highest sequence."""
     return max(range(len(records)), key=lambda number: (records[number].sequence, -number))

@@ -1,8 +1,8 @@
 """Reputation records and their updates (``protocol/reputation.md``).
 
-A *move* is an update from one unit of one job, made by that job's publisher. ``checks`` is the k of
-the credibility rule: each passed check decays it by 1/320 and adds one, and a caught peer drops to
-zero. The score shown to users is the mean of a Beta distribution over all verdicts.
+A job's publisher makes one update per unit and peer. ``checks`` is the k of the credibility rule:
+each passed check decays it by 1/320 and adds one, and a caught peer drops to zero. The score shown
+to users is the mean of a Beta distribution over all verdicts.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from p2pfleet.core.model.record import MILLI, Record
 
 SERVED_FROM = 0.3
 FORGETTING = 320
-"""Each passed check outweighs what is forgotten until 320: the last few hundred units count."""
+"""Checks converge to this value, so only the last few hundred count."""
 
 Kind = Literal[
     "matched",
@@ -26,11 +26,14 @@ Kind = Literal[
     "false commitment",
     "differed",
 ]
-"""matched: settled with its vote. confirmed: settled without needing it, a check passed.
-audited, ringer: right by the publisher's own execution. failed audit, failed ringer: the
-publisher's execution says otherwise. false commitment: voted for bytes that it had not committed
-to. differed: disagrees with the publisher's execution in a way that proves no fault. contradicted:
-outvoted; only stores of release 0.1.0 hold it."""
+"""The kinds of update.
+
+- matched: the unit settled with this vote. confirmed: without needing it, which passes a check.
+- audited, ringer: the publisher's own execution agreed. failed audit, failed ringer: it did not.
+- false commitment: the peer voted for bytes that it had not committed to.
+- differed: a mismatch with the publisher's execution that proves no fault.
+- contradicted: outvoted; found only in stores of release 0.1.0.
+"""
 
 DIFFERED = "differed"
 EXECUTED: tuple[str, ...] = ("audited", "ringer")
@@ -40,7 +43,7 @@ CAUGHT: tuple[str, ...] = ("contradicted", *PROVED)
 
 
 def moved(record: Record, kind: str) -> Record:
-    """The record after one move. A peer that is caught starts from nothing."""
+    """Return the record after one update. A caught peer loses all its checks."""
     if kind == DIFFERED:
         return record
     if kind in CAUGHT:
@@ -50,12 +53,12 @@ def moved(record: Record, kind: str) -> Record:
 
 
 def score(record: Record) -> float:
-    """The expected share of right answers, between 0 and 1; 0 once a fault is proved."""
+    """Return the expected share of correct answers; 0 after a proved fault."""
     if record.faults:
         return 0.0
     return (record.agreed + 1) / (record.agreed + record.contradicted + 2)
 
 
 def served(record: Record) -> bool:
-    """Whether a node works with this peer: counts its claims, and as a publisher its votes."""
+    """Whether a node counts this peer's claims and, as a publisher, its votes."""
     return score(record) >= SERVED_FROM

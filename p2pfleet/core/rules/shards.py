@@ -17,29 +17,29 @@ from p2pfleet.core.model.job import MAX_SHARDS
 from p2pfleet.core.rules.sortition import TICKETS
 
 CROWD = 16
-"""For how many volunteers a shard is meant."""
+"""The planned number of volunteers per shard."""
 
 MATES_MAX = 24
-"""How many volunteers a shard has room for; of more, those of the lowest ranks stay."""
+"""The capacity of a shard. Beyond it, the lowest ranks stay."""
 
 SERVED_MAX = 2
-"""How many shards of a job a volunteer serves at a time."""
+"""The most shards of one job that a volunteer serves at a time."""
 
 KEEPERS = 3
-"""How many members of a shard speak for it, and keep its frames when it is done."""
+"""The number of members that report a shard's state, and keep its frames when it is done."""
 
 ENOUGH_MS = 60_000
-"""Whoever has nothing to do moves only to a shard whose members have work for longer than this."""
+"""An idle volunteer moves only to a shard whose members have more work than this."""
 
 HELPERS = 4
-"""How many volunteers are called to a starving shard at first, for each that it lacks."""
+"""The volunteers first called to a starving shard, for each one that it lacks."""
 
 STAFF_MIN = 4
 SHARD_WORK_MS = CROWD * 300_000
-"""A long job gets a shard for so much work: ten minutes for its volunteers, at two replicas."""
+"""The work per shard of a long job: ten minutes for its volunteers, at two replicas."""
 
 COURIERS_FROM = 4
-"""The publisher can be connected to all volunteers of fewer shards than this."""
+"""With fewer shards, the publisher can stay connected to all volunteers."""
 SLOT_MS = 25
 DELIVERY_MIN_MS = 5_000
 
@@ -65,18 +65,15 @@ def count_for(volunteers: int, units: int, unit_ms: int = 0) -> int:
 
 
 def delivery_ms(shards: int) -> int:
-    """Return how often each shard's courier calls the publisher; 0 if the job has no couriers."""
+    """Return how often each shard aggregator dials the publisher; 0 if the job has none."""
     return max(DELIVERY_MIN_MS, SLOT_MS * shards) if shards >= COURIERS_FROM else 0
 
 
 @lru_cache(maxsize=256)
 def shuffle(salt: bytes, units: int) -> tuple[int, int]:
-    """The step and the start of the shuffle: unit ``u`` comes to place ``(step * u + start) %
-    units``.
+    """Return the step and start of the permutation ``u -> (step * u + start) % units``.
 
-    Both are drawn from SHA-256 over the domain and the salt (8 bytes each, big-endian, modulo
-    units); the step is the next number from there on that has no divisor in common with ``units``,
-    so that every place is taken once.
+    Both come from a hash of the salt; the step is raised until it is coprime to ``units``.
     """
     drawn = hashlib.sha256(_SHUFFLE + salt).digest()
     step = int.from_bytes(drawn[:8], "big") % units
@@ -86,8 +83,7 @@ def shuffle(salt: bytes, units: int) -> tuple[int, int]:
 
 
 def shard_of(salt: bytes, units: int, shards: int, unit: int) -> int:
-    """The shard of a unit: the shuffled units, cut into ``shards`` parts that differ by one unit at
-    most."""
+    """Return a unit's shard. Shards are near-equal slices of the shuffled units."""
     if shards == 1:
         return 0
     step, start = shuffle(salt, units)
@@ -95,7 +91,7 @@ def shard_of(salt: bytes, units: int, shards: int, unit: int) -> int:
 
 
 def units_of(salt: bytes, units: int, shards: int, shard: int) -> list[int]:
-    """All units of a shard, ascending."""
+    """Return the units of a shard, ascending."""
     if shards == 1:
         return list(range(units))
     step, start = shuffle(salt, units)
@@ -105,28 +101,27 @@ def units_of(salt: bytes, units: int, shards: int, shard: int) -> list[int]:
 
 
 def size_of(units: int, shards: int, shard: int) -> int:
-    """How many units a shard has."""
+    """Return the number of units in a shard."""
     return -(-(shard + 1) * units // shards) + (-shard * units // shards)
 
 
 def rank(salt: bytes, shard: int, peer: PeerId) -> bytes:
-    """Where a peer stands among those of a shard, the lowest first: SHA-256 over the domain, the
-    salt, the shard (8 bytes, big-endian) and the key."""
+    """Return a peer's rank for a shard. Lower ranks come first."""
     return hashlib.sha256(_RANK + salt + shard.to_bytes(8, "big") + peer).digest()
 
 
 def preference(salt: bytes, shards: int, peer: PeerId) -> list[int]:
-    """All shards in the order in which ``peer`` would serve them: by its ranks."""
+    """Return all shards in the order in which ``peer`` would serve them."""
     return sorted(range(shards), key=lambda shard: rank(salt, shard, peer))
 
 
 def keepers(salt: bytes, shard: int, peers: Iterable[PeerId]) -> list[PeerId]:
-    """Who of ``peers`` speaks for a shard: the lowest ranks."""
+    """Return the lowest-ranked ``peers``, which report the shard's state."""
     return sorted(peers, key=lambda peer: rank(salt, shard, peer))[:KEEPERS]
 
 
 def crowded_out(salt: bytes, shard: int, peer: PeerId, mates: Sequence[PeerId]) -> bool:
-    """Whether a shard is so full with ``mates`` that ``peer`` has no place in it."""
+    """Whether lower-ranked ``mates`` fill the shard, so that ``peer`` must leave."""
     if len(mates) < MATES_MAX:
         return False
     mine = rank(salt, shard, peer)
@@ -134,14 +129,12 @@ def crowded_out(salt: bytes, shard: int, peer: PeerId, mates: Sequence[PeerId]) 
 
 
 def meeting_key(job: JobId, shard: int) -> bytes:
-    """The DHT provider key under which those who serve a shard find each other: a SHA-256
-    multihash over the domain, the job and the shard (8 bytes, big-endian)."""
+    """Return the DHT provider key, a SHA-256 multihash, under which a shard's members meet."""
     return b"\x12\x20" + hashlib.sha256(_MEETING + job + shard.to_bytes(8, "big")).digest()
 
 
 def common_order(salt: bytes, shard: int) -> bytes:
-    """In which order starving shards with equally many members are helped: the same for all, so
-    that helpers meet. SHA-256 over the domain, the salt and the shard (8 bytes, big-endian)."""
+    """Return the tie-breaker among starving shards. All peers share it, so helpers meet."""
     return hashlib.sha256(_RANK + salt + shard.to_bytes(8, "big")).digest()
 
 
@@ -150,9 +143,8 @@ def called(
 ) -> bool:
     """Whether ``peer`` is called to help a starving shard.
 
-    Of ``volunteers`` in all ``HELPERS`` for each that is ``lacking`` are, twice as many with each
-    of the ``doublings``: so that a shard that was left is not overrun by a large network, and a
-    small one finishes all shards, one after the other.
+    About ``HELPERS * lacking * 2**doublings`` of the ``volunteers`` are. A large network thus does
+    not overrun an abandoned shard, and in a small one everybody is soon called.
     """
     wanted = HELPERS * lacking << min(doublings, 32)
     if wanted >= volunteers:
@@ -162,15 +154,11 @@ def called(
 
 
 def lacking(open_units: int, replicas: int, unit_ms: int, members: int) -> int:
-    """How many volunteers a shard lacks to be done within ``ENOUGH_MS``, if each unit that is open
-    wants so many replicas, and one takes ``unit_ms``; 0 if it lacks none."""
+    """Return how many more volunteers a shard needs to finish within ``ENOUGH_MS``."""
     work_ms = open_units * replicas * unit_ms
     return max(0, -(-work_ms // ENOUGH_MS) - members)
 
 
 def most_starving(salt: bytes, members: Mapping[int, int]) -> list[int]:
-    """Starving shards in the order in which they are helped: those first that lack least.
-
-    ``members`` says how many volunteers serve each.
-    """
+    """Order starving shards for helping: those with the most ``members`` first."""
     return sorted(members, key=lambda shard: (-members[shard], common_order(salt, shard)))

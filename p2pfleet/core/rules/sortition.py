@@ -18,7 +18,7 @@ from p2pfleet.core.model.ids import PeerId
 
 TICKETS = 2**64
 MARGIN = 4
-"""How many times more peers than are wanted become eligible at once: some are busy, some away."""
+"""The initial ratio of eligible peers to wanted replicas, since some are busy or offline."""
 
 ALLOWANCE_BASE = 4
 ALLOWANCE_PER_COMMITTED = 2
@@ -26,17 +26,14 @@ ALLOWANCE_MAX = 4_096
 
 
 def ticket(salt: bytes, unit: int, peer: PeerId) -> int:
-    """The ticket of ``peer`` for ``unit``, below ``TICKETS``.
-
-    The first 8 bytes of SHA-256 over salt, unit (8 bytes, big-endian) and key: of its rank.
-    """
+    """Return a peer's ticket for a unit: the first 8 bytes of its rank."""
     digest = hashlib.sha256(salt + unit.to_bytes(8, "big") + peer).digest()
     return int.from_bytes(digest[:8], "big")
 
 
 @lru_cache(maxsize=1_024)
 def doublings(crowd: int, wanted: int) -> int:
-    """How often the threshold has to double until everyone is eligible."""
+    """Return how often the threshold doubles until every peer is eligible."""
     count = 0
     while _threshold(crowd, wanted, count) < TICKETS:
         count += 1
@@ -47,12 +44,10 @@ def doublings(crowd: int, wanted: int) -> int:
 def eligible_after_ms(
     salt: bytes, unit: int, peer: PeerId, *, crowd: int, wanted: int, step_ms: int, known: bool
 ) -> int:
-    """From how many milliseconds after the first sight of the job on a peer may take a unit.
+    """Return how long after the first sight of a job ``peer`` may claim ``unit``.
 
-    ``crowd`` is the publisher's guess of how many volunteers there are, ``wanted`` how many
-    replicas a unit wants at first, ``step_ms`` the time after which the threshold doubles. Peers
-    that are not ``known`` to the job's trust snapshot come last: they begin where the others have
-    ended.
+    ``crowd`` estimates the volunteers, ``wanted`` is a unit's initial replicas, and the threshold
+    doubles every ``step_ms``. Peers not ``known`` to the trust snapshot start after all others.
     """
     mine = ticket(salt, unit, peer)
     count = 0
@@ -64,10 +59,9 @@ def eligible_after_ms(
 
 
 def allowance(committed: int, lapsed: int) -> int:
-    """How many units a peer may hold under open claims.
+    """Return how many claims a peer may hold, at least one.
 
-    ``committed``: units that it committed to in the last lease period; ``lapsed``: claims that ran
-    out in that time, each of which halves it. Never less than one: who failed may try again.
+    Recently ``committed`` units raise it, and each recently ``lapsed`` claim halves it.
     """
     grown = ALLOWANCE_BASE + ALLOWANCE_PER_COMMITTED * committed
     return max(1, min(ALLOWANCE_MAX, grown) >> min(lapsed, 16))

@@ -11,24 +11,22 @@ from p2pfleet.core.wire.messages import SPENT_STEPS, Manifest
 
 SERIES = (10, 15, 22, 33, 47, 68)
 UJ_A_CPU_MS = 1_000_000
-"""Microjoules for each millisecond of processor time that a job may take: a kilowatt."""
+"""The plausibility limit per millisecond of allowed CPU time: a kilowatt."""
 
 
 def energy_uj(step: int) -> int:
-    """What a step stands for, in microjoules: 0 is 10, 6 is 100, and so on."""
+    """Return a step's value in microjoules: step 0 is 10, step 6 is 100, and so on."""
     zeros = step // len(SERIES)
     return SERIES[step % len(SERIES)] * int("1" + "0" * zeros)
 
 
 def bound_uj(manifest: Manifest) -> int:
-    """More than this no volunteer can have needed: every unit of the job, each with all of the
-    processor time that it may take."""
+    """Return the most that a volunteer can plausibly use: every unit at its CPU limit."""
     return manifest.units * manifest.limits.cpu_ms * UJ_A_CPU_MS
 
 
 def told_step(spent_uj: int, most_uj: int) -> int | None:
-    """The step nearest to ``spent_uj`` by proportion; ``None``: nothing is told, because nothing
-    was used, or more than ``most_uj``, which only a broken meter says."""
+    """Round to the nearest step by ratio; ``None`` for 0, or above ``most_uj`` (a broken meter)."""
     if spent_uj <= 0:
         return None
     nearest = 0
@@ -38,8 +36,7 @@ def told_step(spent_uj: int, most_uj: int) -> int | None:
 
 
 def judge_spent(step: int, manifest: Manifest | None, own: bool, over: bool) -> Verdict:
-    """Accept what a volunteer tells, or why not. ``manifest`` is that of the job, if it is known;
-    ``own``: this node published it; ``over``: it has ended here."""
+    """Validate an energy report. Only the publisher (``own``) of an ended job takes one."""
     if manifest is None:
         return Ignore("the job is not known here")
     if not own:

@@ -15,10 +15,9 @@ IPV6_BITS = 48
 
 
 def subnet(address: str) -> str:
-    """The /24 or /48 that a multiaddress lies in, as text; empty if it does not say.
+    """Return the /24 or /48 of a public multiaddress as text; empty for any other.
 
-    Behind a relay the address is the relay's and says nothing of the peer. Addresses that are not
-    of the Internet (a home's, a laboratory's) belong to people who know each other.
+    A relayed address is the relay's, and peers on a private network know each other.
     """
     parts = address.split("/")
     if len(parts) < 3 or parts[1] not in ("ip4", "ip6") or "p2p-circuit" in parts:
@@ -36,5 +35,5 @@ def subnet(address: str) -> str:
 
 
 def crowded(mine: str, others: Iterable[str], most: int) -> bool:
-    """Whether ``most`` (0: no cap) others from the same subnet are there already."""
+    """Whether ``most`` of ``others`` share the subnet ``mine``. 0 means no cap."""
     return bool(most and mine) and sum(other == mine for other in others) >= most

@@ -16,7 +16,7 @@ LEASE_MS = 30_000
 CPU_MS = 60_000
 REPLICAS_MAX = 64
 RINGERS_PERCENT = 2
-"""Of a job with a confidence rule; one with a quorum has none."""
+"""For a job with a confidence rule; one with a quorum has none."""
 TRUSTED_CHECKS_MAX = 64
 WARM_UP_PERCENT = 3
 
@@ -27,14 +27,14 @@ def replicas_for_quorum(quorum: int) -> int:
 
 
 def replicas_for_confidence(faulty_ppm: int, error_ppb: int) -> int:
-    """Return the same where newcomers' votes have to reach a confidence."""
+    """Return how many replicas a unit may take for newcomers' votes to reach a confidence."""
     needed = replicas_missing({}, 0, faulty_ppm, error_ppb)
     return REPLICAS_MAX if needed is None else replicas_for_quorum(needed)
 
 
 @lru_cache(maxsize=16)
 def trusted_checks(stop: StopRule) -> int:
-    """Return the record with which one vote certifies; 0 if no job can earn it soon."""
+    """Return the checks with which one vote certifies; 0 if no job can earn them soon."""
     if isinstance(stop, Confidence):
         for checks in range(TRUSTED_CHECKS_MAX + 1):
             if reaches({0: (checks,)}, 0, stop.faulty_ppm, stop.error_ppb):

@@ -9,29 +9,29 @@ from p2pfleet.core.model.energy import Reason, Way
 from p2pfleet.core.rules.energy.situation import Situation, Verdict, is_so, unless
 
 RANGE_BAND_KM = 10.0
-"""What lacked range has to have so much more than it needs."""
+"""Hysteresis: the extra range needed to resume."""
 
 CHARGE_SHARE = 0.8
-"""The part of the charge expected until a departure that is counted upon: charging slows down."""
+"""The share of the expected charge before a departure that counts, since charging slows down."""
 
 PLAN_LAPSES_MS = 2 * 3600 * 1000
-"""A planned trip still counts for so long after its departure has passed."""
+"""How long a planned trip still counts after its departure time."""
 
 TRIP_MAX_KM = 5_000.0
 
 ESTIMATE_MAX_MS = 48 * 3600 * 1000
-"""An end that is estimated to be further away is not told."""
+"""Resume times further away than this are not estimated."""
 
 HOUR_MS = 3600 * 1000
 
 
 def plugged(situation: Situation) -> Verdict | None:
-    """``only_plugged``: the cable is in."""
+    """Pause unless the car is plugged in."""
     return unless(situation, "only_plugged", "is_cable_connected", True, "unplugged")
 
 
 def mains(situation: Situation) -> Verdict | None:
-    """``run_on_battery`` off: the machine is fed from outside."""
+    """Pause on battery power, unless ``run_on_battery`` is set."""
     if situation.preferences.run_on_battery:
         return None
     on_battery = situation.readings.flag("is_on_battery")
@@ -43,8 +43,7 @@ def mains(situation: Situation) -> Verdict | None:
 
 
 def floor(situation: Situation) -> Verdict | None:
-    """``min_soc_pct``, and back at ``resume_soc_pct``; with ``floor_on_mains`` off, only while the
-    machine is on its battery."""
+    """Pause below ``min_soc_pct`` until ``resume_soc_pct``; on mains only if ``floor_on_mains``."""
     preferences = situation.preferences
     least = preferences.min_soc_pct
     if least is None:
@@ -72,7 +71,7 @@ def floor(situation: Situation) -> Verdict | None:
 
 
 def reach(situation: Situation) -> Verdict | None:
-    """``reserve_range_km``: the reserve and the trip are left at the departure."""
+    """Pause unless the range expected at departure covers the trip and ``reserve_range_km``."""
     reserve_km = situation.preferences.reserve_range_km
     if reserve_km is None:
         return None
@@ -117,7 +116,7 @@ def _capacity_kwh(situation: Situation, charge_pct: float) -> float | None:
 
 
 def _charging_kw(situation: Situation) -> float | None:
-    """With what power the battery is being charged; ``None``: it is not, or nobody knows."""
+    """Return the charging power; ``None`` if not charging or unknown."""
     if not situation.readings.flag("is_charging"):
         return None
     power_w = situation.readings.number("charging_power_w")
@@ -125,7 +124,7 @@ def _charging_kw(situation: Situation) -> float | None:
 
 
 def _charge_until_departure_km(situation: Situation, range_km: float) -> float:
-    """How many kilometres are expected to be charged before the car leaves."""
+    """Estimate the range that charging adds before the departure."""
     plan, readings = situation.plan, situation.readings
     left_ms = 0 if plan is None else plan.departs_ms - situation.clock.utc_ms
     power_kw = _charging_kw(situation)
@@ -139,7 +138,7 @@ def _charge_until_departure_km(situation: Situation, range_km: float) -> float:
 
 
 def _charged_at(situation: Situation, needed_kwh: float | None) -> int | None:
-    """When so much more is expected to be in the battery (UTC)."""
+    """Estimate when ``needed_kwh`` will have been charged (UTC)."""
     power_kw = _charging_kw(situation)
     if needed_kwh is None or power_kw is None:
         return None

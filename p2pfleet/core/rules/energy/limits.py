@@ -13,21 +13,21 @@ from p2pfleet.core.rules.energy.situation import Situation, Verdict, is_so, unle
 from p2pfleet.core.rules.energy.week import midnight, next_time
 
 HEAT_BAND_CELSIUS = 3.0
-"""What was too hot (or too cold) has to be better by so much."""
+"""Hysteresis: how far a temperature must recover before work resumes."""
 
-# ---- the drive, and the car's own affairs ----------------------------------------------------
+# ---- the state of the car -------------------------------------------------------------------
 
 DRIVE = ("is_in_park", "is_moving", "speed_km_per_h", "is_ignition_on", "is_cable_connected")
-"""Any of these tells whether the car stands: nobody drives off with the cable in."""
+"""The sensors that can show that the car is stationary."""
 
 
 def has_car(readings: Readings) -> bool:
-    """Whether anything was ever heard of a car that stands or drives."""
+    """Whether any of the ``DRIVE`` sensors has ever reported."""
     return any(map(readings.heard, DRIVE))
 
 
 def driven(readings: Readings) -> Way | None:
-    """What would have to change before nobody drives; ``None`` if nobody is known to drive."""
+    """Return the resume condition if the car is known to be driven, else ``None``."""
     if readings.flag("is_in_park") is False:
         return is_so("is_in_park", True)
     if readings.flag("is_moving"):
@@ -38,8 +38,7 @@ def driven(readings: Readings) -> Way | None:
 
 
 def stands(readings: Readings) -> bool:
-    """Whether a car of which nobody says that it drives is known to stand. A cable that is out, or
-    an ignition that is on, says nothing of that."""
+    """Whether a car that is not :func:`driven` is known to be stationary."""
     return bool(
         readings.flag("is_in_park")
         or readings.flag("is_ignition_on") is False
@@ -50,7 +49,7 @@ def stands(readings: Readings) -> bool:
 
 
 def driving(situation: Situation) -> Verdict | None:
-    """``pause_on_drive``: out of park, or moving."""
+    """Pause while the car is out of park or moving."""
     if not situation.preferences.pause_on_drive:
         return None
     way = driven(situation.readings)
@@ -60,8 +59,7 @@ def driving(situation: Situation) -> Verdict | None:
 
 
 def parked(situation: Situation) -> Verdict | None:
-    """``only_parked``: in park; where that is not told, switched off; else standing, or with the
-    cable in."""
+    """Pause unless the car is in park or, without that sensor, switched off or stationary."""
     if not situation.preferences.only_parked:
         return None
     readings = situation.readings
@@ -75,31 +73,29 @@ def parked(situation: Situation) -> Verdict | None:
 
 
 def asleep(situation: Situation) -> Verdict | None:
-    """``never_wake_vehicle``: to keep a car awake costs more than to compute."""
+    """Pause while the car sleeps: keeping it awake costs more than computing."""
     return unless(situation, "never_wake_vehicle", "is_awake", True, "asleep")
 
 
 def user_present(situation: Situation) -> Verdict | None:
-    """``pause_on_user_present``: somebody sits in the car."""
     return unless(situation, "pause_on_user_present", "is_user_present", False, "user_present")
 
 
 def updating(situation: Situation) -> Verdict | None:
-    """``pause_on_update``: the car installs software."""
     return unless(situation, "pause_on_update", "is_updating", False, "updating")
 
 
-# ---- the person ------------------------------------------------------------------------------
+# ---- manual orders --------------------------------------------------------------------------
 
 
 def ordered(order: Order, clock: Clock) -> str:
-    """What the person's order is now."""
+    """Return the kind of order in force: ``auto`` once it has expired."""
     over = order.until_ms is not None and order.until_ms <= clock.utc_ms
     return "auto" if over else order.kind
 
 
 def asked(situation: Situation) -> Verdict | None:
-    """``pause``, and ``finish`` once nothing runs any more."""
+    """Pause on the order ``pause``, or on ``finish`` once no unit runs."""
     order = situation.order
     kind = ordered(order, situation.clock)
     if kind == "auto" or (kind == "finish" and situation.past.units > 0):
@@ -128,22 +124,18 @@ def _too_hot(situation: Situation, preference: str, name: str, code: Code) -> Ve
 
 
 def cabin(situation: Situation) -> Verdict | None:
-    """``max_cabin_celsius``."""
     return _too_hot(situation, "max_cabin_celsius", "cabin_celsius", "cabin_hot")
 
 
 def pack(situation: Situation) -> Verdict | None:
-    """``max_battery_celsius``."""
     return _too_hot(situation, "max_battery_celsius", "battery_celsius", "battery_hot")
 
 
 def processor(situation: Situation) -> Verdict | None:
-    """``max_cpu_celsius``."""
     return _too_hot(situation, "max_cpu_celsius", "cpu_celsius", "cpu_hot")
 
 
 def outside(situation: Situation) -> Verdict | None:
-    """``min_outside_celsius``."""
     least = situation.preferences.min_outside_celsius
     if least is None:
         return None
@@ -177,27 +169,26 @@ def _cap(
 
 
 def daily_energy(situation: Situation) -> Verdict | None:
-    """``daily_kwh_cap``, until the next local day."""
+    """Pause at ``daily_kwh_cap`` until the next local day."""
     used = situation.past.used.today_kwh
     return _cap(situation, "daily_kwh_cap", "own_energy_kwh", used, "daily_kwh", Way("time"))
 
 
 def session_energy(situation: Situation) -> Verdict | None:
-    """``session_kwh_cap``, until the car has been driven or is plugged in anew; without a car,
-    until the next local day."""
+    """Pause at ``session_kwh_cap`` until the next parking session or, without a car, day."""
     used = situation.past.used.session_kwh
     way = Way("session" if has_car(situation.readings) else "time")
     return _cap(situation, "session_kwh_cap", "own_energy_kwh", used, "session_kwh", way)
 
 
 def daily_traffic(situation: Situation) -> Verdict | None:
-    """``daily_mb``, over any network, until the next local day."""
+    """Pause at ``daily_mb``, over any network, until the next local day."""
     used = situation.past.used.today_mb
     return _cap(situation, "daily_mb", "own_traffic_mb", used, "daily_mb", Way("time"))
 
 
 def metered_traffic(situation: Situation) -> Verdict | None:
-    """``metered_daily_mb``: while the network is a metered one, until the next local day."""
+    """Pause on a metered network at ``metered_daily_mb``, until the next local day."""
     if situation.preferences.metered_daily_mb is None:
         return None
     metered = situation.readings.flag("is_metered")
@@ -209,11 +200,11 @@ def metered_traffic(situation: Situation) -> Verdict | None:
     return _cap(situation, "metered_daily_mb", "own_traffic_mb", used, "metered_mb", Way("time"))
 
 
-# ---- when it suits ---------------------------------------------------------------------------
+# ---- schedule and other use of the machine --------------------------------------------------
 
 
 def hours(situation: Situation) -> Verdict | None:
-    """``windows``: outside all of them."""
+    """Pause outside the owner's ``windows``."""
     windows, clock = situation.preferences.windows, situation.clock
     if situation.window_pct:
         return None
@@ -222,7 +213,7 @@ def hours(situation: Situation) -> Verdict | None:
 
 
 def user_active(situation: Situation) -> Verdict | None:
-    """``run_if_user_active`` off: somebody has touched the machine lately."""
+    """Pause after recent user input, unless ``run_if_user_active`` is set."""
     preferences, clock = situation.preferences, situation.clock
     if preferences.run_if_user_active:
         return None
@@ -237,7 +228,7 @@ def user_active(situation: Situation) -> Verdict | None:
 
 
 def others_cpu(situation: Situation) -> Verdict | None:
-    """``max_others_cpu_pct``: other programs need the processor."""
+    """Pause while other programs use more than ``max_others_cpu_pct``."""
     most = situation.preferences.max_others_cpu_pct
     if most is None:
         return None
@@ -251,15 +242,13 @@ def others_cpu(situation: Situation) -> Verdict | None:
 
 
 def climate(situation: Situation) -> Verdict | None:
-    """``pause_on_climate``: the car heats or cools itself."""
     return unless(situation, "pause_on_climate", "is_climate_on", False, "climate")
 
 
 def sentry(situation: Situation) -> Verdict | None:
-    """``pause_on_sentry``: the car watches its surroundings."""
     return unless(situation, "pause_on_sentry", "is_sentry_on", False, "sentry")
 
 
 def network(situation: Situation) -> Verdict | None:
-    """``wifi_only``: by wireless LAN or cable."""
+    """Pause on a mobile network if ``wifi_only`` is set."""
     return unless(situation, "wifi_only", "is_on_wifi", True, "wifi")

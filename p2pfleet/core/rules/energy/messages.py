@@ -49,8 +49,7 @@ SENTENCES: dict[Code, str] = {
     "battery_warm": "battery temperature {value} °C",
     "cpu_warm": "CPU temperature {value} °C",
 }
-"""By code. Braces stand for the reason's numbers; limit of ``settling`` and back of ``user_active``
-are seconds."""
+"""The text of each reason. The fields in ``DURATIONS`` are formatted as durations."""
 
 DURATIONS: frozenset[tuple[Code, str]] = frozenset({("settling", "limit"), ("user_active", "back")})
 
@@ -58,7 +57,7 @@ WAYS: dict[str, str] = {
     "person": "you run 'p2pfleet resume'",
     "session": "the car has been driven or plugged in again",
 }
-"""What ends a pause that has no other end."""
+"""The text for resume conditions that have no time."""
 
 MISSING: dict[str, str] = {
     "range_km": "the car's range",
@@ -85,13 +84,11 @@ MISSING: dict[str, str] = {
     "is_sentry_on": "whether the car's sentry mode is on",
     "is_cable_connected": "whether the car is plugged in",
 }
-"""What to call a sensor that is missing by itself; a car of which several would do is missing as a
-whole."""
+"""The name of a single missing sensor. Several alternatives are described as "the car"."""
 
 
 def sentence(decision: Decision, clock: Clock) -> str:
-    """What a decision means, for people. One that is paused for want of a sensor names the
-    preference that needs it, so that its owner can turn it off."""
+    """Format a decision. A missing sensor's preference is named, so the owner can turn it off."""
     reason = decision.reason
     text = because(reason)
     if decision.action == "pause":
@@ -110,8 +107,7 @@ def sentence(decision: Decision, clock: Clock) -> str:
 
 
 def clock_text(utc_ms: int, clock: Clock) -> str:
-    """A time to come as the clock on the wall will show it, with the day if it is not within 24
-    hours: ``02:40``, ``Saturday 06:00``, ``in 9 days at 06:00``."""
+    """Format a future local time: ``02:40``, ``Saturday 06:00`` or ``in 9 days at 06:00``."""
     local = local_ms(utc_ms, clock)
     minute = local // 60_000 % (24 * 60)
     text = f"{minute // 60:02}:{minute % 60:02}"
@@ -126,14 +122,14 @@ def _when(decision: Decision, clock: Clock) -> str:
     time = clock_text(decision.resume_ms, clock)
     if decision.action == "throttle":
         return f"until {time}"
-    # "resumes at 65 %, about 02:40": who has said under which condition does not say it again.
+    # Say "resumes" only once: "resumes at 65 %, about 02:40".
     said = "resumes" in SENTENCES[decision.reason.code]
-    # "in 9 days at 06:00" has its own word for it.
+    # "in 9 days at 06:00" already contains "at".
     when = time if decision.sure == "at" and time.startswith("in ") else f"{decision.sure} {time}"
     return when if said else f"resumes {when}"
 
 
-@lru_cache(maxsize=64)  # the same reason is told again and again
+@lru_cache(maxsize=64)  # the same reason recurs
 def because(reason: Reason) -> str:
     """Format one reason, without the action and the resume time."""
     text = SENTENCES[reason.code]
@@ -165,8 +161,7 @@ def _text(reason: Reason, name: str, value: float | None) -> str:
 
 
 def number(value: float) -> str:
-    """With as many digits as people read: whole from 100 on, one decimal place from 10 on, then
-    two, without zeros at the end."""
+    """Format with no decimals from 100, one from 10, otherwise two, without trailing zeros."""
     places = 0 if abs(value) >= 100 else 1 if abs(value) >= 10 else 2
     text = f"{value:.{places}f}"
     text = text.rstrip("0").rstrip(".") if places else text
@@ -174,7 +169,7 @@ def number(value: float) -> str:
 
 
 def duration(seconds: float) -> str:
-    """Rounded to what people say: ``40 s``, ``2 min``, ``3 h``, ``5 days``."""
+    """Format a rounded duration: ``40 s``, ``2 min``, ``3 h``, ``5 days``."""
     for unit_s, unit in ((86_400, "days"), (3_600, "h"), (60, "min")):
         if seconds >= 2 * unit_s or (seconds >= unit_s and unit != "days"):
             return f"{seconds / unit_s:.0f} {unit}"

@@ -19,30 +19,27 @@ from p2pfleet.core.model.metering import (
 
 UJ_A_J = 1_000_000
 WHOLE_MACHINE = ("meter", "battery")
-"""Methods that measure all of the machine, its idle part as well."""
+"""Methods that measure the whole machine, including its idle draw."""
 
 
 def rise(before: int, now: int, wraps_at: int | None) -> int | None:
-    """By how much a counter rose that begins again at 0 after ``wraps_at``; ``None`` if that
-    cannot be told. It is read often enough not to wrap twice."""
+    """Return the increase of a counter that wrapped at most once; ``None`` if it is unknown."""
     if now >= before:
         return now - before
     return None if wraps_at is None or before > wraps_at else now + wraps_at - before
 
 
 def cpu_w(config: MeterConfig, threads: int) -> float:
-    """Watts that one busy thread of the processor takes, beyond an idle machine."""
+    """Return the watts that one busy thread adds to the idle draw."""
     if config.idle_w is None or config.full_w is None:
         return GUESSED_CPU_W
     return (config.full_w - config.idle_w) / max(1, threads)
 
 
 def own_uj(interval: Interval, config: MeterConfig) -> int:
-    """The part of what the machine drew that it drew for this node.
+    """Return this node's part of an interval's energy.
 
-    Measured, by this node's part of the processor's busy time; what the machine draws idle is
-    taken off before, if the owner told it and the method measures it. Not measured, from processor
-    time and watts. Never more than the machine drew.
+    Measured energy, less any known idle draw, is split by CPU time. Otherwise it is estimated.
     """
     own_s = max(0.0, interval.own_cpu_s)
     if interval.machine_uj is None:
@@ -56,11 +53,7 @@ def own_uj(interval: Interval, config: MeterConfig) -> int:
 
 
 def split(total: int, weights: Sequence[int]) -> list[int]:
-    """``total`` in parts as ``weights`` are (0 or more, not all 0); they add up to it exactly.
-
-    Each is rounded down, and what is left goes, one each, to those who lost most by it, the first
-    of equals first.
-    """
+    """Split ``total`` in proportion to ``weights`` (not all 0) by the largest remainder method."""
     whole = sum(weights)
     parts = [total * weight // whole for weight in weights]
     lost = sorted(range(len(weights)), key=lambda place: (-(total * weights[place] % whole), place))
@@ -70,14 +63,14 @@ def split(total: int, weights: Sequence[int]) -> list[int]:
 
 
 def from_battery(config: MeterConfig, interval: Interval, around: Circumstances) -> bool | None:
-    """Whether what is used comes out of the battery that wears; ``None`` if that is not known."""
+    """Whether the energy comes from the battery whose wear is counted; ``None`` if unknown."""
     if config.battery_feeds != "sensed":
         return config.battery_feeds == "always"
     return interval.on_battery if around.on_battery is None else around.on_battery
 
 
 def solar_share(surplus_w: float | None, own_w: float) -> float | None:
-    """The part (0 to 1) of ``own_w`` that the sun's surplus covers; ``None`` if it is not known."""
+    """Return the share of ``own_w`` that the solar surplus covers; ``None`` if unknown."""
     if surplus_w is None:
         return None
     return 1.0 if own_w <= 0 else min(1.0, max(0.0, surplus_w) / own_w)
@@ -86,8 +79,7 @@ def solar_share(surplus_w: float | None, own_w: float) -> float | None:
 def priced(
     energy_uj: int, around: Circumstances, solar: float | None, battery: bool | None
 ) -> Amount:
-    """``energy_uj`` with what it cost and was made of. What is not known counts as not known,
-    never as nothing."""
+    """Return ``energy_uj`` with its cost, emissions and origin. Unknown is kept apart from zero."""
     kwh = energy_uj / UJ_A_KWH
     price, carbon = around.price_per_kwh, around.carbon_g_per_kwh
     return Amount(
@@ -104,8 +96,7 @@ def priced(
 
 
 def wear(battery_uj: int, config: MeterConfig) -> float | None:
-    """What it costs the battery to have given ``battery_uj``, in the price's currency:
-    throughput x pack price / (cycle life x usable kWh). ``None`` without a price."""
+    """Return the cost of battery wear for ``battery_uj``; ``None`` without a pack price."""
     if config.pack_price is None or config.pack_kwh is None:
         return None
     life_kwh = config.cycle_life * config.pack_kwh

@@ -22,7 +22,7 @@ HARMLESS: dict[str, float | bool] = {
     "is_on_battery": False, "is_on_wifi": True, "is_metered": False, "idle_s": 1e9,
     "others_cpu_pct": 0.0,
 }  # fmt: skip
-"""Of each sensor what speaks against nothing."""
+"""For each sensor, a value that triggers no limit."""
 
 _NOW = Clock(Millis(0), 0)
 
@@ -30,8 +30,7 @@ _NOW = Clock(Millis(0), 0)
 def lacking(
     preferences: Preferences, told: Iterable[str] = ()
 ) -> list[tuple[str, tuple[str, ...]]]:
-    """Each preference that lacks something if only the sensors ``told`` ever say anything, with
-    those of which one would do; by the order of the reasons."""
+    """Return each preference that the sensors ``told`` cannot serve, with sensors that would."""
     sensors = Sensors()
     for name in sorted(told):
         sensors = hear(sensors, name, HARMLESS[name], _NOW.now)

@@ -63,17 +63,16 @@ LEVELS: tuple[tuple[str, tuple[Limit, ...]], ...] = (
 """All limits, the strongest first."""
 
 SOFT: frozenset[Code] = frozenset({"price", "carbon", "solar", "others_cpu", "climate", "sentry"})
-"""Reasons that have to last for a dwell before work that runs is paused; all others act at once."""
+"""Reasons that must last for the dwell time before they pause running work."""
 
 TIMED: frozenset[Code] = frozenset({"asked", "finished", "window", "daily_kwh", "daily_mb"})
-"""Reasons that end by the clock, or by the person's word: work goes on at once, while after any
-other it has to be quiet for a dwell first."""
+"""Reasons that end by the clock or by an order, after which work resumes without a dwell time."""
 
 LEAVES: frozenset[Code] = frozenset({"driving", "not_parked", "user_present"})
-"""Reasons for which children end and claims are given back at once, instead of standing still."""
+"""Reasons that kill the sandboxes and release claims at once, instead of freezing work."""
 
 WARM_STEPS = ((2.0, 25), (4.0, 50), (6.0, 75))
-"""Closer than so many degrees below a limit of temperature, this share (percent) is left."""
+"""Pairs of (degrees below a temperature limit, CPU share in percent allowed within them)."""
 
 WARM: tuple[tuple[Code, str, str], ...] = (
     ("battery_warm", "max_battery_celsius", "battery_celsius"),
@@ -83,7 +82,7 @@ WARM: tuple[tuple[Code, str, str], ...] = (
 
 
 class Throttle(msgspec.Struct, frozen=True):
-    """A share of the processor (percent), why, and what lifts it."""
+    """A CPU share in percent, its reason, and what lifts it when."""
 
     share_pct: int
     reason: Reason
@@ -95,9 +94,11 @@ FREE = Throttle(100, Reason("free"))
 
 
 class Judgement(NamedTuple):
-    """All that speaks against computing, the strongest first; what the owner's settings and the
-    clock leave of the processor, and what temperatures leave (all of it where a verdict pauses the
-    machine anyway); the limits that are overstepped."""
+    """The reasons to pause, strongest first, and the limits that are ``latched`` as exceeded.
+
+    ``settled`` is the throttle from settings and schedule, ``sensed`` that from temperatures. Both
+    are ``FREE`` if a verdict pauses the machine anyway.
+    """
 
     verdicts: tuple[Verdict, ...]
     settled: Throttle
@@ -106,7 +107,7 @@ class Judgement(NamedTuple):
 
 
 def judge(situation: Situation) -> Judgement:
-    """What every limit has to say about a situation."""
+    """Evaluate every limit."""
     verdicts: list[Verdict] = []
     for _, level in LEVELS:
         missing: list[Verdict] = []
@@ -127,7 +128,7 @@ def _share(throttle: Throttle) -> int:
 
 
 def _settled(situation: Situation) -> Iterator[Throttle]:
-    """What the owner's settings leave of the processor."""
+    """Yield the throttles that follow from the owner's settings and schedule."""
     preferences, clock = situation.preferences, situation.clock
     share = preferences.cpu_share_pct
     if share < 100:
@@ -145,7 +146,7 @@ def _settled(situation: Situation) -> Iterator[Throttle]:
 
 
 def _sensed(situation: Situation) -> Iterator[Throttle]:
-    """What temperatures leave of the processor: less and less before it would be a pause."""
+    """Yield the throttles of temperatures that approach their limits."""
     for code, preference, name in WARM:
         most: float | None = getattr(situation.preferences, preference)
         value = None if most is None else situation.readings.number(name)
@@ -163,20 +164,17 @@ def _sensed(situation: Situation) -> Iterator[Throttle]:
 
 
 def soft(verdict: Verdict) -> bool:
-    """Whether work that runs goes on for a dwell before the verdict pauses it."""
     return verdict.reason.code in SOFT
 
 
 def timed(verdict: Verdict) -> bool:
-    """Whether work goes on at once when the verdict ends."""
     return verdict.reason.code in TIMED
 
 
 def paused(
     verdicts: Sequence[Verdict], quiet_ms: int | None, dwell_ms: int, clock: Clock
 ) -> Decision:
-    """A pause for the first of ``verdicts``, all of which have to end. ``quiet_ms``: until when it
-    has to be quiet already because of what is over (UTC)."""
+    """Return a pause for the first verdict. It ends after all of them, and after ``quiet_ms``."""
     first = verdicts[0]
     resume_ms: int | None = None
     sure: Sure = ""
@@ -191,19 +189,19 @@ def paused(
             sure = "not before"
         else:
             sure = "about" if any(each.estimated for each in verdicts) else "at"
-        if resume_ms <= clock.utc_ms:  # what should have ended has not: nobody knows when it will
+        if resume_ms <= clock.utc_ms:  # overdue, so the end is unknown
             resume_ms, sure = None, ""
     return Decision("pause", 0, first.reason, False, resume_ms, sure, first.way)
 
 
 def settling(quiet_ms: int, dwell_ms: int) -> Decision:
-    """A pause because something spoke against computing until just now."""
+    """Return the pause that waits out the dwell time after all limits have cleared."""
     reason = Reason("settling", "dwell_s", limit=dwell_ms / 1000)
     return Decision("pause", 0, reason, False, quiet_ms, "at", Way("time"))
 
 
 def running(throttle: Throttle, finishing: bool) -> Decision:
-    """Work goes on with a share of the processor; ``finishing``: nothing new is begun."""
+    """Return the decision to run with ``throttle``. If ``finishing``, no new unit starts."""
     share, reason = throttle.share_pct, throttle.reason
     return Decision(
         "run" if share == 100 else "throttle",
@@ -220,8 +218,7 @@ def running(throttle: Throttle, finishing: bool) -> Decision:
 
 
 def open_until(preferences: Preferences, clock: Clock, plan: Plan | None = None) -> int | None:
-    """By when work that is begun now has to be done (UTC): before the planned departure, and before
-    the owner's hours end. ``None``: whenever. What has passed already leaves time for nothing."""
+    """Return the next departure or end of the allowed hours (UTC; may be past), or ``None``."""
     ends: list[int] = []
     if plan is not None and plan.departs_ms + battery.PLAN_LAPSES_MS > clock.utc_ms:
         ends.append(plan.departs_ms)
@@ -232,10 +229,7 @@ def open_until(preferences: Preferences, clock: Clock, plan: Plan | None = None)
 
 
 def permission(decision: Decision, ends_at: Millis | None) -> Permission:
-    """What a decision allows the node; ``ends_at`` is :func:`open_until` by the node's own clock.
-
-    Where somebody is about to drive, or to use the machine, everything ends at once.
-    """
+    """Turn a decision into a permission. ``ends_at`` is :func:`open_until`, made monotonic."""
     if decision.action == "pause":
         leaves = decision.reason.code in LEAVES
         return Permission("leave" if leaves else "pause", False, None, decision.sentence)

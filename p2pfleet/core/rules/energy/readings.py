@@ -8,14 +8,14 @@ from p2pfleet.core.model.energy import KINDS, Flag, Reading, Sensors
 from p2pfleet.core.model.ids import Millis
 
 AHEAD_MS = 1_000
-"""A reading may be so much newer than the decision; one that is more comes from a wrong clock."""
+"""A reading further in the future than this comes from a wrong clock."""
 
 
 _NEVER = Millis(-(2**128))
 
 
 class Readings:
-    """A look at the sensors at one time; remembers when the first of what was read grows stale."""
+    """A view of the sensors at one time. ``stale_at`` is when the first value read goes stale."""
 
     __slots__ = ("_alive", "_believed", "_latest", "_now", "_stale_ms", "sensors", "stale_at")
 
@@ -36,9 +36,9 @@ class Readings:
         return _NEVER if at is None or at > self._latest else at
 
     def number(self, name: str) -> float | None:
-        """What the sensor says; ``None`` if that is unknown, stale, or cannot be."""
+        """Return a sensor's value; ``None`` if it is unknown, stale or implausible."""
         believed = self._believed
-        if name in believed:  # several limits look at some of them
+        if name in believed:  # several limits read the same sensors
             return believed[name]
         believed[name] = None
         reading: Reading | None = getattr(self.sensors, name)
@@ -58,7 +58,7 @@ class Readings:
         return value
 
     def flag(self, name: str) -> bool | None:
-        """The same of a sensor that says yes or no."""
+        """Return :meth:`number` as a boolean."""
         value = self.number(name)
         return None if value is None else bool(value)
 
@@ -68,14 +68,11 @@ class Readings:
         return frozenset(self._believed)
 
     def heard(self, name: str) -> bool:
-        """Whether the sensor ever said anything, if only that it does not know."""
+        """Whether the sensor has ever reported, even if only "unknown"."""
         return getattr(self.sensors, name) is not None
 
     def silent_ms(self, names: Sequence[str]) -> int | None:
-        """How long ago one of the sensors said something that can be; ``None``: none ever did.
-
-        A source that is alive says again what it had said before.
-        """
+        """Return the age of the newest plausible value, counting heartbeats; ``None`` if none."""
         last: int | None = None
         for name in names:
             said: Reading | Flag | None = getattr(self.sensors, name)

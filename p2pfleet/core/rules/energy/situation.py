@@ -24,15 +24,14 @@ from p2pfleet.core.rules.energy.week import share_at
 
 
 class Solar(msgspec.Struct, frozen=True):
-    """Whether the sun counts as enough, and since when that seems to have changed."""
+    """Whether the solar surplus counts as sufficient, and since when a change is pending."""
 
     enough: bool = False
     since: Millis | None = None
 
 
 class Past(msgspec.Struct, frozen=True):
-    """What earlier decisions left behind. ``latched`` are the limits that were overstepped and not
-    made good since; ``units`` is how many units are running."""
+    """State from earlier decisions: limits ``latched`` as exceeded, usage, and running units."""
 
     latched: tuple[Code, ...] = ()
     solar: Solar = Solar()
@@ -41,8 +40,7 @@ class Past(msgspec.Struct, frozen=True):
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """A reason against computing, what ends it, when that is (UTC), and whether that is an
-    estimate. ``missing``: it is only that somebody needs to be heard."""
+    """A reason to pause, its resume condition and time (UTC). ``missing``: a sensor lacks data."""
 
     reason: Reason
     way: Way
@@ -52,8 +50,7 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 class Situation:
-    """All that a decision looks at, at one time. ``window_pct`` is the share of the processor that
-    the owner's hours allow now."""
+    """All inputs of one decision. ``window_pct`` is the CPU share that the schedule allows now."""
 
     __slots__ = (
         "clock", "latches", "order", "past", "plan", "preferences", "readings", "tariff",
@@ -82,7 +79,7 @@ class Situation:
         self.window_pct = share_at(windows, clock.utc_ms, clock) if windows else 100
 
     def missing(self, preference: str, *names: str) -> Verdict:
-        """What to say if none of the sensors can be believed, or none says what is needed."""
+        """Return the verdict for a preference whose sensors give no usable value."""
         silent_ms = self.readings.silent_ms(names)
         if silent_ms is not None and silent_ms < self.preferences.stale_after_s * 1000:
             silent_ms = None
@@ -92,34 +89,34 @@ class Situation:
         return Verdict(reason, Way("heard", names), missing=True)
 
     def latched(self, code: Code) -> bool:
-        """Whether a limit was overstepped before."""
+        """Whether the limit was exceeded at the previous decision."""
         return code in self.past.latched
 
     def latch(self, code: Code) -> None:
-        """Remember that a limit is overstepped, or is not known to be made good."""
+        """Mark a limit as exceeded, so that its resume threshold applies next time."""
         if code not in self.latches:
             self.latches.append(code)
 
     def keep_latch(self, code: Code) -> None:
-        """What was overstepped and cannot be seen now is not made good."""
+        """Keep a limit latched while its sensor is missing."""
         if self.latched(code):
             self.latch(code)
 
 
 Limit = Callable[[Situation], Verdict | None]
-"""What one thing has to say against computing; ``None``: nothing."""
+"""One limit: returns its reason to pause, or ``None``."""
 
 
 @cache
 def is_so(name: str, value: bool) -> Way:
-    """The way out that a sensor says yes, or no."""
+    """Return the resume condition that a boolean sensor has ``value``."""
     return Way("reading", (name,), "is", float(value))
 
 
 def unless(
     situation: Situation, preference: str, name: str, wanted: bool, code: Code
 ) -> Verdict | None:
-    """Speaks against computing unless a sensor says what is ``wanted``; if a preference is on."""
+    """If ``preference`` is on, pause unless the boolean sensor ``name`` is ``wanted``."""
     if not getattr(situation.preferences, preference):
         return None
     value = situation.readings.flag(name)

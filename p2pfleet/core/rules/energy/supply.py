@@ -15,9 +15,11 @@ _START = attrgetter("start_ms")
 
 
 def surplus_w(readings: Readings) -> float | None:
-    """What the sun gives beyond what the house needs without this node: W, 0 at the least; ``None``
-    if it is not known. What the house's battery gives is no sun. A house of whose battery nothing
-    was ever heard has none; of this node's own watts, what is not known is not put back."""
+    """Return the solar surplus as it would be without this node; ``None`` if unknown.
+
+    Discharge of the home battery is no surplus. A battery that never reported, and an unknown draw
+    of this node, count as 0.
+    """
     grid = readings.number("grid_power_w")
     battery = readings.number("home_battery_power_w")
     if grid is None or (battery is None and readings.heard("home_battery_power_w")):
@@ -27,8 +29,7 @@ def surplus_w(readings: Readings) -> float | None:
 
 
 def sunshine(solar: Solar, surplus: float | None, preferences: Preferences, now: Millis) -> Solar:
-    """Whether the sun counts as enough now: a surplus has to last before it does, and a lack
-    before it does not. What is not known is not enough at once."""
+    """Update the solar state, with hysteresis and delays. An unknown surplus resets it at once."""
     if surplus is None:
         return Solar()
     if solar.enough:
@@ -46,8 +47,7 @@ def sunshine(solar: Solar, surplus: float | None, preferences: Preferences, now:
 
 
 def source(situation: Situation) -> Verdict | None:
-    """``power_source``. Cheap is what is neither dearer than ``max_price_per_kwh`` nor dirtier than
-    ``max_carbon_g_per_kwh``; a limit that is off limits nothing."""
+    """Apply ``power_source``. Cheap power is within the price and carbon limits that are set."""
     wanted = situation.preferences.power_source
     if wanted == "any" or (wanted != "cheap" and situation.past.solar.enough):
         return None
@@ -78,7 +78,7 @@ def _sun(situation: Situation) -> Verdict:
 
 
 def _dear(situation: Situation) -> Verdict | None:
-    """That power is too dear, or too dirty, or that nobody knows."""
+    """Return the verdict if price or carbon intensity is too high or unknown."""
     preferences, tariff = situation.preferences, situation.tariff
     found: Verdict | None = None
     for code, preference, name, most, stretches in _prices(preferences, tariff):
@@ -112,13 +112,12 @@ def _prices(
 
 
 def cheap_at(preferences: Preferences, tariff: Tariff, after_ms: int) -> int | None:
-    """When the tariff next begins to keep every limit on price and carbon (UTC); ``None`` if that
-    is not known, or the tariff keeps them at ``after_ms`` already."""
+    """Return when the tariff next meets all limits (UTC); ``None`` if unknown or it does now."""
     limits = [
         (name, most, stretches) for _, _, name, most, stretches in _prices(preferences, tariff)
     ]
     at, agreed, turn = after_ms, 0, 0
-    while agreed < len(limits):  # until no limit puts it off any further
+    while agreed < len(limits):  # until no limit postpones it further
         name, most, stretches = limits[turn % len(limits)]
         found = _kept_at(stretches, name, most, at)
         if found is None:
@@ -128,7 +127,7 @@ def cheap_at(preferences: Preferences, tariff: Tariff, after_ms: int) -> int | N
 
 
 def _kept_at(stretches: tuple[Stretch, ...], name: str, most: float, from_ms: int) -> int | None:
-    """When stretches first keep a limit, ``from_ms`` or later (UTC)."""
+    """Return the first time from ``from_ms`` on at which the value is at most ``most``."""
     place = bisect_right(stretches, from_ms, key=_START)
     for stretch in stretches[max(0, place - 1) :]:
         if stretch.value <= most and stretch.end_ms > from_ms and plausible(name, stretch.value):
@@ -137,7 +136,7 @@ def _kept_at(stretches: tuple[Stretch, ...], name: str, most: float, from_ms: in
 
 
 def next_change(tariff: Tariff, after_ms: int) -> int | None:
-    """When a stretch of the tariff next begins or ends (UTC)."""
+    """Return when a period of the tariff next begins or ends (UTC)."""
     edges = []
     for stretches in (tariff.price, tariff.carbon):
         place = bisect_right(stretches, after_ms, key=_START)
@@ -149,7 +148,7 @@ def next_change(tariff: Tariff, after_ms: int) -> int | None:
 
 
 def value_at(stretches: tuple[Stretch, ...], utc_ms: int, name: str) -> float | None:
-    """What a tariff says for ``utc_ms`` of the sensor ``name``, if anything that can be."""
+    """Return the tariff's value for the sensor ``name`` at ``utc_ms``, if it is plausible."""
     place = bisect_right(stretches, utc_ms, key=_START)
     if place == 0:
         return None

@@ -15,18 +15,17 @@ from p2pfleet.core.model.energy import DAY_MINUTES, Clock, Departure, Plan, Wind
 WEEK_MINUTES = 7 * DAY_MINUTES
 MINUTE_MS = 60_000
 DAY_MS = DAY_MINUTES * MINUTE_MS
-_THURSDAY = 3  # 1970-01-01 was one
+_THURSDAY = 3  # the weekday of 1970-01-01
 
 
 def local_ms(utc_ms: int, clock: Clock) -> int:
-    """What clocks on the wall show at ``utc_ms``, as milliseconds since 1970."""
+    """Convert UTC to local time, both in milliseconds since 1970."""
     changed = clock.changes_ms is not None and utc_ms >= clock.changes_ms
     return utc_ms + 1000 * (clock.next_offset_s if changed else clock.offset_s)
 
 
 def utc_of(local: int, clock: Clock, after_ms: int) -> int:
-    """When clocks on the wall first show ``local`` or later, ``after_ms`` (UTC), at which they show
-    something earlier."""
+    """Return the first UTC time after ``after_ms`` at which local time reaches ``local``."""
     change = clock.changes_ms
     if change is not None and after_ms >= change:
         return local - 1000 * clock.next_offset_s
@@ -37,24 +36,23 @@ def utc_of(local: int, clock: Clock, after_ms: int) -> int:
 
 
 def day_of(utc_ms: int, clock: Clock) -> int:
-    """The local date, as days since 1970."""
+    """Return the local date, in days since 1970."""
     return local_ms(utc_ms, clock) // DAY_MS
 
 
 def midnight(clock: Clock) -> int:
-    """When the next local day begins (UTC)."""
+    """Return the start of the next local day (UTC)."""
     return utc_of((day_of(clock.utc_ms, clock) + 1) * DAY_MS, clock, clock.utc_ms)
 
 
 def weekday_of(local: int) -> int:
-    """The day of the week, Monday 0."""
+    """Return the day of the week; Monday is 0."""
     return (local // DAY_MS + _THURSDAY) % 7
 
 
 @lru_cache(maxsize=64)
 def timetable(windows: Windows) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """The week as stretches: the minutes of the week at which they begin (Monday 0:00 is 0, and the
-    first), and the share of the processor that each allows (percent; 0: closed)."""
+    """Return the week as a step function: start minutes from Monday 0:00, and their CPU shares."""
     spans: list[tuple[int, int, int]] = []
     for window in windows:
         lasts = (window.end_minute - window.start_minute) % DAY_MINUTES or DAY_MINUTES
@@ -78,7 +76,7 @@ def timetable(windows: Windows) -> tuple[tuple[int, ...], tuple[int, ...]]:
 
 
 def share_at(windows: Windows, utc_ms: int, clock: Clock) -> int:
-    """Which share of the processor the week allows at ``utc_ms`` (percent; 0: none)."""
+    """Return the CPU share in percent that the schedule allows at ``utc_ms``."""
     starts, shares = timetable(windows)
     return shares[bisect_right(starts, _minute(local_ms(utc_ms, clock))) - 1]
 
@@ -86,11 +84,10 @@ def share_at(windows: Windows, utc_ms: int, clock: Clock) -> int:
 def next_time(
     windows: Windows, clock: Clock, wanted: Callable[[int], bool], from_ms: int
 ) -> int | None:
-    """When the week first allows a share that is ``wanted``, ``from_ms`` or later (UTC); ``None``
-    if it never does."""
+    """Return the first time from ``from_ms`` on (UTC) whose share is ``wanted``, or ``None``."""
     starts, shares = timetable(windows)
     at = from_ms
-    # Once round the week, once more for an hour that comes twice, and the change of the clocks.
+    # Enough steps for a whole week, a repeated hour and the clock change itself.
     for _ in range(2 * len(starts) + 3):
         local = local_ms(at, clock)
         minute = _minute(local)
@@ -105,10 +102,7 @@ def next_time(
 
 
 def next_departure(departures: Sequence[Departure], clock: Clock, lapses_ms: int) -> Plan | None:
-    """The first of the weekly trips that has not passed ``lapses_ms`` ago; ``None``: there is none.
-
-    Of several at one time the longest is meant.
-    """
+    """Return the first weekly trip that left less than ``lapses_ms`` ago or is still to come."""
     found: list[tuple[int, float]] = []
     now = local_ms(clock.utc_ms, clock)
     for departure in departures:
@@ -128,7 +122,7 @@ def next_departure(departures: Sequence[Departure], clock: Clock, lapses_ms: int
 
 
 def first_trip(*plans: Plan | None) -> Plan | None:
-    """The earliest of several plans, of which some may be none; the longest of one time."""
+    """Return the earliest plan; of simultaneous ones, the longest trip."""
     known = [plan for plan in plans if plan is not None]
     return min(known, key=lambda plan: (plan.departs_ms, -plan.trip_km), default=None)
 

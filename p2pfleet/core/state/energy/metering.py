@@ -20,12 +20,11 @@ from p2pfleet.core.rules.energy import supply
 from p2pfleet.core.rules.energy.readings import Readings
 
 ENDED_MAX: Final = 4096
-"""So many units may have ended before it wants to settle."""
+"""The number of ended units at which the accounts should be settled early."""
 
 
 class _Run(msgspec.Struct):
-    """A unit that runs, or did. ``since`` is from when on its time was not yet counted,
-    ``counted_us`` what was; ``used_us`` is what it used in all (``None``: nobody knows)."""
+    """One execution. ``counted_us`` was billed up to ``since``; ``used_us`` is its CPU total."""
 
     job: JobId
     unit: int
@@ -37,7 +36,7 @@ class _Run(msgspec.Struct):
 
 
 class Accounts:
-    """Which units run, and what they are to be billed. Times are the monotonic clock's."""
+    """The executions that have yet to be billed. Times are monotonic."""
 
     def __init__(self) -> None:
         self._running: dict[int, _Run] = {}
@@ -46,24 +45,22 @@ class Accounts:
 
     @property
     def busy(self) -> bool:
-        """Whether a unit runs, or has since the last settlement."""
+        """Whether a unit is running, or has run since the last :meth:`settle`."""
         return bool(self._running or self._ended)
 
     @property
     def full(self) -> bool:
-        """Whether so many units have ended that it should settle."""
+        """Whether :meth:`settle` should be called early."""
         return len(self._ended) >= ENDED_MAX
 
     def began(self, job: JobId, unit: int, now: Millis) -> int:
-        """A unit begins to run; returns what to name this run by. It may be run twice at once:
-        when it was withdrawn, and begun anew before its first run has stopped."""
+        """Start an execution and return its handle. A withdrawn and restarted unit has two."""
         self._next += 1
         self._running[self._next] = _Run(job, unit, now)
         return self._next
 
     def ended(self, run: int, used_us: int | None, now: Millis) -> None:
-        """A run has ended: with an output, after ``used_us`` of processor time, or (``None``)
-        without."""
+        """End an execution with its CPU time, or with ``None`` if it gave no output."""
         ended = self._running.pop(run)
         ended.used_us, ended.ended_at, ended.executed = used_us, now, used_us is not None
         self._ended.append(ended)
@@ -71,10 +68,10 @@ class Accounts:
     def settle(
         self, interval: Interval, around: Circumstances, config: MeterConfig, now: Millis
     ) -> list[Entry]:
-        """The lines for what was metered up to ``now``, since the last time.
+        """Return the ledger entries for an interval that ends ``now``.
 
-        Their energy adds up to this node's part of the interval, and what a car needed to be awake
-        beside it. Each unit that ended with an output counts in one of them, and only in one.
+        They sum to this node's share plus any cost of keeping a car awake. Each executed unit is
+        counted in exactly one entry.
         """
         own_us = round(max(0.0, interval.own_cpu_s) * 1_000_000)
         bills = self._bills(own_us, now)
@@ -104,8 +101,7 @@ class Accounts:
         return entries
 
     def _bills(self, own_us: int, now: Millis) -> list[tuple[_Run, int]]:
-        """The units that ran since the last settlement, each with the microseconds of processor
-        time that it is billed now."""
+        """Return each execution since the last call, with the CPU microseconds to bill now."""
         bills: list[tuple[_Run, int]] = []
         left_us = own_us
         guessed: list[tuple[_Run, int]] = []
@@ -117,7 +113,7 @@ class Accounts:
             else:
                 until = now if run.ended_at is None else run.ended_at
                 guessed.append((run, max(0, until - run.since) * 1000))
-        # Whoever was frozen meanwhile used less than the time that passed.
+        # A frozen sandbox used less than the elapsed time.
         wanted = sum(asked for _, asked in guessed)
         for run, asked in guessed:
             billed = asked if wanted <= left_us else asked * max(0, left_us) // wanted
@@ -137,7 +133,7 @@ def circumstances(
     stale_ms: int,
     keeps_awake: bool = False,
 ) -> Circumstances:
-    """How things stand, from what the policy knows: what the house says now, else the tariff."""
+    """Return the current conditions, from the house's sensors or else from the tariff."""
     readings = Readings(sensors, stale_ms, now)
     price = readings.number("price_per_kwh")
     if price is None:

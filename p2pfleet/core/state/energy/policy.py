@@ -39,22 +39,18 @@ AUTO = Order()
 
 
 class PolicyUpdate(msgspec.Struct, frozen=True, array_like=True):
-    """From ``at`` on, sensors left so much of the processor (percent)."""
+    """The CPU share in percent that the sensors allowed from ``at`` on."""
 
     at: Millis
     share_pct: int
 
 
 class Energy(msgspec.Struct):
-    """``action`` and ``share_pct`` are what was decided last (``None``: nothing yet), ``since`` is
-    when they last changed.
+    """The policy's state. ``action`` and ``share_pct`` have been in force ``since`` then.
 
-    ``recent`` is what sensors have left of the processor during the dwell, only as much of it as
-    the least since then needs: ascending in time and share. ``soft_since`` is since when there has
-    been a reason that has to last. ``asked_at`` is when the last decision was made.
-
-    All of it may be written down and read again within one run of the machine. Of another run,
-    where the monotonic clock began anew, only ``used`` is worth anything: ``Energy(used=...)``.
+    ``recent`` is a monotonic queue whose head is the lowest share within the dwell time.
+    ``soft_since`` is when a ``SOFT`` reason appeared, and ``asked_at`` the time of the last
+    decision. Times are monotonic, so only ``used`` is valid after a reboot.
     """
 
     used: Used = Used()
@@ -80,9 +76,10 @@ class Energy(msgspec.Struct):
         order: Order = AUTO,
         units: int = 0,
     ) -> Decision:
-        """What the machine does from now on; to be asked again when anything of this changes, and
-        at :meth:`deadline`. ``units`` is how many units are running. Nothing that the sensors can
-        say makes it raise."""
+        """Decide, with ``units`` running. Call again when an input changes, and at the deadline.
+
+        No sensor value makes it raise.
+        """
         now = clock.now
         if self.asked_at is not None and now < self.asked_at:
             self._began_anew(now)
@@ -101,11 +98,10 @@ class Energy(msgspec.Struct):
         return msgspec.structs.replace(decision, sentence=sentence(decision, clock))
 
     def deadline(self) -> Millis | None:
-        """When it wants to be asked again, if nothing changes until then (monotonic clock);
-        ``None`` before the first decision."""
+        """Return when to decide again (monotonic); ``None`` before the first decision."""
         return self.ask_at
 
-    # ---- against flapping --------------------------------------------------------------------
+    # ---- debouncing -------------------------------------------------------------------------
 
     def _decided(
         self, judged: policy.Judgement, preferences: Preferences, clock: Clock, order: Order
@@ -133,7 +129,7 @@ class Energy(msgspec.Struct):
     def _lasting(
         self, verdicts: tuple[Verdict, ...], now: Millis, dwell_ms: int
     ) -> tuple[Verdict, ...]:
-        """The verdicts without those that have to last before they pause what runs."""
+        """Return the verdicts, without soft ones that are too recent to pause running work."""
         if not any(map(policy.soft, verdicts)):
             self.soft_since = None
             return verdicts
@@ -144,7 +140,7 @@ class Energy(msgspec.Struct):
         return tuple(verdict for verdict in verdicts if not policy.soft(verdict))
 
     def _remember(self, share_pct: int, now: Millis, dwell_ms: int) -> None:
-        """Keep ``recent`` so that its first step is the least share within the dwell."""
+        """Add a share to ``recent``, keeping the minimum within the dwell time at its head."""
         recent = self.recent
         while recent and recent[-1].share_pct > share_pct:
             recent.pop()
@@ -154,16 +150,16 @@ class Energy(msgspec.Struct):
             recent.pop(0)
 
     def _began_anew(self, now: Millis) -> None:
-        """The clock runs behind what was written down: of the times nothing is worth anything."""
+        """Discard all timestamps, because the monotonic clock has restarted."""
         self.recent = [PolicyUpdate(now, 0)]
         self.soft_since = None
         self.solar = Solar()
         self.action = None if self.action is None else "pause"
 
-    # ---- what was used -----------------------------------------------------------------------
+    # ---- usage ------------------------------------------------------------------------------
 
     def _meter(self, readings: Readings, clock: Clock) -> None:
-        """Count what was used since the last decision; a new day, or a new stay, begins at 0."""
+        """Add the usage since the last decision. A new day or parking session starts at 0."""
         used, day = self.used, day_of(clock.utc_ms, clock)
         if used.day is None or day > used.day:
             session_kwh = used.session_kwh if limits.has_car(readings) else 0.0
@@ -195,7 +191,7 @@ class Energy(msgspec.Struct):
         else:
             self.solar = Solar()
 
-    # ---- when to be asked again --------------------------------------------------------------
+    # ---- the next decision ------------------------------------------------------------------
 
     def _set_deadline(self, situation: Situation, verdicts: tuple[Verdict, ...]) -> None:
         preferences, clock = situation.preferences, situation.clock
@@ -216,14 +212,14 @@ class Energy(msgspec.Struct):
         if preferences.windows:
             other = partial(ne, situation.window_pct)
             times.append(next_time(preferences.windows, clock, other, clock.utc_ms))
-        times.append(midnight(clock))  # what was used begins at 0 then
+        times.append(midnight(clock))  # daily usage resets then
         ahead_ms = now - clock.utc_ms
         moments += [time + ahead_ms for time in times if time is not None]
         self.ask_at = Millis(min([each for each in moments if each is not None and each > now]))
 
 
 def _grown(before: float | None, count: float | None) -> float:
-    """By how much a count has grown; one that fell began anew."""
+    """Return a counter's increase. One that fell has restarted from 0."""
     if before is None or count is None:
         return 0.0
     return count - before if count >= before else count

@@ -41,7 +41,7 @@ class ClockSkew(msgspec.Struct):
         self._estimate()
 
     def left(self, peer: PeerId) -> None:
-        """Forget a disconnected peer whose clock differs, unless enough others share the blame."""
+        """Forget a disconnected peer whose clock differs, if too few are known to trust it."""
         if len(self.heard) < PEERS_MIN and abs(self.heard.get(peer, 0)) > CLOCK_SKEW_MS:
             del self.heard[peer]
             self._estimate()
@@ -83,7 +83,7 @@ class ClockSkew(msgspec.Struct):
 
     @property
     def warning(self) -> str:
-        """What the owner should do about it; empty if the clocks agree."""
+        """The warning for the owner; empty if the clocks agree."""
         ahead = self.lead_ms
         if ahead is None or abs(ahead) <= CLOCK_SKEW_MS:
             return ""

@@ -21,15 +21,14 @@ FOREIGN_MAX = 256
 
 
 class Membership(msgspec.Struct):
-    """Connected peers (in order of connection), their records, and those seen earlier.
+    """The peers that this node knows.
 
-    ``listed``, ``listed_after`` and ``listed_volunteers`` are the answers of :meth:`present`,
-    :meth:`present_after` and :meth:`volunteers`, until somebody comes, goes or says something new
-    of itself. ``subnets`` are where peers were
-    connected from, if the network wants to know. ``foreign`` are peers without a version of the
-    protocol in common, with the oldest that they speak. ``offers`` are the last offers of connected
-    peers, with their times of arrival; ``older`` are the connected peers that make none.
-    ``untimely`` are the last hellos of connected peers that this machine's clock made it ignore.
+    - ``connected``: in order of connection; true once the peer's Hello is accepted.
+    - ``foreign``: peers with no protocol version in common, and their oldest version.
+    - ``subnets``: where peers connected from, if the network caps votes per subnet.
+    - ``offers``: connected peers' last offers and arrival times. ``older`` peers make none.
+    - ``untimely``: connected peers' last Hellos that were ignored because of clock skew.
+    - ``listed*``: caches of :meth:`present`, :meth:`present_after` and :meth:`volunteers`.
     """
 
     terms: NetworkTerms
@@ -46,13 +45,13 @@ class Membership(msgspec.Struct):
     listed_volunteers: tuple[PeerId, ...] | None = None
 
     def hello(self, peer: PeerId) -> list[Send]:
-        """The first message to a new connection, once the node's own record is signed."""
+        """Return the Hello for a new connection, once the node's own record is signed."""
         if self.own is None:
             return []
         return [Send((peer,), hello(self.terms.id, self.own.sealed))]
 
     def connect(self, peer: PeerId, address: str) -> list[Send]:
-        """A connection stands, from (or to) this address."""
+        """Register a connection with the remote ``address``, and greet the peer."""
         self.connected[peer] = False
         if self.terms.votes_a_subnet:
             if len(self.subnets) >= RECORDS_MAX and peer not in self.subnets:
@@ -66,10 +65,7 @@ class Membership(msgspec.Struct):
         return next((peer for peer in peers if peer not in self.connected), next(iter(peers)))
 
     def corner(self, peer: PeerId, others: Iterable[PeerId]) -> bool:
-        """Whether as many of ``others`` as the network allows are of the same subnet as ``peer``.
-
-        Of a peer that was never connected to this node nothing is known, so it is not held back.
-        """
+        """Whether ``others`` fill the cap of the subnet of ``peer``. An unknown subnet has none."""
         mine = self.subnets.get(peer, "")
         theirs = (self.subnets.get(other, "") for other in others if other != peer)
         return crowded(mine, theirs, self.terms.votes_a_subnet)
@@ -82,7 +78,7 @@ class Membership(msgspec.Struct):
         self._changed()
 
     def differ(self, peer: PeerId, oldest: int) -> None:
-        """A peer turned out to speak other versions of the protocol."""
+        """Note a peer that has no protocol version in common with this node."""
         if len(self.foreign) >= FOREIGN_MAX and peer not in self.foreign:
             self.foreign.pop(next(iter(self.foreign)))
         self.foreign[peer] = oldest
@@ -111,27 +107,27 @@ class Membership(msgspec.Struct):
         return first
 
     def here(self, peer: PeerId) -> bool:
-        """Whether this peer is connected and has said hello."""
+        """Whether the peer is present: connected, and its Hello accepted."""
         return self.connected.get(peer, False)
 
     def current(self, peer: PeerId) -> bool:
-        """Whether this peer is here, and not one of the ``older`` ones."""
+        """Whether the peer is present and speaks protocol 1.2 or later."""
         return self.here(peer) and peer not in self.older
 
     def numeric_class(self, peer: PeerId) -> bytes:
-        """The numeric class that a peer says it is of; empty if it is not known."""
+        """Return a peer's declared numeric class; empty if unknown."""
         own = None if self.own is None else self.own.record
         record = own if own is not None and own.peer == peer else self.records.get(peer)
         return b"" if record is None else record.capability.numeric_class
 
     def present(self) -> tuple[PeerId, ...]:
-        """Everybody who is here, sorted."""
+        """Return the present peers, sorted."""
         if self.listed is None:
             self.listed = tuple(sorted(peer for peer, greeted in self.connected.items() if greeted))
         return self.listed
 
     def present_after(self, first: PeerId) -> tuple[PeerId, ...]:
-        """Everybody who is here, sorted but for one peer that comes first, if it is here."""
+        """Return the present peers, with ``first`` in front if it is present."""
         if not self.here(first):
             return self.present()
         known = self.listed_after.get(first)
@@ -146,7 +142,7 @@ class Membership(msgspec.Struct):
         return tuple(p for p in self.present() if p in records and "volunteer" in records[p].roles)
 
     def volunteers(self) -> tuple[PeerId, ...]:
-        """Everybody here who says that it runs strangers' units, sorted."""
+        """Return the present volunteers whose grade allows untrusted work, sorted."""
         if self.listed_volunteers is None:
             self.listed_volunteers = tuple(
                 peer

@@ -21,16 +21,14 @@ TOLD_MAX = 256
 
 
 class PublisherLiveness(msgspec.Struct):
-    """The newest ``record`` of a publisher that reached this node, when it did (``at``), and by
-    peer the sequence of the one that it is known to have (``told``)."""
+    """A publisher's newest record, its arrival time, and the sequence that each peer has."""
 
     record: VerifiedRecord | None = None
     at: Millis | None = None
     told: dict[PeerId, int] = {}
 
     def take(self, verified: VerifiedRecord, source: PeerId, now: Millis, wall_ms: int) -> None:
-        """``source`` hands a record of the publisher on. One that is no newer, or was signed too
-        long ago to say anything of now, changes nothing."""
+        """Take a record forwarded by ``source``, unless it is stale or not newer."""
         sequence = verified.record.sequence
         if len(self.told) < TOLD_MAX or source in self.told:
             self.told[source] = max(sequence, self.told.get(source, 0))
@@ -41,11 +39,11 @@ class PublisherLiveness(msgspec.Struct):
         self.record, self.at = verified, now
 
     def fresh(self, now: Millis) -> bool:
-        """Whether the publisher has been heard of lately."""
+        """Whether a new record arrived within ``SEEN_MS``."""
         return self.at is not None and now - self.at < SEEN_MS
 
     def tell(self, peer: PeerId, now: Millis) -> list[Send]:
-        """Hand the record on to a peer that is not known to have it."""
+        """Forward the record to a peer that is not known to have it."""
         if self.record is None or not self.fresh(now) or peer == self.record.record.peer:
             return []
         sequence = self.record.record.sequence
@@ -56,5 +54,4 @@ class PublisherLiveness(msgspec.Struct):
         return [Send((peer,), Deliver(self.record.sealed))]
 
     def left(self, peer: PeerId) -> None:
-        """``peer`` is not here any more."""
         self.told.pop(peer, None)

@@ -1,6 +1,6 @@
 """Each peer's reputation from this node's own jobs, and the proofs against it.
 
-Totals cover ended jobs. The moves of an open job are kept separately, because a later move may
+Totals cover ended jobs. The updates of an open job are kept separately, because a later update may
 replace an earlier one. Only a job's publisher judges it, so these are this node's records as a
 publisher, per model class. They weight votes in its trust snapshots, and otherwise only decide
 which peers it works with.
@@ -20,8 +20,7 @@ Key = tuple[str, PeerId]
 
 
 class ReputationTable(msgspec.Struct):
-    """``moves`` by open job, then by peer and unit, in the order in which they were made;
-    ``current`` are totals and moves together."""
+    """``updates`` are by open job, peer and unit, in order; ``current`` adds them to ``totals``."""
 
     totals: dict[Key, Record] = {}
     classes: dict[JobId, str] = {}
@@ -30,7 +29,7 @@ class ReputationTable(msgspec.Struct):
     proved: dict[PeerId, str] = {}
 
     def record(self, peer: PeerId, model_class: str | None = None) -> Record:
-        """A peer's record in one class, or over all of them."""
+        """Return a peer's record in one model class, or over all of them."""
         faults = int(peer in self.proved)
         if model_class is not None:
             found = self.current.get((model_class, peer), Record())
@@ -44,29 +43,29 @@ class ReputationTable(msgspec.Struct):
         return Record(agreed, contradicted, milli, faults)
 
     def peers(self) -> list[PeerId]:
-        """Everybody of whom anything is known, sorted."""
+        """Return all peers with a record or a proved fault, sorted."""
         return sorted({peer for _, peer in self.current} | set(self.proved))
 
     def honest(self, peer: PeerId) -> bool:
-        """Whether nothing is proved against a peer."""
+        """Whether no fault of the peer is proved."""
         return peer not in self.proved
 
     def served(self, peer: PeerId, model_class: str) -> bool:
-        """Whether this node counts a peer's claims, and its votes where it is the judge."""
+        """Whether this node counts a peer's claims and, as a publisher, its votes."""
         return peer not in self.proved and served(self.current.get((model_class, peer), Record()))
 
     def restore(self, row: RecordRow) -> None:
-        """Put a total back."""
+        """Restore a stored total."""
         self.totals[row.model_class, row.peer] = row.record
         self.current[row.model_class, row.peer] = row.record
 
     def open(self, job: JobId, model_class: str) -> None:
-        """A job of this node's own begins to move records."""
+        """Start collecting the updates of an own job."""
         self.classes[job] = model_class
         self.moves.setdefault(job, {})
 
     def move(self, job: JobId, rows: list[ReputationUpdate]) -> None:
-        """Count moves; one of a (unit, peer) that moved already replaces the earlier one."""
+        """Apply updates. Each replaces any earlier one of its (unit, peer)."""
         name = self.classes[job]
         for row in rows:
             mine = self.moves[job].setdefault(row.peer, {})
@@ -82,9 +81,8 @@ class ReputationTable(msgspec.Struct):
                 self._refold(name, row.peer)
 
     def _moved_later(self, job: JobId, peer: PeerId) -> bool:
-        """Whether a job that was opened later has moved the peer's record, too.
-
-        Order matters, and after a restart only that of the jobs is known.
+        """Whether a later job has updated this record too. Updates must apply in job order, the
+        only order known after a restart.
         """
         for other in reversed(self.moves):
             if other == job:
@@ -102,7 +100,7 @@ class ReputationTable(msgspec.Struct):
         self.current[name, peer] = record
 
     def end(self, job: JobId) -> list[RecordRow]:
-        """The job has ended: its moves become part of the totals."""
+        """Add an ended job's updates to the totals, and return the changed totals."""
         name = self.classes.pop(job, None)
         moves = self.moves.pop(job, {})
         rows = []
@@ -117,21 +115,21 @@ class ReputationTable(msgspec.Struct):
         return rows
 
     def drop(self, job: JobId) -> None:
-        """The job had ended before: its moves are in the totals already."""
+        """Discard the updates of a job that the totals already include."""
         name = self.classes.pop(job, None)
         for peer in self.moves.pop(job, {}):
             if name is not None:
                 self._refold(name, peer)
 
     def prove(self, peer: PeerId, fault: str) -> bool:
-        """A fault of a peer is proved; ``True`` if it was not known yet."""
+        """Record a proved fault; return whether it is the peer's first."""
         if peer in self.proved:
             return False
         self.proved[peer] = fault
         return True
 
     def snapshot(self, model_class: str) -> tuple[PeerChecks, ...]:
-        """The records of a class for a trust snapshot: those with the most checks, by key."""
+        """Return the records with the most checks, sorted by key, for a trust snapshot."""
         known = [
             (record.checks, peer)
             for (name, peer), record in self.current.items()

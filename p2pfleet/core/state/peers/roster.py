@@ -33,15 +33,15 @@ _STRANGER = Reject("the sender does not belong to this closed network")
 _UNKNOWN = Ignore("who signed it is not known to belong to this closed network")
 
 Named = tuple[PeerId, PeerId]
-"""An invitation's key, and the peer that it names."""
+"""An invitation's key, and the peer that it admits."""
 
 
 class Roster(msgspec.Struct):
-    """Of an open network it says that everybody belongs to it.
+    """The membership list. In an open network, every peer is a member.
 
-    ``vouched`` are the peers that the node's own configuration names: it greets them, so that one
-    who is new hears from them who belongs; nothing else of theirs counts before. ``entries`` and
-    ``named`` follow from ``pages`` and ``acceptances``.
+    ``vouched`` peers are named in the node's configuration. It talks to them before it knows that
+    they are members, so that a new node can fetch the list, but counts nothing that they sign.
+    ``entries`` and ``named`` (the invited peers) are derived from ``pages`` and ``acceptances``.
     """
 
     terms: NetworkTerms
@@ -54,17 +54,15 @@ class Roster(msgspec.Struct):
 
     @property
     def closed(self) -> bool:
-        """Whether the network is closed at all."""
         return self.terms.closed
 
     def member(self, peer: PeerId) -> bool:
-        """Whether ``peer`` belongs to the network."""
         if not self.closed:
             return True
         return belongs(peer, self.entries, self.named, self.terms.owner)
 
     def outside(self, peer: PeerId) -> str:
-        """Why nobody of a closed network talks to ``peer``, and what to do; empty for a member."""
+        """Return why ``peer`` is no member, with advice for its owner; empty for a member."""
         if self.member(peer):
             return ""
         if peer in self.entries:
@@ -75,22 +73,22 @@ class Roster(msgspec.Struct):
         )
 
     def knows(self, peer: PeerId) -> bool:
-        """Whether this node talks to ``peer`` at all."""
+        """Whether this node talks to ``peer``: a member, or vouched for and not removed."""
         if self.member(peer):
             return True
         return peer in self.vouched and peer not in self.entries
 
     def name(self, peer: PeerId) -> str:
-        """What the owner calls a peer, for people; empty if it said nothing."""
+        """Return the name that the network's owner gave a peer or its invitation, if any."""
         entry, by = self.entries.get(peer), self.named.get(peer)
         if entry is not None and entry.name:
             return entry.name
         return "" if by is None else by.invitation.name
 
-    # ---- taking in ---------------------------------------------------------------------------
+    # ---- updates ----------------------------------------------------------------------------
 
     def take_page(self, page: VerifiedMembers) -> Verdict:
-        """Let a page apply from now on, unless it is refused."""
+        """Validate a page and, if it is accepted, apply it."""
         known = self.pages.get(page.members.page)
         sequence = None if known is None else known.members.sequence
         verdict = judge_members(page.members, self.terms, sequence)
@@ -105,7 +103,7 @@ class Roster(msgspec.Struct):
         return verdict
 
     def take_acceptance(self, heard: VerifiedAcceptance, wall_ms: int) -> Verdict:
-        """Let an acceptance count, unless it is refused or others came before it."""
+        """Validate an acceptance and apply it, unless earlier ones used up its invitation."""
         verdict = judge_acceptance(heard, self.terms, wall_ms)
         if not isinstance(verdict, Accept):
             return verdict
@@ -123,16 +121,16 @@ class Roster(msgspec.Struct):
         return ACCEPT
 
     def _settle(self) -> None:
-        """Draw the conclusions; acceptances that were overtaken are kept no longer."""
+        """Recompute the invited peers, and drop the acceptances that no longer count."""
         self.named = invited(self.acceptances.values(), self.entries, self.terms.owner)
         self.acceptances = {
             key: one for key, one in self.acceptances.items() if self.named.get(key[1]) == one
         }
 
-    # ---- letting in --------------------------------------------------------------------------
+    # ---- admission --------------------------------------------------------------------------
 
     def judge_shown(self, shown: VerifiedAdmission, me: PeerId, wall_ms: int) -> Verdict:
-        """Whether this node may let in who shows this; does not let it in yet."""
+        """Decide whether this node may accept an admission. Changes nothing."""
         verdict = judge_admission(shown, self.terms, wall_ms)
         if not isinstance(verdict, Accept):
             return verdict
@@ -147,19 +145,19 @@ class Roster(msgspec.Struct):
         return ACCEPT
 
     def would_admit(self, heard: VerifiedAcceptance, wall_ms: int) -> bool:
-        """Whether the peer that an acceptance names would be a member with it."""
+        """Whether this acceptance would make its peer a member."""
         trial = Roster(self.terms, (), self.pages, dict(self.acceptances), self.entries, self.named)
         trial.take_acceptance(heard, wall_ms)
         return trial.member(heard.peer)
 
     def witness(self, shown: VerifiedAdmission, me: PeerId, wall_ms: int) -> Acceptance:
-        """The word to sign on somebody who is let in: always later than one's own admission."""
+        """Return the acceptance to sign for an admission, dated after this node's own."""
         mine = self.named.get(me)
         own = -1 if mine is None else mine.acceptance.accepted_ms
         at = max(wall_ms, own + 1)
         return Acceptance(self.terms.id, me, at, shown.sealed)
 
-    # ---- pulling -----------------------------------------------------------------------------
+    # ---- anti-entropy -----------------------------------------------------------------------
 
     def _accepted(self, page: int) -> list[VerifiedAcceptance]:
         found = [one for one in self.named.values() if page_of(one.peer) == page]
@@ -169,7 +167,6 @@ class Roster(msgspec.Struct):
         return acceptances_hash(one.sealed.hash for one in self._accepted(page))
 
     def summary(self) -> RosterSummary:
-        """What this node holds."""
         news = [
             0 if page not in self.pages else min(self.pages[page].members.sequence + 1, 2**53 - 1)
             for page in range(MEMBER_PAGES)
@@ -178,7 +175,7 @@ class Roster(msgspec.Struct):
         return RosterSummary(tuple(news), tuple(hashes))
 
     def missing(self, peer: PeerId, theirs: RosterSummary, now: Millis) -> list[Sealed]:
-        """What a peer with this summary lacks, in the order in which it can be taken in."""
+        """Return what a peer with this summary lacks, in the order to apply it. Rate-limited."""
         last = self.answered.get(peer)
         if last is not None and now - last < ANSWER_EVERY_MS:
             return []
@@ -197,19 +194,17 @@ class Roster(msgspec.Struct):
         return found + [one.sealed for one in sorted(lacking, key=acceptance_order)]
 
     def forget(self, peer: PeerId) -> None:
-        """The peer is gone."""
         self.answered.pop(peer, None)
 
 
 def stranger(event: ev.Event, roster: Roster, me: PeerId) -> tuple[PeerId, Verdict] | None:
-    """The verdict on what comes from, or is signed by, somebody who does not belong here.
+    """Return the verdict on an event sent or signed by a non-member; ``None`` to proceed.
 
-    Only for what strangers say themselves they are to blame: lists differ for a while, so who hands
-    another's word on may know better than this node.
+    Lists differ for a while, so a member is not blamed for forwarding an unknown signer's message.
     """
     match event:
         case ev.HelloReceived(peer=source):
-            # Whoever is in the middle of being let in may be quicker than the word of it.
+            # A newly invited peer may arrive before its acceptance does.
             return None if roster.knows(source) else (source, _UNKNOWN)
         case ev.FrameReceived(source=source, frame=frame):
             signer = frame.author
@@ -226,7 +221,7 @@ def stranger(event: ev.Event, roster: Roster, me: PeerId) -> tuple[PeerId, Verdi
         case ev.RecordReceived(peer=source, record=record):
             signer = record.record.peer
         case ev.ProofReceived(source=source):
-            signer = source  # a proof is good whoever made it
+            signer = source  # a proof is valid whoever signed its frames
         case _:
             return None
     if source == me:

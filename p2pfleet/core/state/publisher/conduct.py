@@ -17,12 +17,11 @@ MISMATCHES_FREE = 2
 
 
 class Conduct(msgspec.Struct):
-    """Checks passed and mismatches, by peer. Rebuilt from the job's moves after a restart.
+    """Passed checks and mismatches by peer, rebuilt from reputation updates after a restart.
 
-    Attributes:
-        moves: Moves that the next round applies.
-        pinned: The need that names the only numeric class of the job's volunteers, if it has one.
-        barred: Peers of another class, which the next round excludes.
+    - ``updates``: reputation updates that the next round applies.
+    - ``pinned``: the need that restricts the job to one numeric class, if any.
+    - ``barred``: peers of another class, which the next round excludes.
     """
 
     passes: dict[PeerId, int] = {}
@@ -51,7 +50,7 @@ class Conduct(msgspec.Struct):
         return len(self.barred) == before
 
     def note(self, peer: PeerId, kind: str) -> bool:
-        """Count one move; return whether it excludes the peer from the job."""
+        """Count one reputation update; return whether it excludes the peer from the job."""
         if kind in EXECUTED:
             self.passes[peer] = self.passes.get(peer, 0) + 1
             self.most_passes = max(self.most_passes, self.passes[peer])

@@ -46,31 +46,28 @@ PEERS_MAX = 4_096
 CONFIRMED = ("audited", "ringer")
 
 Kinds = dict[PeerId, dict[int, str]]
-"""What a job's moves say: by peer and unit, as ``rules.reputation`` names it."""
+"""The kinds of a job's reputation updates, by peer and unit."""
 
 
 class Answer(msgspec.Struct, array_like=True, gc=False):
-    """When a claim was first seen by this node's clock, and after how long the commitment came.
-
-    Either is ``None`` where it is not known.
-    """
+    """When this node first saw a claim, and the time until the commitment; ``None`` if unknown."""
 
     since: Millis | None
     took_ms: int | None = None
 
 
 class Account(msgspec.Struct, array_like=True):
-    """What a volunteer has earned in one job: settled units, and the credit for them."""
+    """One volunteer's settled units and credit in one job."""
 
     units: int = 0
     credit: int = 0
 
 
 class Dues(msgspec.Struct):
-    """What one open job of this node's own owes.
+    """The credit accounts of one open own job.
 
-    ``answers`` are by unit and peer, until the unit is credited; ``settled`` units that are not
-    credited yet. ``issued`` is the newest receipt of each volunteer.
+    ``answers`` are kept by unit and peer until the unit is credited. ``settled`` units await
+    crediting, and ``issued`` is each volunteer's newest receipt.
     """
 
     job: JobId
@@ -81,13 +78,12 @@ class Dues(msgspec.Struct):
     issued: dict[PeerId, Receipt] = {}
     issue_at: Millis | None = None
 
-    # ---- how long it took --------------------------------------------------------------------
+    # ---- timing -----------------------------------------------------------------------------
 
     def seen(self, settlement: Settlement, frame: Frame, now: Millis, fresh: bool = True) -> None:
-        """A frame was taken in just now: note claims that were let stand, and what follows them.
+        """Time the accepted claims and the commitments in a frame that has just arrived.
 
-        The first claim of a peer on a unit counts, however often it is given back and renewed; if
-        it is not ``fresh``, its age is unknown for good.
+        Only a peer's first claim on a unit counts. Unless it is ``fresh``, its age stays unknown.
         """
         author = frame.author
         for entry in frame.entries:
@@ -106,7 +102,7 @@ class Dues(msgspec.Struct):
                 case _:
                     pass
 
-    # ---- what is earned ----------------------------------------------------------------------
+    # ---- earnings ---------------------------------------------------------------------------
 
     def note(self, effects: Iterable[Effect]) -> None:
         """Note which units these effects settle."""
@@ -121,7 +117,7 @@ class Dues(msgspec.Struct):
     def credit(
         self, settlement: Settlement, judge: Judge, kinds: Kinds, now: Millis, ending: bool = False
     ) -> list[Effect]:
-        """Credit settled units about which no comparison is under way (``ending``: all of them)."""
+        """Credit the settled units that are not being checked, or all if the job is ``ending``."""
         ready = [number for number in sorted(self.settled) if ending or not judge.tries(number)]
         rows: list[Earning] = []
         for number in ready:
@@ -141,7 +137,7 @@ class Dues(msgspec.Struct):
         said = {peer: moves[number] for peer, moves in moved.items() if number in moves}
         right = [peer for peer, kind in said.items() if kind in CONFIRMED]
         wrong = [peer for peer, kind in said.items() if kind in CAUGHT]
-        # A move may have been overtaken by a later one; that bytes were not committed to stays.
+        # A later update may have replaced "false commitment", so consult the unit too.
         wrong.extend(peer for (peer, _), held in unit.opened.items() if not held)
         answers = self.answers.get(number, {})
         body = self.manifest
@@ -165,8 +161,7 @@ class Dues(msgspec.Struct):
         receipts: Sequence[VerifiedReceipt],
         now: Millis,
     ) -> None:
-        """Take up again what the store has. What settled before a crash and was not credited is
-        credited next; how long its answers took nobody knows any more."""
+        """Restore the accounts. Units settled but not yet credited will earn no bonus."""
         self._add(earnings)
         self.issued = {each.receipt.peer: each.receipt for each in receipts}
         credited = {row.unit for row in earnings}
@@ -183,7 +178,7 @@ class Dues(msgspec.Struct):
         return issued is None or issued.units != self.accounts[peer].units
 
     def issue(self, wall_ms: int) -> list[Effect]:
-        """Sign a receipt for everybody who has earned something since the last one; by peer."""
+        """Sign a receipt for each peer that has earned more since its last one."""
         self.issue_at = None
         body = self.manifest
         worth = rule.base(body.work, body.units)
@@ -208,7 +203,7 @@ class Dues(msgspec.Struct):
 
 
 def _voters(unit: Unit) -> list[PeerId]:
-    """The authors of the votes in the unit's certificate."""
+    """Return the authors of the votes in the unit's certificate."""
     if unit.certificate is None:
         return []
     votes = {*unit.certificate.votes}
@@ -221,11 +216,10 @@ def _voters(unit: Unit) -> list[PeerId]:
 
 
 class CreditAccounts(msgspec.Struct):
-    """``open`` are dues of this node's own open jobs, ``held`` the newest receipts for itself.
+    """The accounts of own ``open`` jobs, and the newest receipts ``held`` as a volunteer.
 
-    ``untold`` says how often a peer is still to be sent its last receipts, unasked: a message may
-    have been lost. ``here_since`` is when a peer said its last hello. ``publishes`` is true once
-    there was a job of this node's own.
+    ``untold`` counts the remaining resends of a peer's receipts, and ``here_since`` is the time of
+    its last Hello. ``publishes`` is true once this node has had an own job.
     """
 
     open: dict[JobId, Dues] = {}
@@ -235,7 +229,7 @@ class CreditAccounts(msgspec.Struct):
     publishes: bool = False
 
     def begin(self, job: JobId, manifest: Manifest) -> Dues:
-        """A job of this node's own begins to owe."""
+        """Open the accounts of an own job."""
         self.publishes = True
         dues = self.open[job] = Dues(job, manifest)
         return dues
@@ -243,7 +237,7 @@ class CreditAccounts(msgspec.Struct):
     # ---- as a publisher ----------------------------------------------------------------------
 
     def greet(self, peer: PeerId, now: Millis) -> list[Effect]:
-        """A peer said hello: send it the last receipts that were signed for it."""
+        """Send a peer that said Hello its latest receipts."""
         if not self.publishes:
             return []
         self.here_since.pop(peer, None)
@@ -253,11 +247,7 @@ class CreditAccounts(msgspec.Struct):
         return [SendReceipts(peer, TOLD_AT_HELLO)]
 
     def seen(self, source: PeerId, settlement: Settlement, frame: Frame, now: Millis) -> None:
-        """A frame of a job was taken in just now, from ``source``.
-
-        What others hand on, and what a peer brings along when it comes, was written some time
-        before: how long its answers took cannot be told from it.
-        """
+        """Time a frame's answers, unless it was forwarded or is the backlog of a new connection."""
         dues = self.open.get(settlement.job)
         if dues is None or source != frame.author:
             return
@@ -274,7 +264,7 @@ class CreditAccounts(msgspec.Struct):
         now: Millis,
         wall_ms: int,
     ) -> list[Effect]:
-        """Credit what ``effects`` settled, and sign receipts if it is time."""
+        """Credit the units that ``effects`` settled, and sign receipts if they are due."""
         dues = self.open.get(settlement.job)
         if dues is None:
             return []
@@ -287,7 +277,7 @@ class CreditAccounts(msgspec.Struct):
     def end(
         self, settlement: Settlement, judge: Judge, kinds: Kinds, now: Millis, wall_ms: int
     ) -> list[Effect]:
-        """A job of this node's own ends: credit what is left, and sign the last receipts."""
+        """Credit the rest of an own job that ends, and sign its final receipts."""
         dues = self.open.pop(settlement.job, None)
         if dues is None:
             return []
@@ -297,7 +287,7 @@ class CreditAccounts(msgspec.Struct):
         ]
 
     def issued(self, receipt: VerifiedReceipt, present: bool) -> list[Effect]:
-        """A receipt was signed here: keep it, then send it if its peer is ``present``."""
+        """Store a receipt signed here, then send it if its peer is ``present``."""
         body = receipt.receipt
         effects: list[Effect] = [SaveReceipt(body.job, receipt.sealed)]
         if present:
@@ -309,14 +299,14 @@ class CreditAccounts(msgspec.Struct):
         return effects
 
     def remind(self, peer: PeerId) -> list[Effect]:
-        """Send a peer its last receipts once more, a few times after the last one was signed."""
+        """Resend a peer its latest receipts, a limited number of times."""
         left = self.untold.pop(peer, 0)
         if left > 1:
             self.untold[peer] = left - 1
         return [SendReceipts(peer, TOLD_AGAIN)] if left else []
 
     def deadline(self) -> Millis | None:
-        """When receipts are due next."""
+        """Return when receipts are next due."""
         if not self.open:
             return None
         due = [dues.issue_at for dues in self.open.values() if dues.issue_at is not None]
@@ -325,19 +315,17 @@ class CreditAccounts(msgspec.Struct):
     # ---- as a volunteer ----------------------------------------------------------------------
 
     def keep(self, receipt: Receipt) -> None:
-        """Remember a receipt for this node, for as long as its job is known: without that no other
-        is judged."""
+        """Hold a receipt while its job is known, to validate later ones against."""
         self.held[receipt.job] = receipt
 
     def spent(self, job: JobId, manifest: Manifest) -> list[Effect]:
-        """A job of somebody else's is over: its publisher is told what it took, if this node earned
-        something with it. Told again whenever a receipt for it comes again: words may be lost."""
+        """Report an ended job's energy to its publisher, if this node holds a receipt for it."""
         if job not in self.held:
             return []
         return [TellSpent(manifest.publisher, job, bound_uj(manifest))]
 
     def forget(self, jobs: Iterable[JobId]) -> None:
-        """These jobs are not known any more."""
+        """Drop the receipts of jobs that are no longer known."""
         for job in jobs:
             self.held.pop(job, None)
 
@@ -349,7 +337,7 @@ class CreditAccounts(msgspec.Struct):
         manifest: Manifest | None,
         terms: NetworkTerms,
     ) -> list[Effect]:
-        """A receipt from ``source``; ``manifest`` is that of its job, if it is known."""
+        """Validate and store a receipt. ``manifest`` is ``None`` if its job is unknown."""
         body = receipt.receipt
         verdict = rule.judge_receipt(body, me, manifest, self.held.get(body.job), terms)
         if not isinstance(verdict, Accept):

@@ -10,7 +10,7 @@ from p2pfleet.core.state.voting.settlement import Settlement
 
 UNAVAILABLE = "unavailable"
 LOCAL_FAULTS = ("wall", "killed", "crash", UNAVAILABLE)
-"""Faults that may not happen again."""
+"""Faults that may be transient or specific to this machine."""
 LOCAL_FAULTS_MAX = 3
 ON_EVERY_MACHINE = ("model", "input", "output")
 
@@ -49,7 +49,7 @@ class Executions(msgspec.Struct):
         return number in self.running or number in self.answers
 
     def open_job(self, settlement: Settlement, sources: tuple[PeerId, ...]) -> list[Effect]:
-        """Have model and table opened here, unless they are or that is under way."""
+        """Request the model and table, unless they are open or requested."""
         if self.opened or self.opening:
             return []
         self.opening = True
@@ -60,7 +60,7 @@ class Executions(msgspec.Struct):
         self.opened, self.opening, self.slots = True, False, slots
 
     def not_opened(self) -> list[int]:
-        """Note that model or table could not be had; return the units that waited for them."""
+        """Note that the model or table is unavailable; return the units that waited for them."""
         self.opening = False
         numbers, self.unstarted = self.unstarted, []
         return numbers

@@ -121,7 +121,7 @@ class ItemChecks(msgspec.Struct):
         ]
 
     def not_opened(self) -> None:
-        """Answer the queued checks, because model or table could not be had."""
+        """End the queued checks, because the model or table is unavailable."""
         for check in self.send(()):
             self.finished.append(ItemsChecked(check.job, check.unit, check.digest, "unavailable"))
 

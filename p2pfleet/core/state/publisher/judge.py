@@ -42,8 +42,6 @@ OTHER_BYTES = "no peer delivered the output that was audited, and this machine c
 
 
 class Judge(JudgeState):
-    """The judge of one job."""
-
     @classmethod
     def create(cls, sampling_secret: bytes, manifest: Manifest) -> Judge:
         """Return the judge of a job in which nothing has happened yet."""
@@ -63,7 +61,7 @@ class Judge(JudgeState):
             self.outputs.here.setdefault(each.digest, 0)
 
     def commitments_checked(self, settlement: Settlement, event: CommitmentsChecked) -> None:
-        """Note which commitments held the bytes. Those to a lost output wait until it is back."""
+        """Record which commitments matched. Those to a lost output wait until it is refetched."""
         self.outputs.opened(settlement, event.good, held=True)
         self.outputs.opened(settlement, event.bad, held=False)
         self.conduct.moves += [
@@ -75,7 +73,7 @@ class Judge(JudgeState):
             self.settling.remove(key[0])
 
     def not_opened(self, settlement: Settlement, reason: str) -> list[Effect]:
-        """Note that model or table could not be had."""
+        """Note that the model or table is unavailable."""
         self.items.not_opened()
         fault = Fault(UNAVAILABLE, reason)
         waited = self.executions.not_opened()
@@ -178,7 +176,7 @@ class Judge(JudgeState):
     def _screened(
         self, settlement: Settlement, number: int, digest: Digest, context: Context
     ) -> bool:
-        """Whether a certified output needs no screening any more; otherwise see to it."""
+        """Whether a certified output has been screened; if not, start that when possible."""
         if self.items.output(number, digest).screened:
             return True
         if self.items.may_screen(number):
@@ -200,7 +198,7 @@ class Judge(JudgeState):
     def conclude(
         self, settlement: Settlement, context: Context
     ) -> tuple[list[Entry], list[Effect]]:
-        """Take in what the runtime has finished; return Audit entries and further comparisons."""
+        """Process the runtime's finished work; return Audit entries and further comparisons."""
         events, self.items.finished = self.items.finished, []
         for event in events:
             check = self.items.finish(event, context.now)

@@ -41,7 +41,7 @@ class LocalOutputs(msgspec.Struct):
         return [] if waits else None
 
     def opened(self, settlement: Settlement, keys: tuple[Key, ...], held: bool) -> None:
-        """Note whether these commitments held the bytes."""
+        """Record whether these commitments matched the output (``held``)."""
         for number, attempt, peer in keys:
             self.checking.pop((number, attempt, peer), None)
             settlement.unit(number).opened[peer, attempt] = held

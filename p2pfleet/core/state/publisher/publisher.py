@@ -34,13 +34,14 @@ connection to a voter whose frames are relayed."""
 
 
 class Publisher(msgspec.Struct):
-    """Outputs wanted, to be looked at now (``ready``), under way, and to be tried again, by digest
-    (equal outputs move once). None is to be tried again before ``look_at``.
+    """The downloads of one job's outputs, by digest, so that equal outputs are fetched once.
 
-    ``unreached`` is since when nobody who has an output was connected: in a large network that says
-    nothing for ``reach_ms``, it takes the publisher a while to get round. ``lengths`` are those of
-    the outputs under way; ``unchecked_bytes`` were requested since the judge had ``checked`` units.
-    ``stored`` outputs were certified before a restart, and may be on the disk already.
+    - ``wanted``: the units that wait for each output. It is ``ready`` to be requested, ``fetching``
+      with its ``lengths``, or waits for ``retry_at``. No retry is due before ``look_at``.
+    - ``unreached``: since when no holder has been connected. That counts as a failure only after
+      ``reach_ms``, because the publisher needs time to visit all shards.
+    - ``unchecked_bytes``: requested since the judge had audited ``checked`` units.
+    - ``stored``: certified before a restart, and so perhaps on disk already.
     """
 
     judge: Judge
@@ -60,7 +61,7 @@ class Publisher(msgspec.Struct):
     stored: dict[Digest, bool] = {}
 
     def certified(self, settlement: Settlement, numbers: list[int]) -> None:
-        """Note which of these units are certified, whose outputs are therefore wanted."""
+        """Queue the outputs of those units that are certified."""
         for number in numbers:
             unit = settlement.units[number]
             if unit.state != "certified" or unit.certificate is None:
@@ -82,8 +83,10 @@ class Publisher(msgspec.Struct):
         keepers: Callable[[Digest, Callable[[PeerId], bool]], list[PeerId]] = lambda *_: [],
         relayed: Container[PeerId] = (),
     ) -> list[Effect]:
-        """Fetch what is wanted and not under way, a bounded number at a time: from those who voted
-        for it, then from its ``keepers``. Voters whose frames are ``relayed`` are dialled first."""
+        """Start a bounded number of fetches, from an output's voters and then its ``keepers``.
+
+        Voters whose frames are ``relayed`` get extra time to be dialled.
+        """
         effects: list[Effect] = []
         if self.retry_at and self.look_at <= now:
             self._again([digest for digest, at in self.retry_at.items() if at <= now])
@@ -100,9 +103,9 @@ class Publisher(msgspec.Struct):
             voters, length = self._voters(settlement, digest)
             made = (settlement.units[number].audit for number in self.wanted[digest])
             if not voters and any(audit is not None and audit[0] == digest for audit in made):
-                self._later(digest, now)  # the publisher's own, from before a restart: it is lost
+                self._later(digest, now)  # the publisher's own output, lost in a restart
                 continue
-            if not voters:  # the unit turned to another answer since
+            if not voters:  # the unit's certified answer has changed
                 del self.wanted[digest]
                 self.failures.pop(digest, None)
                 self.unreached.pop(digest, None)
@@ -124,7 +127,7 @@ class Publisher(msgspec.Struct):
         return effects
 
     def _again(self, digests: Iterable[Digest]) -> None:
-        """Try these again now."""
+        """Retry these outputs now."""
         for digest in list(digests):
             del self.retry_at[digest]
             self.ready[digest] = True
@@ -142,8 +145,7 @@ class Publisher(msgspec.Struct):
                 if not holders:
                     continue
                 lengths = [length for _, length in holders]
-                # Voters for one digest can only disagree on the length if one of them lies about
-                # it; the commonest length comes first, and after a failure the next one.
+                # A voter may lie about the length. Try the commonest, and after a failure the next.
                 ranking = sorted(set(lengths), key=lambda length: (-lengths.count(length), length))
                 length = ranking[self.failures.get(digest, 0) % len(ranking)]
                 voters = [peer for peer, theirs in holders if theirs == length]
@@ -157,7 +159,7 @@ class Publisher(msgspec.Struct):
         self._retry(digest, Millis(now + delay))
 
     def arrived(self, ref: BlobRef) -> list[int]:
-        """An output is durably here; returns the units that wait for it."""
+        """Note that an output is durably stored; return the units that waited for it."""
         digest = Digest(ref.sha256)
         self.fetching.pop(digest, None)
         self.lengths.pop(digest, None)
@@ -167,14 +169,13 @@ class Publisher(msgspec.Struct):
         return self.wanted.pop(digest, [])
 
     def lost(self, digest: Digest, numbers: list[int], now: Millis) -> None:
-        """An output of these units is gone: get it again, but not at once, for it may be the disk's
-        fault."""
+        """Refetch a lost output after a delay, since the disk may be at fault."""
         units = self.wanted.setdefault(digest, [])
         units.extend(number for number in numbers if number not in units)
         self._later(digest, now)
 
     def failed(self, ref: BlobRef, now: Millis) -> None:
-        """Nobody delivered it: try again later."""
+        """Schedule a retry of a failed fetch."""
         digest = Digest(ref.sha256)
         self.lengths.pop(digest, None)
         if self.fetching.pop(digest, None) is not None:
@@ -183,8 +184,7 @@ class Publisher(msgspec.Struct):
     def lacking(
         self, settlement: Settlement, here: Callable[[PeerId], bool], since: Millis
     ) -> dict[int, list[PeerId]]:
-        """By shard, who has outputs that are wanted and of which nobody has been connected
-        ``since``, those first that have most of them."""
+        """Return by shard the holders of outputs unreachable ``since`` then, most outputs first."""
         found: dict[int, Counter[PeerId]] = {}
         for digest, at in islice(self.unreached.items(), UNREACHED_A_LOOK):
             if at > since or digest not in self.wanted or digest in self.fetching:
@@ -201,12 +201,11 @@ class Publisher(msgspec.Struct):
     def wants(
         self, settlement: Settlement, turn: int, now: Millis, counts: Callable[[PeerId], bool]
     ) -> tuple[int, ...]:
-        """Units that volunteers may think done and that are not; of many, some at each ``turn``.
+        """Return the units to list in Wanted; if there are too many, ``rotation`` picks a slice.
 
-        Those whose output could not be had from anybody who voted for it, and those that got
-        answers and wait for more: others may count votes and failures that the publisher does not.
-        Where the replicas are used up, it is endorsements and further attempts that are missing.
-        In a job that stands still, any open unit may have answers that only volunteers have heard.
+        These are units with a lost output, and answered units that have stalled: volunteers may
+        count votes that the publisher does not, or endorsements and attempts may be missing. In an
+        idle job, any open unit may have answers that only volunteers have heard.
         """
         waiting = [
             number
@@ -227,14 +226,16 @@ class Publisher(msgspec.Struct):
         return tuple(sorted((units[start:] + units[:start])[:WANTED_MAX]))
 
     def _waits_ms(self, unit: Unit) -> int:
-        """How long after its last vote a unit is asked for. A request that crosses the missing
-        vote on its way costs an execution, so it comes early only if something does not count."""
+        """Return how long after its last vote a unit is requested.
+
+        A request that crosses a vote in flight costs an execution, so it is early only on doubt.
+        """
         agreeing = len(unit.votes_for) + len(unit.votes_apart)
         doubtful = unit.failures or unit.unclaimed or len(unit.votes) > agreeing
         return WAITS_MS if doubtful else max(PATIENCE_MS, self.reach_ms)
 
     def lost_units(self) -> list[int]:
-        """Units whose output could not be had from anybody who may have it."""
+        """Return the units whose output repeatedly could not be fetched."""
         if not self.failures:
             return []
         return [
@@ -245,22 +246,20 @@ class Publisher(msgspec.Struct):
         ]
 
     def peer_came(self, has: Callable[[Digest, Sequence[int]], bool]) -> None:
-        """Somebody is here who ``has`` (by the digest and its units) some of what is missing: do
-        not wait any longer for that."""
+        """Retry at once the outputs that a new peer ``has``, given digest and units."""
         self._again(digest for digest in self.retry_at if has(digest, self.wanted.get(digest, [])))
 
     def kept(self, digests: Iterable[Digest]) -> None:
-        """A peer has taken outputs into custody: do not wait any longer for those that are missing,
-        unless a fetch of them has failed before."""
+        """Retry at once the outputs that a peer took into custody, unless they failed before."""
         self._again(d for d in digests if d in self.retry_at and d not in self.failures)
 
     def complete(self, settlement: Settlement) -> bool:
-        """Whether every unit is settled or failed, and nothing more will be learnt of a peer."""
+        """Whether every unit is final and no check that could change a reputation is pending."""
         if self.judge.busy or self.judge.outputs.checking:
             return False
         return settlement.count("settled") + settlement.count("failed") == settlement.manifest.units
 
     def deadline(self) -> Millis | None:
         if len(self.fetching) >= FETCHES_MAX:
-            return None  # room is made by an arrival or a failure, not by time
+            return None  # only a finished fetch makes room
         return self.look_at if self.retry_at else None

@@ -16,7 +16,7 @@ class Ringers(msgspec.Struct):
     opened: bool = False
 
     def open(self) -> list[Entry]:
-        """Say once, when the job is over, which units were ringers."""
+        """Return the entry that discloses the ringers, the first time only."""
         if self.opened or not self.answers:
             return []
         self.opened = True

@@ -27,14 +27,12 @@ NO_VERDICT = ("unable", "unavailable", "lost")
 
 
 class Settling(msgspec.Struct):
-    """The sample of one job.
+    """The audit sample of one job.
 
-    Attributes:
-        coin: The secret of the draws.
-        listed: The output of each unit that waits in ``lots``.
-        drawn: The output that each drawn unit had at the draw, until its verdict.
-        overturned: The last output of each unsettled unit that is counted in ``tally.wrong``.
-        saved: The tally as the store has it.
+    - ``listed``: the output of each unit that waits in ``lots``.
+    - ``drawn``: the output that each drawn unit had at the draw, until its verdict.
+    - ``overturned``: the last output of each unsettled unit that is counted in ``tally.wrong``.
+    - ``saved``: the tally as the store has it.
     """
 
     sampling_secret: bytes
@@ -66,7 +64,7 @@ class Settling(msgspec.Struct):
             self.listed = {}
 
     def add(self, number: int, digest: Digest, checkable: bool) -> None:
-        """Let a screened output wait for its lot, unless it does."""
+        """Queue a screened output for its lot, unless it is queued."""
         if number not in self.listed:
             self.listed[number] = digest
             self.lots.add(number, checkable)
@@ -113,7 +111,7 @@ class Settling(msgspec.Struct):
         outputs: Mapping[int, Output],
         opening: Iterable[Key],
     ) -> tuple[list[int], list[ReputationUpdate]]:
-        """Count a lot that is full or the ``last``; return its units and their voters' moves.
+        """Count a lot that is full or the ``last``; return its units and reputation updates.
 
         A unit with a late commitment among those ``opening`` stays for the next lot.
         """
@@ -131,7 +129,7 @@ class Settling(msgspec.Struct):
             checked += passed
             covered += lot[number] * max(0, self.answered(number, output) - passed)
             if output.credited:
-                continue  # another move would replace the check that its voters have earned
+                continue  # another update would replace the check that its voters have earned
             counted = ballots.counted(settlement, number, context.now, context.counts)
             winners[number] = rule.candidate(output.digest, counted)
         self.count(executed=checked, checked=checked, covered=covered)
@@ -160,7 +158,7 @@ class Settling(msgspec.Struct):
         self.tally = msgspec.structs.replace(self.tally, **sums)
 
     def save(self, settlement: Settlement) -> list[Effect]:
-        """Have the tally written down, if it has changed."""
+        """Store the tally if it has changed."""
         if self.tally.level != self.lots.level:
             self.tally = msgspec.structs.replace(self.tally, level=self.lots.level)
         if self.tally == self.saved:

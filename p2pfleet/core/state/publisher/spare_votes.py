@@ -29,7 +29,7 @@ class SpareVotes(msgspec.Struct):
     def weigh(
         self, settlement: Settlement, lot: dict[int, rule.Candidate], checks: Checks
     ) -> list[ReputationUpdate]:
-        """Return the moves that follow when ``lot`` is settled, by the current ``checks``."""
+        """Return the reputation updates for settling ``lot``, given the current ``checks``."""
         moves = [
             move
             for number, winner in self.pending.items()

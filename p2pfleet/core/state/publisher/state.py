@@ -16,12 +16,11 @@ from p2pfleet.core.state.publisher.trials import OutputComparison
 
 
 class JudgeState(msgspec.Struct):
-    """After a restart this is rebuilt from frames, moves and the tally.
+    """The judge's state, rebuilt after a restart from frames, reputation updates and the tally.
 
-    Attributes:
-        draws: Comparisons of drawn plain units with the publisher's answers.
-        trials: Comparisons of all answers to a unit.
-        audited: Units whose ``Audit`` entry is written.
+    - ``draws``: comparisons of drawn plain units with the publisher's answers.
+    - ``trials``: comparisons of all answers to a unit.
+    - ``audited``: units whose ``Audit`` entry is written.
     """
 
     settling: Settling
@@ -38,7 +37,7 @@ class JudgeState(msgspec.Struct):
 
     @property
     def busy(self) -> bool:
-        """Whether something is under way that may still move a record."""
+        """Whether work is under way that may still change a reputation."""
         executing = self.executions.running or self.executions.answers or self.items.running
         return bool(executing or self.draws or self.trials or self.disputes.doubted)
 

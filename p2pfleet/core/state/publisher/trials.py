@@ -43,11 +43,11 @@ class OutputComparison(msgspec.Struct):
     def outcomes(
         self, unit: Unit, context: Context, any_class: bool
     ) -> Iterator[tuple[PeerId, str]]:
-        """Yield the move of everybody who answered a unit that was executed here.
+        """Yield (peer, kind of update) for each peer that answered a unit executed here.
 
         A mismatch proves a fault only within the publisher's own numeric class, where the bytes
-        have to be equal. Elsewhere it may be the processor's doing, and a failure report may be
-        the machine's. With ``any_class``, what another processor explains is no mismatch.
+        must be equal. Otherwise the processor may explain it, as the machine may explain a failure
+        report. With ``any_class``, a near answer of another class is no mismatch.
         """
         for peer, votes in sorted(unit.votes.items()):
             if any(unit.opened.get((peer, vote.attempt)) is False for vote in votes):

@@ -136,7 +136,7 @@ def _audit(
 
 
 def _move(judge: JudgeState, number: int, peer: PeerId, kind: str) -> None:
-    # In the place of a check that the same batch has earned, it would spare the later ones.
+    # Delete the batch's earlier check first: replaced in place, the fault would spare later checks.
     if kind in PROVED and judge.settling.lots.options.batch:
         judge.conduct.moves.append(ReputationUpdate(number, peer, ""))
     judge.conduct.moves.append(ReputationUpdate(number, peer, kind))

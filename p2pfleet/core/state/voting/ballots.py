@@ -12,7 +12,7 @@ ENDORSED_BY_MS = 30_000
 
 
 def counted(settlement: Settlement, number: int, now: Millis, counts: Counts) -> list[rule.Ballot]:
-    """Every vote on the unit that counts now."""
+    """Return the ballots on a unit that count now."""
     unit = settlement.units[number]
     found: list[rule.Ballot] = []
     endorsed, opened = unit.endorsed, unit.opened
@@ -24,7 +24,7 @@ def counted(settlement: Settlement, number: int, now: Millis, counts: Counts) ->
         answer = votes[0].digest
         for vote in votes:
             if vote.digest != answer:
-                continue  # who learnt the right one later does not get another voice
+                continue  # a peer cannot change its answer in a later attempt
             if opened and opened.get((peer, vote.attempt)) is False:
                 continue
             if vote.counts_from > now:
@@ -35,7 +35,7 @@ def counted(settlement: Settlement, number: int, now: Millis, counts: Counts) ->
             )
             found.append(ballot)
             if endorsed:
-                # Whoever holds two answers for the same as its own supports both.
+                # An endorser supports both its own answer and the endorsed one.
                 found.extend(
                     msgspec.structs.replace(ballot, digest=each.digest, ref=each.ref)
                     for each in endorsed.get(peer, ())
@@ -55,7 +55,7 @@ def counts_for(
 def supporters(
     settlement: Settlement, number: int, digest: Digest, now: Millis, counts: Counts
 ) -> list[PeerId]:
-    """Who revealed or endorsed a digest, whether or not it counts with the others; sorted."""
+    """Return the peers that revealed or endorsed a digest, closed set or not; sorted."""
     ballots = counted(settlement, number, now, counts)
     return sorted({ballot.peer for ballot in ballots if ballot.digest == digest})
 
@@ -74,7 +74,7 @@ def dissenters(
 def would_hold(
     settlement: Settlement, number: int, digest: Digest, now: Millis, counts: Counts
 ) -> bool:
-    """Whether a digest would be certified if all who support it counted together."""
+    """Whether a digest would be certified if all its supporters formed a closed set."""
     others = rule.candidate(digest, counted(settlement, number, now, counts)).others
     checks = [
         settlement.checks(peer) for peer in supporters(settlement, number, digest, now, counts)
@@ -83,8 +83,7 @@ def would_hold(
 
 
 def may_agree(settlement: Settlement, number: int, now: Millis, counts: Counts) -> bool:
-    """Whether the answers that are here may yet certify the unit by themselves, since their
-    authors endorse each other's, or commit again to count together."""
+    """Whether endorsements or a further attempt may yet certify the existing answers."""
     unit = settlement.units.get(number)
     if unit is None or not unit.votes or now - unit.latest_vote >= ENDORSED_BY_MS:
         return False

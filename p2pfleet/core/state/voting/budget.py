@@ -21,11 +21,10 @@ def spent_up(settlement: Settlement, shard: int) -> bool:
 def within(
     settlement: Settlement, numbers: Sequence[int], now: Millis, volunteers: int
 ) -> list[int]:
-    """Those of these units that may be begun, the first ones first. An answer that is certified and
-    got lost is had again whatever it costs.
+    """Return those of these units that the budget allows to start; lost outputs always are.
 
-    Of ``volunteers`` each takes half its share of what is left at most, or one: others may claim as
-    much at the same moment, and who gets less than it wanted should hear them first.
+    Each of the ``volunteers`` takes at most half its share of the rest, or one, because others may
+    claim at the same moment.
     """
     if settlement.manifest.effort.budget is None or not numbers:
         return list(numbers)
@@ -43,15 +42,17 @@ def within(
 
 
 def affordable(settlement: Settlement, number: int) -> bool:
-    """Whether the budget has anything left for a unit, claims that run not counted."""
+    """Whether the budget allows another execution of a unit, ignoring running claims."""
     if settlement.manifest.effort.budget is None:
         return True
     return _left(settlement, settlement.shard(number)) > 0 or _lost(settlement, number)
 
 
 def beyond(settlement: Settlement, peer: PeerId, now: Millis) -> list[int]:
-    """The units that a peer holds and has to give back, since several claimed what was left of the
-    budget at the same moment: units with low numbers stay, and on them low ranks."""
+    """Return the units that ``peer`` must release because concurrent claims overdrew the budget.
+
+    Lower unit numbers stay, and on each unit lower ranks.
+    """
     if settlement.manifest.effort.budget is None:
         return []
     found = []
@@ -64,7 +65,7 @@ def beyond(settlement: Settlement, peer: PeerId, now: Millis) -> list[int]:
 
 
 def executed(settlement: Settlement, author: PeerId, *numbers: int) -> None:
-    """An author says that it has run units. Whoever has the same frames counts the same."""
+    """Charge the budget for units that an author reports as executed, once per author."""
     if settlement.manifest.effort.budget is None or author in settlement.excluded:
         return
     tried = settlement.tried.setdefault(author, {})
@@ -77,26 +78,26 @@ def executed(settlement: Settlement, author: PeerId, *numbers: int) -> None:
 
 
 def refund(settlement: Settlement, author: PeerId) -> None:
-    """Give back to the budget what an excluded peer said that it had executed."""
+    """Refund the executions of an excluded peer."""
     for number in settlement.tried.pop(author, ()):
         settlement.spent[settlement.shard(number)] -= 1
 
 
 def _lost(settlement: Settlement, number: int) -> bool:
-    """Whether the publisher wants more of a certified unit: it has not got the output."""
+    """Whether the publisher wants a certified unit again because it lacks the output."""
     unit = settlement.units.get(number)
     return unit is not None and unit.state == "certified" and unit.asked > unit.replicas
 
 
 def _left(settlement: Settlement, shard: int) -> int:
-    """How many more executions the job's budget has for a shard."""
+    """Return a shard's remaining executions."""
     budget = settlement.manifest.effort.budget
     assert budget is not None
     return part_of(budget, settlement.manifest.shards, shard) - settlement.spent.get(shard, 0)
 
 
 def _claims(settlement: Settlement, now: Millis) -> dict[int, list[tuple[int, PeerId]]]:
-    """Running claims on units that are not certified yet, by shard."""
+    """Return the running claims on uncertified units, by shard."""
     found: dict[int, list[tuple[int, PeerId]]] = {}
     for peer, held in settlement.leases.holding.items():
         for number in () if peer in settlement.excluded else held:

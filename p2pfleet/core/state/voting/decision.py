@@ -25,7 +25,7 @@ def decide(
     outcome: Outcome,
     keep: bool = False,
 ) -> None:
-    """Apply the stop rule to the votes that count now; ``keep`` what is certified by it."""
+    """Apply the stop rule to the votes that count now. With ``keep``, a certificate stays."""
     unit = settlement.unit(number)
     outcome.touched.append(number)
     settlement.touched[number] = settlement.dirty[number] = True
@@ -71,7 +71,7 @@ def decide(
             and set(unit.certificate.votes) <= {ballot.ref for ballot in winner.votes}
             and set(unit.certificate.against) == {ballot.ref for ballot in winner.against}
         ):
-            return  # more votes for the same answer say nothing new
+            return  # further votes for the same answer change nothing
         settlement.enter(number, "certified", _certificate(settlement, number, winner), "", outcome)
         return
     reason = _hopeless(settlement, unit, ranking, now, counts)
@@ -112,7 +112,7 @@ def _winner_before_exclusions(
 def _hopeless(
     settlement: Settlement, unit: Unit, ranking: list[rule.Candidate], now: Millis, counts: Counts
 ) -> str:
-    """Why the unit cannot be certified any more; empty if it still may."""
+    """Return why the unit can no longer be certified; empty if it still can."""
     stop = settlement.manifest.stop
     if not unit.failures and len(unit.votes) < stop.replicas_max:
         return ""
@@ -122,14 +122,14 @@ def _hopeless(
     checks = [settlement.checks(peer) for peer in sorted(failures)]
     if failures and not voters and rule.holds(stop, checks, (), settlement.trusting):
         return _commonest(failures)
-    peers = {*answered, *failures}  # what counts no more was a replica all the same
+    peers = {*answered, *failures}  # a vote with a false commitment still used a replica
     newcomers = sum(not settlement.checks(peer) for peer in peers)
     known = len(peers) - newcomers
     replicas = known + (min(newcomers, max(1, known)) if settlement.trusting else newcomers)
     if replicas < stop.replicas_max:
         return ""
     for each in ranking:
-        # Votes that do not count together yet are committed to again in the next attempt.
+        # Voters outside the closed set commit again in the next attempt.
         left = {ballot.peer for ballot in each.against}
         agreeing = [settlement.checks(peer) for peer in voters if peer not in left]
         if rule.holds(stop, agreeing, each.others, settlement.trusting):
@@ -173,7 +173,7 @@ def _audited(
 
 
 def again(settlement: Settlement, numbers: Sequence[int], now: Millis, counts: Counts) -> Outcome:
-    """Decide these units again: a vote was discounted, opened, or has become due."""
+    """Decide these units again, after a change in which votes count."""
     outcome = Outcome()
     for number in numbers:
         if number in settlement.units:
@@ -182,7 +182,7 @@ def again(settlement: Settlement, numbers: Sequence[int], now: Millis, counts: C
 
 
 def due(settlement: Settlement, now: Millis, counts: Counts) -> Outcome:
-    """Decide again where a vote counts by now that came too early."""
+    """Decide again the units whose time from ``Settlement.look_again`` has come."""
     if settlement.later_at is None or now < settlement.later_at:
         return Outcome()
     ready = sorted(number for number, at in settlement.later.items() if at <= now)
@@ -195,7 +195,7 @@ def due(settlement: Settlement, now: Millis, counts: Counts) -> Outcome:
 def exclude(
     settlement: Settlement, peers: Sequence[PeerId], now: Millis, counts: Counts
 ) -> Outcome:
-    """Count nothing of these peers in this job any more, and decide their units again."""
+    """Exclude these peers from the job, and decide their units again."""
     outcome = Outcome()
     fresh = {peer for peer in peers if peer not in settlement.excluded}
     if not fresh:
@@ -214,10 +214,7 @@ def exclude(
 
 
 def restored(settlement: Settlement, now: Millis, counts: Counts) -> Outcome:
-    """Every frame that was stored is here again: see what they amount to.
-
-    What is certified was decided with all that was known, maybe under an earlier snapshot.
-    """
+    """Decide all units after a restore, keeping certificates made under earlier snapshots."""
     outcome = Outcome()
     for number in sorted(settlement.touched):
         decide(settlement, number, now, counts, outcome, keep=True)
@@ -225,15 +222,14 @@ def restored(settlement: Settlement, now: Millis, counts: Counts) -> Outcome:
 
 
 def weighed(settlement: Settlement, now: Millis, counts: Counts) -> Outcome:
-    """Decide again what was not certified under the trust snapshot before."""
+    """Decide the uncertified units again under a new trust snapshot."""
     units = settlement.units
     voted = sorted(number for number in settlement.begun if number in units and units[number].votes)
     return again(settlement, voted, now, counts)
 
 
 def _answering(unit: Unit, now: Millis, counts: Counts) -> list[PeerId]:
-    """Whose votes use a replica up: neither of those who count for nothing nor of those who were
-    not eligible yet. Else both could keep others out."""
+    """Return the voters that use up a replica: counted and eligible, so others cannot block."""
     return [
         peer for peer, votes in unit.votes.items() if votes[-1].counts_from <= now and counts(peer)
     ]

@@ -28,9 +28,11 @@ LOST = "it was answered, but nobody had the output within an hour of the job's d
 
 
 class Ending(msgspec.Struct):
-    """``over`` says by shard why it ends; ``left`` are units of such shards that are still to be
-    looked at, a bounded number at a time. ``votes`` had come at ``quiet_since``, and none since.
-    The publisher is here ``since`` then; it looks every few seconds, last ``seen_at`` then.
+    """The early end of one job.
+
+    ``over`` gives the reason for each shard that ends, and ``left`` are its units still to visit.
+    The job has had ``votes`` votes since ``quiet_since``. The publisher has been awake from
+    ``since`` to ``seen_at``.
     """
 
     over: dict[int, str] = {}
@@ -53,13 +55,12 @@ class Ending(msgspec.Struct):
         lost: Callable[[], list[int]],
         auditing: bool = False,
     ) -> Outcome:
-        """Let units fail for which the time or the budget is over.
+        """Fail the units whose deadline or budget has run out.
 
-        ``deadline_at`` is the deadline by the monotonic clock; ``company`` tells whether volunteers
-        are here. ``busy`` units are being tried by the publisher itself, and are waited for; so are
-        answers that are on their way. What is certified and whose output is ``lost`` fails later:
-        nobody executes it any more, but who has it may come back. A spent budget ends nothing
-        while the publisher is ``auditing``: it may expose those who spent it.
+        ``deadline_at`` is monotonic, and ``company`` says whether volunteers are connected. Units
+        that the publisher is ``busy`` with, or with an answer in progress, are spared. Those with a
+        ``lost`` output fail later, since a holder may return. A spent budget ends nothing while the
+        publisher is ``auditing``, which may refund it.
         """
         outcome = Outcome()
         effort = settlement.manifest.effort
@@ -75,7 +76,7 @@ class Ending(msgspec.Struct):
             rule.passed, now=now, since=self.since, quiet_since=self.quiet_since, company=company
         )
         late = deadline_at is not None and passed(deadline_at)
-        heard = passed(settlement.since) and not auditing  # all that was executed meanwhile
+        heard = passed(settlement.since) and not auditing  # caught up after any absence
         for shard in range(settlement.manifest.shards):
             if shard in self.over or not (late or (heard and budget.spent_up(settlement, shard))):
                 continue
@@ -103,7 +104,7 @@ class Ending(msgspec.Struct):
     def _coming(
         settlement: Settlement, number: int, now: Millis, counts: Counts, late: bool
     ) -> bool:
-        """Whether an answer is on its way; after the deadline only one that is there already."""
+        """Whether an answer is in progress; after the deadline, only one already committed to."""
         unit = settlement.units.get(number)
         if unit is not None and unit.state == "certified":
             return True
@@ -115,5 +116,5 @@ class Ending(msgspec.Struct):
         return bool(settlement.flying(number, now, counts))
 
     def deadline(self) -> Millis | None:
-        """When there is more to look at."""
+        """Return when the next units are to be visited."""
         return self.look_at if self.left else None

@@ -29,7 +29,7 @@ _OVER = Millis(0)
 
 
 class Lease(msgspec.Struct, array_like=True, gc=False):
-    """A claim: first seen when, running until when, and how often it was begun anew."""
+    """A claim: when it was first seen, when it ends, and how often it was started."""
 
     since: Millis
     until: Millis
@@ -37,7 +37,7 @@ class Lease(msgspec.Struct, array_like=True, gc=False):
 
 
 class Activity(msgspec.Struct, array_like=True):
-    """What a peer committed to, and let lapse, in this lease period and the one before."""
+    """A peer's commitments and lapsed claims in the current and the previous lease period."""
 
     period: Millis
     committed: int = 0
@@ -49,10 +49,9 @@ class Activity(msgspec.Struct, array_like=True):
 class Leases(msgspec.Struct):
     """The claims on the units of one job, by unit and by peer.
 
-    ``lease_ms`` is how long a claim runs, ``hold_ms`` how long it may be renewed altogether.
-    ``gone`` says from when on the claims of a peer that has vanished do not count. Nothing that a
-    peer holds ends before ``ends``. ``wasted`` is how long each unit was held by claims that were
-    given back or replaced without an answer, in milliseconds.
+    A claim runs for ``lease_ms`` and can be renewed up to ``hold_ms``. ``gone`` is when the claims
+    of a disconnected peer stop counting, and ``ends`` a lower bound on a peer's next expiry.
+    ``wasted`` is the milliseconds that each unit spent under claims dropped without an answer.
     """
 
     lease_ms: int
@@ -65,20 +64,17 @@ class Leases(msgspec.Struct):
     wasted: dict[int, int] = {}
 
     def vanished(self, peer: PeerId, at: Millis) -> None:
-        """From ``at`` on what the peer holds does not count, unless it is heard of before."""
+        """Stop counting a disconnected peer's claims at ``at``."""
         if self.holding.get(peer):
             self.gone[peer] = at
 
     def heard_of(self, peer: PeerId, now: Millis) -> None:
-        """Others have something new of a peer that vanished here: it may work all the same.
-
-        Or it said it before it vanished, and the word was late; so this lasts for a while only.
-        """
+        """Extend that time after a forwarded frame of the peer; only briefly, as it may be old."""
         if peer in self.gone:
             self.gone[peer] = max(self.gone[peer], Millis(now + HEARSAY_MS))
 
     def back(self, peer: PeerId) -> None:
-        """The peer is connected (again)."""
+        """Count a reconnected peer's claims again."""
         self.gone.pop(peer, None)
 
     def _active(self, peer: PeerId, now: Millis) -> Activity:
@@ -94,10 +90,7 @@ class Leases(msgspec.Struct):
         return found
 
     def room(self, peer: PeerId, now: Millis, debtor: bool = False) -> int:
-        """How many more units the peer may claim now; a ``debtor`` as if it had committed to none.
-
-        Else who commits and never reveals would gain room by it.
-        """
+        """Return how many more units a peer may claim. A ``debtor``'s commitments earn no room."""
         active = self._active(peer, now)
         held = self.holding.get(peer, {})
         if held and self.ends.get(peer, now) <= now:
@@ -112,7 +105,7 @@ class Leases(msgspec.Struct):
     def claim(
         self, peer: PeerId, units: Sequence[int], now: Millis, debtor: bool = False
     ) -> list[int]:
-        """Take claims in, new or renewed, in their order; those that are not ignored."""
+        """Apply new and renewed claims in order; return the units that were accepted."""
         held = self.holding.setdefault(peer, {})
         until = Millis(now + self.lease_ms)
         room: int | None = None
@@ -122,12 +115,12 @@ class Leases(msgspec.Struct):
             lease = None if here is None else here.get(peer)
             if lease is not None:
                 if unit in held and lease.until > now:
-                    # Beyond the whole of its time it lapses, and others may take the unit.
+                    # After ``hold_ms`` it lapses, and others may take the unit.
                     lease.until = Millis(min(until, lease.since + self.hold_ms))
                     taken.append(unit)
                     continue
                 if lease.until - lease.since >= self.hold_ms or lease.tries >= TRIES_MAX:
-                    continue  # it had its time: who comes back for the same unit only blocks it
+                    continue  # further claims would only block the unit
             if room is None:
                 room = self.room(peer, now, debtor)
                 self.ends[peer] = min(until, self.ends[peer]) if held else until
@@ -143,13 +136,13 @@ class Leases(msgspec.Struct):
         return taken
 
     def release(self, peer: PeerId, unit: int) -> None:
-        """The peer gave the unit back, or has answered."""
+        """End a claim that was released or answered."""
         held = self.holding.get(peer)
         if held and held.pop(unit, None):
             self.units[unit][peer].until = _OVER
 
     def abandon(self, peer: PeerId, unit: int, now: Millis) -> None:
-        """The peer gave the unit back without an answer."""
+        """End a claim without an answer, counting its time as wasted."""
         if unit in self.holding.get(peer, ()):
             self._waste(unit, self.units[unit][peer], now)
             self.release(peer, unit)
@@ -167,8 +160,7 @@ class Leases(msgspec.Struct):
         return total
 
     def gave_up(self, unit: int, now: Millis) -> list[PeerId]:
-        """Return the peers that claimed a unit repeatedly, or for as long as they may, and no
-        longer do."""
+        """Return the former claimants that tried a unit repeatedly or for all of ``hold_ms``."""
         return [
             peer
             for peer, lease in self.units.get(unit, {}).items()
@@ -177,18 +169,18 @@ class Leases(msgspec.Struct):
         ]
 
     def committed(self, peer: PeerId, units: Sequence[int], now: Millis) -> None:
-        """The peer has run these units."""
+        """End the claims on units that the peer committed to, and raise its allowance."""
         for unit in units:
             self.release(peer, unit)
         self._active(peer, now).committed += len(units)
 
     def until(self, peer: PeerId, unit: int) -> Millis | None:
-        """When the peer's claim on the unit ends, if it has one."""
+        """Return when the peer's claim on the unit ends, if it has one."""
         lease = self.units.get(unit, {}).get(peer)
         return None if lease is None or unit not in self.holding.get(peer, {}) else lease.until
 
     def claimants(self, unit: int, now: Millis) -> list[PeerId]:
-        """Peers with a running claim on the unit; sorted."""
+        """Return the peers with a running claim on the unit, sorted."""
         here = self.units.get(unit)
         if not here:
             return []
@@ -200,7 +192,7 @@ class Leases(msgspec.Struct):
         )
 
     def running(self, now: Millis) -> int:
-        """Claims that run now."""
+        """Count the running claims."""
         return sum(
             self.units[unit][peer].until > now
             for peer, held in self.holding.items()
@@ -209,7 +201,7 @@ class Leases(msgspec.Struct):
         )
 
     def clear(self, unit: int) -> None:
-        """Nobody needs to run the unit any more."""
+        """Forget all claims on a unit that needs no more work."""
         self.wasted.pop(unit, None)
         for peer in self.units.pop(unit, {}):
             self.holding.get(peer, {}).pop(unit, None)

@@ -42,7 +42,7 @@ Corner = Callable[[PeerId, Sequence[PeerId]], bool]
 
 
 class Known(msgspec.Struct, frozen=True, array_like=True):
-    """An entry of commitments: its author, where it stands, and what it says."""
+    """A Commit entry, with its author and position."""
 
     author: PeerId
     place: EntryPosition
@@ -50,14 +50,14 @@ class Known(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Heard(msgspec.Struct, frozen=True, array_like=True):
-    """A frame that is here: its author, and where it stands."""
+    """The author and position of a received frame."""
 
     author: PeerId
     place: EntryPosition
 
 
 class Parked(msgspec.Struct):
-    """An entry that answers units without a claim, and the reveal that belongs to it."""
+    """An answer that waits for its author's claim, with its reveal if that has arrived."""
 
     place: EntryPosition
     entry: Commit | Failure
@@ -65,14 +65,14 @@ class Parked(msgspec.Struct):
 
 
 class PeerFault(msgspec.Struct, frozen=True, array_like=True):
-    """The frame just taken in and this earlier one of the same author may prove a fault."""
+    """An earlier frame that, with the one just received, may prove a fault of its author."""
 
     author: PeerId
     place: EntryPosition
 
 
 class Outcome(msgspec.Struct):
-    """What a frame changed: ledger rows, units touched, and what may prove a fault."""
+    """The result of a change: ledger rows, touched units and suspected faults."""
 
     rows: list[UnitRow] = []
     touched: list[int] = []
@@ -80,31 +80,27 @@ class Outcome(msgspec.Struct):
 
 
 class Settlement(msgspec.Struct):
-    """The units of one job, by number; a unit nobody touched yet has no entry.
+    """The units of one job by number. An untouched unit has no entry.
 
-    ``since`` is the first sight of the job on the monotonic clock (of the past, after a restart).
-    ``judge`` is true at the publisher, whose word is final. ``begun`` are undecided units that
-    somebody claimed or answered, ``answered`` all by who voted on them, ``touched`` those
-    that changed since the node last looked; ``dirty`` those on which somebody may have become
-    too many since the volunteer last looked (``all_dirty``: any of them). ``stuck`` says of units
-    that are left to the publisher why volunteers cannot decide them. ``typical`` are the checks of
-    a middling peer in the snapshot: of who may answer next. ``heard`` are all frames that are here,
-    ``pending`` by author the reveals of commitments in frames that are not.
-    ``owed`` are by author the commitments, by unit and attempt, that are not revealed yet, the
-    oldest first, and when each of them becomes a debt. ``at_first`` is how many replicas a unit
-    wants that nobody has answered yet, ``of_newcomers`` the same without a snapshot. ``trusting``
-    says whether there is a trust snapshot that weighs votes, so that newcomers count less: by a
-    fixed quorum all count alike, whatever the manifest names; volunteers of such a job do not even
-    have the snapshot, and have to come to what its publisher does. ``decided`` counts by shard the
-    units that are certified, settled or failed, ``finals`` those that are settled or failed;
-    ``latest`` is by author and shard. Of a job with a budget ``tried`` are the units that each
-    author says to have executed, and ``spent`` how many that makes, by shard.
-
-    ``grants`` are the units that each author may answer, ``parked`` its entries that wait for a
-    claim, ``failed_by`` the units whose failure it reported. ``excluded`` peers count for nothing
-    in this job. ``active_at`` is when a volunteer that counts was last seen at work.
-    ``whole`` are the publisher's settled units that have not been pruned, the oldest first.
-    ``drafting`` is true once the table is known to need drafts; ``drafts`` are by unit and author.
+    - ``since``: the first sight of the job (monotonic; backdated after a restart).
+    - ``judge``: true at the publisher. ``active_at``: when a counted volunteer last worked.
+    - ``decided``, ``finals``: by shard, how many units are in ``DECIDED`` and in ``FINAL``.
+    - ``heard``: all received frames. ``latest``: the newest position by author and shard.
+    - ``pending``: by author, reveals whose Commit has not arrived.
+    - ``owed``: by author, when each unrevealed (unit, attempt) becomes a debt; oldest first.
+    - ``grants``: the units that each author may answer. ``parked``: answers awaiting a claim.
+    - ``begun``: undecided units with a claim or an answer.
+    - ``stuck``: units left to the publisher, with the reason why volunteers cannot decide them.
+    - ``answered``, ``failed_by``: by peer, the units that it voted on or reported as failed.
+    - ``touched``: units changed since the node's last round.
+    - ``dirty``: units that may have gained a surplus claimant (``all_dirty``: any unit).
+    - ``weights``: the snapshot's checks. ``typical``: their median, assumed for the next voter.
+    - ``trusting``: whether a snapshot weighs votes. Never under a fixed quorum, whose volunteers do
+      not have the snapshot and must still agree with the publisher.
+    - ``at_first``: the replicas that an unanswered unit needs; ``of_newcomers``: with no snapshot.
+    - ``tried``, ``spent``: with a budget, each author's executions and their count by shard.
+    - ``whole``: the publisher's settled units that are not pruned yet, oldest first.
+    - ``drafts``: by unit and author. ``drafting``: whether the unit table needs them.
     """
 
     job: JobId
@@ -153,7 +149,7 @@ class Settlement(msgspec.Struct):
 
     @classmethod
     def create(cls, job: JobId, manifest: Manifest, since: Millis, judge: bool) -> Settlement:
-        """Of a job that nobody has worked on yet."""
+        """Return the state of a job that nobody has worked on yet."""
         hold_ms = max(HOLD_LEASES * manifest.lease_ms, 2 * manifest.limits.cpu_ms)
         made = cls(job, manifest, Leases(manifest.lease_ms, hold_ms), since, judge)
         made.active_at = since
@@ -163,22 +159,22 @@ class Settlement(msgspec.Struct):
         made.at_first = of_newcomers
         return made
 
-    # ---- questions ---------------------------------------------------------------------------
+    # ---- queries ----------------------------------------------------------------------------
 
     @property
     def debt_ms(self) -> int:
-        """How long others wait for a commitment to be revealed; it is a debt from then on."""
+        """The time after which an unrevealed commitment becomes a debt."""
         return self.manifest.trust.window_ms * DEBT_WINDOWS
 
     def unit(self, number: int) -> Unit:
-        """The unit of this number, from now on with an entry; of a pruned one, a scratch copy."""
+        """Return a unit, creating its entry if needed. A pruned unit yields a scratch copy."""
         unit = self.units.get(number)
         if unit is None:
             unit = self.units[number] = Unit()
         return Unit("settled") if unit is PRUNED else unit
 
     def count(self, state: str) -> int:
-        """How many units are in ``state`` now."""
+        """Count the units in ``state``."""
         if state == "open":
             return self.manifest.units - sum(self.tally.values())
         return self.tally.get(state, 0)
@@ -190,51 +186,47 @@ class Settlement(msgspec.Struct):
         return list(islice(found, min(most, self.count("open"))))
 
     def shard(self, number: int) -> int:
-        """Which shard a unit belongs to."""
         terms = self.manifest
         return shards.shard_of(terms.salt, terms.units, terms.shards, number)
 
     def run(self, number: int) -> int:
-        """The first unit of a unit's run, by which peers are ranked for it."""
+        """Return the first unit of a unit's run, by which peers are ranked."""
         return run_of(self.manifest.units, self.manifest.shards, number)
 
     def undecided(self, shard: int) -> int:
-        """How many units of a shard wait for a certificate."""
+        """Count a shard's units that are open or contested."""
         terms = self.manifest
         size = shards.size_of(terms.units, terms.shards, shard)
         return size - self.decided.get(shard, 0)
 
     def all_final(self, shard: int) -> bool:
-        """Whether nothing of a shard changes any more."""
+        """Whether all units of a shard are settled or failed."""
         terms = self.manifest
         return self.finals.get(shard, 0) == shards.size_of(terms.units, terms.shards, shard)
 
     def checks(self, peer: PeerId) -> int:
-        """What the trust snapshot says of a peer; 0: a newcomer."""
+        """Return a peer's checks in the trust snapshot; 0 for a newcomer."""
         return self.weights.get(peer, 0)
 
     @property
     def soft(self) -> bool:
-        """Whether answers are compared within a tolerance, so that one may endorse another."""
+        """Whether answers are compared within a tolerance, which allows endorsements."""
         return isinstance(self.manifest.comparison, Tolerance)
 
     def in_debt(self, peer: PeerId, now: Millis) -> bool:
-        """Whether a peer has left a commitment unrevealed for so long that nobody waits for it."""
+        """Whether a peer has left a commitment unrevealed for ``debt_ms``."""
         owed = self.owed.get(peer)
         return owed is not None and next(iter(owed.values()), now + 1) <= now
 
     @property
     def everybody_at(self) -> Millis:
-        """From when on everybody may take every unit, so that no ticket has to be drawn."""
+        """The time from which every peer is eligible for every unit."""
         trust = self.manifest.trust
         steps = sortition.doublings(-(-trust.crowd // self.manifest.shards), self.of_newcomers)
         return Millis(self.since + 2 * steps * trust.step_ms)
 
     def eligible_at(self, number: int, peer: PeerId, now: Millis) -> Millis:
-        """From when on a peer may take a unit, by this node's clock.
-
-        Newcomers come last, and so does who is in debt, until it reveals.
-        """
+        """Return when a peer may claim a unit. Newcomers and peers in debt come last."""
         trust = self.manifest.trust
         known = (not self.trusting or peer in self.weights) and not self.in_debt(peer, now)
         return Millis(
@@ -251,8 +243,7 @@ class Settlement(msgspec.Struct):
         )
 
     def flying(self, number: int, now: Millis, counts: Counts) -> list[PeerId]:
-        """Peers whose answer to the unit may come soon: a claim runs, or a commitment that counts
-        is not revealed yet; sorted."""
+        """Return the peers with a running claim or a recent unrevealed commitment, sorted."""
         found: list[PeerId] = []
         claims = self.leases.units.get(number)
         if claims:
@@ -265,18 +256,18 @@ class Settlement(msgspec.Struct):
             oldest = now - self.debt_ms
             for peer, owed in unit.unrevealed.items():
                 lately = owed.attempt >= unit.attempt - 1 and owed.seen > oldest
-                due = owed.counts_from <= now  # who is not eligible yet keeps nobody out
+                due = owed.counts_from <= now  # an ineligible peer blocks nobody
                 if lately and due and peer not in found and counts(peer):
                     found += [] if self.in_debt(peer, now) else [peer]
         if found:
             holds = self._wasted_ms(number, now) // self.leases.hold_ms
-            if holds >= OVERDUE_HOLDS:  # else fresh keys could take turns at holding it for ever
+            if holds >= OVERDUE_HOLDS:  # otherwise fresh keys could hold it for ever
                 found = [peer for peer in found if peer in self.answered and holds < UNHELD_HOLDS]
         found.sort()
         return found
 
     def _wasted_ms(self, number: int, now: Millis) -> int:
-        """How long the unit has waited for claims and commitments that led to no vote."""
+        """Return the time that the unit lost to claims and commitments without a vote."""
         total = self.leases.wasted_ms(number, now)
         unit = self.units.get(number)
         if unit is not None and unit.unrevealed:
@@ -286,7 +277,7 @@ class Settlement(msgspec.Struct):
         return total
 
     def missing(self, number: int, flying: Sequence[PeerId], now: Millis) -> int:
-        """How many more replicas the unit wants beside those of ``flying``."""
+        """Return how many replicas the unit needs beyond those in progress (``flying``)."""
         unit = self.units.get(number)
         if self._awaits_draft(unit):
             return 0 if flying else 1
@@ -328,16 +319,16 @@ class Settlement(msgspec.Struct):
         earlier: Container[PeerId] | None = None,
         later: Container[PeerId] = (),
     ) -> bool:
-        """Whether a peer that holds a claim on a unit should give it up: others will do.
+        """Whether a claimant should release a unit because other replicas suffice.
 
-        Ranks decide between claims that crossed, not against those known to be ``earlier`` or
+        Ranks decide only between concurrent claims, not against those known to be ``earlier`` or
         ``later``. Only a thief that has not started passes ``earlier``. It gives way to any one
         lower rank, because the higher ranks may have started.
         """
         unit = self.units.get(number)
         if not self.trusting and (unit is None or (unit.state == "open" and not unit.failures)):
             ever = {peer, *self.leases.units.get(number, ()), *(unit.commits if unit else ())}
-            if len(ever) <= (1 if self._awaits_draft(unit) else self.at_first):  # as nearly always
+            if len(ever) <= (1 if self._awaits_draft(unit) else self.at_first):  # the usual case
                 return False
         others = [each for each in self.flying(number, now, counts) if each != peer]
         if self.missing(number, others, now) > 0:
@@ -367,14 +358,11 @@ class Settlement(msgspec.Struct):
         )
 
     def running(self, now: Millis) -> int:
-        """Replicas under a running claim, over all units."""
+        """Count the running claims on all units."""
         return self.leases.running(now)
 
     def ask(self, numbers: Sequence[int]) -> Outcome:
-        """The publisher wants one more replica of each of these.
-
-        What had failed here is open again: the publisher does not count one of the failures.
-        """
+        """Apply the publisher's Wanted: one more replica of each unit. Failed units reopen."""
         outcome = Outcome()
         for number in numbers:
             if number < self.manifest.units:
@@ -386,7 +374,7 @@ class Settlement(msgspec.Struct):
         return outcome
 
     def look_again(self, number: int, at: Millis) -> None:
-        """Decide the unit again at ``at``, or before."""
+        """Schedule a new decision on the unit at ``at`` or earlier."""
         earlier = self.later.get(number)
         if earlier is None or at < earlier:
             self.later[number] = at
@@ -402,7 +390,7 @@ class Settlement(msgspec.Struct):
         reason: str,
         outcome: Outcome,
     ) -> None:
-        """The unit is in this state from now on; a ledger row says so if that is news."""
+        """Set a unit's state and certificate, and emit a ledger row if either changed."""
         unit = self.units[number]
         if state == unit.state and certificate == unit.certificate:
             return
@@ -414,7 +402,7 @@ class Settlement(msgspec.Struct):
         outcome.rows.append(self.row(number))
 
     def move(self, number: int, state: str) -> None:
-        """Count the unit among those of another state; nothing else follows."""
+        """Set a unit's state and update the indexes, without a ledger row."""
         unit = self.units[number]
         if state in ("open", "contested"):
             self.begun[number] = True
@@ -436,13 +424,13 @@ class Settlement(msgspec.Struct):
         unit.state = state
 
     def fail(self, number: int, reason: str, outcome: Outcome) -> None:
-        """The publisher gives a unit up, unless it is final."""
+        """Fail a unit, unless it is final."""
         if not self.unit(number).final:
             self.stuck.pop(number, None)
             self.enter(number, "failed", None, reason, outcome)
 
     def weigh(self, snapshot: VerifiedSnapshot) -> None:
-        """Let a trust snapshot weigh votes from now on."""
+        """Weigh votes by this trust snapshot from now on."""
         self.snapshot = snapshot.hash
         self.snapshot_number = snapshot.snapshot.number
         self.weights = {each.peer: each.checks for each in snapshot.snapshot.records}
@@ -456,13 +444,12 @@ class Settlement(msgspec.Struct):
     # ---- the ledger --------------------------------------------------------------------------
 
     def row(self, number: int) -> UnitRow:
-        """The ledger line of a unit."""
         unit = self.units[number]
         detail = unit.reason.encode() if unit.certificate is None else encode(unit.certificate)
         return UnitRow(number, unit.state, detail)
 
     def settle(self, number: int) -> UnitRow:
-        """The unit is final."""
+        """Make a certified unit final, and return its ledger row."""
         unit = self.units[number]
         assert unit.state == "certified"
         self.move(number, "settled")
@@ -472,7 +459,7 @@ class Settlement(msgspec.Struct):
         return self.row(number)
 
     def restore(self, number: int, state: str, certificate: Certificate | None, why: str) -> None:
-        """Put a ledger line back, before the frames are taken in again."""
+        """Restore a ledger row, before the frames are replayed."""
         unit = self.unit(number)
         self.move(number, state)
         self.touched[number] = self.dirty[number] = True

@@ -17,7 +17,7 @@ ATTEMPTS_A_PEER = 8
 
 
 class EntryPosition(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Where a frame stands in its author's sequence, of which it has one a shard."""
+    """A frame's position in its author's sequence for one shard."""
 
     incarnation: int
     sequence: int
@@ -25,7 +25,7 @@ class EntryPosition(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Committed(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A commitment: where it stands, and from when on it counts by this node's clock."""
+    """A commitment, its position, and when it was seen and starts to count (monotonic clock)."""
 
     attempt: int
     frame: FrameHash
@@ -37,7 +37,7 @@ class Committed(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A revealed commitment: the digest, the output's size in bytes, what its author had seen."""
+    """A revealed commitment. ``seen`` are the frames whose commitments its author held."""
 
     attempt: int
     digest: Digest
@@ -52,7 +52,7 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Endorsement(msgspec.Struct, frozen=True, array_like=True):
-    """Whose answer a peer holds for its own, too."""
+    """A peer's endorsement, at ``ref``, of ``digest`` as equivalent to its ``own`` reveal."""
 
     attempt: int
     digest: Digest
@@ -62,17 +62,18 @@ class Endorsement(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Unit(msgspec.Struct, gc=False):
-    """``state``: open, certified, settled, contested or failed; the last certificate.
+    """One unit. ``state`` is open, certified, settled, contested or failed.
 
-    Votes, commitments and endorsements by peer, in the order of their attempts; ``unrevealed`` are
-    the last commitments of those who have not revealed them. ``attempt`` is what
-    a new commitment belongs to: the first in which nobody ``revealed`` anything yet. ``opened``
-    tells of (peer, attempt) whether its commitment held those bytes; ``unclaimed`` says that
-    somebody answered without a claim. ``voters_for`` vote for the leading result;
-    ``votes_for`` and ``votes_against`` are their checks, and those of the voters for each other
-    result; ``votes_apart`` those of peers who agree with it, but revealed too early to count.
-    ``asked`` is how many replicas the publisher wants in all, ``used`` how many of those that the
-    job allows were used up when the unit was decided last.
+    - ``commits``, ``votes``, ``endorsed``: by peer, in order of attempts.
+    - ``unrevealed``: each peer's last commitment, until it is revealed.
+    - ``attempt``: the attempt for a new commitment: the first that is not in ``revealed``.
+    - ``opened``: whether each (peer, attempt)'s commitment matched the output.
+    - ``unclaimed``: whether a peer answered without a claim.
+    - ``voters_for``, ``votes_for``: the voters for the ``leading`` result, and their checks.
+    - ``votes_apart``: the checks of peers that agree but are outside the closed set.
+    - ``votes_against``: the checks of the voters for each other result.
+    - ``asked``: the total replicas that the publisher wants; ``used``: those counted against
+      ``replicas_max`` at the last decision.
     """
 
     state: str = "open"
@@ -99,26 +100,24 @@ class Unit(msgspec.Struct, gc=False):
 
     @property
     def replicas(self) -> int:
-        """Peers that answered, one way or the other."""
+        """The number of peers that voted or reported a failure."""
         if not self.failures:
             return len(self.votes)
         return len(self.votes) + sum(peer not in self.votes for peer in self.failures)
 
     @property
     def final(self) -> bool:
-        """Whether nothing changes it any more."""
         return self.state in ("settled", "failed")
 
     def vote(self, peer: PeerId, attempt: int) -> Vote | None:
-        """What a peer revealed in an attempt."""
+        """Return a peer's vote in an attempt."""
         for vote in self.votes.get(peer, ()):
             if vote.attempt == attempt:
                 return vote
         return None
 
     def counting(self, peer: PeerId) -> bool:
-        """Whether the peer's answer still counts: its commitment held those bytes, as far as is
-        known here."""
+        """Whether the peer has a vote for its first answer whose commitment is not known false."""
         votes = self.votes.get(peer, ())
         return any(
             self.opened.get((peer, vote.attempt)) is not False
@@ -127,26 +126,25 @@ class Unit(msgspec.Struct, gc=False):
         )
 
     def last_vote(self, peer: PeerId) -> Vote | None:
-        """What a peer revealed last."""
         votes = self.votes.get(peer)
         return votes[-1] if votes else None
 
     def waiting(self, peer: PeerId) -> Committed | None:
-        """The last commitment of a peer that it has not revealed yet."""
+        """Return a peer's last commitment, if it is unrevealed."""
         return self.unrevealed.get(peer)
 
     def revealing(self, peer: PeerId) -> None:
-        """Commitments or votes of a peer have changed: see whether it still has to reveal one."""
+        """Update ``unrevealed`` after a peer's commitments or votes changed."""
         commits = self.commits.get(peer)
         if commits and (peer not in self.votes or self.vote(peer, commits[-1].attempt) is None):
             self.unrevealed[peer] = commits[-1]
         else:
             self.unrevealed.pop(peer, None)
             if not self.unrevealed:
-                self.unrevealed.clear()  # gives its table back
+                self.unrevealed.clear()  # frees the hash table
 
     def holders(self, digest: Digest) -> list[tuple[PeerId, int]]:
-        """Who revealed a digest, and of what length; sorted."""
+        """Return (peer, length) for each peer whose first answer is ``digest``, sorted."""
         return sorted(
             (peer, vote.length)
             for peer, votes in self.votes.items()
