@@ -196,13 +196,13 @@ def test_records_are_the_totals_and_the_moves_of_open_jobs_in_their_order(steps:
         if what == "open" and job not in standing.classes:
             standing.open(job, "any" if job != JOBS[2] else "other")
         elif job in standing.classes and what == "move":
-            standing.move(job, rows[0])
+            standing.apply(job, rows[0])
         elif job in standing.classes and what == "end":
             standing.end(job)
     again = ReputationTable()
     again.totals = dict(standing.totals)
     again.current = dict(standing.totals)
-    for job, moves in standing.moves.items():
+    for job, moves in standing.updates.items():
         again.open(job, standing.classes[job])
         for who, kinds in moves.items():
             again.move(job, [ReputationUpdate(unit, who, kind) for unit, kind in kinds.items()])

@@ -51,10 +51,10 @@ def preferred(
     return [number for _, group in runs for number in group]
 
 
-def ahead_of(salt: bytes, run: int, peer: PeerId, crew: Iterable[PeerId]) -> tuple[PeerId, ...]:
+def ahead_of(salt: bytes, run: int, peer: PeerId, others: Iterable[PeerId]) -> tuple[PeerId, ...]:
     """Return those of ``others`` that rank before ``peer`` for a run."""
     mine = rank(salt, run, peer)
-    return tuple([other for other in crew if rank.__wrapped__(salt, run, other) < mine])
+    return tuple([other for other in others if rank.__wrapped__(salt, run, other) < mine])
 
 
 def gives_way(salt: bytes, run: int, peer: PeerId, others: Iterable[PeerId], wanted: int) -> bool:

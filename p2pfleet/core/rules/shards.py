@@ -25,7 +25,7 @@ MATES_MAX = 24
 SERVED_MAX = 2
 """The most shards of one job that a volunteer serves at a time."""
 
-KEEPERS = 3
+REPORTERS = 3
 """The number of members that report a shard's state, and keep its frames when it is done."""
 
 ENOUGH_MS = 60_000
@@ -38,7 +38,7 @@ STAFF_MIN = 4
 SHARD_WORK_MS = CROWD * 300_000
 """The work per shard of a long job: ten minutes for its volunteers, at two replicas."""
 
-COURIERS_FROM = 4
+AGGREGATORS_FROM = 4
 """With fewer shards, the publisher can stay connected to all volunteers."""
 SLOT_MS = 25
 DELIVERY_MIN_MS = 5_000
@@ -66,7 +66,7 @@ def count_for(volunteers: int, units: int, unit_ms: int = 0) -> int:
 
 def delivery_ms(shards: int) -> int:
     """Return how often each shard aggregator dials the publisher; 0 if the job has none."""
-    return max(DELIVERY_MIN_MS, SLOT_MS * shards) if shards >= COURIERS_FROM else 0
+    return max(DELIVERY_MIN_MS, SLOT_MS * shards) if shards >= AGGREGATORS_FROM else 0
 
 
 @lru_cache(maxsize=256)
@@ -115,9 +115,12 @@ def preference(salt: bytes, shards: int, peer: PeerId) -> list[int]:
     return sorted(range(shards), key=lambda shard: rank(salt, shard, peer))
 
 
-def keepers(salt: bytes, shard: int, peers: Iterable[PeerId]) -> list[PeerId]:
+def reporters(salt: bytes, shard: int, peers: Iterable[PeerId]) -> list[PeerId]:
     """Return the lowest-ranked ``peers``, which report the shard's state."""
-    return sorted(peers, key=lambda peer: rank(salt, shard, peer))[:KEEPERS]
+    return sorted(peers, key=lambda peer: rank(salt, shard, peer))[:REPORTERS]
+
+
+keepers = reporters  # the name that the protocol scripts of 0.1.0 and 0.2.0 use
 
 
 def crowded_out(salt: bytes, shard: int, peer: PeerId, mates: Sequence[PeerId]) -> bool:

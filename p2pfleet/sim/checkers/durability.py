@@ -70,7 +70,7 @@ class Durability(Checker):
             saved = disk.jobs[job_id]
             moves = {
                 (unit, peer): kind
-                for peer, kinds in node.standing.moves.get(job_id, {}).items()
+                for peer, kinds in node.standing.updates.get(job_id, {}).items()
                 for unit, kind in kinds.items()
             }
             if saved.moves != moves:

@@ -12,7 +12,7 @@ import msgspec
 
 from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Millis, PeerId
-from p2pfleet.core.rules.shards import keepers
+from p2pfleet.core.rules.shards import reporters
 from p2pfleet.core.state.job.frames import REPLY_FRAMES_MAX, FrameLog
 from p2pfleet.core.state.job.shards import Shards
 from p2pfleet.core.state.publisher.publisher import Publisher
@@ -99,7 +99,7 @@ class FrameSync(msgspec.Struct):
         rest, which all of them have. The publisher hears of it soon."""
         self.untold[shard] = True
         mates = [peer for peer in here if peer in job.shards.members.get(shard, {})]
-        first = keepers(job.manifest.salt, shard, mates)[:1]
+        first = reporters(job.manifest.salt, shard, mates)[:1]
         peers = (*first, *(peer for peer in mates if peer not in first)) or here
         if not peers:
             return []

@@ -199,7 +199,7 @@ class Shards(msgspec.Struct):
 
     def speaks(self, shard: int) -> bool:
         """Whether this node is one of those that tell others of a shard."""
-        return self.me in rule.keepers(self.salt, shard, [self.me, *self.having(shard)])
+        return self.me in rule.reporters(self.salt, shard, [self.me, *self.having(shard)])
 
     # ---- hearsay -----------------------------------------------------------------------------
 
@@ -326,7 +326,7 @@ class Shards(msgspec.Struct):
         if not rule.delivery_ms(self.count) or shard not in self.served:
             return []
         members = filter(current, self.members.get(shard, ()))
-        return rule.keepers(self.salt, shard, [self.me, *members])
+        return rule.reporters(self.salt, shard, [self.me, *members])
 
     def _here(self, shard: int) -> tuple[PeerId, ...]:
         return tuple(sorted(self.having(shard))[: rule.MATES_MAX])

@@ -176,12 +176,12 @@ def _move(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
     """Move records, and exclude from the job whoever the moves expose."""
     assert job.publisher is not None
     conduct, standing = job.publisher.judge.conduct, around.standing
-    if not (conduct.moves or conduct.barred):
+    if not (conduct.updates or conduct.barred):
         return []
-    earlier = standing.moves[job.id]
-    moves = [m for m in conduct.moves if earlier.get(m.peer, {}).get(m.unit) not in PROVED]
-    exposed, conduct.moves, conduct.barred = conduct.barred, [], []
-    standing.move(job.id, moves)
+    earlier = standing.updates[job.id]
+    moves = [m for m in conduct.updates if earlier.get(m.peer, {}).get(m.unit) not in PROVED]
+    exposed, conduct.updates, conduct.barred = conduct.barred, [], []
+    standing.apply(job.id, moves)
     exposed += [move.peer for move in moves if conduct.note(move.peer, move.kind)]
     effects: list[Effect] = [SaveReputationUpdates(job.id, tuple(moves))] if moves else []
     excluded = job.settlement.excluded

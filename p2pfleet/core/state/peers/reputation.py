@@ -24,7 +24,7 @@ class ReputationTable(msgspec.Struct):
 
     totals: dict[Key, Record] = {}
     classes: dict[JobId, str] = {}
-    moves: dict[JobId, dict[PeerId, dict[int, str]]] = {}
+    updates: dict[JobId, dict[PeerId, dict[int, str]]] = {}
     current: dict[Key, Record] = {}
     proved: dict[PeerId, str] = {}
 
@@ -62,52 +62,52 @@ class ReputationTable(msgspec.Struct):
     def open(self, job: JobId, model_class: str) -> None:
         """Start collecting the updates of an own job."""
         self.classes[job] = model_class
-        self.moves.setdefault(job, {})
+        self.updates.setdefault(job, {})
 
-    def move(self, job: JobId, rows: list[ReputationUpdate]) -> None:
+    def apply(self, job: JobId, rows: list[ReputationUpdate]) -> None:
         """Apply updates. Each replaces any earlier one of its (unit, peer)."""
         name = self.classes[job]
         for row in rows:
-            mine = self.moves[job].setdefault(row.peer, {})
+            mine = self.updates[job].setdefault(row.peer, {})
             fresh = row.unit not in mine and row.kind
             if row.kind:
                 mine[row.unit] = row.kind
             else:
                 mine.pop(row.unit, None)
-            if fresh and not self._moved_later(job, row.peer):
+            if fresh and not self._updated_later(job, row.peer):
                 key = (name, row.peer)
                 self.current[key] = moved(self.current.get(key, Record()), row.kind)
             else:
                 self._refold(name, row.peer)
 
-    def _moved_later(self, job: JobId, peer: PeerId) -> bool:
+    def _updated_later(self, job: JobId, peer: PeerId) -> bool:
         """Whether a later job has updated this record too. Updates must apply in job order, the
         only order known after a restart.
         """
-        for other in reversed(self.moves):
+        for other in reversed(self.updates):
             if other == job:
                 break
-            if self.moves[other].get(peer) and self.classes[other] == self.classes[job]:
+            if self.updates[other].get(peer) and self.classes[other] == self.classes[job]:
                 return True
         return False
 
     def _refold(self, name: str, peer: PeerId) -> None:
         record = self.totals.get((name, peer), Record())
-        for job, moves in self.moves.items():
+        for job, updates in self.updates.items():
             if self.classes[job] == name:
-                for kind in moves.get(peer, {}).values():
+                for kind in updates.get(peer, {}).values():
                     record = moved(record, kind)
         self.current[name, peer] = record
 
     def end(self, job: JobId) -> list[RecordRow]:
         """Add an ended job's updates to the totals, and return the changed totals."""
         name = self.classes.pop(job, None)
-        moves = self.moves.pop(job, {})
+        updates = self.updates.pop(job, {})
         rows = []
         if name is not None:
-            for peer in sorted(moves):
+            for peer in sorted(updates):
                 record = self.totals.get((name, peer), Record())
-                for kind in moves[peer].values():
+                for kind in updates[peer].values():
                     record = moved(record, kind)
                 self.totals[name, peer] = record
                 self._refold(name, peer)
@@ -117,7 +117,7 @@ class ReputationTable(msgspec.Struct):
     def drop(self, job: JobId) -> None:
         """Discard the updates of a job that the totals already include."""
         name = self.classes.pop(job, None)
-        for peer in self.moves.pop(job, {}):
+        for peer in self.updates.pop(job, {}):
             if name is not None:
                 self._refold(name, peer)
 

@@ -27,7 +27,7 @@ class Conduct(msgspec.Struct):
     passes: dict[PeerId, int] = {}
     mismatches: dict[PeerId, int] = {}
     most_passes: int = 0
-    moves: list[ReputationUpdate] = []
+    updates: list[ReputationUpdate] = []
     pinned: str = ""
     barred: list[PeerId] = []
 

@@ -133,8 +133,8 @@ class Dues(msgspec.Struct):
 
     def _unit(self, number: int, unit: Unit, kinds: Kinds) -> list[Earning]:
         concerned = {**unit.commits, **unit.votes, **unit.endorsed, **unit.failures}
-        moved = {peer: kinds.get(peer, {}) for peer in concerned}
-        said = {peer: moves[number] for peer, moves in moved.items() if number in moves}
+        by_peer = {peer: kinds.get(peer, {}) for peer in concerned}
+        said = {peer: updates[number] for peer, updates in by_peer.items() if number in updates}
         right = [peer for peer, kind in said.items() if kind in CONFIRMED]
         wrong = [peer for peer, kind in said.items() if kind in CAUGHT]
         # A later update may have replaced "false commitment", so consult the unit too.

@@ -64,7 +64,7 @@ class Judge(JudgeState):
         """Record which commitments matched. Those to a lost output wait until it is refetched."""
         self.outputs.opened(settlement, event.good, held=True)
         self.outputs.opened(settlement, event.bad, held=False)
-        self.conduct.moves += [
+        self.conduct.updates += [
             ReputationUpdate(unit, peer, "false commitment") for unit, _, peer in event.bad
         ]
         for key in event.lost:
@@ -96,7 +96,7 @@ class Judge(JudgeState):
         if unit.certificate is not None:
             if not invented:  # this machine may be too small for it
                 return []
-            self.conduct.moves += [
+            self.conduct.updates += [
                 ReputationUpdate(number, peer, DIFFERED) for peer in unit.voters_for
             ]
             self.settling.overturn(settlement, number, unit.certificate.digest)
@@ -303,12 +303,12 @@ class Judge(JudgeState):
 
     def settle_lot(self, settlement: Settlement, context: Context, last: bool) -> list[Effect]:
         """Settle the results whose blocks have passed, if they fill a lot or are the ``last``."""
-        if settlement.touched or self.conduct.moves or self.conduct.barred:
+        if settlement.touched or self.conduct.updates or self.conduct.barred:
             return []  # some of them may just have lost their certificates
-        numbers, moves = self.settling.take_lot(
+        numbers, updates = self.settling.take_lot(
             settlement, context, last, self.items.outputs, self.outputs.checking
         )
-        self.conduct.moves += moves
+        self.conduct.updates += updates
         return [self._settle(settlement, numbers)] if numbers else []
 
     def _settle_executed(

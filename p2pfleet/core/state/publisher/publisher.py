@@ -149,8 +149,8 @@ class Publisher(msgspec.Struct):
                 ranking = sorted(set(lengths), key=lambda length: (-lengths.count(length), length))
                 length = ranking[self.failures.get(digest, 0) % len(ranking)]
                 voters = [peer for peer, theirs in holders if theirs == length]
-                turn = number % len(voters)
-                return voters[turn:] + voters[:turn], length
+                offset = number % len(voters)
+                return voters[offset:] + voters[:offset], length
         return [], 0
 
     def _later(self, digest: Digest, now: Millis) -> None:
@@ -199,7 +199,7 @@ class Publisher(msgspec.Struct):
         }
 
     def wants(
-        self, settlement: Settlement, turn: int, now: Millis, counts: Callable[[PeerId], bool]
+        self, settlement: Settlement, rotation: int, now: Millis, counts: Callable[[PeerId], bool]
     ) -> tuple[int, ...]:
         """Return the units to list in Wanted; if there are too many, ``rotation`` picks a slice.
 
@@ -222,7 +222,7 @@ class Publisher(msgspec.Struct):
         if settlement.votes and now - settlement.active_at > max(PATIENCE_MS, self.reach_ms):
             waiting += settlement.open_units(WANTED_MAX)
         units = sorted({*self.lost_units(), *waiting})
-        start = turn * WANTED_MAX % max(1, len(units))
+        start = rotation * WANTED_MAX % max(1, len(units))
         return tuple(sorted((units[start:] + units[:start])[:WANTED_MAX]))
 
     def _waits_ms(self, unit: Unit) -> int:

@@ -30,29 +30,29 @@ class SpareVotes(msgspec.Struct):
         self, settlement: Settlement, lot: dict[int, rule.Candidate], checks: Checks
     ) -> list[ReputationUpdate]:
         """Return the reputation updates for settling ``lot``, given the current ``checks``."""
-        moves = [
-            move
+        updates = [
+            update
             for number, winner in self.pending.items()
-            for move in _moves(settlement, number, winner, checks)
-            if move.kind == "confirmed"
+            for update in _updates(settlement, number, winner, checks)
+            if update.kind == "confirmed"
         ]
         self.pending = {}
         room = PENDING_MAX if isinstance(settlement.manifest.stop, Confidence) else 0
         for number, winner in lot.items():
-            more = _moves(settlement, number, winner, checks)
-            moves += more
-            needed = any(move.kind == "matched" for move in more)
+            more = _updates(settlement, number, winner, checks)
+            updates += more
+            needed = any(update.kind == "matched" for update in more)
             if needed and len(more) > 2 and len(self.pending) < room:
                 self.pending[number] = winner
-        return moves
+        return updates
 
 
-def _moves(
+def _updates(
     settlement: Settlement, number: int, winner: rule.Candidate, checks: Checks
 ) -> list[ReputationUpdate]:
-    moves = []
+    updates = []
     for ballot in winner.votes:
         others = [checks(each.peer) for each in winner.votes if each is not ballot]
         spare = rule.holds(settlement.manifest.stop, others, winner.others, settlement.trusting)
-        moves.append(ReputationUpdate(number, ballot.peer, "confirmed" if spare else "matched"))
-    return moves
+        updates.append(ReputationUpdate(number, ballot.peer, "confirmed" if spare else "matched"))
+    return updates

@@ -120,7 +120,7 @@ def _audit(
     judge.audited[number] = True
     judge.disputes.checking.pop(number, None)
     for peer, kind in trial.outcomes(unit, context, any_class=not settling.lots.audit_ppm):
-        _move(judge, number, peer, kind)
+        _update(judge, number, peer, kind)
     if trial.certified is not None:
         verdict = trial.verdict(trial.certified)
         if verdict not in ("same", "unavailable"):
@@ -135,11 +135,11 @@ def _audit(
     return Audit(number, trial.digest)
 
 
-def _move(judge: JudgeState, number: int, peer: PeerId, kind: str) -> None:
+def _update(judge: JudgeState, number: int, peer: PeerId, kind: str) -> None:
     # Delete the batch's earlier check first: replaced in place, the fault would spare later checks.
     if kind in PROVED and judge.settling.lots.options.batch:
-        judge.conduct.moves.append(ReputationUpdate(number, peer, ""))
-    judge.conduct.moves.append(ReputationUpdate(number, peer, kind))
+        judge.conduct.updates.append(ReputationUpdate(number, peer, ""))
+    judge.conduct.updates.append(ReputationUpdate(number, peer, kind))
 
 
 def items_checked(
@@ -164,7 +164,7 @@ def items_checked(
         if check.items and not output.credited:
             output.credited = True
             opened = {peer for (peer, _), held in unit.opened.items() if held}
-            judge.conduct.moves += [
+            judge.conduct.updates += [
                 ReputationUpdate(number, p, "audited") for p in voters if p in opened
             ]
     elif verdict != "near" or settling.lots.audit_ppm:
@@ -173,7 +173,7 @@ def items_checked(
         # The others are judged when the whole unit is executed.
         for peer in voters if verdict == "different" else ():
             if not context.is_foreign(peer):
-                _move(judge, number, peer, "failed audit")
+                _update(judge, number, peer, "failed audit")
 
 
 def expel(
@@ -184,4 +184,4 @@ def expel(
         settlement, number, digest, context.now, lambda p: p not in settlement.excluded
     ):
         judge.conduct.expel(peer)
-        _move(judge, number, peer, DIFFERED)
+        _update(judge, number, peer, DIFFERED)

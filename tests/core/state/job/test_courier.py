@@ -88,7 +88,7 @@ def test_voters_give_a_certified_output_to_the_couriers_only(count):
         for number, (digest, _) in job.volunteer.answers.known.items() if job.volunteer else ():
             unit, shard = job.settlement.units[number], job.settlement.shard(number)
             members = list(job.shards.members.get(shard, ()))
-            lowest = rule.keepers(job.manifest.salt, shard, [machine.node.me, *members])
+            lowest = rule.reporters(job.manifest.salt, shard, [machine.node.me, *members])
             for other in {*members, peer("a stranger")} - {*unit.votes}:
                 allowed = not job.holds_back(other, digest)
                 assert allowed == (count == 4 and unit.state == "certified" and other in lowest)

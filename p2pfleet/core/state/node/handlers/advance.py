@@ -21,7 +21,7 @@ def advance(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     around = node.round_context(job)
     if job.publisher is not None:
         effects = publisher_round(job, around, now)
-        judge, kinds = job.publisher.judge, node.standing.moves[job.id]
+        judge, kinds = job.publisher.judge, node.standing.updates[job.id]
         wall_ms = node.wall_ms(now)
         effects.extend(node.ledger.settled(job.settlement, judge, kinds, effects, now, wall_ms))
         job.prune(node.ledger.open[job.id].settled)

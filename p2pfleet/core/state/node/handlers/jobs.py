@@ -218,7 +218,7 @@ def end(node: NodeState, job: Job, state: str, closure: Sealed | None, now: Mill
     for known in _WORKED_OUT:  # else it stays until thousands of others have taken its place
         known.cache_clear()
     if job.publisher is not None:
-        judge, kinds = job.publisher.judge, node.standing.moves.get(job.id, {})
+        judge, kinds = job.publisher.judge, node.standing.updates.get(job.id, {})
         wall_ms = node.wall_ms(now)
         effects.extend(node.ledger.end(job.settlement, judge, kinds, now, wall_ms))
     effects.append(CloseJob(job.id, state, closure))

@@ -37,7 +37,7 @@ def _job_restored(node: NodeState, event: ev.JobRestored, now: Millis) -> list[E
     job.settlement.since = Millis(now - max(0, lasted))
     job.restore(event.units, event.snapshots)
     if event.own:
-        node.standing.move(job.id, list(event.moves))
+        node.standing.apply(job.id, list(event.moves))
         node.ledger.open[job.id].restore(event.units, event.earnings, event.receipts, now)
     for receipt in () if event.own else event.receipts:
         node.ledger.keep(receipt.receipt)
