@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup install uninstall demo test test-rest test-all lint format long soak sim conformance fuzz bench profile peers bench-sandbox bench-attack lock release clean
+.PHONY: help setup fetch install uninstall demo test test-rest test-all lint format long soak sim conformance fuzz bench bench-latency profile peers bench-sandbox bench-attack lock release clean
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -37,12 +37,14 @@ help:
 	@echo 'make conformance   the ONNX operator tests, through the sandbox'
 	@echo 'make fuzz          mutated models, through the sandbox (SEED=0 SECONDS=60)'
 	@echo 'make bench         benchmarks; half an hour or more (ARGS="--only tiny,idle")'
+	@echo 'make bench-latency the tests with limits on real time; needs a quiet machine'
 	@echo 'make bench-sandbox sandbox overhead'
 	@echo 'make bench-attack  the cost of hostile peers to honest nodes'
 	@echo 'make profile       profile a volunteer and a publisher'
 	@echo 'make lock          regenerate the pins in requirements/ (UPGRADE=1: newest versions)'
 	@echo 'make release       build the wheel and copy its requirements to dist/'
 	@echo 'make setup         create the development environment in .venv'
+	@echo 'make fetch         download the programs that tests need into .cache'
 	@echo 'make clean         remove .venv, caches and build output'
 
 # ---- set-up ----------------------------------------------------------------------------------
@@ -79,6 +81,9 @@ $(VENV)/.stamp: $(VENV)/.tools requirements/dev.txt pyproject.toml
 	rm -rf $(VENV)/lib/python3*/site-packages/trio-stubs
 	$(UV) pip install --quiet --python $(BIN)/python --no-deps --no-build-isolation --editable .
 	@touch $@
+
+fetch: $(VENV)/.stamp
+	$(BIN)/python -m tests.fetch
 
 # ---- install ---------------------------------------------------------------------------------
 
@@ -121,26 +126,31 @@ ignoring = $(addprefix --ignore=,$(1))
 # mypy uses one core, so it runs beside the first group and reports after it.
 test: $(VENV)/.stamp
 	$(RUFF)
+	$(BIN)/python -m tests.fetch mosquitto
 	@mkdir -p build
 	{ $(ANALYSE); } >build/lint.log 2>&1 & lint=$$!; \
-	$(PYTEST) -n auto --dist worksteal $(PURE) $(ARGS); tests=$$?; \
+	$(PYTEST) -n auto --dist worksteal --group pure $(PURE) $(ARGS); tests=$$?; \
 	wait $$lint; lint=$$?; cat build/lint.log; \
 	[ $$lint -eq 0 ] && { [ $$tests -eq 0 ] || [ $$tests -eq 5 ]; }
-	$(PYTEST) $(BY_FILE) $(QUICK) $(ARGS) || [ $$? -eq 5 ]
+	$(PYTEST) $(BY_FILE) --group quick $(QUICK) $(ARGS) || [ $$? -eq 5 ]
 
 # Sandboxes run at idle priority, so the tests with real nodes must not run beside CPU-bound ones.
-test-rest: $(VENV)/.stamp
-	$(PYTEST) -n auto --dist worksteal $(SIMULATED) $(ARGS) || [ $$? -eq 5 ]
-	$(PYTEST) $(BY_FILE) $(call ignoring,$(PURE) $(QUICK) $(SIMULATED) $(WAITING)) \
+test-rest: fetch
+	$(PYTEST) -n auto --dist worksteal --group simulated $(SIMULATED) $(ARGS) || [ $$? -eq 5 ]
+	$(PYTEST) $(BY_FILE) --group rest $(call ignoring,$(PURE) $(QUICK) $(SIMULATED) $(WAITING)) \
 	    $(ARGS) || [ $$? -eq 5 ]
-	$(PYTEST) $(BY_FILE) $(WAITING) $(call ignoring,$(QUICK)) $(ARGS) || [ $$? -eq 5 ]
+	$(PYTEST) $(BY_FILE) --group waiting $(WAITING) $(call ignoring,$(QUICK)) $(ARGS) || [ $$? -eq 5 ]
 
 test-all: test test-rest
 
-# pytest exits with 5 when no test carries the mark.
-long soak: $(VENV)/.stamp
-	@$(BIN)/python -m pytest -m $@ $(ARGS) || { \
-	    status=$$?; [ $$status -eq 5 ] && echo 'No test is marked "$@" yet.' || exit $$status; }
+# Elsewhere the property tests draw the same examples at every run. Here they draw fresh ones.
+long: fetch
+	$(BIN)/python -m pytest --group long -m long $(ARGS) || [ $$? -eq 5 ]
+	$(BIN)/python -m pytest --group fresh -m 'hypothesis and not long' --hypothesis-profile fresh \
+	    $(ARGS) || [ $$? -eq 5 ]
+
+soak: $(VENV)/.stamp
+	$(BIN)/python -m pytest --group soak -m soak $(ARGS)
 
 # ---- the simulator -----------------------------------------------------------------------------
 
@@ -182,8 +192,11 @@ $(HIVEMIND)/.stamp: $(VENV)/.stamp
 	@touch $@
 
 # Exit code 1 if a target is missed. The result is kept in tests/bench/results/bench.json.
-bench: peers
+bench: peers $(if $(ARGS),,bench-latency)
 	$(BIN)/python tests/bench/bench.py --write $(ARGS)
+
+bench-latency: fetch
+	$(PYTEST) --latency $(ARGS)
 
 profile: $(PEERS)/.stamp
 	$(BIN)/python tests/bench/profiles.py --write

@@ -1,4 +1,4 @@
-"""Settings for all tests: the order of the folders, and no skips in CI."""
+"""Settings for all tests: their order, timeouts, durations, and no skips in CI."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import gc
 import os
 import signal
 import sys
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from pathlib import Path
 
 import pytest
@@ -14,6 +14,8 @@ from hypothesis import HealthCheck, settings
 
 # Sets the environment that onnxruntime reads when it is imported.
 import p2pfleet
+from tests import timeouts
+from tests.durations import Durations
 
 assert p2pfleet.__version__
 
@@ -63,9 +65,34 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="fail when a test was skipped (CI installs whatever a test may want)",
     )
+    parser.addoption("--group", help="record the time of each file under this name")
+    parser.addoption(
+        "--latency",
+        action="store_true",
+        help="run only the tests with limits on real time, and enforce those (on a quiet machine)",
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(timeouts)
+    if (group := config.getoption("--group")) and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(Durations(group, 30 if os.environ.get("CI") else 10))
+
+
+@pytest.fixture
+def latency(request: pytest.FixtureRequest) -> Callable[[float, float], None]:
+    """Give ``latency(seconds, limit_s)``, a limit on real time that only ``--latency`` enforces."""
+
+    def check(seconds: float, limit_s: float) -> None:
+        if request.config.getoption("--latency"):
+            assert seconds < limit_s
+
+    return check
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if config.getoption("--latency"):
+        items[:] = [item for item in items if "latency" in getattr(item, "fixturenames", ())]
     if hasattr(config, "workerinput"):
         first = {TESTS / name: place for place, name in enumerate(LONGEST)}
         items.sort(key=lambda item: (first.get(item.path, len(first)), -_rank(item)))
@@ -119,4 +146,4 @@ def pytest_terminal_summary(
 ) -> None:
     if config.getoption("--forbid-skips") and _skipped(config):
         terminalreporter.section("skipped tests are forbidden here")
-        terminalreporter.line("Add what they want to `packages` in .ci/run; see CONTRIBUTING.md.")
+        terminalreporter.line("Add what they need to .ci/run or tests/fetch.py.")

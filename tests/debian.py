@@ -1,5 +1,7 @@
-"""Programs that tests and benchmarks need beside the project: found, or unpacked from Debian's
-packages below the checkout. Nothing is installed. Only the standard library is needed here."""
+"""Find the programs that tests and benchmarks need: installed, or unpacked below the checkout.
+
+Unpacking Debian's packages needs no root and starts no daemon. Only the standard library is used.
+"""
 
 from __future__ import annotations
 
@@ -14,26 +16,40 @@ from pathlib import Path
 CACHE = Path(__file__).parents[1] / ".cache" / "debian"
 _BESIDES = "/usr/sbin:/sbin"  # where servers lie, which a user's PATH may lack
 
+# The packages to unpack for each program, its own first.
+PACKAGES = {
+    "mosquitto": "mosquitto libcjson1 libdlt2 libwrap0 libnsl2 libtirpc3",
+    "miniupnpd": "miniupnpd-nftables libnftnl11 libmnl0",
+    "nft": "nftables libnftables1 libnftnl11 libmnl0 libxtables12 libjansson4 libedit2 libgmp10 "
+    "libbsd0 libmd0",
+    "nats-server": "nats-server",
+}
+
 
 class NoProgram(Exception):
     """There is none; the text says what to install."""
 
 
-def find(program: str, packages: Sequence[str]) -> tuple[str, dict[str, str]]:
-    """A program, and what its environment needs. Raises :class:`NoProgram`.
+def fetch(program: str) -> None:
+    """Download and unpack a program, unless it is there. Raises :class:`NoProgram`."""
+    try:
+        find(program)
+    except NoProgram:
+        packages = PACKAGES[program].split()
+        _unpack(CACHE / packages[0], packages)
 
-    ``packages`` are those to unpack where it is not installed, its own first.
-    """
+
+def find(program: str) -> tuple[str, dict[str, str]]:
+    """Return a program's path and the variables that it needs. Raises :class:`NoProgram`."""
     installed = shutil.which(program) or shutil.which(program, path=_BESIDES)
     if installed:
         return installed, {}
-    unpacked = CACHE / packages[0]
-    if not unpacked.exists():
-        _unpack(unpacked, packages)
+    package = PACKAGES[program].split()[0]
+    unpacked = CACHE / package
     folders = (unpacked / "usr/sbin", unpacked / "usr/bin")
     found = shutil.which(program, path=":".join(map(str, folders)))
     if found is None:
-        raise NoProgram(f"the package {packages[0]} has no {program}")
+        raise NoProgram(f"no {program}: run `make fetch`, or install the package {package}")
     libraries = sorted({str(path.parent) for path in unpacked.rglob("*.so.*")})
     return found, {"LD_LIBRARY_PATH": ":".join(libraries)} if libraries else {}
 

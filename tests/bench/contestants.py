@@ -205,7 +205,8 @@ class Nats:
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
         self._url = f"nats://127.0.0.1:{port}"
-        server, environment = debian.find("nats-server", ("nats-server",))
+        debian.fetch("nats-server")
+        server, environment = debian.find("nats-server")
         command = [server, "-a", "127.0.0.1", "-p", str(port)]
         subprocess.Popen(command, stderr=subprocess.DEVNULL, env={**os.environ, **environment})
         self._runner = asyncio.Runner()

@@ -26,8 +26,6 @@ table inet filter {
     chain prerouting { type nat hook prerouting priority -100; jump prerouting_miniupnpd; }
 }
 """
-NFT = ["nftables", "libnftables1", "libnftnl11", "libmnl0", "libxtables12", "libjansson4",
-       "libedit2", "libgmp10", "libbsd0", "libmd0"]  # fmt: skip
 
 
 class Daemon:
@@ -40,10 +38,8 @@ class Daemon:
     def start(self) -> None:
         """Start without any mapping, as after a reboot."""
         try:
-            nft, nft_libraries = debian.find("nft", NFT)
-            program, libraries = debian.find(
-                "miniupnpd", ["miniupnpd-nftables", "libnftnl11", "libmnl0"]
-            )
+            nft, nft_libraries = debian.find("nft")
+            program, libraries = debian.find("miniupnpd")
         except debian.NoProgram as missing:
             pytest.skip(str(missing))
         subprocess.run(

@@ -16,15 +16,24 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from tests.debian import NoProgram
+
 SOURCES = Path(__file__).with_name("js")
 # Git-ignored, and reused by the next run: a clean checkout installs once.
 CACHE = Path(__file__).parents[2] / ".cache" / "interop-js"
 INSTALL_S = 240.0
 NODE_MIN = 20
+LOCKED = ("package.json", "package-lock.json", ".npmrc")
 
 
 def missing() -> str | None:
-    """Why the guest cannot run on this machine; None if it can."""
+    """Say why the guest cannot run on this machine; None if it can."""
+    if node_modules().is_dir():
+        return _no_node()
+    return _no_node() or "the packages of js-libp2p are missing: run `make fetch`"
+
+
+def _no_node() -> str | None:
     for program in ("node", "npm"):
         if shutil.which(program) is None:
             return f"{program} is not installed (Debian: nodejs, npm)"
@@ -35,20 +44,26 @@ def missing() -> str | None:
 
 
 def node_modules() -> Path:
-    """The folder of the guest's packages, in exactly the versions of its lock.
+    """Return the folder for the guest's packages in the versions of its lock."""
+    stamp = hashlib.sha256(b"\0".join((SOURCES / name).read_bytes() for name in LOCKED)).hexdigest()
+    return CACHE / stamp[:16] / "node_modules"
 
-    They come from the registry that npm is configured for, and are held against the hashes in the
-    lock. No package's script is run.
+
+def fetch() -> None:
+    """Install the guest's packages, unless they are there. Raises :class:`NoProgram`.
+
+    They come from the registry that npm is configured for, and are checked against the hashes in
+    the lock. No package's script is run.
     """
-    wanted = ("package.json", "package-lock.json", ".npmrc")
-    stamp = hashlib.sha256(b"\0".join((SOURCES / name).read_bytes() for name in wanted)).hexdigest()
-    folder = CACHE / stamp[:16]
+    if reason := _no_node():
+        raise NoProgram(reason)
+    folder = node_modules().parent
     if folder.is_dir():
-        return folder / "node_modules"
+        return
     CACHE.mkdir(parents=True, exist_ok=True)
     # Installed beside it and renamed: what has the final name is complete.
     with tempfile.TemporaryDirectory(dir=CACHE, prefix="installing-") as place:
-        for name in wanted:
+        for name in LOCKED:
             shutil.copy(SOURCES / name, place)
         log = Path(place, "npm.log")
         with log.open("wb") as output:
@@ -65,15 +80,15 @@ def node_modules() -> Path:
                 npm.kill()
                 npm.wait()
         said = log.read_text(errors="replace")[-2000:]
-        assert status is not None, f"npm ci took more than {INSTALL_S:.0f} s:\n{said}"
-        assert status == 0, f"npm ci failed ({status}):\n{said}"
+        if status != 0:
+            how = f"took more than {INSTALL_S:.0f} s" if status is None else f"failed ({status})"
+            raise NoProgram(f"npm ci {how}:\n{said}")
         with contextlib.suppress(OSError):  # another run was first; its folder is as good
             Path(place).rename(folder)
             Path(place).mkdir()  # which the block takes away
     for other in CACHE.iterdir():  # of an earlier lock
         if other != folder and not other.name.startswith("installing-"):
             shutil.rmtree(other, ignore_errors=True)
-    return folder / "node_modules"
 
 
 def sources(folder: Path, modules: Path) -> Path:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import os
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 CHECKOUT = Path(__file__).parents[2]
@@ -22,7 +25,7 @@ def _run(
         env=os.environ | environment,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=300,
         check=False,
     )
 
@@ -32,7 +35,8 @@ def suite(tmp_path: Path) -> Path:
     """A test suite of our layout with a test that skips itself, which runs as ours does."""
     shutil.copy(CHECKOUT / "pyproject.toml", tmp_path)
     (tmp_path / "tests").mkdir()
-    shutil.copy(CHECKOUT / "tests" / "conftest.py", tmp_path / "tests")
+    for name in ("__init__.py", "conftest.py", "durations.py", "timeouts.py"):
+        shutil.copy(CHECKOUT / "tests" / name, tmp_path / "tests")
     for folder in ("e2e", "packaging", "bench", "adapters", "core"):
         (tmp_path / "tests" / folder).mkdir()
         source = f"def test_{folder}():\n    assert True\n"
@@ -67,6 +71,62 @@ def test_a_skip_passes_at_a_desk_and_fails_in_ci(suite: Path) -> None:
     assert ci.returncode == 1, ci.stdout
     assert "skipped tests are forbidden here" in ci.stdout
     assert "no mosquitto" in ci.stdout
+
+
+HANGING = """
+import pathlib, subprocess, sys, time
+import pytest, trio
+
+@pytest.mark.timeout(1)
+def test_hangs_in_trio():
+    async def hang():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(trio.sleep_forever)
+    trio.run(hang)
+
+@pytest.mark.timeout(3)
+def test_hangs_with_a_child():
+    child = subprocess.Popen(["sleep", "600"], start_new_session=True)
+    pathlib.Path("child").write_text(str(child.pid))
+    time.sleep(600)
+
+def test_trio_still_works():
+    trio.run(trio.lowlevel.checkpoint)
+"""
+
+
+@pytest.mark.parametrize("workers", ["0", "1"])
+def test_a_test_that_hangs_fails_alone_and_leaves_no_process(suite: Path, workers: str) -> None:
+    (suite / "tests" / "core" / "test_hanging.py").write_text(HANGING)
+
+    done = _run(suite, sys.executable, "-m", "pytest", "-n", workers, "tests/core/test_hanging.py")
+
+    assert "2 failed, 1 passed" in done.stdout
+    assert "TimeoutError: the test took more than 1 s" in done.stdout
+    with contextlib.suppress(psutil.NoSuchProcess):
+        assert psutil.Process(int((suite / "child").read_text())).status() == psutil.STATUS_ZOMBIE
+
+
+def test_a_group_prints_and_records_its_slowest_files(suite: Path) -> None:
+    slow = "tests/core/test_slow.py"
+    (suite / slow).write_text("import time\n\ndef test_slow():\n    time.sleep(0.3)\n")
+
+    done = _run(suite, sys.executable, "-m", "pytest", "-n", "1", "--group", "all")
+
+    record = json.loads((suite / "build" / "durations" / "all.json").read_text())
+    assert len(record["files"]) == 7
+    assert record["seconds"] >= record["files"][slow] >= 0.3
+    assert list(record["files"].values()) == sorted(record["files"].values(), reverse=True)
+    assert f"{record['files'][slow]} s  {slow}" in done.stdout
+
+
+def test_limits_on_real_time_count_only_when_they_are_asked_for(suite: Path) -> None:
+    (suite / "tests" / "core" / "test_late.py").write_text(
+        "def test(latency):\n    latency(2, 1)\n"
+    )
+
+    assert _run(suite, sys.executable, "-m", "pytest").returncode == 0
+    assert " 1 failed in " in _run(suite, sys.executable, "-m", "pytest", "--latency").stdout
 
 
 def test_ci_runs_make_test_and_forbids_skips(tmp_path: Path) -> None:

@@ -11,13 +11,12 @@ from pathlib import Path
 
 from tests import debian
 
-PACKAGES = ("mosquitto", "libcjson1", "libdlt2", "libwrap0", "libnsl2", "libtirpc3")
-PATIENCE_S = 10.0
+PATIENCE_S = 60.0
 
 
 def find() -> tuple[str, dict[str, str]]:
     """The program, and what its environment needs. Raises NoProgram."""
-    return debian.find("mosquitto", PACKAGES)
+    return debian.find("mosquitto")
 
 
 def free_port() -> int:

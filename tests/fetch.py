@@ -1,0 +1,23 @@
+"""Download what tests need beside Python packages: ``python -m tests.fetch [NAME...]``.
+
+Tests never download these. What cannot be fetched is reported here, and its tests skip.
+"""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+
+from tests import debian
+from tests.interop import guest
+
+FETCHERS = {name: partial(debian.fetch, name) for name in ("mosquitto", "nft", "miniupnpd")} | {
+    "js-libp2p": guest.fetch
+}
+
+if __name__ == "__main__":
+    for name in sys.argv[1:] or FETCHERS:
+        try:
+            FETCHERS[name]()
+        except debian.NoProgram as error:
+            print(f"Tests that need {name} will skip: {error}", file=sys.stderr)

@@ -1,0 +1,101 @@
+"""Fail a test that hangs, and let the run go on.
+
+The timeout arrives as SIGINT, because trio unwinds its tasks on that signal. The exception that
+pytest-timeout raises abandons the event loop, and every later ``trio.run`` of the worker fails.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import os
+import signal
+import threading
+import time
+from collections.abc import Generator
+
+import psutil
+import pytest
+
+LIMIT_S = 600.0
+LONG_LIMIT_S = 3 * 3600.0
+# Clean-up that hangs is interrupted too. If that does not help, the worker exits.
+GRACE_S = 30.0
+INTERRUPTS = 3
+
+
+def _limit_s(item: pytest.Item) -> float:
+    if own := item.get_closest_marker("timeout"):
+        return float(own.args[0])
+    slow = item.get_closest_marker("long") or item.get_closest_marker("soak")
+    return LONG_LIMIT_S if slow else LIMIT_S
+
+
+class _Watchdog(threading.Thread):
+    """Interrupts the thread that made it after ``limit_s``, unless ``done`` is set first."""
+
+    def __init__(self, limit_s: float) -> None:
+        super().__init__(name="test-timeout", daemon=True)
+        self.done = threading.Event()
+        self.fired = False
+        self._limit_s = limit_s
+        self._test_thread = threading.get_ident()
+        self._began = time.time()
+        self._processes: list[psutil.Process] = []
+
+    def run(self) -> None:
+        if self.done.wait(self._limit_s):
+            return
+        self.fired = True
+        faulthandler.dump_traceback(2)
+        for _ in range(INTERRUPTS):
+            self._note_processes()  # before the interrupt, which may orphan some
+            signal.pthread_kill(self._test_thread, signal.SIGINT)
+            if self.done.wait(GRACE_S):
+                return
+        self.kill_processes(everything=True)
+        os._exit(1)
+
+    def _note_processes(self) -> None:
+        self._processes += psutil.Process().children(recursive=True)
+
+    def kill_processes(self, everything: bool = False) -> None:
+        """Kill the processes started since the watchdog. Older ones belong to shared fixtures."""
+        self._note_processes()
+        # psutil counts from the boot time, which it knows only to a second.
+        since = self._began - 1
+        for process in self._processes:
+            with contextlib.suppress(psutil.Error):
+                shared = "p2pfleet.testnet.fork_server" in process.cmdline()
+                if everything or (process.create_time() >= since and not shared):
+                    process.kill()
+
+
+def _limited(item: pytest.Item) -> Generator[None, object, object]:
+    """Limit one phase of a test: its set-up, its call or its teardown."""
+    limit_s = _limit_s(item)
+    watchdog = _Watchdog(limit_s)
+    watchdog.start()
+    try:
+        return (yield)
+    finally:
+        watchdog.done.set()
+        watchdog.join()
+        if watchdog.fired:
+            watchdog.kill_processes()
+            raise TimeoutError(f"the test took more than {limit_s:g} s")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_setup(item: pytest.Item) -> Generator[None, object, object]:
+    return (yield from _limited(item))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
+    return (yield from _limited(item))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, object, object]:
+    return (yield from _limited(item))
