@@ -41,7 +41,10 @@ from p2pfleet.api.trio_client import Items, Job, KnownModel, TrioClient, open_cl
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.error_bound import ErrorBound, error_bound_of
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
-from p2pfleet.jobs.tasks import Classify, Embed, Generate, Task
+from p2pfleet.jobs.tasks import Task
+from p2pfleet.jobs.tasks.classify import Classify
+from p2pfleet.jobs.tasks.embed import Embed
+from p2pfleet.jobs.tasks.generate import Generate
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.training import ADAM, Fitted, Optimizer, Plan, Round, fit
 

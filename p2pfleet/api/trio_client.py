@@ -35,7 +35,10 @@ from p2pfleet.api.terms import Terms, checked_terms, for_python, in_python, merg
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.jobs.results.error_bound import ErrorBound
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
-from p2pfleet.jobs.tasks import Classify, Embed, Generate, Task, prepare_task
+from p2pfleet.jobs.tasks import Task, prepare_task
+from p2pfleet.jobs.tasks.classify import Classify
+from p2pfleet.jobs.tasks.embed import Embed
+from p2pfleet.jobs.tasks.generate import Generate
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.sandbox import ModelSignature
 

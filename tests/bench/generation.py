@@ -27,7 +27,8 @@ from p2pfleet.adapters.sandbox import open_sandbox
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import Limits, RunOptions
 from p2pfleet.core.wire.generation import prompt_bundle, tokens_of
-from p2pfleet.jobs.tasks import Generate, prepare_task
+from p2pfleet.jobs.tasks import prepare_task
+from p2pfleet.jobs.tasks.generate import Generate
 from tests.bench.accounting import cpu_s
 from tests.generation import reference
 from tests.generation.exports import exported, tools
@@ -81,7 +82,7 @@ def measure(name: str, count: int, scratch: Path) -> dict[str, float]:
     folder = write_model(scratch / "tiny") if name == "tiny" else exported("genai")
     texts = PROMPTS[:count]
     task = prepare_task(Generate(max_tokens=TOKENS), folder, texts, scratch)
-    bundles = read_bundles(task.inputs)
+    bundles = dict(read_bundles(task.inputs)).values()
     prompts = [arrays_from_bundle(one, len(one))["prompt"].tolist() for one in bundles]
     certified, figures = on_volunteers(folder, texts)
     head_size = HEAD if name == "tiny" else 64

@@ -13,13 +13,14 @@ from __future__ import annotations
 import json
 import os
 import secrets
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
 from typing import IO, TYPE_CHECKING, Any, Self
 
+from p2pfleet.adapters.inputs.bundles import Array
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.extras import require
 
@@ -28,6 +29,36 @@ if TYPE_CHECKING:
 
 _KEY = b"p2pfleet.rows"
 _OWN_COLUMNS = 3
+
+ResultColumns = dict[str, Array | list[str | None]]
+"""Columns by name, with one entry for each row: an array of numbers, or a list of texts."""
+
+
+@dataclass(frozen=True, slots=True)
+class TaskResults:
+    """How the outputs of a task's job become the columns of its results.
+
+    Attributes:
+        output: The model's output that holds the results.
+        columns: Computes the columns of the rows that have a result, from float32 [rows, width],
+            or from a list of arrays if ``whole``. Without rows it gives their names and types.
+        width: The length of a row of the output, if the task knows it.
+        fault: Given if each unit is one row, whose value is the whole output, of any length.
+            Returns why that output is malformed, or an empty string.
+        json_row: Returns the object for a line of a JSONL file, in place of the row. It takes the
+            row's number, the row, and the Unix time at which the job was published.
+    """
+
+    output: str
+    columns: Callable[[Any], ResultColumns]
+    width: int | None = None
+    fault: Callable[[Array], str] | None = None
+    json_row: Callable[[int, Mapping[str, Any], int], Mapping[str, Any]] | None = None
+
+    @property
+    def whole(self) -> bool:
+        """Whether a row's value is the whole output of its unit."""
+        return self.fault is not None
 
 
 def row_index_path(data_dir: Path, job: str) -> Path:
@@ -48,8 +79,8 @@ class RowIndexWriter:
 
     Args:
         path: The file to write.
-        task: What the outputs mean: ``{"kind": "embed"}``, ``{"kind": "generate", ...}`` or
-            ``{"kind": "classify", "labels": [...]}``. ``None`` for an ordinary job.
+        task: The ``kind`` of the job's task, and what that needs to read the results. ``None`` for
+            an ordinary job.
 
     Attributes:
         count: The number of rows added so far.
@@ -58,7 +89,7 @@ class RowIndexWriter:
     def __init__(self, path: Path, task: Mapping[str, Any] | None = None) -> None:
         self.path = path
         self.count = 0
-        self._task = None if task is None else dict(task)
+        self._task = task
         self._part = path.with_name(f".{path.name}.{secrets.token_hex(8)}.part")
         self._file: IO[bytes] | None = None
         self._stream: pa.ipc.RecordBatchStreamWriter | None = None

@@ -113,7 +113,7 @@ def units_from_files(
     for path in paths:
         stem = printable(path.stem)
         if path.suffix == SUFFIX:
-            stem, units = "", _numbered(read_bundles(path))
+            stem, units = "", read_bundles(path)
         elif holds_table(path):
             units = _table_units(path, grouping, split, count)
         else:
@@ -126,10 +126,6 @@ def units_from_files(
                     "Make larger pieces with --split AXIS:SIZE, or publish several jobs.",
                 )
             yield stem + part, bundle
-
-
-def _numbered(bundles: Iterable[bytes]) -> Iterator[tuple[str, bytes]]:
-    return ((f"{number:06d}", bundle) for number, bundle in enumerate(bundles))
 
 
 def _array_units(

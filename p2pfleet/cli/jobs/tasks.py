@@ -17,8 +17,10 @@ from p2pfleet.cli.options import Command, common, located
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.jobs.submit.request import make_request
-from p2pfleet.jobs.tasks import POOLINGS, Classify, Embed, Generate, Task, prepare_task
-from p2pfleet.jobs.tasks.options import DEFAULT_ANSWER_TOKENS
+from p2pfleet.jobs.tasks import Task, prepare_task
+from p2pfleet.jobs.tasks.classify import Classify
+from p2pfleet.jobs.tasks.embed import POOLINGS, Embed
+from p2pfleet.jobs.tasks.generate import DEFAULT_ANSWER_TOKENS, Generate
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.scratch import scratch_folder
 

@@ -12,7 +12,8 @@ import onnx
 from google.protobuf.message import DecodeError
 from onnx import TensorProto, helper, numpy_helper
 
-from p2pfleet.jobs.tasks.options import refusal
+from p2pfleet.core.errors import usage_error
+from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 
 OLDEST_OPSET = 7
 SCAN_OPSET = 9
@@ -33,9 +34,11 @@ class Value:
         return f"{self.name!r} {self.dtype.name}[{axes}]"
 
 
-def listed(values: Sequence[Value]) -> str:
-    """Describe the first few ``values`` for a message."""
-    return ", ".join(map(str, values[:4])) + (", ..." if len(values) > 4 else "")
+class Values(tuple[Value, ...]):
+    """The inputs or outputs of a graph. As text, they are the first few, for a message."""
+
+    def __str__(self) -> str:
+        return ", ".join(map(str, self[:4])) + (", ..." if len(self) > 4 else "")
 
 
 class Graph:
@@ -46,6 +49,7 @@ class Graph:
         inputs: The published model's inputs.
         outputs: The published model's outputs.
         batch: The batch size that the export fixed, if any.
+        signature: The inputs of the extended model, set by ``finish``.
     """
 
     def __init__(self, data: bytes, name: str) -> None:
@@ -53,19 +57,18 @@ class Graph:
         try:
             self._model = onnx.load_from_string(data)
         except DecodeError as error:
-            raise refusal(f"{name} is not an ONNX model.", export) from error
+            raise usage_error(f"{name} is not an ONNX model.", export) from error
         self._graph = self._model.graph
         self._added = 0
         self.name = name
-        constants = {tensor.name for tensor in self._graph.initializer}
-        self.inputs = _values([one for one in self._graph.input if one.name not in constants])
+        self.inputs = _values(self._declared_inputs())
         self.outputs = _values(self._graph.output)
         if not self.inputs or not self.outputs:
-            raise refusal(f"{name} has no tensor inputs or no tensor outputs.", export)
+            raise usage_error(f"{name} has no tensor inputs or no tensor outputs.", export)
         imports = self._model.opset_import
         self.opset = max((i.version for i in imports if i.domain in ("", "ai.onnx")), default=0)
         if self.opset < OLDEST_OPSET:
-            raise refusal(
+            raise usage_error(
                 f"{name} uses opset {self.opset}; tasks need {OLDEST_OPSET} or later.", export
             )
         self.batch = next((one.shape[0] for one in self.inputs if one.shape and one.shape[0]), None)
@@ -140,8 +143,8 @@ class Graph:
                     if name in names:
                         names[:] = [other if one == name else one for one in names]
 
-    def finish(self, result: str, name: str, like: Value, width: int | None) -> bytes:
-        """Make ``result``, of shape [rows, width], the only output, and return the ONNX file.
+    def finish(self, result: str, name: str, like: Value, width: int | None) -> None:
+        """Make ``result``, of shape [rows, width], the only output, called ``name``.
 
         A graph with a fixed batch size is run in a loop, so that a unit can hold any multiple of
         that size. If the published output ``like`` is float16 the new one is too, because
@@ -156,14 +159,24 @@ class Graph:
         self._graph.node.append(helper.make_node("Identity", [result], [name]))
         del self._graph.output[:]
         self._graph.output.append(_declared(Value(name, dtype, (rows, width))))
+        inputs = _values(self._declared_inputs())
+        specs = tuple(TensorSpec(one.name, one.dtype.name, one.shape) for one in inputs)
+        self.signature = ModelSignature(specs, ())
+
+    def release(self) -> bytes:
+        """Return the ONNX file, and free the graph with its weights."""
         data: bytes = self._model.SerializeToString(deterministic=True)
+        del self._model, self._graph
         return data
+
+    def _declared_inputs(self) -> list[Any]:
+        constants = {tensor.name for tensor in self._graph.initializer}
+        return [one for one in self._graph.input if one.name not in constants]
 
     def _scan(self, result: Value) -> str:
         """Move the graph's nodes into a Scan over batches. The weights stay in the outer graph."""
         graph = self._graph
-        constants = {tensor.name for tensor in graph.initializer}
-        declared = [one for one in graph.input if one.name not in constants]
+        declared = self._declared_inputs()
         inputs = _values(declared)
         body = helper.make_graph(graph.node, "batch", declared, [_declared(result)])
         inner = {one.name: f"{_PREFIX}batch/{one.name}" for one in inputs}
@@ -191,8 +204,8 @@ def _nested(graph: Any) -> Iterator[Any]:
                 yield from _nested(attribute.g)
 
 
-def _values(declared: Sequence[Any]) -> list[Value]:
-    return [
+def _values(declared: Sequence[Any]) -> Values:
+    return Values(
         Value(
             one.name,
             np.dtype(helper.tensor_dtype_to_np_dtype(tensor.elem_type)),
@@ -200,7 +213,7 @@ def _values(declared: Sequence[Any]) -> list[Value]:
         )
         for one in declared
         if TensorProto.FLOAT <= (tensor := one.type.tensor_type).elem_type <= TensorProto.BFLOAT16
-    ]
+    )
 
 
 def _declared(value: Value) -> Any:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from p2pfleet.adapters.models import ModelSource
-from p2pfleet.jobs.tasks.options import refusal
+from p2pfleet.core.errors import usage_error
 
 ADVICE = "Restore the file from the model's repository."
 
@@ -25,9 +25,9 @@ def read_json(source: ModelSource, name: str, kind: type = dict) -> Any:
     try:
         content = json.loads(path.read_bytes())
     except (OSError, ValueError, RecursionError) as error:
-        raise refusal(f"{path} cannot be read as JSON: {error}.", ADVICE) from error
+        raise usage_error(f"{path} cannot be read as JSON: {error}.", ADVICE) from error
     if not isinstance(content, kind):
-        raise refusal(f"{path} holds no JSON {'object' if kind is dict else 'array'}.", ADVICE)
+        raise usage_error(f"{path} holds no JSON {'object' if kind is dict else 'array'}.", ADVICE)
     return content
 
 
@@ -37,6 +37,6 @@ def interpreting(source: ModelSource, names: str) -> Iterator[None]:
     try:
         yield
     except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
-        raise refusal(
+        raise usage_error(
             f"{names} of {source.name} has a missing or invalid value ({error!r:.200}).", ADVICE
         ) from error

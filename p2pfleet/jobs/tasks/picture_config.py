@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pfleet.adapters.models import ModelSource
+from p2pfleet.core.errors import usage_error
 from p2pfleet.jobs.tasks.model_config import interpreting, read_json
-from p2pfleet.jobs.tasks.options import refusal
 
 MAX_SIDE = 4096
 CONVNEXT_WARPS_FROM = 384
@@ -68,7 +68,7 @@ def read_picture_config(source: ModelSource, fixed: Size | None, notes: list[str
         with interpreting(source, "pretrained_cfg in config.json"):
             return _timm(config["pretrained_cfg"], fixed)
     if not steps:
-        raise refusal(
+        raise usage_error(
             f"{source.name} does not say how to scale and normalise pictures.",
             "Put the model's preprocessor_config.json, or timm's config.json, beside the ONNX "
             "file; in transformers, processor.save_pretrained(folder) writes it.",
@@ -77,7 +77,7 @@ def read_picture_config(source: ModelSource, fixed: Size | None, notes: list[str
     name = str(name or config.get("model_type") or "vit")
     family = re.sub(r"(imageprocessor|featureextractor).*|[_-]", "", name.lower())
     if family in _UNSUPPORTED or steps.get("do_pad") or steps.get("do_resize") is False:
-        raise refusal(
+        raise usage_error(
             f"the preprocessing of {source.name} ({name:.80}) is not supported.",
             "Preprocess the pictures with transformers, and run the model with submit.",
         )

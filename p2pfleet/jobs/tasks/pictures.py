@@ -14,10 +14,10 @@ from PIL import Image, ImageOps, UnidentifiedImageError
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.models import ModelSource
-from p2pfleet.jobs.tasks.graph import Graph, Value, listed
-from p2pfleet.jobs.tasks.options import BadItem, refusal
+from p2pfleet.core.errors import usage_error
+from p2pfleet.jobs.tasks.graph import Graph, Value
 from p2pfleet.jobs.tasks.picture_config import PictureConfig, read_picture_config
-from p2pfleet.jobs.tasks.sources import check_item_file
+from p2pfleet.jobs.tasks.sources import BadItem, check_item_file
 from p2pfleet.system import usable_cores
 
 INPUT = "pictures"
@@ -37,8 +37,6 @@ class PictureEncoder:
         notes: Choices that were made for the user.
     """
 
-    pictures = True
-
     def __init__(self, graph: Graph, source: ModelSource) -> None:
         self.notes: list[str] = []
         old = graph.inputs[0]
@@ -47,14 +45,14 @@ class PictureEncoder:
         height, width, channels = (old.shape[axis] for axis in axes)
         channels = channels or 3
         if len(graph.inputs) > 1 or old.dtype.kind != "f" or channels not in (1, 3):
-            raise refusal(
-                f"{graph.name} is not an image classifier: its inputs are {listed(graph.inputs)}.",
+            raise usage_error(
+                f"{graph.name} is not an image classifier: its inputs are {graph.inputs}.",
                 "Use a model with one floating-point input [batch, channels, height, width].",
             )
         fixed = (width, height) if width and height else None
         config = self._config = read_picture_config(source, fixed, self.notes)
         if fixed not in (None, config.crop) or {len(config.mean), len(config.std)} - {1, channels}:
-            raise refusal(
+            raise usage_error(
                 f"{graph.name} takes {old}, but its configuration gives pictures of "
                 f"{config.crop[0]} x {config.crop[1]} pixels with {len(config.mean)} means.",
                 "Export the model for that size, or correct preprocessor_config.json.",

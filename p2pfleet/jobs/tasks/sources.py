@@ -1,4 +1,4 @@
-"""Read a task's items from a table, files and folders, or Python values, a few at a time."""
+"""Read a task's rows from a table, files and folders, or Python values, a few at a time."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from dataclasses import dataclass
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import pyarrow as pa
 
 from p2pfleet.adapters.inputs.row_index import printable
 from p2pfleet.adapters.inputs.tables import Table, is_table, open_table
-from p2pfleet.jobs.tasks.options import BadItem, refusal
+from p2pfleet.core.errors import usage_error
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 TEXT_SUFFIXES = (".txt",)
 # HEIC cannot be decoded. It is listed so that such photos get an error instead of being skipped.
@@ -34,11 +36,16 @@ _DIGITS = re.compile(r"([0-9]{1,18})")
 _PROSE = re.compile(r"[^\W\d_]\S{0,40}\s+\S{0,40}[^\W\d_]|[\u0e00-\u0eff\u3040-\u9fff]{4}")
 
 
+class BadItem(Exception):
+    """One row cannot be used. The message goes into that row's error column."""
+
+
 @dataclass(frozen=True, slots=True)
 class Chunk:
     """Consecutive rows: their ``items``, the ``columns`` to carry over, and the table's name.
 
-    An item is a :class:`BadItem` if its row is already known to be unusable.
+    An item is a row's value, or a tuple of values if the task reads several columns, or a
+    :class:`BadItem` if the row is already known to be unusable.
     """
 
     items: list[object]
@@ -55,7 +62,7 @@ class Chunk:
 
 def read_source(
     source: object,
-    column: str | None,
+    columns: Mapping[str, str | None],
     notes: list[str],
     *,
     pictures: bool,
@@ -63,22 +70,36 @@ def read_source(
 ) -> Generator[Chunk]:
     """Yield the rows of ``source`` in order.
 
-    If ``choose`` names a column of a table, that one is read whatever its type.
+    Args:
+        source: As for ``prepare_task``. For several columns, a table or an iterable of tuples.
+        columns: For each option that selects a table's column, the name that the user gave. A
+            single column may be ``None``, which takes the only plausible one.
+        notes: Receives the choices that were made for the user.
+        pictures: The values are pictures or their paths, not texts.
+        choose: May name a table's single column, which is then read whatever its type.
 
     Raises:
-        P2pfleetError: The source cannot be read, or its column is missing or ambiguous.
+        P2pfleetError: The source cannot be read, or a column is missing or ambiguous.
     """
+    import pyarrow as pa
+
     size = CHUNK_PICTURES if pictures else CHUNK_TEXTS
     if isinstance(source, str | os.PathLike):
         source = _existing(source)
     if not (isinstance(source, Path) and source.is_dir()) and is_table(source):
-        yield from _table(source, column, notes, pictures, size, choose)
+        yield from _table(source, columns, notes, pictures, size, choose)
         return
-    if column is not None:
-        raise refusal("--column applies only to a table.", "Omit it for files and lists.")
+    for option, column in columns.items():
+        if column is not None:
+            raise usage_error(f"{option} applies only to a table.", "Omit it for files and lists.")
     if isinstance(source, Path):
         source = [source]
     if isinstance(source, list | tuple) and source and all(isinstance(p, Path) for p in source):
+        if len(columns) > 1:
+            raise usage_error(
+                f"this task reads {len(columns)} values for each row, but a file gives one.",
+                f"Give a table, and name its columns with {' and '.join(columns)}.",
+            )
         files = _files(source, PICTURE_SUFFIXES if pictures else TEXT_SUFFIXES, notes)
         while some := list(islice(files, size)):
             names = pa.record_batch({"file": [printable(name) for name, _ in some]})
@@ -87,7 +108,7 @@ def read_source(
     values, start = _values(source), 0
     while items := list(islice(values, size)):
         rows = pa.record_batch({"row": np.arange(start, start + len(items), dtype=np.int64)})
-        yield Chunk([_present(item) for item in items], rows)
+        yield Chunk([_item(item, len(columns)) for item in items], rows)
         start += len(items)
 
 
@@ -110,7 +131,7 @@ def _existing(given: str | os.PathLike[str]) -> Path | list[Path]:
         return Path(name)
     if matches := _matches(name):
         return matches
-    raise refusal(
+    raise usage_error(
         f"the input {name[:200]!r} does not exist.",
         "Name a table, a folder or a file."
         + (" To pass one text, put it in a list." if isinstance(given, str) else ""),
@@ -123,17 +144,31 @@ def _matches(pattern: str) -> list[Path]:
 
 
 def _values(source: Any) -> Iterator[object]:
+    import pyarrow as pa
+
     if isinstance(source, pa.Array | pa.ChunkedArray):
         return (value.as_py() for value in source)
     is_picture = isinstance(source, np.ndarray) and source.ndim == 3 and source.shape[2] in (3, 4)
     if is_picture or hasattr(source, "getexif"):
         return iter([source])
     if not isinstance(source, Iterable) or isinstance(source, Mapping | Set | bytes):
-        raise refusal(
+        raise usage_error(
             f"the input cannot be of type {type(source).__name__}.",
             "Pass a list of texts or pictures, a DataFrame, or the path of a table or folder.",
         )
     return iter(source)
+
+
+def _item(value: object, count: int) -> object:
+    """Return the item of a row with ``count`` values, which are a sequence unless it is 1."""
+    if count == 1:
+        return _present(value)
+    if not isinstance(value, list | tuple | np.ndarray) or len(value) != count:
+        return BadItem(f"expected a tuple of {count} values")
+    for number, one in enumerate(value, 1):
+        if isinstance(_present(one), BadItem):
+            return BadItem(f"value {number} of {count} is missing")
+    return tuple(value)
 
 
 def _present(item: object) -> object:
@@ -157,14 +192,14 @@ def _files(
         elif not os.path.lexists(path) and (matches := _matches(str(path))):
             yield from ((str(match), match) for match in matches)
         elif path.suffix.lower() not in suffixes and is_table(path):
-            raise refusal(f"the table {path} is given in a list of files.", "Name it alone.")
+            raise usage_error(f"the table {path} is given in a list of files.", "Name it alone.")
         else:
             yield str(path), path
 
 
 def _folder(folder: Path, suffixes: tuple[str, ...], notes: list[str]) -> list[str]:
     def unreadable(error: OSError) -> None:
-        raise refusal(
+        raise usage_error(
             f"the folder {error.filename} cannot be read: {error.strerror}.",
             "Check its permissions, or move it away.",
         )
@@ -184,7 +219,7 @@ def _folder(folder: Path, suffixes: tuple[str, ...], notes: list[str]) -> list[s
                 name = os.path.relpath(os.path.join(parent, file), folder)
                 (found if file.lower().endswith(suffixes) else others).append(name)
     if not found:
-        raise refusal(
+        raise usage_error(
             f"the folder {folder} has no file that this model can read.",
             f"It takes {', '.join(suffixes[:8])} files, or a table.",
         )
@@ -203,7 +238,7 @@ def _natural(name: str) -> tuple[list[str | int], str]:
 
 def _table(
     source: object,
-    asked: str | None,
+    asked: Mapping[str, str | None],
     notes: list[str],
     pictures: bool,
     size: int,
@@ -216,31 +251,48 @@ def _table(
         if first is None:
             return
         if (chosen := choose(table)) is not None:
-            column = chosen
-        elif asked is None:
-            column = _only_column(table.name, first.rows.slice(0, SAMPLE_ROWS), pictures)
+            names = [chosen]
+        elif list(asked.values()) == [None]:
+            sample = first.rows.slice(0, SAMPLE_ROWS)
+            names = [_only_column(table.name, sample, pictures, *asked)]
             if first.rows.num_columns > 1:
-                notes.append(f"using the column {column!r} of {table.name}")
+                notes.append(f"using the column {names[0]!r} of {table.name}")
         else:
-            column = table.column(asked)
-            kind = table.schema.field(column).type
-            if not _can_hold(kind, pictures):
-                raise refusal(
-                    f"the column {column!r} of {table.name} holds {kind}, not "
-                    f"{'pictures or their paths' if pictures else 'texts'}.",
-                    "Choose another with --column.",
-                )
+            names = [_named_column(table, *one, pictures) for one in asked.items()]
         for batch in chain([first], batches):
             for start in range(0, batch.rows.num_rows, size):
                 rows = batch.rows.slice(start, size)
+                cells = [rows.column(name).to_pylist() for name in names]
+                if pictures:
+                    cells = [[_picture(cell, folder) for cell in column] for column in cells]
+                values = cells[0] if len(names) == 1 else zip(*cells, strict=True)
                 items = [
-                    BadItem(batch.errors[at])
-                    if at in batch.errors
-                    else _present(_picture(cell, folder) if pictures else cell)
-                    for at, cell in enumerate(rows.column(column).to_pylist(), start)
+                    BadItem(batch.errors[at]) if at in batch.errors else _item(value, len(names))
+                    for at, value in enumerate(values, start)
                 ]
                 yield Chunk(items, rows, table.name)
         notes.extend(table.notes)
+
+
+def _named_column(table: Table, option: str, asked: str | None, pictures: bool) -> str:
+    if asked is None:
+        raise usage_error(
+            f"{option} is needed to read {table.name}; its columns are {_shown(table.schema)}.",
+            "Name a column with it.",
+        )
+    column = table.column(asked)
+    kind = table.schema.field(column).type
+    if not _can_hold(kind, pictures):
+        raise usage_error(
+            f"the column {column!r} of {table.name} holds {kind}, not "
+            f"{'pictures or their paths' if pictures else 'texts'}.",
+            f"Choose another with {option}.",
+        )
+    return column
+
+
+def _shown(schema: pa.Schema) -> str:
+    return ", ".join(repr(name[:80]) for name in schema.names[:40])
 
 
 def _picture(cell: object, folder: Path) -> object:
@@ -256,6 +308,8 @@ def _picture(cell: object, folder: Path) -> object:
 
 
 def _can_hold(kind: pa.DataType, pictures: bool) -> bool:
+    import pyarrow as pa
+
     kind = kind.value_type if pa.types.is_dictionary(kind) else kind
     if pa.types.is_struct(kind):
         return pictures and kind.get_field_index("bytes") >= 0
@@ -264,7 +318,7 @@ def _can_hold(kind: pa.DataType, pictures: bool) -> bool:
     )
 
 
-def _only_column(table: str, sample: pa.RecordBatch, pictures: bool) -> str:
+def _only_column(table: str, sample: pa.RecordBatch, pictures: bool, option: str) -> str:
     """Return the only column that can hold items, or the only one whose values look like them."""
 
     def is_item(cell: object) -> bool:
@@ -283,10 +337,9 @@ def _only_column(table: str, sample: pa.RecordBatch, pictures: bool) -> str:
     if len(names) > 1:
         names = [name for name in names if is_plausible(name)]
     if len(names) != 1:
-        shown = ", ".join(repr(name[:80]) for name in sample.schema.names[:40])
-        raise refusal(
+        raise usage_error(
             f"cannot tell which column of {table} holds the {'pictures' if pictures else 'texts'}"
-            f"; its columns are {shown}.",
-            "Choose one with --column.",
+            f"; its columns are {_shown(sample.schema)}.",
+            f"Choose one with {option}.",
         )
     return names[0]

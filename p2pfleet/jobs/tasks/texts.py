@@ -7,17 +7,19 @@ import json
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.models import ModelSource
+from p2pfleet.core.errors import usage_error
 from p2pfleet.extras import require
-from p2pfleet.jobs.tasks.graph import Graph, Value, listed
 from p2pfleet.jobs.tasks.model_config import ADVICE, interpreting, read_json
-from p2pfleet.jobs.tasks.options import BadItem, refusal
-from p2pfleet.jobs.tasks.sources import check_item_file
+from p2pfleet.jobs.tasks.sources import BadItem, check_item_file
+
+if TYPE_CHECKING:
+    from p2pfleet.jobs.tasks.graph import Graph, Value
 
 MAX_CHARACTERS = 1_000_000
 DEFAULT_TOKENS = 512
@@ -47,7 +49,6 @@ class TextEncoder:
         notes: Choices that were made for the user.
     """
 
-    pictures = False
     window = 4096
 
     def __init__(
@@ -59,7 +60,7 @@ class TextEncoder:
         self.mask = self._inputs.get("mask")
         self._length = next((v.shape[1] for v in graph.inputs if v.shape[1]), None)
         if self._length and self.mask is None:
-            raise refusal(
+            raise usage_error(
                 f"{graph.name} takes exactly {self._length} tokens but no attention mask, so "
                 "padding would change its results.",
                 "Export it with the input attention_mask, or with a dynamic sequence length.",
@@ -81,7 +82,7 @@ class TextEncoder:
             side = "Left" if settings.get("truncation_side") == "left" else "Right"
         self._special = len(load_tokenizer(source, spec, None).encode("").ids)
         if self.limit <= self._special:
-            raise refusal(
+            raise usage_error(
                 f"a limit of {self.limit} tokens leaves no room for text.",
                 f"Set --max-tokens to more than the model's {self._special} special tokens.",
             )
@@ -102,7 +103,7 @@ class TextEncoder:
         most = min((bound for bound in bounds if bound), default=None)
         if asked is not None:
             if most is not None and asked > most:
-                raise refusal(
+                raise usage_error(
                     f"--max-tokens is {asked}, but the model takes at most {most} tokens.",
                     f"Give {most} or less.",
                 )
@@ -177,8 +178,8 @@ def _roles(graph: Graph) -> dict[str, Value]:
     else:
         roles = {_ROLES[one.name]: one for one in inputs if one.name in _ROLES}
     if "ids" not in roles or len(roles) < len(inputs) or any(len(v.shape) != 2 for v in inputs):
-        raise refusal(
-            f"{graph.name} is not a text encoder: its inputs are {listed(inputs)}.",
+        raise usage_error(
+            f"{graph.name} is not a text encoder: its inputs are {inputs}.",
             "Use an export that takes input_ids [batch, tokens] and at most attention_mask, "
             "token_type_ids and position_ids, without a key-value cache.",
         )
@@ -199,7 +200,7 @@ def load_tokenizer(source: ModelSource, spec: dict[str, Any], truncation: Any) -
         # Since tokenizers 1.0, only a compiled tokenizer encodes. Users may have it installed.
         return found.compile() if hasattr(found, "compile") else found
     except Exception as error:  # the library raises plain Exception
-        raise refusal(
+        raise usage_error(
             f"the tokenizer of {source.name} cannot be loaded: {error!s:.200}.", ADVICE
         ) from error
 
@@ -212,7 +213,7 @@ def _wordpiece(source: ModelSource, config: Any, settings: Any) -> dict[str, Any
                 for name in ("Bert", "DistilBert", "Electra", "MobileBert")),
     )  # fmt: skip
     if path is None or not is_bert:
-        raise refusal(
+        raise usage_error(
             f"{source.name} has no tokenizer.json.",
             "Put the model's tokenizer.json beside the ONNX file; in transformers, "
             "tokenizer.save_pretrained(folder) writes it.",

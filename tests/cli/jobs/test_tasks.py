@@ -13,7 +13,9 @@ import pytest
 from p2pfleet.cli.jobs import local_network, saving, tasks
 from p2pfleet.cli.jobs.local_network import network_size
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.jobs.tasks import Classify, Embed, PreparedTask
+from p2pfleet.jobs.tasks import PreparedTask
+from p2pfleet.jobs.tasks.classify import Classify
+from p2pfleet.jobs.tasks.embed import Embed
 from p2pfleet.node.data_dir import DataDir, join_network
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import ESTIMATE, JOB, KEPT, NETWORK, PEER, FakeNode, job

@@ -18,10 +18,10 @@ from sklearn.datasets import load_sample_image
 from p2pfleet import P2pfleetError
 from p2pfleet.adapters.models import ModelSource
 from p2pfleet.jobs.submit.local_model import LocalModel
-from p2pfleet.jobs.tasks import Classify
-from p2pfleet.jobs.tasks.options import BadItem
+from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.picture_config import PictureConfig, read_picture_config
 from p2pfleet.jobs.tasks.pictures import MAX_FILE_BYTES, decode, fit
+from p2pfleet.jobs.tasks.sources import BadItem
 from tests.jobs.tasks.tiny import STEPS, picture_model, run, softmax, write
 
 ORANGE = (200, 100, 50)

@@ -19,8 +19,8 @@ from p2pfleet.adapters.inputs.row_index import read_row_index
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
-from p2pfleet.jobs.tasks import Generate, prepare_task
-from p2pfleet.jobs.tasks.generation import chat_template
+from p2pfleet.jobs.tasks import prepare_task
+from p2pfleet.jobs.tasks.generate import Generate, chat_template
 from tests.generation.tiny_model import END, START, chat, tokenizer, write_model
 
 HELLO = [{"role": "user", "content": "Hello"}]
@@ -37,7 +37,7 @@ def prepare(source, **options):
 
 
 def units(prepared, name="prompt"):
-    bundles = read_bundles(prepared.inputs)
+    bundles = dict(read_bundles(prepared.inputs)).values()
     return [arrays_from_bundle(one, len(one))[name].tolist() for one in bundles]
 
 
@@ -113,7 +113,7 @@ def test_unusable_prompts_get_an_error_and_answers_fit_the_context(model):
         assert word in error
     assert "limit of 1 of" in prepared.warnings[0]
     assert "7 of 9 rows" in prepared.warnings[1]
-    with pytest.raises(P2pfleetError, match="no prompt can be used; item 0"):
+    with pytest.raises(P2pfleetError, match="no row of the input can be used; item 0"):
         prepare([""])
 
 

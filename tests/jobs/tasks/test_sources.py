@@ -13,7 +13,8 @@ import pytest
 from PIL import Image
 
 from p2pfleet import P2pfleetError
-from p2pfleet.jobs.tasks import Classify, Embed
+from p2pfleet.jobs.tasks.classify import Classify
+from p2pfleet.jobs.tasks.embed import Embed
 from tests.jobs.tasks.tiny import picture_model, run, text_model, tokens_of, unit
 
 

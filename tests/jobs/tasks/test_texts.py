@@ -11,7 +11,8 @@ import pytest
 
 from p2pfleet import P2pfleetError
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.jobs.tasks import Classify, Embed
+from p2pfleet.jobs.tasks.classify import Classify
+from p2pfleet.jobs.tasks.embed import Embed
 from p2pfleet.jobs.tasks.texts import MAX_CHARACTERS, TextEncoder
 from tests.jobs.tasks.tiny import (
     TABLE,
@@ -164,9 +165,7 @@ def test_units_stay_within_the_attention_budget(model: Path) -> None:
 def test_equal_arguments_give_equal_files(model: Path) -> None:
     def content() -> list[bytes]:
         files = run(Embed(), model, TEXTS).files
-        return [
-            path.read_bytes() for path in (files.model, files.rows, *sorted(files.inputs.iterdir()))
-        ]
+        return [path.read_bytes() for path in (files.model, files.rows, files.inputs)]
 
     assert content() == content()
 

@@ -11,10 +11,13 @@ from typing import Any
 import numpy as np
 from onnx import TensorProto, helper, numpy_helper
 
-from p2pfleet.adapters.inputs import Array
+from p2pfleet.adapters.inputs import Array, arrays_from_bundle
+from p2pfleet.adapters.inputs.bundle_file import read_bundles
 from p2pfleet.adapters.inputs.row_index import read_row_index
 from p2pfleet.jobs.submit.local_model import LocalModel
-from p2pfleet.jobs.tasks import Classify, Embed, PreparedTask, prepare_task
+from p2pfleet.jobs.tasks import PreparedTask, prepare_task
+from p2pfleet.jobs.tasks.classify import Classify
+from p2pfleet.jobs.tasks.embed import Embed
 
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "red", "green", "blue", "cat", "dog", "é"]
 TABLE = np.random.default_rng(1).normal(size=(len(WORDS), 4)).astype(np.float32)
@@ -127,10 +130,7 @@ def run(task: Embed | Classify, model: Path, source: object) -> Outcome:
     """Prepare ``task`` and compute its units under the volunteers' admission rules."""
     files = prepare_task(task, model, source, Path(tempfile.mkdtemp(dir=model.parent)))
     local = LocalModel(files.model.read_bytes())
-    units = []
-    for path in sorted(files.inputs.iterdir()):
-        with np.load(path) as arrays:
-            units.append(dict(arrays))
+    units = [arrays_from_bundle(one, len(one)) for _, one in read_bundles(files.inputs)]
     (output,) = local.signature.outputs
     outputs = [local.run(arrays)[output.name] for arrays in units]
     outcome = Outcome(files, units, [], [])

@@ -7,13 +7,14 @@ import secrets
 from collections.abc import Sequence
 from typing import Any
 
-from p2pfleet.adapters.inputs.answer_text import packed_tokenizer
 from p2pfleet.adapters.models import ModelSource
+from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.decoding import END_TOKENS_MAX
 from p2pfleet.extras import require
-from p2pfleet.jobs.tasks.generation.chat_template import Messages, read_template
+from p2pfleet.jobs.tasks.generate.answers import packed_tokenizer
+from p2pfleet.jobs.tasks.generate.chat_template import Messages, read_template
 from p2pfleet.jobs.tasks.model_config import interpreting, read_json
-from p2pfleet.jobs.tasks.options import BadItem, refusal
+from p2pfleet.jobs.tasks.sources import BadItem
 from p2pfleet.jobs.tasks.texts import load_tokenizer, stated_limit
 
 DEFAULT_CONTEXT = 2048
@@ -38,7 +39,7 @@ class PromptEncoder:
         )
         spec = read_json(model, "tokenizer.json")
         if not spec:
-            raise refusal(
+            raise usage_error(
                 f"{model.name} has no tokenizer.json.",
                 "Put the model's tokenizer.json and configuration files beside the ONNX file.",
             )

@@ -5,18 +5,26 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from numbers import Real
 from typing import Any
 
 import numpy as np
-import pyarrow as pa
 
 from p2pfleet.adapters.inputs.tables import Table
-from p2pfleet.jobs.tasks.generation.chat_template import Messages
-from p2pfleet.jobs.tasks.options import BadItem, Generate, check_decoding, refusal
-from p2pfleet.jobs.tasks.sources import Chunk
+from p2pfleet.core.errors import usage_error
+from p2pfleet.core.model.decoding import TEMPERATURE_MAX, TOKENS_MAX
+from p2pfleet.jobs.tasks.generate.chat_template import Messages
+from p2pfleet.jobs.tasks.sources import BadItem, Chunk
 from p2pfleet.jobs.tasks.texts import MAX_CHARACTERS, text_of
 
 ENDPOINT = "/chat/completions"
+RANGES = {
+    "max_tokens": (1, TOKENS_MAX, True),
+    "temperature": (0, TEMPERATURE_MAX, False),
+    "top_p": (0, 1, False),
+    "seed": (0, 2**63 - 1, True),
+}
+"""The lowest and highest value of each decoding option, and whether it is a whole number."""
 _ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant"}
 _PER_JOB = {"temperature": 0.0, "top_p": 1.0}
 _LIMITS = ("max_completion_tokens", "max_tokens")
@@ -42,15 +50,21 @@ class Request:
 
 
 class RequestReader:
-    """Turns the chunks of a source into requests.
+    """Turns the chunks of a source into requests. The arguments are options of the task.
 
     Attributes:
         is_batch: The source is an OpenAI batch file.
     """
 
-    def __init__(self, task: Generate, notes: list[str]) -> None:
+    def __init__(
+        self,
+        column: str | None,
+        system: str,
+        sampling: Mapping[str, float | None],
+        notes: list[str],
+    ) -> None:
         self.is_batch = False
-        self._task = task
+        self._column, self._system, self._sampling = column, system, sampling
         self._notes = notes
         self._as_json = False
         self._ids: set[str] = set()
@@ -58,7 +72,9 @@ class RequestReader:
 
     def column(self, table: Table) -> str | None:
         """Return the column of requests or conversations, or the one named 'prompt', if any."""
-        asked = self._task.column
+        import pyarrow as pa
+
+        asked = self._column
         if asked is None and table.find("custom_id") and table.find("body"):
             self.is_batch = True
             return table.column("body")
@@ -75,7 +91,7 @@ class RequestReader:
 
     def sampling(self, name: str) -> float:
         """Return the job's ``temperature`` or ``top_p``, once all requests are read."""
-        given: float | None = getattr(self._task, name)
+        given = self._sampling[name]
         return self._first.get(name, (_PER_JOB[name], ""))[0] if given is None else given
 
     def read(self, chunk: Chunk, first_row: int) -> Iterator[Request | BadItem]:
@@ -102,11 +118,13 @@ class RequestReader:
             raise BadItem("the request has no custom_id")
         name = str(row["custom_id"])
         if name in self._ids:
-            raise refusal(f"{where} repeats the custom_id {name[:80]!r}.", "Make each one unique.")
+            raise usage_error(
+                f"{where} repeats the custom_id {name[:80]!r}.", "Make each one unique."
+            )
         self._ids.add(name)
         url = str(row.get("url") or ENDPOINT)
         if not url.strip().rstrip("/").endswith(ENDPOINT):
-            raise refusal(
+            raise usage_error(
                 f"{where} has the url {url[:80]!r}, which is not supported.",
                 f"Use /v1{ENDPOINT}, or a table with a column 'prompt'.",
             )
@@ -116,7 +134,7 @@ class RequestReader:
         body = {key: value for key, value in body.items() if value is not None}
         unknown = [key for key in body if key not in (*_USED, *_NO_EFFECT)]
         if unsupported := [key for key in unknown if body[key] != _OFF.get(key)]:
-            raise refusal(
+            raise usage_error(
                 f"{where} has options that are not supported: "
                 f"{', '.join(repr(key[:40]) for key in unsupported[:10])}.",
                 f"Remove them. The supported ones are {', '.join(_USED)}.",
@@ -137,13 +155,13 @@ class RequestReader:
 
     def _agree(self, key: str, value: float, stated: bool, where: str) -> None:
         option = f"--{key.replace('_', '-')}"
-        if (given := getattr(self._task, key)) is not None:
+        if (given := self._sampling[key]) is not None:
             if stated and value != given:
                 self._note(f"{option} replaces the value in the requests")
             return
         first, named = self._first.setdefault(key, (value, where))
         if value != first:
-            raise refusal(
+            raise usage_error(
                 f"a job has one {key}, but {named} has {first:g} and {where} has {value:g}.",
                 f"Split the file, or give {option} to use one value for all.",
             )
@@ -157,13 +175,24 @@ class RequestReader:
             raise BadItem("the messages are empty")
         if sum(len(one["content"]) + len(one["role"]) for one in messages) > MAX_CHARACTERS:
             raise BadItem(f"the messages have more than {MAX_CHARACTERS:,} characters")
-        if self._task.system and messages[0]["role"] != "system":
-            messages.insert(0, {"role": "system", "content": self._task.system})
+        if self._system and messages[0]["role"] != "system":
+            messages.insert(0, {"role": "system", "content": self._system})
         return messages
 
     def _note(self, text: str) -> None:
         if text not in self._notes:
             self._notes.append(text)
+
+
+def check_decoding(name: str, value: Any, subject: str) -> None:
+    """Raise :class:`P2pfleetError` about ``subject`` unless ``value`` suits the option ``name``."""
+    low, high, whole = RANGES[name]
+    is_number = isinstance(value, Real) and not isinstance(value, bool)
+    if not is_number or not low <= value <= high or (whole and value != int(value)):
+        raise usage_error(
+            f"{subject} cannot be {value!r:.80}.",
+            f"Give a {'whole ' if whole else ''}number from {low} to {high:,}.",
+        )
 
 
 def _parsed(cell: object) -> object:

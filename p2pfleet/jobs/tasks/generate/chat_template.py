@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from p2pfleet.adapters.models import ModelSource
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.model_config import ADVICE, interpreting, read_json
-from p2pfleet.jobs.tasks.options import BadItem, refusal
+from p2pfleet.jobs.tasks.sources import BadItem
 
 CPU_S, WALL_S, MEMORY_BYTES = 10, 120, 2**29
 """The limits for one chunk of conversations."""
@@ -70,7 +70,7 @@ class ChatTemplate:
         return found
 
     def _unusable(self, reason: str) -> P2pfleetError:
-        return refusal(
+        return usage_error(
             f"the chat template of {self._name} cannot be used: {_shown(reason).rstrip('.')}.",
             "Use another model, or format the prompts yourself and give --raw.",
         )
@@ -84,7 +84,7 @@ def read_template(model: ModelSource, settings: Mapping[str, Any]) -> ChatTempla
             try:
                 source = path.read_text("utf-8-sig")
             except (OSError, UnicodeError) as error:
-                raise refusal(f"{path} cannot be read: {error}.", ADVICE) from error
+                raise usage_error(f"{path} cannot be read: {error}.", ADVICE) from error
         elif isinstance(source, list):
             source = {one["name"]: one["template"] for one in source}["default"]
         if not source:

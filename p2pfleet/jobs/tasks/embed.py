@@ -1,16 +1,25 @@
-"""Append a sentence encoder's own pooling and normalisation to its graph."""
+"""The task ``embed``: append a sentence encoder's own pooling and normalisation to its graph."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.adapters.models import ModelSource
-from p2pfleet.jobs.tasks.graph import Graph, Value, listed
+from p2pfleet.core.errors import usage_error
+from p2pfleet.jobs.tasks.builder import JobBuilder
 from p2pfleet.jobs.tasks.model_config import interpreting, read_json
-from p2pfleet.jobs.tasks.options import Embed, refusal
+from p2pfleet.jobs.tasks.task import Task, check_count, register
+from p2pfleet.jobs.tasks.texts import TextEncoder
 
+if TYPE_CHECKING:
+    from p2pfleet.jobs.tasks.graph import Graph, Value
+
+POOLINGS = ("mean", "cls", "max", "last")
 OUTPUT = "embedding"
 CUMSUM_OPSET = 11
 
@@ -23,7 +32,51 @@ _FLAGS = {
 _SUPPORTED = ("Transformer", "Pooling", "Normalize")
 
 
-def prefix_of(task: Embed, source: ModelSource) -> str:
+@register
+@dataclass(frozen=True, slots=True)
+class Embed(Task):
+    """Compute one vector per text.
+
+    Attributes:
+        column: The table's column of texts. ``None`` takes the only plausible one.
+        normalize: Scale each vector to unit length. ``None`` follows the model.
+        max_tokens: Truncate texts to this many tokens. ``None`` takes the model's limit.
+        pooling: One of ``POOLINGS``. ``None`` follows the model.
+        prefix: Text to put before each text, such as ``"query: "``.
+    """
+
+    kind = "embed"
+
+    column: str | None = None
+    normalize: bool | None = None
+    max_tokens: int | None = None
+    pooling: str | None = None
+    prefix: str = ""
+
+    def __post_init__(self) -> None:
+        if self.max_tokens is not None:
+            check_count("--max-tokens", self.max_tokens)
+        if self.pooling is not None and self.pooling not in POOLINGS:
+            raise usage_error(
+                f"--pooling cannot be {self.pooling!r}.", f"Choose one of {', '.join(POOLINGS)}."
+            )
+        if not isinstance(self.prefix, str):
+            raise usage_error(f"--prefix cannot be {self.prefix!r}.", "Give a string.")
+
+    def prepare(self, job: JobBuilder) -> None:
+        """Pool and normalise in the graph, and write batches of tokens."""
+        graph = job.graph()
+        texts = TextEncoder(graph, job.model, self.max_tokens, _prefix(self, job.model))
+        _extend(graph, job.model, self, texts.mask, job.notes)
+        job.write_batches(graph, texts, job.read({"--column": self.column}))
+
+    @staticmethod
+    def results(about: Mapping[str, Any]) -> TaskResults:
+        """Give the column ``embedding``."""
+        return TaskResults(OUTPUT, lambda vectors: {OUTPUT: vectors})
+
+
+def _prefix(task: Embed, source: ModelSource) -> str:
     """Return the task's prefix, or else the prompt that the model applies by default."""
     name = "config_sentence_transformers.json"
     config = read_json(source, name)
@@ -32,10 +85,10 @@ def prefix_of(task: Embed, source: ModelSource) -> str:
         return task.prefix or (str(config["prompts"][default]) if default else "")
 
 
-def embedding_model(
+def _extend(
     graph: Graph, source: ModelSource, task: Embed, mask: Value | None, notes: list[str]
-) -> bytes:
-    """Return the ONNX file whose only output is ``embedding`` [rows, dimensions].
+) -> None:
+    """Make ``embedding`` [rows, dimensions] the graph's only output.
 
     Raises:
         P2pfleetError: The model is no encoder, or needs a module that is not in its graph.
@@ -57,9 +110,9 @@ def embedding_model(
             notes.append(f"the model's output {pooled.name!r} may already be normalised")
     else:
         if tokens is None:
-            raise refusal(f"{graph.name} does its own pooling.", "Omit --pooling.")
+            raise usage_error(f"{graph.name} does its own pooling.", "Omit --pooling.")
         if unsupported:
-            raise refusal(
+            raise usage_error(
                 f"{graph.name} needs the module {unsupported[0]} (modules.json), which is not in "
                 "its ONNX file.",
                 "Export the whole pipeline, so that it has the output sentence_embedding: "
@@ -75,7 +128,7 @@ def embedding_model(
     if normalize if task.normalize is None else task.normalize:
         length = graph.along("ReduceL2", vector, 1, keepdims=1)
         vector = graph.add("Div", vector, graph.add("Add", length, graph.constant(1e-12)))
-    return graph.finish(vector, OUTPUT, like, width)
+    graph.finish(vector, OUTPUT, like, width)
 
 
 def _width(value: Value) -> int | None:
@@ -93,16 +146,16 @@ def _outputs(graph: Graph, source: ModelSource) -> tuple[Value | None, Value | N
     if tokens is None and pooled is None and not is_classifier:
         pooled = next((one for one in floats if len(one.shape) == 2), None)
     if tokens is None and pooled is None:
-        raise refusal(
-            f"{graph.name} gives no embeddings: its outputs are {listed(graph.outputs)}.",
+        raise usage_error(
+            f"{graph.name} gives no embeddings: its outputs are {graph.outputs}.",
             "Use classify for a classifier, or export the model for feature extraction.",
         )
     return tokens, pooled
 
 
 def _modes(task: Embed, source: ModelSource, pooling: Any, notes: list[str]) -> list[str]:
-    if pooling.get("include_prompt") is False and prefix_of(task, source):
-        raise refusal(
+    if pooling.get("include_prompt") is False and _prefix(task, source):
+        raise usage_error(
             f"{source.name} leaves its prompt out of the pooling, which is not supported.",
             "Embed the texts without a prefix.",
         )
@@ -151,7 +204,7 @@ def _pool(graph: Graph, tokens: str, given: Value | None, modes: list[str]) -> l
             # Counted from the end, only the last token has a rank below 2.
             weights = add("Relu", add("Sub", graph.constant(2), rank)) if last else rank
             return mean(add("Mul", weights, mask))
-        raise refusal(
+        raise usage_error(
             f"the pooling {mode!r:.80} is not supported for {graph.name} (opset {graph.opset}).",
             f"Choose another with --pooling, or export the model with opset {CUMSUM_OPSET} or "
             "later.",

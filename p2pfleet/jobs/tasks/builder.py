@@ -1,0 +1,250 @@
+"""Write the files of a task's job: the model, one bundle file of units, and the row index."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol
+
+import msgspec
+
+from p2pfleet.adapters.inputs import Array, bundle_from_arrays
+from p2pfleet.adapters.inputs.bundle_file import SUFFIX, BundleWriter
+from p2pfleet.adapters.inputs.row_index import RowIndexWriter
+from p2pfleet.adapters.inputs.tables import Table
+from p2pfleet.adapters.models import ModelSource, read_parts, write_weights
+from p2pfleet.core.errors import usage_error
+from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.durable_file import os_errors_explained
+from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
+from p2pfleet.jobs.tasks.sources import BadItem, Chunk, read_source
+
+if TYPE_CHECKING:
+    from p2pfleet.jobs.tasks.graph import Graph
+
+MIN_UNITS = 8
+"""A window is cut into at least this many units, so that several volunteers share a small job."""
+WINDOW_BYTES = 64 * 2**20
+
+Place = tuple[int, int] | BadItem
+"""A row's unit and its position in that unit, or why the row is not sent."""
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedTask:
+    """The files of an ordinary job that performs a task.
+
+    Attributes:
+        model: The ONNX file, with the task's pre- and post-processing in its graph.
+        inputs: The bundle file of all units.
+        rows: The row index, which maps each input row to its unit.
+        name: A name for the job.
+        count: Number of input rows, including those that were not sent.
+        notes: Choices that were made for the user.
+        warnings: Truncated texts and rows that were not sent.
+        failed: Number of rows that were not sent.
+        units: Number of units.
+        decoding: How the job generates text, if it does.
+    """
+
+    model: Path
+    inputs: Path
+    rows: Path
+    name: str
+    count: int
+    notes: tuple[str, ...]
+    warnings: tuple[str, ...]
+    failed: int = 0
+    units: int = 0
+    decoding: Decoding | None = None
+
+    @property
+    def fields(self) -> dict[str, Any]:
+        """The fields of the job's request that the task sets, besides its files."""
+        return {} if self.decoding is None else {"decoding": msgspec.to_builtins(self.decoding)}
+
+
+class Encoder(Protocol):
+    """Turns the values of rows into a model's inputs, as ``TextEncoder`` does.
+
+    ``window`` is the number of rows that are sorted by length together.
+    """
+
+    window: int
+    notes: list[str]
+
+    def encode(self, items: Sequence[object]) -> list[Array | BadItem]:
+        """Return each value as an array whose first axis is its length, or its fault."""
+        ...
+
+    def rows_per_unit(self, longest: Array) -> int:
+        """Return how many rows a unit may have if ``longest`` is its longest."""
+        ...
+
+    def can_join(self, longest: Array, row: Array) -> bool:
+        """Whether ``row`` may share a unit with ``longest``."""
+        ...
+
+    def batch(self, rows: Sequence[Array]) -> dict[str, Array]:
+        """Return the model's inputs for ``rows``."""
+        ...
+
+    def warnings(self) -> list[str]:
+        """Say what was lost in encoding."""
+        ...
+
+
+class JobBuilder:
+    """What :meth:`Task.prepare` reads from and writes to. It writes into ``folder``.
+
+    Attributes:
+        model: The published model and its configuration files.
+        about: What the task needs to read its results, as JSON values. Complete it before adding
+            rows: the row index stores it with them.
+        notes: Choices that were made for the user.
+        warnings: What was lost, such as the ends of long texts.
+        decoding: How the job generates text, if it does.
+        count: The number of rows added so far.
+    """
+
+    def __init__(
+        self, model: ModelSource, source: object, folder: Path, progress: Callable[[int], None]
+    ) -> None:
+        self.model = model
+        self.about: dict[str, Any] = {}
+        self.notes: list[str] = []
+        self.warnings: list[str] = []
+        self.decoding: Decoding | None = None
+        self.count = self._failed = self._units = 0
+        self._source, self._folder, self._progress = source, folder, progress
+        self._onnx = model.onnx
+        self._first_fault, self._takes = "", "texts"
+        self._open = ExitStack()
+
+    def build(self, kind: str, prepare: Callable[[JobBuilder], None]) -> PreparedTask:
+        """Run a task's ``prepare``, close the files, and check that some row is usable."""
+        self.about["kind"] = kind
+        inputs, rows = self._folder / f"units{SUFFIX}", self._folder / "rows.arrow"
+        with self._open:
+            self._bundles = self._open.enter_context(closing(BundleWriter(inputs)))
+            self._index = self._open.enter_context(RowIndexWriter(rows, self.about))
+            prepare(self)
+        if not self.count:
+            raise usage_error("the input has no rows.", f"Give one or more {self._takes}.")
+        if not self._units:
+            raise usage_error(
+                f"no row of the input can be used; {self._first_fault}.",
+                f"This model takes {self._takes}: check the input.",
+            )
+        if self._failed:
+            self.warnings.append(
+                f"{self._failed:,} of {self.count:,} rows cannot be used and get no result; the "
+                f"first is {self._first_fault}."
+            )
+        name = "".join(filter(str.isprintable, f"{kind} {self.model.name}"))[:MAX_NAME_CHARS]
+        notes, warnings = tuple(self.notes), tuple(self.warnings)
+        counts = self._failed, self._units
+        return PreparedTask(
+            self._onnx, inputs, rows, name, self.count, notes, warnings, *counts, self.decoding
+        )
+
+    def graph(self) -> Graph:
+        """Load the model's graph, to extend it and pass it to :meth:`write_batches`."""
+        from p2pfleet.jobs.tasks.graph import Graph
+
+        data, self._weights, remarks = read_parts(self.model.onnx)
+        self.notes += remarks[bool(self._weights) :]  # publishing repeats the note on weights
+        return Graph(data, self.model.name)
+
+    def read(
+        self,
+        columns: Mapping[str, str | None],
+        *,
+        pictures: bool = False,
+        choose: Callable[[Table], str | None] = lambda table: None,
+    ) -> Iterator[Chunk]:
+        """Yield the user's rows, reporting progress. The arguments are those of ``read_source``."""
+        self._takes, count = "pictures" if pictures else "texts", 0
+        chunks = read_source(self._source, columns, self.notes, pictures=pictures, choose=choose)
+        for chunk in self._open.enter_context(closing(chunks)):
+            count += len(chunk.items)
+            yield chunk
+            self._progress(count)
+
+    def add_unit(self, bundle: bytes, name: str = "") -> int:
+        """Append a unit and return its number, which is also its name by default."""
+        self._bundles.add(bundle, name)
+        self._units += 1
+        return self._units - 1
+
+    def add_rows(self, chunk: Chunk, places: Sequence[Place]) -> None:
+        """Record where each row of ``chunk`` went. Chunks are added in input order."""
+        errors = {at: str(one) for at, one in enumerate(places) if isinstance(one, BadItem)}
+        if errors and not self._failed:
+            at = min(errors)
+            self._first_fault = f"{chunk.name(at, self.count + at)}: {errors[at]}"
+        units = [None if isinstance(one, BadItem) else one[0] for one in places]
+        offsets = [0 if isinstance(one, BadItem) else one[1] for one in places]
+        self._index.add(chunk.columns, units, offsets, errors, source=chunk.source)
+        self._failed += len(errors)
+        self.count += len(places)
+
+    def write_batches(self, graph: Graph, encoder: Encoder, chunks: Iterable[Chunk]) -> None:
+        """Write the finished ``graph`` as the job's model, and the rows in batches by length."""
+        self._onnx = self._folder / "model.onnx"
+        with os_errors_explained(self._onnx):
+            self._onnx.write_bytes(graph.release())
+            write_weights(self._weights, self._folder)
+        window: list[Chunk] = []
+        rows: list[Array | BadItem] = []
+        size = 0
+        for chunk in chunks:
+            usable = [item for item in chunk.items if not isinstance(item, BadItem)]
+            encoded = iter(encoder.encode(usable))
+            rows += [item if isinstance(item, BadItem) else next(encoded) for item in chunk.items]
+            window.append(replace(chunk, items=[]))
+            size += chunk.columns.nbytes
+            if len(rows) >= encoder.window or size >= WINDOW_BYTES:
+                self._write_window(graph, encoder, window, rows)
+                window, rows, size = [], [], 0
+        self._write_window(graph, encoder, window, rows)
+        self.notes[:0] = encoder.notes
+        self.warnings += encoder.warnings()
+
+    def _write_window(
+        self, graph: Graph, encoder: Encoder, chunks: list[Chunk], rows: list[Array | BadItem]
+    ) -> None:
+        usable = {at: row for at, row in enumerate(rows) if not isinstance(row, BadItem)}
+        places: list[Place] = [row if isinstance(row, BadItem) else (0, 0) for row in rows]
+        for group in _groups(usable, graph, encoder):
+            filler = group[-1:] * (-len(group) % (graph.batch or 1))
+            arrays = encoder.batch([usable[at] for at in group + filler])
+            # Messages show the name, and the fingerprint that resumes a job includes it.
+            name = f"batch {self._units:06d}, row {self.count + min(group) + 1}"
+            name += f" and {len(group) - 1} more" if len(group) > 1 else ""
+            unit = self.add_unit(bundle_from_arrays(arrays, graph.signature), name)
+            for offset, at in enumerate(group):
+                places[at] = unit, offset
+        start = 0
+        for chunk in chunks:
+            self.add_rows(chunk, places[start : start + chunk.columns.num_rows])
+            start += chunk.columns.num_rows
+
+
+def _groups(rows: Mapping[int, Array], graph: Graph, encoder: Encoder) -> Iterator[list[int]]:
+    """Group rows from the longest down. A full group is a multiple of a fixed batch size."""
+    share, step = -(-len(rows) // MIN_UNITS), graph.batch or 1
+    group: list[int] = []
+    room = 0
+    for at in sorted(rows, key=lambda at: -len(rows[at])):
+        if group and (len(group) == room or not encoder.can_join(rows[group[0]], rows[at])):
+            yield group
+            group = []
+        if not group:
+            room = min(share, encoder.rows_per_unit(rows[at]))
+            room = graph.most_rows or max(step, room - room % step)
+        group.append(at)
+    if group:
+        yield group

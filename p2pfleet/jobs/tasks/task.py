@@ -1,0 +1,108 @@
+"""Define the task protocol, register tasks by kind, and prepare one."""
+
+from __future__ import annotations
+
+import os
+import pkgutil
+from collections.abc import Callable, Mapping
+from importlib import import_module
+from numbers import Integral
+from pathlib import Path
+from typing import Any, ClassVar, Protocol, TypeVar
+
+from p2pfleet.adapters.inputs.row_index import TaskResults
+from p2pfleet.adapters.models import resolve_model
+from p2pfleet.adapters.models.layout import NotOnnx
+from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.extras import require
+from p2pfleet.jobs.tasks.builder import JobBuilder, PreparedTask
+
+
+class Task(Protocol):
+    """A computation on each row. Its fields are its options, which it checks on construction.
+
+    Attributes:
+        kind: The name of the task and of its module. Row indexes store it.
+        packages: The optional packages that ``prepare`` imports, checked before any download.
+        export_as: The ``--task`` of the export command that is advised for a model without ONNX.
+    """
+
+    kind: ClassVar[str]
+    packages: ClassVar[tuple[str, ...]] = ("onnx", "pyarrow")
+    export_as: ClassVar[str] = ""
+
+    def prepare(self, job: JobBuilder) -> None:
+        """Write the model and the units through ``job``, or raise :class:`P2pfleetError`."""
+
+    @staticmethod
+    def results(about: Mapping[str, Any]) -> TaskResults:
+        """Return how outputs become columns. ``about`` is what ``prepare`` put in ``job.about``."""
+
+
+_T = TypeVar("_T", bound=Task)
+_TASKS: dict[str, type[Task]] = {}
+
+
+def register(task: type[_T]) -> type[_T]:
+    """Register a task class under its kind, so that the results of its jobs can be read."""
+    _TASKS[task.kind] = task
+    return task
+
+
+def task_results(about: Mapping[str, Any]) -> TaskResults:
+    """Return how to read the results of the task that a row index describes.
+
+    Raises:
+        P2pfleetError: The task is unknown, or what is stored of it cannot be loaded.
+    """
+    kind = about["kind"]
+    if kind in (module.name for module in pkgutil.iter_modules([str(Path(__file__).parent)])):
+        import_module(f"{__package__}.{kind}")
+    if kind not in _TASKS:
+        raise P2pfleetError(
+            f"the job has the task {kind!r:.80}, which this version of p2pfleet does not know.",
+            "Use the version that published it, or save a results folder: --output DIR",
+        )
+    return _TASKS[kind].results(about)
+
+
+def prepare_task(
+    task: Task,
+    model: str | os.PathLike[str],
+    source: object,
+    folder: Path,
+    progress: Callable[[int], None] = lambda rows: None,
+    *,
+    show_download: bool = True,
+) -> PreparedTask:
+    """Write the model, units and row index of a task. Equal arguments give equal files.
+
+    Args:
+        task: What to compute.
+        model: An ONNX file, a model folder, or ``"hf:org/name"``.
+        source: The path of a table, a folder or a file; a DataFrame or Arrow table; or an iterable
+            of texts, paths, PIL images or arrays.
+        folder: An empty folder to write into.
+        progress: Called with the number of rows read so far.
+        show_download: Show the progress of a model's download on standard error.
+
+    Returns:
+        The files to publish as an ordinary job.
+
+    Raises:
+        P2pfleetError: The model does not suit the task, the source cannot be read, or none of its
+            rows is usable.
+    """
+    for module in task.packages:
+        require(module, task.kind)
+    try:
+        found = resolve_model(model, progress=show_download)
+    except NotOnnx as error:
+        raise NotOnnx(error.message, error.exportable, task.export_as) from None
+    return JobBuilder(found, source, folder, progress).build(task.kind, task.prepare)
+
+
+def check_count(option: str, value: object) -> None:
+    """Raise :class:`P2pfleetError` about ``option`` unless ``value`` is a positive integer."""
+    if isinstance(value, bool) or not isinstance(value, Integral) or int(value) < 1:
+        raise usage_error(f"{option} cannot be {value!r}.", "Give a whole number from 1 up.")
