@@ -3,7 +3,7 @@
 Example::
 
     async with open_node(config) as node:
-        job = await node.submit(request)
+        status = await node.call("status")
 """
 
 from __future__ import annotations
@@ -47,14 +47,15 @@ from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tensors import decode_bundle, encode_bundle
-from p2pfleet.core.wire.verified import VerifiedAdmission, VerifiedManifest
+from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.jobs.submit.fitting_bench import SpareBench
 from p2pfleet.jobs.submit.prepare import SubmitRequest, prepare, read_signature
-from p2pfleet.jobs.submit.submitter import SUBMITTED
+from p2pfleet.jobs.submit.submitter import SUBMITTED, Submitter
 from p2pfleet.node.job_cleanup import FinishedJobs
+from p2pfleet.node.job_service import JobService
 from p2pfleet.node.own_machines import OwnMachines, Reporter
-from p2pfleet.node.rpc import methods_of
-from p2pfleet.node.service import RunningNode
+from p2pfleet.node.rpc import rpc_methods
+from p2pfleet.node.service import NodeService
 from p2pfleet.node.settings import Settings
 from p2pfleet.node.telemetry_setup import OpenSources, run_home_assistant
 from p2pfleet.node.timeline import Timeline
@@ -64,7 +65,7 @@ from p2pfleet.runtime.crypto.jobs_records import JobsRecords
 from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, opened_pages, read_admission
 from p2pfleet.runtime.crypto.requirements import opened_requirement
 from p2pfleet.runtime.crypto.roster_gate import RosterGate, shown_by
-from p2pfleet.runtime.crypto.signing import Signer, open_sealed
+from p2pfleet.runtime.crypto.signing import Signer, stored_manifest
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import Executor, checked_table
@@ -80,6 +81,21 @@ from p2pfleet.system import memory_for_own_jobs, usable_cores
 
 STOP_S = 1.5
 M_ARENA_MAX = -8  # malloc.h
+
+
+class RunningNode:
+    """A node in this process, with the methods that its control socket offers."""
+
+    def __init__(self, node_service: NodeService) -> None:
+        self.job_service = node_service.jobs
+        self.peer = node_service.driver.node.me
+        self.addresses = node_service.network.addresses
+        self.methods = rpc_methods((node_service, self.job_service), self.job_service.find_job)
+        self.jobs, self.own_jobs = self.job_service.views, self.job_service.own_jobs
+
+    async def call(self, method: str, /, **params: Any) -> Any:
+        """Call a control method directly. Raises :class:`P2pfleetError`."""
+        return await self.methods[method](params)
 
 
 def flip(bundle: bytes) -> bytes:
@@ -202,11 +218,7 @@ async def _tell_shown(members: RosterGate, driver: Driver) -> None:
 def _manifest_of(store: SqliteStore, job: JobId) -> Manifest | None:
     """The manifest of a job that is known here. Blocks; call it in a thread."""
     stored = store.job(job)
-    if stored is None:
-        return None
-    opened = open_sealed(stored.manifest)
-    assert isinstance(opened, VerifiedManifest)
-    return opened.manifest
+    return None if stored is None else stored_manifest(stored.manifest)
 
 
 @asynccontextmanager
@@ -385,42 +397,45 @@ async def _running(
         await trio.to_thread.run_sync(finished_jobs.tidy)
         timeline = Timeline(config, driver.node, controller, sources.clock, disk)
         body, spare = trio.CancelScope(), SpareBench(nursery)
-        running = RunningNode(
+        prepare_job = partial(
+            prepare, packs=packs, sandbox=executors.own, secret_of=signer.job_secret, spare=spare
+        )
+        jobs = JobService(
             config=config,
             driver=driver,
             store=store,
             packs=packs,
             network=network,
-            sandbox=report,
             executor=executor,
-            prepare_job=partial(
-                prepare,
-                packs=packs,
-                sandbox=executors.own,
-                secret_of=signer.job_secret,
-                spare=spare,
-            ),
+            clock=clock,
+            signer=signer,
+            submitter=Submitter(config, driver, packs, clock, prepare_job),
+            finished=finished_jobs,
             read_signature=partial(
-                read_signature,
-                sandbox=executors.own,
-                most=config.unit_limits,
-                spare=spare,
-                packs=packs,
+                read_signature, sandbox=executors.own, most=most, spare=spare, packs=packs
             ),
             run_unit=run_one,
-            secret_of=signer.job_secret,
-            signer=signer,
+        )
+        service = NodeService(
+            config=config,
+            driver=driver,
+            store=store,
+            packs=packs,
+            network=network,
+            executor=executor,
             clock=clock,
-            stop=body.cancel,
+            sandbox=report,
             disk=disk,
             controller=controller,
             metering=metering,
             own_machines=own_machines,
             work_filter=work_filter,
-            finished_jobs=finished_jobs,
-            timeline=timeline,
-            settings=Settings(config, controller, sources, work_filter, driver.carry_out),
+            preferences=Settings(config, controller, sources, work_filter, driver.carry_out),
+            activity=timeline,
+            jobs=jobs,
+            shut_down=body.cancel,
         )
+        running = RunningNode(service)
         try:
             await nursery.start(metering.run)
             await nursery.start(executor.run)
@@ -448,7 +463,7 @@ async def _running(
                 receive, network, config.network.id, driver.submit, clock, driver.traffic
             )
             with body:
-                async with serve_control(config.data_dir, methods_of(running)):
+                async with serve_control(config.data_dir, running.methods):
                     yield running
             with trio.move_on_after(STOP_S):
                 await driver.carry_out(ev.StopRequested())

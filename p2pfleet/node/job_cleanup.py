@@ -8,19 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from p2pfleet.adapters.inputs.row_index import row_index_path
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.state.job.job import REMOVED
-from p2pfleet.core.wire.verified import VerifiedManifest
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.results.items import failures_path
 from p2pfleet.jobs.submit.row_staging import discard_staged
 from p2pfleet.ports.store import Store, StoredJob
-from p2pfleet.runtime.crypto.signing import open_sealed
+from p2pfleet.runtime.crypto.signing import stored_manifest
 
 JOB_BYTES: Final = 32
 
@@ -39,10 +38,8 @@ class FinishedJobs:
         stored = self._store.job(job)
         if stored is None or not _is_over(stored):
             return
-        opened = open_sealed(stored.manifest)
-        assert isinstance(opened, VerifiedManifest)
         # Without its table nobody could tell that a job is private, and open what is still there.
-        self._packs.spare(bytes(job), [opened.manifest.table])
+        self._packs.spare(bytes(job), [stored_manifest(stored.manifest).table])
 
     def unfetched(self, jobs: Sequence[JobId]) -> list[JobId]:
         """Those of ``jobs`` that have results which nobody has fetched. Raises
@@ -90,16 +87,6 @@ class FinishedJobs:
                 self.clear(stored.job)
             elif not stored.own and _is_over(stored):
                 self._packs.unpin(owner)
-
-
-def removal(removed: Sequence[JobId], unfetched: Sequence[JobId], freed: int) -> dict[str, Any]:
-    """What whoever asked for a removal hears: the ids, and the bytes that are free again. As long
-    as there are ``unfetched`` ones nothing was removed."""
-    return {
-        "removed": [job.hex() for job in removed],
-        "unfetched": [job.hex() for job in unfetched],
-        "freed_bytes": freed,
-    }
 
 
 def _is_over(stored: StoredJob) -> bool:

@@ -7,7 +7,7 @@ reset.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
 from typing import Any, Final
 
@@ -159,16 +159,6 @@ class WorkFilter:
             ],
             "jobs": [work_view(node, job) for job in jobs],
         }
-
-
-def parse_change(params: Mapping[str, Any]) -> FilterChange:
-    """What came over the control socket."""
-    try:
-        return msgspec.convert(params, FilterChange)
-    except msgspec.ValidationError as error:
-        raise usage_error(
-            f"Invalid work filter change: {error}.", "See p2pfleet work --help."
-        ) from error
 
 
 def _allowed(choice: Choice, peer: PeerId) -> bool | None:

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from p2pfleet import __version__
 from p2pfleet.adapters.control.socket_path import socket_path
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 
@@ -91,7 +92,7 @@ class FakeNode:
         self.data_dir = data_dir
         self.requests: list[tuple[str, dict[str, Any]]] = []
         self.answers: dict[str, Answer] = {
-            "ping": lambda _: {"peer": PEER, "pid": 1},
+            "ping": lambda _: {"peer": PEER, "pid": 1, "version": __version__},
             "status": lambda _: self.status(),
             "peers": lambda _: [
                 {
@@ -134,7 +135,7 @@ class FakeNode:
     def status(self) -> dict[str, Any]:
         return {
             "peer": PEER, "network": {"name": "testnet-fake", "id": NETWORK.id.hex()},
-            "version": "0.1.0", "addresses": [f"/ip4/127.0.0.1/tcp/1/p2p/{PEER}"],
+            "version": __version__, "addresses": [f"/ip4/127.0.0.1/tcp/1/p2p/{PEER}"],
             "told": [f"/ip4/127.0.0.1/tcp/1/p2p/{PEER}"],
             "roles": ["volunteer"], "slots": 1, "paused": False, "reason": "", "resumes_ms": None,
             "peers": 4, "jobs": {"active": 1}, "executed": 7, "sandbox": SANDBOX,

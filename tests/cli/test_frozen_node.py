@@ -10,6 +10,7 @@ import subprocess
 import pytest
 import trio
 
+from p2pfleet import __version__
 from p2pfleet.adapters.control import client
 from p2pfleet.adapters.control.server import serve_control
 from p2pfleet.adapters.control.socket_path import socket_path
@@ -57,9 +58,10 @@ def test_a_long_request_is_waited_for_while_the_node_answers_others(tmp_path, mo
 
     async def ping(_):
         pings.release()
+        return {"version": __version__}
 
     async def slow(_):
-        for _ in range(3):
+        for _ in range(4):
             await pings.acquire()
         return "done"
 

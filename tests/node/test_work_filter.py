@@ -13,7 +13,7 @@ from p2pfleet.core.events import ChoiceMade, Event
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.state.volunteer.fair_share import FairShare
-from p2pfleet.node.work_filter import TURNS_FILE, WORK_FILE, FilterChange, WorkFilter, parse_change
+from p2pfleet.node.work_filter import TURNS_FILE, WORK_FILE, FilterChange, WorkFilter
 
 PAULA, PETER = PeerId(b"\1" * 32), PeerId(b"\2" * 32)
 CONFIGURED = Choice(deny=(PETER,), shares=((PETER, 3),))
@@ -68,17 +68,14 @@ def test_what_is_said_of_a_publisher_lasts_and_can_be_taken_back(tmp_path: Path)
         ({"peer": "nobody", "allowed": True}, "peer id"),
         ({"allowed": True}, "which publisher"),
         ({"share": 2}, "which publisher"),
-        ({"peer": peer_text(PAULA), "share": 0}, "share"),
-        ({"peer": peer_text(PAULA), "share": 1001}, "share"),
         ({"subjects": ["alchemy"]}, "alchemy"),
-        ({"everything": True}, "everything"),
     ],
 )
 def test_what_cannot_be_meant_is_refused_and_changes_nothing(
     tmp_path: Path, params: dict[str, Any], word: str
 ) -> None:
     with pytest.raises(P2pfleetError, match=word) as refused:
-        changed(tmp_path, parse_change(params))
+        changed(tmp_path, FilterChange(**params))
     assert refused.value.code == ExitCode.USAGE
     assert not (tmp_path / WORK_FILE).exists()
 

@@ -10,13 +10,41 @@ from typing import Any
 
 import msgspec
 
+from p2pfleet import __version__
 from p2pfleet.adapters.control.socket_path import MAX_LINE_BYTES, SOCKET_NAME, socket_path
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.system import require_posix
 
 CALL_S = 600.0
 SILENCE_S = 2.0
 PING_S = 20.0
+STABLE_METHODS = (
+    "bans",
+    "choose",
+    "credit",
+    "energy",
+    "finish",
+    "machine_add",
+    "machine_remove",
+    "machines",
+    "members",
+    "pause",
+    "peers",
+    "ping",
+    "reload_network",
+    "reputation",
+    "resume",
+    "status",
+    "stop",
+    "unban",
+    "work",
+)
+"""Methods that mean the same in every release, so an owner can control a node before upgrading it.
+Their replies may gain fields. Any other method is sent only to a node of this release."""
+RESTART = (
+    "Restart the node with this installation: stop 'p2pfleet run' and start it again, or restart "
+    "its service."
+)
 
 
 class NoAnswer(P2pfleetError):
@@ -26,22 +54,22 @@ class NoAnswer(P2pfleetError):
 class ControlClient:
     """Calls methods of the node that runs in ``data_dir``.
 
-    With ``timeout_s`` a call waits that long, whatever the node does. Without, it waits up to ten
-    minutes for a node that is working on it, but gives up on one that is frozen.
+    With ``timeout_s``, a call waits that long. Without it, a call waits up to ten minutes for a
+    busy node, but gives up early on a frozen one.
     """
 
     def __init__(self, data_dir: Path, timeout_s: float | None = None) -> None:
         require_posix()
         self._data_dir = data_dir
         self._timeout_s = CALL_S if timeout_s is None else timeout_s
-        self._watchful = timeout_s is None
+        self._detect_freeze = timeout_s is None
 
     def alive(self) -> bool:
         """Whether a node answers. Without ``timeout_s``, a frozen one raises :class:`NoAnswer`."""
         try:
             self.call("ping")
         except NoAnswer:
-            if self._watchful:
+            if self._detect_freeze:
                 raise
             return False
         except P2pfleetError:
@@ -49,8 +77,12 @@ class ControlClient:
         return True
 
     def call(self, method: str, /, **params: Any) -> Any:
-        """The result of ``method``. Raises :class:`P2pfleetError`, also the node's own."""
-        request = msgspec.json.encode({"method": method, "params": params}) + b"\n"
+        """Return the result of ``method``.
+
+        Raises:
+            P2pfleetError: The node refused the request, cannot be reached, or is of a release that
+                may misunderstand it.
+        """
         try:
             with (
                 socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection,
@@ -58,8 +90,9 @@ class ControlClient:
             ):
                 connection.settimeout(self._timeout_s)
                 connection.connect(path)
-                connection.sendall(request)
-                line = self._read_line(connection)
+                if method not in STABLE_METHODS:
+                    self._check_release(self._exchange(connection, "ping", {}))
+                return self._exchange(connection, method, params)
         except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError) as error:
             raise P2pfleetError(
                 f"No node is running in {self._data_dir}.",
@@ -78,8 +111,21 @@ class ControlClient:
                 "Run the command as the user that runs the node.",
                 ExitCode.NO_NODE,
             ) from error
+
+    def _check_release(self, ping: dict[str, Any]) -> None:
+        version = ping.get("version", "0.2.0 or earlier")
+        if version != __version__:
+            raise usage_error(
+                f"The node in {self._data_dir} runs p2pfleet {version} and cannot serve this "
+                f"request from p2pfleet {__version__}.",
+                RESTART,
+            )
+
+    def _exchange(self, connection: socket.socket, method: str, params: dict[str, Any]) -> Any:
+        connection.settimeout(self._timeout_s)
+        connection.sendall(msgspec.json.encode({"method": method, "params": params}) + b"\n")
         try:
-            answer = msgspec.json.decode(line)
+            answer = msgspec.json.decode(self._read_line(connection))
         except msgspec.DecodeError as error:
             raise P2pfleetError(
                 "The node's answer was cut off.", "See its log; it may have just stopped."
@@ -119,13 +165,13 @@ class ControlClient:
     def _read_line(self, connection: socket.socket) -> bytes:
         parts = bytearray()
         deadline = time.monotonic() + self._timeout_s
-        if self._watchful:
+        if self._detect_freeze:
             connection.settimeout(SILENCE_S)
         while not parts.endswith(b"\n"):
             try:
                 data = connection.recv(65536)
             except TimeoutError:
-                if not self._watchful or time.monotonic() > deadline or self._suspended():
+                if not self._detect_freeze or time.monotonic() > deadline or self._suspended():
                     raise
                 # A node that is working on a long request still answers a second one.
                 ControlClient(self._data_dir, PING_S)._ping()

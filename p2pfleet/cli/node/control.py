@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from p2pfleet import __version__
 from p2pfleet.cli.options import common, located, parse_duration
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, Malformed, usage_error
@@ -64,6 +65,8 @@ def status(output: Output, place: DataDir) -> None:
     lines = [f"{key:<10}{value}" for key, value in rows.items()]
     if found["paused"] and energy.get("code") in ("unheard", "stale"):
         lines.insert(3, f"{'to do':<10}run 'p2pfleet doctor' to see which sensor data is missing")
+    if found["version"] != __version__:
+        lines.insert(2, f"{'restart':<10}restart the node to use job commands of {__version__}")
     if found.get("upgrade"):
         lines.insert(2, f"{'upgrade':<10}{found['upgrade']}")
     if network.get("outside"):

@@ -15,9 +15,9 @@ from nacl.signing import SigningKey, VerifyKey
 from p2pfleet.core.errors import BadSignature
 from p2pfleet.core.model.ids import JobId, PeerId, sha256
 from p2pfleet.core.wire.codec import decode, encode
-from p2pfleet.core.wire.messages import SIGNATURE_PREFIX, Sealed, SignedBody
+from p2pfleet.core.wire.messages import SIGNATURE_PREFIX, Manifest, Sealed, SignedBody
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES, MAX_MESSAGE_BYTES
-from p2pfleet.core.wire.verified import Verified, as_verified
+from p2pfleet.core.wire.verified import Verified, VerifiedManifest, as_verified
 from p2pfleet.runtime.crypto.private_jobs import entrusted
 
 JOB_SECRET = b"p2pfleet-private-job-1:"
@@ -71,6 +71,13 @@ def signed_results(publisher: PeerId, job: JobId, report: bytes, signature: byte
 def open_sealed(sealed: Sealed) -> Verified:
     """Check the signature and decode the body. Raises :class:`Malformed`; safe in any thread."""
     return _open_as(sealed, SignedBody)
+
+
+def stored_manifest(sealed: Sealed) -> Manifest:
+    """Open a manifest that this node verified before it stored it."""
+    opened = open_sealed(sealed)
+    assert isinstance(opened, VerifiedManifest)
+    return opened.manifest
 
 
 def _open_as(sealed: Sealed, kind: Any) -> Verified:

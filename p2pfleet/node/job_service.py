@@ -1,0 +1,486 @@
+"""The control socket's methods for jobs: publish, follow, fetch results, cancel and remove."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+import trio
+
+from p2pfleet.adapters.network import OpenNetwork
+from p2pfleet.adapters.store import FilePacks, SqliteStore
+from p2pfleet.config.node_file import NodeConfig
+from p2pfleet.core import events as ev
+from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
+from p2pfleet.core.model.ids import Digest, JobId, Millis, cid_sha256
+from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable
+from p2pfleet.core.rules.jobs_record import jobs_key
+from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
+from p2pfleet.core.state.node.survey import JobNeeds
+from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.jobs.results.items import JobItems
+from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, NAMES_MAX, Answer, Changes, Cursor, Outcomes
+from p2pfleet.jobs.results.reader import signed_retry
+from p2pfleet.jobs.results.summary import account_at
+from p2pfleet.jobs.results.writer import RETRY, write_results
+from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, shortfall
+from p2pfleet.jobs.submit.prepare import PreparedJob
+from p2pfleet.jobs.submit.submission import limits_of
+from p2pfleet.jobs.submit.submitter import SUBMITTED, Submitter, answer, request_of, told_of
+from p2pfleet.node.job_cleanup import FinishedJobs
+from p2pfleet.node.rpc import rpc
+from p2pfleet.ports.bulk import BlobNotFound
+from p2pfleet.ports.sandbox import ModelSignature
+from p2pfleet.ports.store import StoredJob
+from p2pfleet.runtime.clock import SystemClock
+from p2pfleet.runtime.crypto.jobs_records import opened_record
+from p2pfleet.runtime.crypto.private_jobs import JobCipher
+from p2pfleet.runtime.crypto.signing import Signer, stored_manifest
+from p2pfleet.runtime.driver import Driver
+from p2pfleet.runtime.executor.executor import Executor
+from p2pfleet.runtime.executor.unit_keys import delegate_of, own_lock
+from p2pfleet.runtime.executor.unit_run import UNIT_RUN, decided_unit
+from p2pfleet.runtime.offers import refresh_offers
+from p2pfleet.runtime.views import custody_view, ended_view, job_view, spent_view
+
+SPENT_TIMEOUT_S, SPENT_POLL_S = 1.0, 0.05
+DISCOVERY_S, DISCOVERY_POLL_S = 10.0, 0.5
+
+View = dict[str, Any]
+Index = Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
+FEW = msgspec.Meta(max_length=ANSWERS_MAX)
+
+
+class Removal(msgspec.Struct, frozen=True):
+    """The reply to ``remove``. If any job is ``unfetched``, none was removed."""
+
+    removed: list[str]
+    unfetched: list[str]
+    freed_bytes: int
+
+
+@dataclass(kw_only=True)
+class JobService:
+    """Serves the jobs that this node knows. Methods raise :class:`P2pfleetError`."""
+
+    config: NodeConfig
+    driver: Driver
+    store: SqliteStore
+    packs: FilePacks
+    network: OpenNetwork
+    executor: Executor
+    clock: SystemClock
+    signer: Signer
+    submitter: Submitter
+    finished: FinishedJobs
+    read_signature: Callable[[str, Limits], Awaitable[ModelSignature]]
+    run_unit: Callable[..., Awaitable[View]]
+
+    def __post_init__(self) -> None:
+        secret_of = self.signer.job_secret
+        items = JobItems(self.store, self.packs, secret_of, self.config.data_dir / SUBMITTED)
+        self.outcomes = Outcomes(
+            self.driver, self.store, self.packs, items, self._core_view, self._manifest, secret_of,
+            self.submitter.unit_names,
+        )  # fmt: skip
+        self._node = self.driver.node
+        self._unit_runs = trio.Lock()
+        self._started = time.monotonic()
+        self._energy_awaited: set[JobId] = set()
+        self._custody_cache: dict[JobId, tuple[float, View]] = {}
+
+    # ---- publishing --------------------------------------------------------------------------
+
+    @rpc
+    async def submit(self, fields: dict[str, Any], /) -> View:
+        """Check and publish the job of a ``SubmitRequest``. It is durable when this returns."""
+        prepared: list[PreparedJob] = []
+        return answer(await self.submitter.submit(request_of(fields), prepared.append), prepared)
+
+    @rpc
+    async def retry(self, job: JobId, changes: dict[str, Any]) -> View:
+        """Publish the unanswered items of a finished own job as a new job.
+
+        ``changes`` replaces fields of the original ``SubmitRequest``.
+        """
+        prepared: list[PreparedJob] = []
+        items = await self.outcomes.unanswered(job)
+        new = await self.submitter.retry(job, self._manifest(job), items, changes, prepared.append)
+        return answer(new, prepared)
+
+    @rpc
+    async def estimate(self, fields: dict[str, Any], /) -> View:
+        """Check a job as ``submit`` does and estimate its cost, without publishing it."""
+        request = request_of(fields)
+        draft = await self.submitter.draft(request)
+        assert draft.first is not None
+        chosen = draft.table.chosen if isinstance(draft.table, PrivateTable) else ()
+        network = await self._capacity(JobNeeds(draft.manifest, draft.needs, chosen))
+        told = told_of([draft])
+        lacking = shortfall(draft.manifest, network, draft.options.weights_bytes)
+        ratchet = request.max_wrong is not None
+        return {
+            **estimate(draft.manifest, draft.first, network, draft.options, ratchet),
+            **told,
+            "offers": lacking["offers"],
+            "warnings": told["warnings"] + lacking["warnings"],
+            "notes": told["notes"] + lacking["notes"],
+        }
+
+    async def _capacity(self, needs: JobNeeds) -> NetworkCapacity:
+        """Ask which volunteers can take a job. A node that has just started waits for more."""
+        while True:
+            await refresh_offers(self.driver, self.clock)
+            network = NetworkCapacity.of(self._node, needs, self.config.meter, self._now())
+            if network.enough or time.monotonic() >= self._started + DISCOVERY_S:
+                return network
+            await trio.sleep(DISCOVERY_POLL_S)
+
+    @rpc
+    async def signature(self, fields: dict[str, Any], /) -> ModelSignature:
+        """Read a model's inputs and outputs. Takes the model and limits of a ``SubmitRequest``."""
+        request = request_of({"inputs": [], "name": "model", **fields})
+        return await self.read_signature(request.model, limits_of(request))
+
+    # ---- looking jobs up ---------------------------------------------------------------------
+
+    def find_job(self, prefix: str) -> JobId:
+        """Return the job whose id begins with ``prefix``, which needs at least 8 digits."""
+        found = [job for job in self._known() if job.hex().startswith(prefix.lower())]
+        if not found:  # the core remembers only the jobs that ended last
+            found = self.store.find_jobs(prefix.lower())
+        if len(prefix) < 8 or len(found) != 1:
+            raise _unknown_job(prefix, ambiguous=len(found) > 1)
+        return found[0]
+
+    def views(self) -> list[View]:
+        """Describe the jobs that the core knows: ended ones, then open ones, each oldest first."""
+        return [self.outcomes.view(job) for job in self._known()]
+
+    def own_jobs(self) -> tuple[list[View], int]:
+        """Describe the known own jobs, and count the unknown ones in this node's jobs record."""
+        missing = sum(not self._node.book.knows(job) for job in self._node.directory.named)
+        return [job for job in self.views() if job["own"]], missing
+
+    @rpc
+    async def jobs(self) -> list[View]:
+        """Return :meth:`views`, once the state that they show is durable."""
+        for job in self._known():
+            await self.outcomes.refresh(job)
+        views = self.views()
+        await self.driver.durable()
+        return views
+
+    @rpc
+    async def job(self, job: JobId, leaving: bool = False) -> View:
+        """Describe a job. With ``leaving``, first ask its volunteers to copy its inputs now."""
+        if leaving:
+            await self.driver.submit(ev.PublisherLeaving(job, self._node.me))
+        await self.outcomes.refresh(job)
+        view = self.outcomes.view(job)
+        await self.driver.durable()
+        return view
+
+    @rpc
+    async def account(self, job: JobId) -> View | None:
+        """Report who computed a job, where answers differed and how it progressed."""
+        batching = self.outcomes.batching(job)
+        await self.driver.durable()
+        return await trio.to_thread.run_sync(account_at, self.store, job, batching)
+
+    @rpc
+    async def recall(self) -> None:
+        """Ask peers and the DHT for this identity's jobs, which a new data folder lacks.
+
+        The jobs themselves arrive after this returns.
+        """
+        await self.driver.carry_out(ev.JobsWanted())
+        data = await self.network.get_record(jobs_key(self._node.me))
+        if data is None:
+            return
+        try:
+            record = opened_record(data)
+        except Malformed:
+            return  # records are validated on arrival, so the local copy is damaged
+        await self.driver.carry_out(ev.JobsRecordReceived(self._node.me, record))
+
+    def _known(self) -> list[JobId]:
+        ended = (job for job, known in self._node.ended.items() if known.state != REMOVED)
+        return [*ended, *self._node.jobs]
+
+    def _core_view(self, job: JobId) -> View:
+        node = self._node
+        if job in node.jobs:
+            view = job_view(node, node.jobs[job], self._now(), self._custody(job))
+            view["reason"] = self.executor.refused.get(job) or view["reason"]
+        else:
+            ended = self._ended(job)
+            view = ended_view(ended)
+            view["energy"] = spent_view(*self.store.spent(job)) if ended.own else None
+        return view
+
+    def _custody(self, job: JobId) -> View:
+        """Return the custody view, cached for 200 times as long as it took to compute.
+
+        It visits every output, and programs ask for a job's state many times a second.
+        """
+        began = time.monotonic()
+        until, view = self._custody_cache.get(job, (began, {}))
+        if began >= until:
+            view = custody_view(self._node, self._node.jobs[job], self._now())
+            ended = time.monotonic()
+            self._custody_cache = {
+                one: seen for one, seen in self._custody_cache.items() if one in self._node.jobs
+            }
+            self._custody_cache[job] = ended + 200 * (ended - began), view
+        return view
+
+    def _ended(self, job: JobId) -> Ended:
+        """Return an ended job's summary, rebuilt from the store if the core has forgotten it."""
+        if job in self._node.ended:
+            return self._node.ended[job]
+        stored, units = self._stored(job), self.store.units(job)
+        failed = [
+            (unit, detail.decode(errors="replace"))
+            for unit, state, detail in units
+            if state == "failed"
+        ]
+        return Ended(
+            id=job,
+            manifest=stored_manifest(stored.manifest),
+            own=stored.own,
+            state=stored.state,
+            reason="",
+            closure=stored.closure,
+            counts=dict(Counter(state for _, state, _ in units if state != "open")),
+            votes=0,
+            volunteers=0,
+            lasted_ms=0,
+            failures=tuple(failed[:FAILURES_KEPT]),
+            audits=stored.audits,
+        )
+
+    def _manifest(self, job: JobId) -> Manifest:
+        found = self._node.jobs.get(job) or self._node.ended.get(job)
+        return stored_manifest(self._stored(job).manifest) if found is None else found.manifest
+
+    def _stored(self, job: JobId) -> StoredJob:
+        stored = self.store.job(job)
+        if stored is None:
+            raise _unknown_job(job.hex())
+        return stored
+
+    def _now(self) -> Millis:
+        return Millis(self.clock.monotonic_ms())
+
+    # ---- results -----------------------------------------------------------------------------
+
+    @rpc
+    async def changes(
+        self,
+        job: JobId,
+        wait_s: float = 0,
+        cursor: Cursor | None = None,
+        again: Annotated[tuple[Index, ...], FEW] = (),
+    ) -> Changes:
+        """See :meth:`Outcomes.changes`."""
+        return await self.outcomes.changes(job, cursor, wait_s, again)
+
+    @rpc
+    async def ended(self, job: JobId, wait_s: float = 0) -> View:
+        """See :meth:`Outcomes.ended`."""
+        return await self.outcomes.ended(job, wait_s)
+
+    @rpc
+    async def names(self, job: JobId, start: Index, stop: Index) -> list[str]:
+        """Return the names of a range of items, at most ``NAMES_MAX`` of them."""
+        return await self.outcomes.names(job, start, min(stop, start + NAMES_MAX))
+
+    @rpc
+    async def follow(self, job: JobId, seen: str | None = None, wait_s: float = 0) -> View:
+        """See :meth:`Outcomes.follow`."""
+        return await self.outcomes.follow(job, seen, wait_s)
+
+    @rpc
+    async def answers(
+        self, job: JobId, units: Annotated[list[int], FEW], outputs: bool = True
+    ) -> list[Answer]:
+        """See :meth:`Outcomes.answers`."""
+        return await self.outcomes.answers(job, units, outputs)
+
+    @rpc
+    async def results(
+        self, job: JobId, output: str, outputs: bool = True, packed: bool = False
+    ) -> View:
+        """Write and sign a results folder with what is decided so far; see :func:`write_results`.
+
+        Without ``outputs``, only the proofs are written. A retry's results go to ``output/retry``.
+        Returns the views of the job and its retries.
+        """
+        return _job_views(await self._write_results(job, Path(output), outputs))
+
+    @rpc
+    async def scan(self, job: JobId) -> View:
+        """Screen an own job's settled outputs; return its view, which counts malformed items."""
+        await self._own_view(job)
+        await self._cipher(job, self._manifest(job))  # fetches a lost table
+        await self.outcomes.scan(job)
+        return self.outcomes.view(job)
+
+    async def _own_view(self, job: JobId) -> View:
+        await self._await_energy_reports(job)
+        await self.outcomes.refresh(job)
+        view = self.outcomes.view(job)
+        if not view["own"]:
+            raise usage_error(
+                "This node did not publish that job, so it does not have its results.",
+                "Run the command with the publisher's --data-dir.",
+            )
+        return view
+
+    async def _write_results(self, job: JobId, output: Path, outputs: bool) -> View:
+        view = await self._own_view(job)
+        # What follows reads the disk, which lags a moment behind the core.
+        await self.driver.durable()
+        stored = await trio.to_thread.run_sync(self._stored, job)
+        manifest = stored_manifest(stored.manifest)
+        lock = await self._cipher(job, manifest)
+        expected, failures_of = await self.outcomes.scan(job)
+        if view["batch"] is None or view["state"] != "active":
+            view = self.outcomes.view(job)  # the table may be new, or an item malformed
+        delegate = None
+        if lock is not None:
+            delegate = await trio.to_thread.run_sync(delegate_of, self.packs, manifest)
+        retry_of, again = await trio.to_thread.run_sync(self.submitter.retries, job)
+        # The retry comes first, because this job's signature covers its report.
+        retried = {}
+        if again is not None and outputs:
+            retried[RETRY] = await self._write_results(again, output / RETRY, outputs)
+        write = partial(
+            write_results,
+            output,
+            stored=stored,
+            names=self.submitter.unit_names(job),
+            view=view,
+            network=self.config.network.parameters,
+            store=self.store,
+            packs=self.packs,
+            lock=lock,
+            delegate=delegate,
+            outputs=outputs,
+            batching=self.outcomes.batching(job),
+            failures_of=failures_of,
+            expected=expected,
+            retry_of=retry_of,
+            signer=self.signer,
+            retry_report=await trio.to_thread.run_sync(signed_retry, output, self._node.me, job),
+        )
+        return {**await trio.to_thread.run_sync(write), **retried}
+
+    async def _await_energy_reports(self, job: JobId) -> None:
+        """Wait briefly, once per ended own job, for its volunteers to report their energy use."""
+        ended = self._node.ended.get(job)
+        if ended is None or not ended.own or job in self._energy_awaited:
+            return
+        self._energy_awaited = {*self._energy_awaited, job} & self._node.ended.keys()
+        with trio.move_on_after(SPENT_TIMEOUT_S):
+            while True:
+                reports, expected = await trio.to_thread.run_sync(self.store.spent, job)
+                if len(reports) >= expected:
+                    return
+                await trio.sleep(SPENT_POLL_S)
+
+    async def _cipher(self, job: JobId, manifest: Manifest) -> JobCipher | None:
+        """Return the cipher of a private own job. Only its table says so: fetch it if lost."""
+        ref = BlobRef(manifest.table, 0, manifest.table_bytes, cid_sha256(manifest.table))
+        with suppress(BlobNotFound):
+            await self.executor.fetch(job, ref, self._node.membership.present())
+        return await trio.to_thread.run_sync(own_lock, self.packs, manifest, self.signer.job_secret)
+
+    @rpc
+    async def unit_run(self, job: JobId, unit: int) -> View:
+        """Run one item in the local sandbox without telling peers. Calls run one at a time."""
+        known = self._node.jobs.get(job) or self._ended(job)
+        publisher = known.manifest.publisher
+        sources = sorted(self._node.membership.present(), key=lambda peer: peer != publisher)
+
+        async def fetch(ref: BlobRef) -> None:
+            await self.executor.fetch(UNIT_RUN, ref, sources)
+
+        async def decided(number: int) -> tuple[str, Digest | None]:
+            await self.driver.durable()
+            return await trio.to_thread.run_sync(decided_unit, self.store, job, number)
+
+        async with self._unit_runs:
+            try:
+                return await self.run_unit(
+                    job,
+                    known.manifest,
+                    unit,
+                    fetch=fetch,
+                    consent=self._node.consent,
+                    own=known.own,
+                    decided=decided,
+                )
+            finally:
+                with trio.CancelScope(shield=True):
+                    await trio.to_thread.run_sync(self.packs.unpin, UNIT_RUN)
+
+    # ---- ending and removing -----------------------------------------------------------------
+
+    @rpc
+    async def cancel(self, job: JobId) -> None:
+        """End an own job. Its certified results stay."""
+        if not self.outcomes.view(job)["own"]:
+            raise usage_error(
+                "Only its publisher can cancel a job.",
+                "Run the command with the publisher's --data-dir.",
+            )
+        await self.driver.carry_out(ev.CancelRequested(job))
+
+    @rpc
+    async def fetched(self, job: JobId) -> None:
+        """Record that the user has saved a finished job's results, so they may be evicted."""
+        await self.driver.durable()
+        ledger = await self.outcomes.refresh(job)
+        if ledger is None or ledger.saved:  # otherwise only the outputs say which items failed
+            await trio.to_thread.run_sync(self.finished.fetched, job)
+
+    @rpc
+    async def remove(self, jobs: list[str], unfetched: bool = False) -> Removal:
+        """Delete finished own jobs with their results: all of them, or none.
+
+        An active or foreign job is an error. Results that were never fetched need ``unfetched``.
+        """
+        found = list(dict.fromkeys(map(self.find_job, jobs)))
+        await self.driver.durable()
+        unsaved = await trio.to_thread.run_sync(self.finished.unfetched, found)
+        if unsaved and not unfetched:
+            return Removal([], [job.hex() for job in unsaved], 0)
+        freed = 0
+        for job in found:
+            await self.driver.carry_out(ev.RemovalRequested(job))
+            self.outcomes.forget(job)
+            freed += await trio.to_thread.run_sync(self.finished.clear, job)
+        return Removal([job.hex() for job in found], [], freed)
+
+
+def _unknown_job(prefix: str, ambiguous: bool = False) -> P2pfleetError:
+    problem = "is ambiguous" if ambiguous else "is not known to this node"
+    return usage_error(
+        f"The job {prefix[:80]!r} {problem}.",
+        "See 'p2pfleet job list'; give at least 8 digits of the id.",
+    )
+
+
+def _job_views(report: Mapping[str, Any]) -> View:
+    """Cut a report down to its job views. It names every item, so it may not fit in a reply."""
+    views = {"job": report["job"]}
+    return {**views, RETRY: _job_views(report[RETRY])} if RETRY in report else views
