@@ -24,7 +24,7 @@ from p2pfleet.core.state.job.shards import ANSWER_MS, UNIT_MS, ShardContext, Sha
 from p2pfleet.core.state.peers.publisher_liveness import PublisherLiveness
 from p2pfleet.core.state.publisher.publisher import Publisher
 from p2pfleet.core.state.replication.custody import Custody
-from p2pfleet.core.state.volunteer.turns import Crew
+from p2pfleet.core.state.volunteer.assignments import ExpectedWorkers
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
 from p2pfleet.core.state.voting.pruning import prune
 from p2pfleet.core.state.voting.settlement import Settlement
@@ -330,11 +330,11 @@ class Job(msgspec.Struct):
         self.asking.left(peer)
         self.relay.left(peer)
         if self.volunteer is not None:
-            self.volunteer.turns.left(peer)
+            self.volunteer.assignments.left(peer)
 
     def crew(
         self, shard: int, willing: Sequence[PeerId], current: Callable[[PeerId], bool], now: Millis
-    ) -> Crew:
+    ) -> ExpectedWorkers:
         """Return the others who take turns in a shard.
 
         Args:
@@ -351,9 +351,9 @@ class Job(msgspec.Struct):
             near.update(willing)
         far = set(self.relay.active(shard, Millis(now - terms.lease_ms))) - near
         others = {self.volunteer.me, terms.publisher}
-        return Crew(
+        return ExpectedWorkers(
             connected=tuple(
-                sorted(filter(current, near - {*others, *self.volunteer.turns.silent}))
+                sorted(filter(current, near - {*others, *self.volunteer.assignments.silent}))
             ),
             relayed=tuple(sorted(far - others)),
             complete=not opening or len((near | far) - others) + 1 >= terms.trust.crowd,
@@ -471,7 +471,7 @@ class Job(msgspec.Struct):
     def release(self, me: PeerId, incarnation: int, now: Millis) -> list[Effect]:
         """Give every claim back, at once."""
         if self.volunteer is not None:
-            self.write(self.volunteer.release_all(), now)
+            self.write(self.volunteer.leases.release_all(), now)
         return self.flush(me, incarnation)
 
     def leave(self, me: PeerId, incarnation: int, now: Millis) -> list[Effect]:
@@ -573,8 +573,9 @@ class Job(msgspec.Struct):
             for shard in self.shards.served
             if shard != self.shards.leaving and self._knows(shard, now)
         ]
-        if list(volunteer.served) != wanted:
-            volunteer.serve(settlement, tuple(wanted))
+        if list(volunteer.selector.served) != wanted:
+            volunteer.selector.serve(settlement, tuple(wanted))
+            volunteer.rescan_at = None
         return joined, left
 
     def attend(self, present: Callable[[PeerId], bool], now: Millis) -> list[PeerTarget]:

@@ -178,7 +178,7 @@ class Node(NodeState):
             if job.volunteer is None or not job.volunteer.held:
                 continue
             units = tuple(sorted(job.volunteer.held))
-            job.write(job.volunteer.release_all(), now)
+            job.write(job.volunteer.leases.release_all(), now)
             effects.append(Withdraw(job.id, units, kill=True))
         return effects
 

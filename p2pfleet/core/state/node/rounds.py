@@ -20,6 +20,7 @@ from p2pfleet.core.state.job.private import PATIENCE_MS
 from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.state.publisher.context import Context
 from p2pfleet.core.state.replication.custody import Neighbours
+from p2pfleet.core.state.volunteer.selection import ClaimContext
 from p2pfleet.core.state.voting import decision, drafts
 from p2pfleet.core.state.voting.settlement import Counts, Outcome
 
@@ -235,7 +236,7 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
             permission = until(permission, around.deadline_at)
         if now >= around.deadline_at:
             permission = msgspec.structs.replace(permission, takes_units=False)
-            given, withdrawn = volunteer.give_back(settlement, volunteer.held)
+            given, withdrawn = volunteer.leases.give_back(settlement, volunteer.held)
             job.write(given, now)
             effects.extend(withdrawn)
     if job.private is not None:
@@ -246,30 +247,30 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         in_vain = job.private.in_vain(volunteer.held, now)
         if in_vain:
             volunteer.rescan_at = Millis(now + PATIENCE_MS) if here else None
-        given, withdrawn = volunteer.give_back(settlement, in_vain)
+        given, withdrawn = volunteer.leases.give_back(settlement, in_vain)
         job.write(given, now)
         effects.extend(withdrawn)
-    if volunteer.turns.barriers and not any(map(job.unsent_claims, job.outbox)):
-        effects.extend(volunteer.turns.requests(job.id))
-    entries, more = volunteer.advance(
-        settlement,
-        now,
-        counting,
-        around.sources,
-        volunteers=around.volunteers,
+    if volunteer.assignments.barriers and not any(map(job.unsent_claims, job.outbox)):
+        effects.extend(volunteer.assignments.requests(job.id))
+    context = ClaimContext(
+        now=now,
+        counts=counting,
         paused=around.paused,
         permission=permission,
-        portion=around.portion,
-        alone=not job.publisher_is_there(around.present, now),
-        barred=lambda number: job.custody.barred(number, settlement),
+        publisher_away=not job.publisher_is_there(around.present, now),
+        sources=around.sources,
+        volunteers=around.volunteers,
+        cpu_share=around.portion,
+        could_copy=lambda number: job.custody.barred(number, settlement),
         other_class=volunteer.classes.reserved(
             settlement, volunteer.me, now, counting, around.numeric_class, around.willing
         ),
-        crew=lambda shard: job.crew(shard, around.willing, around.current, now),
+        expected=lambda shard: job.crew(shard, around.willing, around.current, now),
         has_frames=job.has_frames,
     )
-    if volunteer.turns.catching_up:
-        effects.extend(volunteer.turns.requests(job.id))
+    entries, more = volunteer.advance(settlement, context)
+    if volunteer.assignments.catching_up:
+        effects.extend(volunteer.assignments.requests(job.id))
     if entries:
         job.write(entries, now)
     if more:

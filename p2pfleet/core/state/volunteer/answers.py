@@ -42,9 +42,10 @@ Counts = Callable[[PeerId], bool]
 
 
 class Batch(msgspec.Struct):
-    """Answers committed to with one seed; ``frame`` and ``index`` say where, once it is written.
+    """Answers that are committed to with one seed.
 
-    ``looked`` is true once it was seen whether others committed to them all, too.
+    ``frame`` and ``index`` locate the Commit entry once it is signed. ``looked`` says that the
+    others' commitments were counted, and need no recount until one of the ``units`` changes.
     """
 
     own: OwnSeed
@@ -57,20 +58,22 @@ class Batch(msgspec.Struct):
 
     @classmethod
     def of(cls, own: OwnSeed) -> Batch:
-        """Answers that are not written down in a frame yet."""
+        """Return a batch whose Commit is in no frame yet."""
         return cls(own, units=frozenset([item.unit for item in own.items]))
 
 
 class Answers(msgspec.Struct):
-    """Answers on their way from an execution to their reveal, and what is known of others'.
+    """Own answers between execution and reveal, and what is known of others' answers.
 
-    ``known`` are own outputs by unit: (digest, length), ``outputs`` units by digest. ``ready``
-    waits to be committed to, while ``making`` is under way. ``unwritten`` are seeds of before a
-    restart, by their hashes, of which no frame was found; ``hearsay`` answers that are known only
-    by own frames which others gave back. ``opened`` says of (unit, attempt, peer) whether it is
-    known by now if that commitment held the bytes. ``compared`` says of (unit, digest) whether
-    another's answer is ours too; ``compare_at`` is when a unit is looked at again, to compare or to
-    commit; ``endorsing`` in which attempt another's answer was endorsed last.
+    Attributes:
+        known: Own outputs by unit, as (digest, length). ``outputs`` holds the units by digest.
+        hearsay: Units whose answer is known only from an own frame that peers sent back.
+        ready: Answers that wait while the commitments to ``making`` are computed.
+        unwritten: Seeds from before a restart for which no frame was found, by their hashes.
+        opened: By (unit, attempt, peer), whether the check of that commitment has finished.
+        compared: By (unit, digest), the verdict of comparing another's output with the own.
+        endorsing: By unit, the last attempt in which another's output was endorsed.
+        compare_at: When to examine a unit again, to compare or to commit.
     """
 
     me: PeerId
@@ -87,14 +90,14 @@ class Answers(msgspec.Struct):
     compare_at: dict[int, Millis] = {}
 
     def restore(self, seeds: tuple[OwnSeed, ...]) -> None:
-        """What was committed to before a restart; :meth:`written` finds the frames again."""
+        """Restore the commitments from before a restart; :meth:`written` finds their frames."""
         for own in seeds:
             self.batches.append(Batch.of(own))
             for item in own.items:
                 self._answer(item.unit, item.digest, item.length)
 
     def restored(self) -> None:
-        """Every frame is here again: what was never written is run again."""
+        """Forget the answers whose Commit is in no restored frame, so that they run again."""
         for batch in self.batches:
             if batch.frame is None:
                 self.unwritten[batch.own.seed_hash] = batch.own
@@ -103,7 +106,7 @@ class Answers(msgspec.Struct):
         self.batches = [batch for batch in self.batches if batch.frame is not None]
 
     def add(self, number: int, digest: Digest, length: int) -> None:
-        """The unit was run, and its output is durably here: it will be committed to."""
+        """Queue a durably stored output for commitment."""
         self._answer(number, digest, length)
         self.ready.append(RevealItem(number, 0, digest, length))
 
@@ -112,22 +115,23 @@ class Answers(msgspec.Struct):
         self.outputs.setdefault(digest, []).append(number)
 
     def heard(self, item: RevealItem) -> None:
-        """An own frame that was lost here says that this is revealed."""
+        """Note an answer that is revealed in an own frame which this node had lost."""
         if item.unit not in self.known:
             self._answer(item.unit, item.digest, item.length)
             self.hearsay[item.unit] = True
-        # To commit to it once more would say nothing new.
+        # Another commitment to it would add nothing.
         self.ready = [each for each in self.ready if each.unit != item.unit]
 
     def lost(self, number: int) -> None:
-        """The output of a unit is gone, if there was one."""
+        """Forget a unit's output, which is gone."""
         self.known.pop(number, None)
         if any(item.unit == number for item in self.making):
             self.making = ()
 
     def wanted(self, settlement: Settlement, numbers: Sequence[int]) -> None:
-        """The publisher wants more of these units, and so has not got the outputs of those that are
-        certified: what was only said here, in a life of which the outputs are lost, is run again.
+        """Allow ``hearsay`` units to run again if the publisher wants them although certified.
+
+        The publisher must then lack their outputs, and this node has lost its own.
         """
         for number in numbers:
             unit = settlement.units.get(number)
@@ -136,7 +140,7 @@ class Answers(msgspec.Struct):
                 self.known.pop(number, None)
 
     def owing(self) -> list[int]:
-        """Units whose answers are not revealed yet."""
+        """Return the units whose answers are not revealed yet."""
         numbers = [item.unit for item in (*self.ready, *self.making)]
         for batch in self.batches:
             numbers += [item.unit for item in batch.own.items]
@@ -145,7 +149,7 @@ class Answers(msgspec.Struct):
     # ---- commit and reveal -------------------------------------------------------------------
 
     def commit(self, settlement: Settlement) -> list[Effect]:
-        """Have commitments made to what is ready, unless some are being made."""
+        """Request commitments to the ready answers, unless a request is in flight."""
         if self.making or not self.ready:
             return []
         items = self.ready[:COMMIT_ITEMS_MAX]
@@ -154,7 +158,7 @@ class Answers(msgspec.Struct):
             items = [item for item in items if settlement.shard(item.unit) == first]
         taken = {id(item) for item in items}
         self.ready = [item for item in self.ready if id(item) not in taken]
-        # Attempts as of now: somebody may have revealed since the unit was run.
+        # Use the current attempts: a peer may have revealed since the unit was run.
         self.making = tuple(
             RevealItem(item.unit, self._attempt(settlement, item.unit), item.digest, item.length)
             for item in items
@@ -168,9 +172,9 @@ class Answers(msgspec.Struct):
         items: tuple[RevealItem, ...],
         commitments: tuple[bytes, ...],
     ) -> tuple[list[Entry], list[Effect]]:
-        """The commitments are made: keep the seed, tell the others."""
+        """Return the Commit entry for new commitments, and the effect that stores their seed."""
         if not set(items) <= set(self.making):
-            return [], []  # asked for before the job was left; it is asked for again
+            return [], []  # requested before the job was left; it is requested again
         self.making = ()
         if not items:
             return [], []
@@ -188,11 +192,11 @@ class Answers(msgspec.Struct):
     def written(
         self, settlement: Settlement, frame: FrameHash, entries: tuple[Entry, ...], now: Millis
     ) -> None:
-        """A frame of our own is signed: where our commitments stand, and what is revealed."""
+        """Note where a signed own frame holds commitments, and which it reveals."""
         for index, entry in enumerate(entries):
             if isinstance(entry, Commit):
                 lost = self.unwritten.pop(entry.seed_hash, None)
-                if lost is not None:  # it had been written, before a backup was put back
+                if lost is not None:  # its frame was lost when a backup was restored
                     self.batches.append(Batch.of(lost))
                     for item in lost.items:
                         if item.unit not in self.known:
@@ -205,9 +209,11 @@ class Answers(msgspec.Struct):
                 self.batches = [b for b in self.batches if b.own.seed != entry.seed]
 
     def _attempt(self, settlement: Settlement, number: int) -> int:
-        """Which attempt a commitment belongs to now: the first from the current one on which has
-        none of ours, of which the others would count the first alone, and in which nobody has
-        revealed anything (an attempt whose authors all lost their seeds stays current for ever)."""
+        """Return the first attempt, from the current one, without an own commitment or a reveal.
+
+        Peers count only an author's first commitment in an attempt. An attempt whose authors have
+        all lost their seeds stays current forever.
+        """
         unit = settlement.unit(number)
         taken = [each.attempt for each in unit.commits.get(self.me, ())]
         attempt = unit.attempt
@@ -218,8 +224,7 @@ class Answers(msgspec.Struct):
     def reveal(
         self, settlement: Settlement, now: Millis, counts: Counts, patient: bool = False
     ) -> list[Entry]:
-        """Reveal what enough others have committed to, or what waited long enough for them; who is
-        ``patient`` only the latter."""
+        """Reveal batches whose window has ended or, unless ``patient``, that have enough peers."""
         entries: list[Entry] = []
         for batch in self.batches:
             if batch.frame is None or batch.revealed:
@@ -245,7 +250,7 @@ class Answers(msgspec.Struct):
                     for each in commits:
                         if each.frame not in seen and each.attempt == item.attempt and counts(peer):
                             seen[each.frame] = settlement.checks(peer)
-            # Where there are too many of them, those that weigh most.
+            # If too many frames were seen, name those of the most trusted authors.
             best = sorted(seen, key=lambda frame: (-seen[frame], frame))[:SEEN_MAX]
             entries.append(
                 Reveal(
@@ -259,7 +264,7 @@ class Answers(msgspec.Struct):
         return entries
 
     def leave(self, settlement: Settlement) -> list[Entry]:
-        """Reveal what is committed to, whoever waits for it; the rest has to be begun again."""
+        """Reveal every written commitment now; commitments in the making are requested again."""
         self.ready = [*self.making, *self.ready]
         self.making = ()
         written = [batch for batch in self.batches if batch.frame is not None]
@@ -268,7 +273,7 @@ class Answers(msgspec.Struct):
         return self.reveal(settlement, Millis(0), lambda peer: True)
 
     def reveals(self) -> list[Millis]:
-        """When what is committed to is revealed at the latest."""
+        """Return the deadlines of the unrevealed commitments."""
         return [
             batch.reveal_by
             for batch in self.batches
@@ -278,7 +283,7 @@ class Answers(msgspec.Struct):
     # ---- what others revealed ----------------------------------------------------------------
 
     def due(self, now: Millis) -> list[int]:
-        """Units with which a comparison is to be tried again."""
+        """Remove and return the units whose ``compare_at`` has come."""
         if not self.compare_at:
             return []
         ready = [number for number, at in self.compare_at.items() if at <= now]
@@ -294,8 +299,11 @@ class Answers(msgspec.Struct):
         counts: Counts,
         present: Callable[[PeerId], bool],
     ) -> list[Effect]:
-        """Look at units where something changed: open commitments to the same bytes, compare
-        others' answers with ours, and commit again where our vote came too late to count."""
+        """Take the next step for answered units that have changed.
+
+        Check others' commitments to the same bytes, compare other outputs with the own, and commit
+        again where the own vote came too late to count.
+        """
         effects: list[Effect] = []
         by_digest: dict[Digest, list[OpenedCommitment]] = {}
         committing, written = self._committing(), {batch.frame for batch in self.batches}
@@ -314,7 +322,8 @@ class Answers(msgspec.Struct):
                         by_digest.setdefault(vote.digest, []).append(
                             OpenedCommitment(number, vote.attempt, peer, vote.seed, vote.commitment)
                         )
-            # What is certified here need not be for the publisher, who counts fewer peers.
+            # The publisher counts fewer peers, so it may want more of a unit that is certified
+            # here.
             if unit.state not in ("open", "contested") and unit.asked <= unit.replicas:
                 continue
             mine = unit.last_vote(self.me)
@@ -333,8 +342,9 @@ class Answers(msgspec.Struct):
     def _say_anew(
         self, settlement: Settlement, number: int, now: Millis, written: set[FrameHash | None]
     ) -> None:
-        """Commit once more to an answer that is here, where our last commitment is one whose seed
-        is lost; not before the rest of what we have forgotten may be here, its reveal above all.
+        """Commit to an answer again if the seed of the last own commitment is lost.
+
+        Wait one window first: peers may still send back the lost frame that reveals it.
         """
         unit = settlement.units[number]
         owed = unit.waiting(self.me)
@@ -349,19 +359,19 @@ class Answers(msgspec.Struct):
             self.ready.append(RevealItem(number, unit.attempt, *self.known[number]))
 
     def _left_out(self, settlement: Settlement, number: int, now: Millis, counts: Counts) -> bool:
-        """Whether our vote does not count together with those of the others who agree."""
+        """Whether the own vote fails to count together with those of the peers that agree."""
         unit = settlement.units[number]
         mine = unit.votes[self.me]
         if len(unit.votes) == 1 and not unit.endorsed:
             return False
-        if self._attempt(settlement, number) in unit.revealed:  # there is none left
+        if self._attempt(settlement, number) in unit.revealed:  # no attempt is left
             return False
         if unit.waiting(self.me) is not None:
             return False
         if len(unit.commits[self.me]) >= ATTEMPTS_A_PEER:
             return False
         supported = []
-        # Who had not the bytes leaves nobody out.
+        # Wait for the checks of matching commitments: a false one displaces no vote.
         if not any(
             peer != self.me
             and vote.digest == mine[-1].digest
@@ -376,7 +386,7 @@ class Answers(msgspec.Struct):
         return any(
             ballots.supporters(settlement, number, digest, now, counts) != [self.me]
             and not ballots.counts_for(settlement, number, self.me, digest, now, counts)
-            # What most agree on may not lead, just because they could not count together yet.
+            # The majority's digest may not lead only because its votes do not count together yet.
             and (
                 unit.leading == digest
                 or ballots.would_hold(settlement, number, digest, now, counts)
@@ -385,7 +395,7 @@ class Answers(msgspec.Struct):
         )
 
     def _committing(self) -> set[int]:
-        """Units for which a commitment to our answer is on its way to the others."""
+        """Return the units whose own commitment is not in a signed frame yet."""
         unwritten = [batch.units for batch in self.batches if batch.frame is None]
         return {item.unit for item in (*self.ready, *self.making)}.union(*unwritten)
 
@@ -403,7 +413,7 @@ class Answers(msgspec.Struct):
         earlier = unit.endorsed.get(self.me, ())
         if len(earlier) >= ATTEMPTS_A_PEER or any(e.attempt >= unit.attempt for e in earlier):
             return []
-        # Who committed again because its vote was left out endorses again, with the new one.
+        # After a new commitment, the endorsement is repeated with the new vote.
         latest = unit.last_vote(self.me)
         theirs = [each for each in earlier if each.digest == digest]
         if any(latest is not None and each.own == latest.ref for each in theirs):
@@ -424,7 +434,7 @@ class Answers(msgspec.Struct):
     def compared_with(
         self, settlement: Settlement, number: int, digest: Digest, verdict: str, now: Millis
     ) -> list[Entry]:
-        """Another's answer was compared with ours: endorse it if it is the same."""
+        """Record the verdict of a comparison, and endorse the other output if it matches."""
         if verdict == "unavailable":
             self.compared.pop((number, digest), None)
             self.compare_at[number] = Millis(now + COMPARE_RETRY_MS)

@@ -19,24 +19,24 @@ FIRST_MS: Final = 1_000.0
 
 
 class Account(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """``ahead_ms`` is by how much core time (for a weight of 1) a publisher is ahead of whoever is
-    served next, or behind; ``used_ms`` what its units have used in all."""
+    """A publisher's lead over the next one to be served (CPU time at weight 1), and its total."""
 
     ahead_ms: float
     used_ms: float
 
 
 class Run(msgspec.Struct, frozen=True):
-    """A unit that has a slot: whose it is, and what was charged for it beforehand."""
+    """A unit that has a slot: its publisher, and the estimate that was charged for it."""
 
     publisher: PeerId
     charged_ms: float
 
 
 class FairShare:
-    """``weights`` are the owner's; who is not named has 1. Times are milliseconds of one core.
+    """Weighted fair queuing of publishers. Times are milliseconds of one core.
 
-    A publisher *has work* from :meth:`enter` until as many :meth:`leave`.
+    ``weights`` come from the owner; the default is 1. A publisher *has work* while it has more
+    calls of :meth:`enter` than of :meth:`leave`.
     """
 
     def __init__(self, weights: Mapping[PeerId, int] | None = None) -> None:
@@ -51,7 +51,7 @@ class FairShare:
     # ---- who has work ------------------------------------------------------------------------
 
     def enter(self, publisher: PeerId) -> None:
-        """One more unit of its could run now."""
+        """Count one more runnable unit of a publisher."""
         if publisher not in self._here:
             self._tags[publisher] = rules.entering(self._tags.pop(publisher, None), self._lowest())
             self._here[publisher] = 0
@@ -59,14 +59,14 @@ class FairShare:
         self._here[publisher] += 1
 
     def leave(self, publisher: PeerId) -> None:
-        """One unit less."""
+        """Count one runnable unit less."""
         self._lowest()
         self._here[publisher] -= 1
         if not self._here[publisher]:
             del self._here[publisher]
 
     def _lowest(self) -> float:
-        """The lowest tag of those who have work; it never falls."""
+        """Return the lowest tag among the publishers with work; it never falls."""
         tags = [self._tags[peer] for peer in self._here]
         self._floor = max(self._floor, min(tags, default=self._floor))
         return self._floor
@@ -80,21 +80,21 @@ class FairShare:
     # ---- slots -------------------------------------------------------------------------------
 
     def next(self, waiting: Collection[PeerId], warm: Collection[PeerId] = ()) -> PeerId:
-        """Whose unit gets the slot that is free; all of them have work."""
+        """Return which of the ``waiting`` publishers, who all have work, gets the free slot."""
         return rules.next_publisher(self._tags, waiting, warm, self._load_ms)
 
     def begin(self, publisher: PeerId) -> Run:
-        """A unit of its gets a slot."""
+        """Charge the estimate for a unit that gets a slot."""
         expected = self._unit_ms.get(publisher, FIRST_MS)
         self._charge(publisher, expected)
         return Run(publisher, expected)
 
     def loaded(self, publisher: PeerId, load_ms: float) -> None:
-        """So much of a run went into starting a child and loading the model."""
+        """Note how long it took to start a child process and load a publisher's model."""
         self._load_ms[publisher] = load_ms
 
     def end(self, run: Run, used_ms: float) -> None:
-        """It had the slot for so long."""
+        """Correct the charge for a unit that had its slot for ``used_ms``."""
         publisher = run.publisher
         self._charge(publisher, used_ms - run.charged_ms)
         self._used_ms[publisher] = self._used_ms.get(publisher, 0.0) + used_ms
@@ -108,7 +108,7 @@ class FairShare:
 
     @property
     def accounts(self) -> dict[PeerId, Account]:
-        """How each publisher stands."""
+        """The account of each publisher."""
         lowest = self._lowest()
         return {
             peer: Account(tag - lowest, self._used_ms.get(peer, 0.0))
@@ -116,6 +116,6 @@ class FairShare:
         }
 
     def restore(self, accounts: Mapping[PeerId, Account]) -> None:
-        """Go on from there; only before the first unit."""
+        """Continue from stored accounts. Call it before the first unit."""
         self._tags = {peer: account.ahead_ms for peer, account in accounts.items()}
         self._used_ms = {peer: account.used_ms for peer, account in accounts.items()}

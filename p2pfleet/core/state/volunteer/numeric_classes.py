@@ -22,8 +22,10 @@ ClassOf = Callable[[PeerId], bytes]
 
 
 class NumericClasses(msgspec.Struct):
-    """``split`` are the units on which another class disagreed with this volunteer; once they are
-    frequent, the job is ``homogeneous`` here for good."""
+    """Collects ``split`` units, on which another class disagreed with this volunteer.
+
+    Once they are frequent, the job is ``homogeneous`` here for good.
+    """
 
     split: dict[int, bool] = {}
     homogeneous: bool = False
@@ -70,7 +72,7 @@ class NumericClasses(msgspec.Struct):
             unit = settlement.units.get(number)
             if unit is not None and unit.votes:
                 if now - unit.latest_vote >= settlement.manifest.lease_ms:
-                    return False  # a class is a peer's own word, and its members may have left
+                    return False  # classes are self-declared, and members may have left
                 peers += filter(counts, unit.votes)
             classes = {class_of(peer) for peer in peers}
             if classes & {b"", class_of(me)}:

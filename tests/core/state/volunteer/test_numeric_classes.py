@@ -21,7 +21,7 @@ def after_two_units(theirs, *others):
         execute(bench, job, unit)
     bench.wait(6_000)
     volunteer = bench.volunteer()
-    begun = next(n for n in reversed(volunteer.order) if n not in volunteer.held)
+    begun = next(n for n in reversed(volunteer.selector.order) if n not in volunteer.held)
     bench.hear(*poll.closed({CAROL: {begun: theirs}}))
     return bench, job, begun
 

@@ -8,7 +8,8 @@ from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.permission import FREE, LEAVING, PAUSED, Permission
-from p2pfleet.core.state.volunteer.volunteer import OPEN_RETRY_MAX_MS, Held, Volunteer
+from p2pfleet.core.state.volunteer.leases import Held
+from p2pfleet.core.state.volunteer.volunteer import OPEN_RETRY_MAX_MS, Volunteer
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedManifest
@@ -49,7 +50,7 @@ def test_a_volunteer_saves_a_job_then_opens_it_from_its_publisher_first() -> Non
 def test_a_volunteer_claims_what_it_executes_in_its_own_order() -> None:
     bench, job = working()
     started = executed_units(bench.effects)
-    assert started == bench.volunteer().order[: len(started)]
+    assert started == bench.volunteer().selector.order[: len(started)]
     assert len(started) == 2
     told = bench.wait(60)
     assert entries(told) == [ms.Claim(tuple(sorted(started)))]
@@ -315,11 +316,11 @@ def test_a_unit_that_is_too_slow_for_this_machine_is_left_to_others_after_three_
     released = []
     for now in range(1, 4):
         volunteer.held[0] = Held(Millis(now), Millis(now + 1000), Millis(now + 600))
-        assert 0 not in volunteer.refused
+        assert 0 not in volunteer.selector.refused
         released += volunteer.faulted_unit(job, 0, "wall", "too slow", Millis(now))
 
     assert released == [ms.Release((0,))] * 3
-    assert 0 in volunteer.refused
+    assert 0 in volunteer.selector.refused
     assert not job.unit(0).failures
 
 

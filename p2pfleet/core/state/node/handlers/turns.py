@@ -28,7 +28,7 @@ def _synced(node: NodeState, event: ev.SyncAnswered, now: Millis) -> list[Effect
         return []
     if event.answer.written is not None:
         job.join(event.peer)
-    job.volunteer.turns.answered(event.peer, event.answer, now)
+    job.volunteer.assignments.answered(event.peer, event.answer, now)
     return advance(node, job, now)
 
 

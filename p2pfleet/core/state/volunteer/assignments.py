@@ -1,14 +1,15 @@
-"""Whose turn a unit is, and work stealing (``protocol/claims.md``).
+"""Assignment of units to volunteers, and work stealing (``protocol/claims.md``).
 
-A unit is the turn of the lowest-ranked members of its shard's crew, who execute it as soon as they
-claim it. Anybody else may steal it: it claims the unit, and executes it only after a sync has shown
-that no member of a lower rank claimed it meanwhile. A collision then costs a message, not an
-execution, whatever the latency.
+A unit is assigned to the lowest-ranked expected workers of its shard, who execute it as soon as
+they claim it. Any other volunteer may steal it: it claims the unit, and executes it only after a
+sync has shown that no worker of a lower rank claimed it meanwhile. A collision then costs a
+message, not an execution, whatever the latency.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
 
 import msgspec
 
@@ -26,9 +27,12 @@ RELAYED_MIN_MS = 500
 RELAYED_ROUND_TRIPS = 4
 """The wait for the claims of peers that are not connected, and so cannot be asked."""
 
+Picks = dict[int, Sequence[PeerId] | None]
+"""Units to claim: ``None`` for one that is assigned to this volunteer, else its rivals."""
 
-class Crew(msgspec.Struct, frozen=True):
-    """The other volunteers of a shard that take turns.
+
+class ExpectedWorkers(msgspec.Struct, frozen=True):
+    """The other volunteers of a shard that units are assigned to.
 
     Attributes:
         connected: Those that can be asked directly, sorted.
@@ -77,37 +81,37 @@ class Barrier(msgspec.Struct):
         return Millis(self.began + min(wait, SYNC_MAX_MS))
 
 
-class Turns(msgspec.Struct):
-    """One volunteer's view of the turns in one job.
+class Assignments(msgspec.Struct):
+    """One volunteer's view of the assignments in one job.
 
     Attributes:
-        crews: The crew of each shard at the last look.
+        expected: The expected workers of each shard at the last scan.
         ahead: By shard and run of units, the members that rank before this volunteer.
         barriers: The syncs in progress, by their numbers.
-        silent: Peers that let a sync time out. They have no turns until they answer one.
+        silent: Peers that let a sync time out. They are not expected until they answer one.
         unanswered_ms: How long the next sync waits for its first answer. It doubles with each sync
             that nobody answers, since that is a sign of congestion and not of absent peers.
     """
 
     me: PeerId
-    crews: dict[int, Crew] = {}
+    expected: dict[int, ExpectedWorkers] = {}
     ahead: dict[int, dict[int, tuple[PeerId, ...]]] = {}
     barriers: dict[int, Barrier] = {}
     count: int = 0
     silent: dict[PeerId, bool] = {}
     unanswered_ms: int = SYNC_UNANSWERED_MS
 
-    def look(self, shard: int, crew: Crew) -> None:
-        """Use this crew for a shard from now on."""
-        if self.crews.get(shard) != crew:
-            self.crews[shard], self.ahead[shard] = crew, {}
+    def expect(self, shard: int, workers: ExpectedWorkers) -> None:
+        """Use these expected workers for a shard from now on."""
+        if self.expected.get(shard) != workers:
+            self.expected[shard], self.ahead[shard] = workers, {}
 
     def before_me(self, salt: bytes, shard: int, run: int) -> tuple[PeerId, ...]:
-        """Return the members of a shard's crew that rank before this volunteer for a run."""
+        """Return the expected workers of a shard that rank before this volunteer for a run."""
         found = self.ahead[shard].get(run)
         if found is None:
-            crew = self.crews[shard]
-            found = ahead_of(salt, run, self.me, (*crew.connected, *crew.relayed))
+            workers = self.expected[shard]
+            found = ahead_of(salt, run, self.me, (*workers.connected, *workers.relayed))
             self.ahead[shard][run] = found
         return found
 
@@ -115,11 +119,11 @@ class Turns(msgspec.Struct):
         self, shard: int, rivals: Iterable[PeerId], units: Iterable[int], now: Millis
     ) -> bool:
         """Begin a sync with ``rivals``; return False if there is nobody to wait for."""
-        crew, among = self.crews[shard], set(rivals)
+        workers, among = self.expected[shard], set(rivals)
         stolen = dict.fromkeys(units, True)
-        awaited = [peer for peer in crew.connected if peer in among]
-        relayed = bool(stolen) and (not crew.complete or not among.isdisjoint(crew.relayed))
-        asked = tuple(sorted((*(crew.connected if relayed else awaited), *crew.publisher)))
+        awaited = [peer for peer in workers.connected if peer in among]
+        relayed = bool(stolen) and (not workers.complete or not among.isdisjoint(workers.relayed))
+        asked = tuple(sorted((*(workers.connected if relayed else awaited), *workers.publisher)))
         if not (awaited or (relayed and asked)):
             return False
         self.count += 1
@@ -127,6 +131,19 @@ class Turns(msgspec.Struct):
             shard, now, stolen, dict.fromkeys(awaited), asked, relayed, None, self.unanswered_ms
         )
         return True
+
+    def steal(self, claimed: Picks, shard_of: Callable[[int], int], now: Millis) -> set[int]:
+        """Begin syncs for the newly claimed units that have rivals; return those that must wait."""
+        self._forget(claimed)
+        by_shard: dict[int, dict[int, Sequence[PeerId]]] = {}
+        for number, rivals in claimed.items():
+            if rivals is not None:
+                by_shard.setdefault(shard_of(number), {})[number] = rivals
+        waiting: set[int] = set()
+        for shard, units in by_shard.items():
+            if self.wait_for(shard, chain.from_iterable(units.values()), units, now):
+                waiting.update(units)
+        return waiting
 
     def requests(self, job: JobId) -> list[Effect]:
         """Return the requests that are due. Call it only when the claims have been sent."""
@@ -176,7 +193,7 @@ class Turns(msgspec.Struct):
                 units += self.barriers.pop(number).units
         return units
 
-    def forget(self, units: Iterable[int]) -> None:
+    def _forget(self, units: Iterable[int]) -> None:
         """Take units out of earlier syncs, because they are claimed anew."""
         numbers = set(units)
         for key, barrier in list(self.barriers.items()):

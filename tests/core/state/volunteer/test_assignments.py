@@ -1,4 +1,4 @@
-"""Turns and work stealing: what a volunteer executes at once, and what only after a sync."""
+"""Assignments and work stealing: what a volunteer executes at once, and what only after a sync."""
 
 from __future__ import annotations
 
@@ -8,7 +8,12 @@ from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.rules.claims import rank
 from p2pfleet.core.state.job.job import FLUSH_MAX_MS
-from p2pfleet.core.state.volunteer.turns import SYNC_MIN_MS, SYNC_UNANSWERED_MS, Crew, Turns
+from p2pfleet.core.state.volunteer.assignments import (
+    SYNC_MIN_MS,
+    SYNC_UNANSWERED_MS,
+    Assignments,
+    ExpectedWorkers,
+)
 from p2pfleet.core.wire import messages as ms
 from tests.core.bench import Bench, entries, execute, executed_units, only, working
 from tests.core.samples import PAULA, SAMPLE, Voter, manifest, peer, record, seal, unseal
@@ -48,10 +53,10 @@ def test_the_two_lowest_ranks_execute_a_unit_at_once(me, started):
 
 def test_a_volunteer_takes_all_its_own_turns_before_it_steals():
     bench, job = opened(FIRST, units=30)
-    crew = (FIRST, SECOND, THIRD)
-    for who in crew[1:]:
+    workers = (FIRST, SECOND, THIRD)
+    for who in workers[1:]:
         bench.node.jobs[job.job].join(who)
-    mine = {n for n in range(30) if max(crew, key=lambda who: rank(SALT, n, who)) != FIRST}
+    mine = {n for n in range(30) if max(workers, key=lambda who: rank(SALT, n, who)) != FIRST}
     while running := sorted(bench.volunteer().started()):
         execute(bench, job, running[0], wall_ms=60_000)
         bench.wait(FLUSH_MAX_MS)
@@ -143,14 +148,14 @@ def test_a_sync_is_answered_for_an_unknown_job_but_not_to_a_stranger():
 
 
 def test_the_wait_for_a_first_answer_doubles_while_none_comes_and_recovers():
-    turns, now, waits = Turns(THIRD), 0, []
-    turns.look(0, Crew(connected=(FIRST, SECOND)))
+    assignments, now, waits = Assignments(THIRD), 0, []
+    assignments.expect(0, ExpectedWorkers(connected=(FIRST, SECOND)))
     for answered in (False, False, False, False, True, False):
-        turns.wait_for(0, [FIRST], [0], now)
-        barrier = turns.barriers[turns.count]
+        assignments.wait_for(0, [FIRST], [0], now)
+        barrier = assignments.barriers[assignments.count]
         waits.append(barrier.ends_at - now)
         if answered:
-            turns.answered(FIRST, ms.Synced(SAMPLE.job, turns.count, None), now + 10)
+            assignments.answered(FIRST, ms.Synced(SAMPLE.job, assignments.count, None), now + 10)
         now = barrier.ends_at
-        assert turns.passed(lambda *_: True, now) == [0]
+        assert assignments.passed(lambda *_: True, now) == [0]
     assert waits == [12_000, 24_000, 48_000, 90_000, 90_000, 12_000]

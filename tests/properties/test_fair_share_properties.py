@@ -25,8 +25,8 @@ Takes = Callable[[PeerId, int], float]
 class Cores:
     """Some cores, and publishers each of whom always has ``queued`` units waiting."""
 
-    def __init__(self, turns: FairShare, cores: int, takes: Takes, queued: int = 3) -> None:
-        self.turns = turns
+    def __init__(self, shares: FairShare, cores: int, takes: Takes, queued: int = 3) -> None:
+        self.shares = shares
         self.free = cores
         self.takes = takes
         self.queued = queued
@@ -44,35 +44,35 @@ class Cores:
         self.lasting.append(peer)
         self.waiting[peer] = self.queued
         for _ in range(self.queued):
-            self.turns.enter(peer)
+            self.shares.enter(peer)
         self.served_at[peer] = self.now
 
     def go(self, peer: PeerId) -> None:
         """Its waiting units are withdrawn."""
         self.lasting.remove(peer)
         for _ in range(self.waiting.pop(peer)):
-            self.turns.leave(peer)
+            self.shares.leave(peer)
 
     def run(self, until: float) -> None:
         while True:
             while self.free and self.waiting:
                 warm = {run.publisher for _, _, run, _ in self._running}
-                peer = self.turns.next(sorted(self.waiting), warm)
+                peer = self.shares.next(sorted(self.waiting), warm)
                 number = next(self._numbers)
                 lasts = self.takes(peer, number)
-                entry = (self.now + lasts, number, self.turns.begin(peer), lasts)
+                entry = (self.now + lasts, number, self.shares.begin(peer), lasts)
                 heapq.heappush(self._running, entry)
                 self.free -= 1
                 self.hungry_ms = max(self.hungry_ms, self.now - self.served_at[peer])
                 self.served_at[peer] = self.now
-                self.turns.enter(peer)  # the next unit of its takes this one's place
+                self.shares.enter(peer)  # the next unit of its takes this one's place
             assert not (self.free and self.lasting), "a core idles while somebody has work"
             if not self._running or self._running[0][0] > until:
                 self.now = until
                 return
             self.now, _, run, lasts = heapq.heappop(self._running)
-            self.turns.end(run, lasts)
-            self.turns.leave(run.publisher)
+            self.shares.end(run, lasts)
+            self.shares.leave(run.publisher)
             self.used[run.publisher] = self.used.get(run.publisher, 0.0) + lasts
             self.free += 1
 
@@ -139,7 +139,7 @@ def test_a_hundred_jobs_of_one_publisher_get_no_more_than_one_of_another(
     world.come(crowd)
     world.waiting[crowd] = many
     for _ in range(many - 1):
-        world.turns.enter(crowd)
+        world.shares.enter(crowd)
     world.come(single)
     world.run(200_000)
     assert abs(world.used[crowd] / world.used[single] - 1) < 0.1
@@ -164,12 +164,12 @@ def test_a_newcomer_is_owed_nothing_and_who_is_ahead_stays_ahead() -> None:
 
 def test_accounts_go_on_over_a_restart() -> None:
     one, two = PEERS[:2]
-    turns = FairShare()
+    shares = FairShare()
     for peer in (one, two):
-        turns.enter(peer)
-    turns.end(turns.begin(one), 100_000.0)
+        shares.enter(peer)
+    shares.end(shares.begin(one), 100_000.0)
     again = FairShare()
-    again.restore(turns.accounts)
+    again.restore(shares.accounts)
     assert again.accounts == {one: Account(100_000.0, 100_000.0), two: Account(0.0, 0.0)}
     for peer in (one, two):
         again.enter(peer)

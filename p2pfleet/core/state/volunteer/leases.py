@@ -1,0 +1,146 @@
+"""The leases that a volunteer holds in one job: take, renew and release them."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+
+import msgspec
+
+from p2pfleet.core.effects import Effect, Withdraw
+from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.state.volunteer.answers import Counts
+from p2pfleet.core.state.voting.settlement import Settlement
+from p2pfleet.core.wire.messages import (
+    Claim,
+    Entry,
+    Release,
+)
+
+YOUNG_CLAIM_MS = 1_000
+SLOW_UNIT_MS = 2_000
+
+
+class Held(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An own claim: its start, its end, and when to renew it if the unit still runs."""
+
+    since: Millis
+    until: Millis
+    renew_at: Millis
+
+
+class Steal(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A stolen unit's ``earlier`` claimants; after its sync, the peers that can only be ``later``."""
+
+    earlier: tuple[PeerId, ...] | None = None
+    later: tuple[PeerId, ...] = ()
+
+
+_NO_STEAL = Steal()
+
+
+class OwnLeases(msgspec.Struct):
+    """This volunteer's claims by unit. None lapses or needs renewing before ``quiet_until``."""
+
+    me: PeerId
+    held: dict[int, Held] = {}
+    steals: dict[int, Steal] = {}
+    quiet_until: Millis = Millis(0)
+
+    def hold(
+        self, numbers: Iterable[int], now: Millis, until: Millis, since: Millis | None = None
+    ) -> None:
+        """Hold units until ``until``, and plan their renewal after two thirds of that time."""
+        renew_at = Millis(until - (until - now) // 3)
+        held = Held(now if since is None else since, until, renew_at)
+        self.held.update(dict.fromkeys(numbers, held))
+        self.quiet_until = min(self.quiet_until, renew_at)
+
+    def renew(self, settlement: Settlement, now: Millis) -> list[Entry]:
+        """Return a Claim for the leases that are due for renewal."""
+        if now < self.quiet_until:
+            return []
+        due = sorted([number for number, held in self.held.items() if held.renew_at <= now])
+        for number in due:
+            until = Millis(now + settlement.manifest.lease_ms)
+            self.hold([number], now, until, since=self.held[number].since)
+        self.quiet_until = min([held.renew_at for held in self.held.values()])
+        return [Claim(tuple(due))] if due else []
+
+    def give_up(
+        self, settlement: Settlement, now: Millis, counts: Counts, mean_ms: float | None
+    ) -> tuple[list[Entry], list[Effect]]:
+        """Drop lapsed claims, and release units that are decided or have enough better claims."""
+        released: list[int] = []
+        lapsed: list[int] = []
+        stop_now: list[int] = []
+        dirty, all_dirty = settlement.dirty, settlement.all_dirty
+        if now < self.quiet_until and not all_dirty and self.held.keys().isdisjoint(dirty):
+            return [], []
+        for number, held in self.held.items():
+            if held.until <= now:
+                lapsed.append(number)
+                continue
+            # A claim can only become needless when its unit changes.
+            if not (all_dirty or number in dirty):
+                continue
+            steal = self.steals.get(number, _NO_STEAL)
+            if settlement.crowded_out(number, self.me, now, counts, steal.earlier, steal.later):
+                released.append(number)
+                if _worth_stopping(now - held.since, mean_ms):
+                    stop_now.append(number)
+        if not released and not lapsed:
+            return [], []
+        for number in released:
+            del self.held[number]
+            settlement.leases.release(self.me, number)
+        for number in lapsed:  # no Release: this node counts the lapse, as its peers do
+            del self.held[number]
+        entries: list[Entry] = [Release(tuple(sorted(released)))] if released else []
+        effects: list[Effect] = []
+        kill = sorted(lapsed + stop_now)
+        if kill:
+            effects.append(Withdraw(settlement.job, tuple(kill), kill=True))
+        keep = sorted(set(released) - set(stop_now))
+        if keep:
+            effects.append(Withdraw(settlement.job, tuple(keep), kill=False))
+        return entries, effects
+
+    def give_back(
+        self, settlement: Settlement, numbers: Iterable[int]
+    ) -> tuple[list[Entry], list[Effect]]:
+        """Release held units and stop their executions."""
+        given = tuple(sorted(numbers))
+        if not given:
+            return [], []
+        for number in given:
+            del self.held[number]
+            settlement.leases.release(self.me, number)
+        return [Release(given)], [Withdraw(settlement.job, given, kill=True)]
+
+    def release_all(self) -> list[Entry]:
+        """Release every claim; the caller stops the executions."""
+        numbers = tuple(sorted(self.held))
+        self.held.clear()
+        return [Release(numbers)] if numbers else []
+
+    def drop(self, number: int) -> list[Entry]:
+        """Release the claim on a unit whose execution has failed, if it is still held."""
+        return [] if self.held.pop(number, None) is None else [Release((number,))]
+
+    def note_steals(
+        self, settlement: Settlement, claimed: Container[int], stolen: Iterable[int], now: Millis
+    ) -> None:
+        """Record who had claimed the ``stolen`` ones among the newly ``claimed`` units before."""
+        self.steals = {n: s for n, s in self.steals.items() if n in self.held and n not in claimed}
+        for number in sorted(stolen):
+            self.steals[number] = Steal(earlier=tuple(settlement.leases.claimants(number, now)))
+
+
+def _worth_stopping(age_ms: int, mean_ms: float | None) -> bool:
+    """Whether stopping an execution that lost its claim saves more than a new sandbox costs.
+
+    One that is half done runs on, since its vote still counts.
+    """
+    if mean_ms is None:
+        return age_ms < YOUNG_CLAIM_MS
+    return mean_ms > SLOW_UNIT_MS and age_ms < mean_ms / 2
