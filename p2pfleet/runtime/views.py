@@ -87,8 +87,8 @@ def custody_view(node: Node, job: Job, now: Millis) -> dict[str, Any]:
         "signed": sum(min(COPIES, count) for count in found.values()),
         "outputs": outputs,
         "outputs_kept": outputs_kept,
-        "keepers": len(job.custody.custodians),
-        "mine": len(job.custody.mine),
+        "keepers": len(job.custody.table.custodians),
+        "mine": len(job.custody.copies.mine),
         "recorded": record is not None and any(row.job == job.id for row in record.record.jobs),
     }
 

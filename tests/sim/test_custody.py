@@ -8,6 +8,7 @@ import pytest
 
 from p2pfleet.core.model.ids import Digest, PeerId
 from p2pfleet.core.state.replication.custody import Custody
+from p2pfleet.core.state.replication.repair import ReplicaRepair
 from p2pfleet.resources import resource_path
 from p2pfleet.sim.run import simulate
 from p2pfleet.sim.scenario import Scenario, load_scenario
@@ -27,7 +28,7 @@ def test_a_publisher_that_left_collects_everything_though_four_volunteers_died()
 def test_without_custody_outputs_die_with_their_voters_and_the_checker_says_so(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Custody, "_look", lambda *_: None)
+    monkeypatch.setattr(ReplicaRepair, "scan", lambda *_: None)
     outcome = simulate(scenario(), 1)
     assert {violation.checker for violation in outcome.violations} >= {"custody"}
 
@@ -36,7 +37,7 @@ def test_false_keepers_cost_copies_when_their_trial_never_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     attack = load_scenario(resource_path("testnet", "scenarios", "false-keepers.toml"))
-    monkeypatch.setattr("p2pfleet.core.state.replication.custody.TRIAL_MS", 10**9)
+    monkeypatch.setattr("p2pfleet.core.state.replication.repair.TRIAL_MS", 10**9)
     # The attack needs some luck with who is away, and has it in most seeds.
     found = (one.checker for seed in range(4) for one in simulate(attack, seed).violations)
     assert "custody" in found
@@ -50,7 +51,7 @@ def test_who_only_says_that_it_keeps_something_is_found_out_by_challenges(
 
     def watch(self: Custody, digest: Digest, peer: PeerId, *rest: Any) -> None:
         challenged(self, digest, peer, *rest)
-        if self.challenges.discredited(peer):
+        if self.table.discredited(peer):
             found[peer] = found.get(peer, 0) + 1
 
     monkeypatch.setattr(Custody, "challenged", watch)

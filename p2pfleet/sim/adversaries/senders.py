@@ -269,7 +269,9 @@ class FalseKeeper(Behaviour):
             return
         kernel, peers = machine.world.kernel, machine.node.membership.present()
         for job in machine.node.jobs.values() if self.active else ():
-            digests = sorted({*job.custody.inputs, *job.custody.outputs})[: ms.CUSTODY_ITEMS_MAX]
+            digests = sorted({*job.custody.table.inputs, *job.custody.table.outputs})[
+                : ms.CUSTODY_ITEMS_MAX
+            ]
             for number in range(COPIES if digests else 0):
                 key = peer_of(f"{machine.name}, keeper {number} at {kernel.now}")
                 frame = ms.Frame(

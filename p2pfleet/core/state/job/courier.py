@@ -13,7 +13,8 @@ import msgspec
 from p2pfleet.core.effects import Effect
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.rules.shards import delivery_ms
-from p2pfleet.core.state.replication.custody import Custody, Neighbours
+from p2pfleet.core.state.replication.custody import Custody
+from p2pfleet.core.state.replication.replicas import CustodyContext
 from p2pfleet.core.state.voting.settlement import Settlement
 
 TRIES_MAX = 4
@@ -42,26 +43,25 @@ class Courier(msgspec.Struct):
                 slot = settlement.since + period * settlement.shard(number) // shards
                 self.call_at = Millis(now + (slot - now) % period)
 
-    def collect(
-        self, settlement: Settlement, custody: Custody, near: Neighbours, now: Millis
-    ) -> list[Effect]:
+    def collect(self, custody: Custody, context: CustodyContext) -> list[Effect]:
         """Fetch the queued outputs, as far as the custody quota allows."""
+        copies, now = custody.copies, context.now
         effects: list[Effect] = []
         for number in list(self.uncollected):
-            unit = settlement.units[number]
+            unit = context.settlement.units[number]
             digest = None if unit.certificate is None else unit.certificate.digest
             if (
                 digest is None
-                or not near.willing
-                or digest in custody.mine
-                or custody.me in dict(unit.holders(digest))
-                or custody.retries.get(digest, 0) >= TRIES_MAX
+                or not context.willing
+                or digest in copies.mine
+                or custody.table.me in dict(unit.holders(digest))
+                or copies.retries.get(digest, 0) >= TRIES_MAX
             ):
                 del self.uncollected[number]
-            elif not custody.may_begin():
+            elif not copies.may_begin():
                 break
-            elif not custody.is_here(digest) and custody.retry_at.get(digest, now) <= now:
-                fetches = custody.fetch(settlement, digest, near)
+            elif not copies.is_here(digest) and copies.retry_at.get(digest, now) <= now:
+                fetches = copies.fetch(custody.table, digest, context)
                 effects += fetches
                 if not fetches:  # no room: the publisher has to come for it
                     del self.uncollected[number]

@@ -163,7 +163,7 @@ class Job(msgspec.Struct):
         """Why a frame is not taken, or ``None``: then it is counted as here."""
         terms, shard = self.sealed.manifest, frame.frame.shard
         # Handed on to an older node, which cannot decode it, a draft would get this one banned.
-        unexpected = not self.settlement.drafting and (self.custody.known or not self.own)
+        unexpected = not self.settlement.drafting and (self.custody.table.known or not self.own)
         if bounded and unexpected and Draft in map(type, frame.frame.entries):
             return "it holds a draft, and the job is not known to have any"
         leases = max(0, wall_ms - terms.issued_ms) // terms.lease_ms
@@ -245,9 +245,9 @@ class Job(msgspec.Struct):
             self.settlement, lambda n: n in uncredited or judge.tries(n)
         ).items():
             assert unit.certificate is not None
-            numbers = self.custody.outputs.get(unit.certificate.digest, [])
+            numbers = self.custody.table.outputs.get(unit.certificate.digest, [])
             if numbers == [number]:
-                del self.custody.outputs[unit.certificate.digest]
+                del self.custody.table.outputs[unit.certificate.digest]
 
     def publisher_is_there(self, present: Callable[[PeerId], bool], now: Millis) -> bool:
         """Whether the publisher can be counted on: it is connected, or was heard of lately."""
@@ -270,7 +270,7 @@ class Job(msgspec.Struct):
         volunteer = self.volunteer or self.retired
         numbers = None if volunteer is None else volunteer.answers.outputs.get(digest)
         if numbers is None and self.custody.withholds(self.manifest, digest):
-            numbers = self.custody.outputs.get(digest, [])
+            numbers = self.custody.table.outputs.get(digest, [])
         if numbers is None or peer == self.manifest.publisher:
             return False
         units = [self.settlement.unit(number) for number in numbers]
@@ -280,11 +280,11 @@ class Job(msgspec.Struct):
             couriers = self.shards.couriers(self.settlement.shard(number), lambda other: True)
             if peer in couriers and unit.certificate and unit.certificate.digest == digest:
                 return False
-        return not self.custody.may_have(self.settlement, peer, digest)
+        return not self.custody.repair.may_have(self.custody.table, self.settlement, peer, digest)
 
     def has_of(self, peer: PeerId) -> Callable[[Digest, Sequence[int]], bool]:
         """Tells whether ``peer`` should have an output of some units, by its votes or its word."""
-        answered, kept = self.settlement.answered.get(peer, {}), self.custody.claimed
+        answered, kept = self.settlement.answered.get(peer, {}), self.custody.table.claimed
 
         def has(digest: Digest, numbers: Sequence[int]) -> bool:
             return peer in kept.get(digest, ()) or any(number in answered for number in numbers)
@@ -322,7 +322,7 @@ class Job(msgspec.Struct):
         self.participants.pop(peer, None)
         self.shared_with = None
         if peer in self.shards.holds and peer not in self.shards.serves:
-            self.custody.part(peer, self.settlement)
+            self.custody.table.part(peer, self.settlement)
         self.shards.gone(peer)
         self.sighting.left(peer)
         if self.private is not None:
@@ -642,6 +642,6 @@ class Job(msgspec.Struct):
             times.append(self.asking.due_at)
             if self.publisher is None and self.sealed.manifest.shards > 1:
                 times.append(self.shards.look_at)
-            times.append(self.custody.deadline())
+            times.append(self.custody.look_at)
             times.append(self.settlement.later_at)
         return times

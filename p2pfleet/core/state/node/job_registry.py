@@ -17,7 +17,7 @@ TOMBSTONES_MAX = 65_536
 
 def worked_for(job: Job) -> bool:
     """Return whether a job is this node's own, or this node has signed frames of it."""
-    me = job.custody.me
+    me = job.custody.table.me
     return job.own or bool(job.sequences) or any(me in log.entries for log in job.logs.values())
 
 

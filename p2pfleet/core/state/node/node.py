@@ -47,7 +47,7 @@ from p2pfleet.core.state.node.job_registry import JobRegistry, worked_for
 from p2pfleet.core.state.node.repair import Repair
 from p2pfleet.core.state.node.rounds import (
     counts,
-    neighbours,
+    custody_context,
 )
 from p2pfleet.core.state.node.state import CUSTODY_BYTES, MODEL_BYTES, NodeState
 from p2pfleet.core.state.peers.membership import Membership
@@ -192,12 +192,11 @@ class Node(NodeState):
 
     def kept(self, job: Job, now: Millis) -> dict[Digest, int]:
         """Of the inputs of a job, how many keepers each has; empty while they are unknown."""
-        return job.custody.kept(job.settlement, neighbours(job, self.round_context(job), now), now)
+        return job.custody.table.kept(custody_context(job, self.round_context(job), now))
 
     def kept_outputs(self, job: Job, now: Millis) -> tuple[int, int]:
         """How many different outputs of a job are certified, and how many have their copies."""
-        near = neighbours(job, self.round_context(job), now)
-        return job.custody.kept_outputs(job.settlement, near, now)
+        return job.custody.table.kept_outputs(custody_context(job, self.round_context(job), now))
 
     def may_fetch(self, peer: PeerId, cid: Cid) -> bool:
         """Whether a peer may have a blob: an output only if it ran the unit itself, or publishes

@@ -19,7 +19,7 @@ from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.job.private import PATIENCE_MS
 from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.state.publisher.context import Context
-from p2pfleet.core.state.replication.custody import Neighbours
+from p2pfleet.core.state.replication.replicas import CustodyContext
 from p2pfleet.core.state.volunteer.selection import ClaimContext
 from p2pfleet.core.state.voting import decision, drafts
 from p2pfleet.core.state.voting.settlement import Counts, Outcome
@@ -99,7 +99,7 @@ def publisher_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         effects.extend(delegation.hand_over(job.id, salt, around.present, now))
     if not job.custody.idle(now):
         effects.extend(keep_round(job, around, now))
-    keepers, relayed = job.custody.sources, job.relay.routes.get(0, ())
+    keepers, relayed = job.custody.table.sources, job.relay.routes.get(0, ())
     return effects + publisher.advance(settlement, now, around.present, keepers, relayed)
 
 
@@ -118,7 +118,7 @@ def _context(job: Job, around: RoundContext, now: Millis) -> Context:
         return around.standing.record(peer, job.manifest.trust.model_class).checks
 
     def keeper_away() -> bool:
-        return not all(map(around.present, filter(counting, job.custody.custodians)))
+        return not all(map(around.present, filter(counting, job.custody.table.custodians)))
 
     me, present, class_of = job.manifest.publisher, around.present, around.numeric_class
     return Context(me, now, counting, present, class_of, around.sources, checks, keeper_away)
@@ -147,10 +147,12 @@ def _ended_early(job: Job, around: RoundContext, now: Millis, counting: Counts) 
     return outcome
 
 
-def neighbours(job: Job, around: RoundContext, now: Millis) -> Neighbours:
+def custody_context(job: Job, around: RoundContext, now: Millis) -> CustodyContext:
     """The others, as the custody of a job sees them."""
     volunteer = job.volunteer
-    return Neighbours(
+    return CustodyContext(
+        settlement=job.settlement,
+        now=now,
         volunteers=tuple(
             peer
             for peer in around.willing
@@ -168,7 +170,7 @@ def neighbours(job: Job, around: RoundContext, now: Millis) -> Neighbours:
 
 def keep_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
     """See to it that the job's blobs have their copies."""
-    entries, effects = job.custody.advance(job.settlement, neighbours(job, around, now), now)
+    entries, effects = job.custody.advance(custody_context(job, around, now))
     job.write(entries, now)
     return effects
 
@@ -206,7 +208,7 @@ def _courier_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
         courier.connected(job.manifest.shards, now)
     if not courier.uncollected:
         return []
-    return courier.collect(settlement, job.custody, neighbours(job, around, now), now)
+    return courier.collect(job.custody, custody_context(job, around, now))
 
 
 def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:

@@ -116,7 +116,7 @@ class NodeState(msgspec.Struct):
     @property
     def kept_bytes(self) -> int:
         """What this node keeps for others, or is fetching to keep."""
-        return sum(job.custody.used for job in self.jobs.values())
+        return sum(job.custody.copies.used for job in self.jobs.values())
 
     def wall_ms(self, now: Millis) -> int:
         """The wall clock at ``now``."""
@@ -192,7 +192,7 @@ class NodeState(msgspec.Struct):
     def sources(self, job: Job) -> tuple[PeerId, ...]:
         """Who may have the job's blobs: its publisher, then its keepers, then all others here."""
         publisher = job.manifest.publisher
-        return job.custody.input_sources(self.membership.present_after(publisher), publisher)
+        return job.custody.table.input_sources(self.membership.present_after(publisher), publisher)
 
     def settle_last_lot(self, job: Job, now: Millis) -> list[Effect]:
         """Settle and credit what has passed its audits in an own job that is ending."""
@@ -246,7 +246,7 @@ class NodeState(msgspec.Struct):
         the quota is reserved for them; each may hold up to half of the quota.
         """
         jobs = [job for job in self.jobs.values() if job.manifest.publisher == publisher]
-        theirs = length + sum(job.custody.used for job in jobs)
+        theirs = length + sum(job.custody.copies.used for job in jobs)
         free = self.custody_bytes - self.kept_bytes - length
         if self.consent.names(publisher):
             return free >= 0 and theirs <= self.custody_bytes // 2

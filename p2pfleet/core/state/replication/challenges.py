@@ -1,132 +1,203 @@
 """Storage challenges: a keeper proves that it has a blob to a peer that also has it.
 
-A keeper that fails a challenge no longer counts for that blob. It counts for no blob after a second
-failure, or after the first if it has never passed. Verdicts stay local. New keepers are challenged
-immediately, and then at intervals drawn from a private seed.
+New keepers are challenged immediately (probes), and then at intervals drawn from the sampling
+secret. The verdicts go into the replica table.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from p2pfleet.core.model.ids import Digest, Millis, PeerId
+from p2pfleet.core.effects import Challenge, Effect
+from p2pfleet.core.model.ids import Digest, Millis, PeerId, cid_sha256
+from p2pfleet.core.state.replication.copies import LocalCopies
+from p2pfleet.core.state.replication.replicas import (
+    ABSENT_MAX,
+    CustodyContext,
+    ReplicaTable,
+)
 
 CHALLENGE_MS = 60_000
 FIRST_CHALLENGE_MS = 5_000
 PROBES_MAX = 8
 PROBE_TIMEOUT_MS = 300_000
 AGAIN_MS = 5_000
-ABSENT_MAX = 2
-LIES_MAX = 2
 
 GOOD, ABSENT, WRONG, LOST = "good", "absent", "wrong", "lost"
 
+Candidates = Mapping[PeerId, Sequence[Digest]]
+"""By keeper, the blobs for which it may be challenged."""
+
 
 class Challenges(msgspec.Struct):
-    """``failed`` says how often a keeper could not show a blob, ``liars`` for how many blobs one
-    could not, ``again`` who is to be asked once more for what, ``tried`` when each was asked last.
-    ``at`` is when the next challenge is due, ``turn`` how many there were. ``passed`` holds the
-    blobs that each keeper has shown; ``probing`` says until when a keeper gets no further probe."""
+    """The schedule of one job's challenges.
+
+    Attributes:
+        tried: When each keeper was last challenged.
+        again: A first failure, which the next periodic challenge repeats.
+        at: When the next periodic challenge is due.
+        draws: The counter of the random draws.
+        probing: Until when a keeper gets no further probe.
+    """
 
     me: PeerId
     sampling_secret: bytes
-    failed: dict[tuple[Digest, PeerId], int] = {}
-    liars: dict[PeerId, int] = {}
     tried: dict[PeerId, Millis] = {}
     again: tuple[Digest, PeerId] | None = None
     at: Millis | None = None
-    turn: int = 0
-    passed: dict[PeerId, dict[Digest, bool]] = {}
+    draws: int = 0
     probing: dict[PeerId, Millis] = {}
 
-    def caught(self, digest: Digest, peer: PeerId) -> bool:
-        """Whether a keeper of a blob is not believed any more: it could not show it, or others."""
-        if not self.failed and not self.liars:
-            return False
-        failed = self.failed.get((digest, peer), 0) >= ABSENT_MAX
-        return failed or self.discredited(peer)
+    def start(
+        self, table: ReplicaTable, copies: LocalCopies, context: CustodyContext
+    ) -> list[Effect]:
+        """Return the probes and the periodic challenge that are due."""
+        settlement, now = context.settlement, context.now
+        unchecked = self._unchecked(table, copies, context)
+        chosen = [] if unchecked is None else self._probe(table, unchecked, now)
+        if self._due(table, context):
+            chosen += self._choose(table, self._comparable(table, copies, context), now)
+        return [
+            Challenge(settlement.job, digest, table.length(settlement, digest), peer)
+            for digest, peer in chosen
+        ]
 
-    def discredited(self, peer: PeerId) -> bool:
-        """Return whether none of a peer's Keep entries count."""
-        return self.liars.get(peer, 0) >= (LIES_MAX if peer in self.passed else 1)
+    def _unchecked(
+        self, table: ReplicaTable, copies: LocalCopies, context: CustodyContext
+    ) -> Candidates | None:
+        """Return the blobs to probe connected keepers for; ``None`` if there is nobody to probe.
 
-    def probe(
-        self, blobs: Mapping[PeerId, Sequence[Digest]], now: Millis
+        The publisher checks every copy of an input. A volunteer checks each keeper once: on an
+        input that both keep, else on the model, which every keeper has fetched to open the job.
+        """
+        settlement = context.settlement
+        peers = [
+            peer
+            for peer in table.custodians
+            if peer != table.me and context.present(peer) and not table.discredited(peer)
+            if settlement.judge or peer not in table.passed
+        ]
+        if not peers or not table.known:
+            return None
+        digests = [
+            digest
+            for digest in table.inputs
+            if settlement.judge or (digest in copies.mine and digest not in copies.unsure)
+        ]
+        model = Digest(cid_sha256(settlement.manifest.model))
+        blobs: dict[PeerId, list[Digest]] = {}
+        for peer in peers:
+            unchecked = [
+                digest
+                for digest in digests
+                if peer in table.claimed.get(digest, ())
+                and not (table.checked(digest, peer) or table.caught(digest, peer))
+            ]
+            if unchecked or (not settlement.judge and model in table.inputs):
+                blobs[peer] = unchecked or [model]
+        return blobs
+
+    def _probe(
+        self, table: ReplicaTable, blobs: Candidates, now: Millis
     ) -> list[tuple[Digest, PeerId]]:
-        """Choose immediate challenges among ``blobs``, at most one in flight per keeper.
+        """Choose probes, at most one in flight per keeper.
 
-        Keepers that have passed before go first, so new keys cannot take every turn.
+        Keepers that have passed before go first, so new keys cannot take every place.
         """
         self.probing = {peer: until for peer, until in self.probing.items() if until > now}
         waiting = [peer for peer in blobs if peer not in self.probing]
-        waiting.sort(key=lambda peer: (peer not in self.passed, self.tried.get(peer, -1), peer))
+        waiting.sort(key=lambda peer: (peer not in table.passed, self.tried.get(peer, -1), peer))
         chosen = []
         for peer in waiting[: max(0, PROBES_MAX - len(self.probing))]:
-            self.turn += 1
+            self.draws += 1
             self.probing[peer] = Millis(now + PROBE_TIMEOUT_MS)
             self.tried[peer] = now
-            failed = [digest for digest in blobs[peer] if (digest, peer) in self.failed]
+            failed = [digest for digest in blobs[peer] if (digest, peer) in table.failed]
             among = failed or blobs[peer]
             chosen.append((among[self._drawn(b"which", len(among))], peer))
         return chosen
 
-    def due(self, now: Millis, here: Callable[[PeerId], bool], keepers: Sequence[PeerId]) -> bool:
-        """Whether somebody is to be asked now: soon, while a keeper is here that never was."""
+    def _due(self, table: ReplicaTable, context: CustodyContext) -> bool:
+        """Whether a periodic challenge is due; they come sooner while a keeper has had none."""
+        now = context.now
         if self.at is None:
             self.at = Millis(now + self._drawn(b"at", FIRST_CHALLENGE_MS))
         if self.at > now:
             return False
-        self.turn += 1
-        fresh = any(here(peer) and peer not in self.tried for peer in keepers)
+        self.draws += 1
+        fresh = any(context.present(peer) and peer not in self.tried for peer in table.custodians)
         span = FIRST_CHALLENGE_MS if fresh else CHALLENGE_MS
         self.at = Millis(now + span // 2 + self._drawn(b"at", span))
         return True
 
-    def choose(
-        self, blobs: Mapping[PeerId, Sequence[Digest]], now: Millis
-    ) -> tuple[Digest, PeerId] | None:
-        """Whom to ask, and for what: ``blobs`` are those that each keeper here should have.
+    def _comparable(
+        self, table: ReplicaTable, copies: LocalCopies, context: CustodyContext
+    ) -> Candidates:
+        """Return by connected keeper the blobs that this node has too: kept, or voted for."""
+        settlement = context.settlement
+        if settlement.judge:
+            digests = [d for d in (*table.inputs, *table.outputs) if d in table.claimed]
+        else:
+            voted = [
+                digest
+                for digest, numbers in table.outputs.items()
+                if digest in table.claimed
+                and any(self.me in settlement.units[number].votes for number in numbers)
+                and self.me in table.voters(settlement, digest)
+            ]
+            digests = [*{*(d for d in copies.mine if d not in copies.unsure), *voted}]
+        blobs: dict[PeerId, list[Digest]] = {}
+        for digest in sorted(digests):
+            for peer in table.claimed.get(digest, ()):
+                skipped = peer == self.me or peer in self.probing or table.caught(digest, peer)
+                if context.present(peer) and not skipped:
+                    blobs.setdefault(peer, []).append(digest)
+        return blobs
 
-        First who is to be asked again, then who is doubted, then who was not asked for longest.
-        """
+    def _choose(
+        self, table: ReplicaTable, blobs: Candidates, now: Millis
+    ) -> list[tuple[Digest, PeerId]]:
+        """Choose at most one challenge: a repeat, else a doubted keeper, else the least recent."""
         again, self.again = self.again, None
         if again is not None and again[0] in blobs.get(again[1], ()):
             digest, peer = again
         elif blobs:
-            doubted = [peer for peer in blobs if self.liars.get(peer)]
+            doubted = [peer for peer in blobs if table.liars.get(peer)]
             peer = min(doubted or blobs, key=lambda p: (self.tried.get(p, -1), p))
             digest = blobs[peer][self._drawn(b"which", len(blobs[peer]))]
         else:
-            return None
+            return []
         self.tried[peer] = now
-        return digest, peer
+        return [(digest, peer)]
 
-    def answered(self, digest: Digest, peer: PeerId, verdict: str, now: Millis) -> bool:
-        """A keeper showed its piece, or did not; whether it is believed in nothing any more."""
+    def answered(
+        self, table: ReplicaTable, digest: Digest, peer: PeerId, verdict: str, now: Millis
+    ) -> bool:
+        """Record a verdict; return whether it discredits the keeper altogether."""
         key = (digest, peer)
         if verdict == GOOD:
-            self.failed.pop(key, None)
-            self.passed.setdefault(peer, {})[digest] = True
+            table.failed.pop(key, None)
+            table.passed.setdefault(peer, {})[digest] = True
             self.probing.pop(peer, None)
             return False
         self.probing[peer] = Millis(now + AGAIN_MS)
         if verdict not in (ABSENT, WRONG):
             return False
-        failures = ABSENT_MAX if verdict == WRONG else self.failed.get(key, 0) + 1
-        self.failed[key] = min(ABSENT_MAX, failures)
-        # Who failed is asked once more before it counts as gone; who is, for other blobs.
+        failures = ABSENT_MAX if verdict == WRONG else table.failed.get(key, 0) + 1
+        table.failed[key] = min(ABSENT_MAX, failures)
+        # After a first failure the challenge is repeated; after the last, other blobs are tried.
         self.at = Millis(now + AGAIN_MS)
-        if self.failed[key] < ABSENT_MAX:
+        if table.failed[key] < ABSENT_MAX:
             self.again = key
             return False
-        self.liars[peer] = self.liars.get(peer, 0) + 1
-        return self.discredited(peer)
+        table.liars[peer] = table.liars.get(peer, 0) + 1
+        return table.discredited(peer)
 
     def _drawn(self, what: bytes, below: int) -> int:
-        """A number below ``below``, by this node's private coin."""
-        turn = self.turn.to_bytes(8, "big")
-        seed = hashlib.sha256(b"custody:" + what + self.sampling_secret + self.me + turn).digest()
+        """Draw a number below ``below`` from the sampling secret."""
+        draw = self.draws.to_bytes(8, "big")
+        seed = hashlib.sha256(b"custody:" + what + self.sampling_secret + self.me + draw).digest()
         return int.from_bytes(seed[:8], "big") % max(1, below)

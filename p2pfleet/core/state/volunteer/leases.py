@@ -29,7 +29,7 @@ class Held(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Steal(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A stolen unit's ``earlier`` claimants; after its sync, the peers that can only be ``later``."""
+    """A stolen unit's ``earlier`` claimants; after its sync, those who can only be ``later``."""
 
     earlier: tuple[PeerId, ...] | None = None
     later: tuple[PeerId, ...] = ()

@@ -19,7 +19,7 @@ from p2pfleet.core.state.node import job_registry
 from p2pfleet.core.state.node.handlers import frames as handler
 from p2pfleet.core.state.node.handlers.models import IDLE_MS, RETRY_MS
 from p2pfleet.core.state.peers import membership
-from p2pfleet.core.state.replication.custody import TRIAL_MS
+from p2pfleet.core.state.replication.repair import TRIAL_MS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.names import MAX_MESSAGE_BYTES
@@ -108,7 +108,7 @@ def test_invented_digests_are_neither_challenged_nor_queued_for_review() -> None
     bench.meet(MALLORY)
     invented = tuple(sorted(digest(f"invented {number}") for number in range(200)))
     bench.hear(Voter(MALLORY, job).says(ms.Keep(invented), ms.Keep((PACK,))))
-    assert bench.node.jobs[job].custody.dirty == {}
+    assert bench.node.jobs[job].custody.repair.dirty == {}
     asked = answer(bench, 200_000, {MALLORY: (PACK,)})
     assert len(asked) > 1
     assert {one.digest for one in asked} == {PACK}
@@ -132,7 +132,7 @@ def test_a_volunteer_without_the_blob_challenges_its_keepers_on_the_model(honest
     bench, job = keeping()
     blob = meant_for(4, job.job)
     with_pack(bench, job, blob)
-    bench.node.jobs[job.job].custody.inputs[MODEL] = 1_000
+    bench.node.jobs[job.job].custody.table.inputs[MODEL] = 1_000
     bench.hear(*(Voter(one, job.job).says(ms.Keep((blob,))) for one in (BOB, CAROL, DAVE)))
     has: dict[PeerId, tuple[Digest, ...]] = dict.fromkeys((BOB, CAROL, DAVE), (MODEL,))
     answer(bench, 2 * TRIAL_MS if honest else 10_000, has if honest else {})
@@ -190,7 +190,7 @@ def test_two_publishers_cannot_fill_the_custody_quota_and_named_ones_have_a_rese
         for one in keys(count):
             custody = bench.node.jobs[announce(bench, one)].custody
             while bench.node._has_room(one, 1):
-                custody.used += 1
+                custody.copies.used += 1
         assert bench.node.kept_bytes == 750
         assert bench.node._has_room(PAULA, 250 if named else 125)
 

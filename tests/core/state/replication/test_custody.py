@@ -11,8 +11,8 @@ from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256, cid_
 from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.rules import custody as rule
 from p2pfleet.core.state.replication.challenges import CHALLENGE_MS
-from p2pfleet.core.state.replication.custody import GRACE_MS, PARTED_MS, ROUND_MS
-from p2pfleet.core.state.replication.pacing import DEFER_MS, QUIET_MS
+from p2pfleet.core.state.replication.repair import DEFER_MS, QUIET_MS
+from p2pfleet.core.state.replication.replicas import GRACE_MS, PARTED_MS, ROUND_MS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedManifest
 from tests.core.bench import Bench, entries, execute, only, restarted, working
@@ -83,8 +83,8 @@ def meant_for(position: int, job: JobId, without: tuple[PeerId, ...] = ()) -> Di
 def with_pack(bench: Bench, job: VerifiedManifest, blob: Digest, length: int = 500) -> None:
     """Let the job's pack be this one, whether or not the node had begun to fetch the other."""
     custody = bench.node.jobs[job.job].custody
-    custody.fetching, custody.used = {}, sum(custody.mine.values())
-    custody.inputs, custody.concerning = {blob: length}, ((), ())
+    custody.copies.fetching, custody.copies.used = {}, sum(custody.copies.mine.values())
+    custody.table.inputs, custody.repair.concerning = {blob: length}, ((), ())
 
 
 def arrive(bench: Bench, job: JobId, told: list[Any]) -> list[Any]:
@@ -115,7 +115,7 @@ def test_who_ranks_lowest_fetches_at_once_and_signs_when_it_has_it() -> None:
     assert not kept(told), "not before it is durable"
     told = arrive(bench, job.job, told) + bench.wait(1_100)
     assert blob in kept(told)
-    assert blob in bench.node.jobs[job.job].custody.mine
+    assert blob in bench.node.jobs[job.job].custody.copies.mine
 
 
 def test_who_stands_behind_waits_for_those_before_it() -> None:
@@ -184,7 +184,7 @@ def test_what_is_missing_after_a_restart_is_dropped_and_the_rest_still_kept() ->
     bench.wait(40_000)
     arrive(bench, job.job, bench.effects)
     bench.wait(1_100)
-    mine = sorted(bench.node.jobs[job.job].custody.mine)
+    mine = sorted(bench.node.jobs[job.job].custody.copies.mine)
     assert set(mine) == {PACK, MODEL}
 
     again = restarted(bench)
@@ -197,7 +197,7 @@ def test_what_is_missing_after_a_restart_is_dropped_and_the_rest_still_kept() ->
     again.tell(ev.BlobFailed(job.job, asked[PACK], "gone"))
     told = again.wait(100)
     assert [entry for entry in entries(told) if isinstance(entry, ms.Drop)] == [ms.Drop((PACK,))]
-    assert list(again.node.jobs[job.job].custody.mine) == [MODEL]
+    assert list(again.node.jobs[job.job].custody.copies.mine) == [MODEL]
     assert again.node.kept_bytes == 1_000, "the length is known again"
 
 
@@ -210,7 +210,7 @@ def test_an_output_is_copied_only_while_the_publisher_is_away() -> None:
     bench, job = keeping()
     certified(bench, job, (BOB, CAROL))
     custody = bench.node.jobs[job.job].custody
-    custody.inputs, custody.concerning = {}, ((), ())
+    custody.table.inputs, custody.repair.concerning = {}, ((), ())
     assert wanted(bench.wait(60_000)) == []
     bench.tell(ev.PeerDisconnected(PAULA))
     told = bench.wait(40_000)
@@ -223,7 +223,7 @@ def test_three_voters_are_copies_enough() -> None:
     bench, job = keeping()
     certified(bench, job, (BOB, CAROL, DAVE))
     custody = bench.node.jobs[job.job].custody
-    custody.inputs, custody.concerning = {}, ((), ())
+    custody.table.inputs, custody.repair.concerning = {}, ((), ())
     bench.tell(ev.PeerDisconnected(PAULA))
     assert wanted(bench.wait(60_000)) == []
 
@@ -289,8 +289,9 @@ def test_a_custodian_gives_an_output_to_nobody_but_the_publisher_also_after_a_re
     assert GOOD in kept(told)
     cid = cid_from_sha256(GOOD)
     for node in (bench.node, restarted(bench).node):
-        assert not node.may_fetch(MALLORY, cid) or node.jobs[job.job].custody.may_have(
-            node.jobs[job.job].settlement, MALLORY, GOOD
+        custody = node.jobs[job.job].custody
+        assert not node.may_fetch(MALLORY, cid) or custody.repair.may_have(
+            custody.table, node.jobs[job.job].settlement, MALLORY, GOOD
         )
         assert node.may_fetch(PAULA, cid)
         assert node.may_fetch(MALLORY, manifest().model), "inputs are for everybody"
@@ -430,14 +431,17 @@ def deferring() -> tuple[Bench, JobId, Digest]:
     bench, job = keeping(options=RunOptions(full_optimization=True))
     blob = meant_for(0, job.job)
     with_pack(bench, job, blob, LARGE)
-    bench.node.jobs[job.job].custody.shards[blob] = (0,)
+    bench.node.jobs[job.job].custody.table.shards[blob] = (0,)
     return bench, job.job, blob
 
 
 def test_large_packs_are_copied_only_once_the_job_has_lasted_and_then_one_by_one() -> None:
     bench, job, blob = deferring()
     custody = bench.node.jobs[job].custody
-    custody.inputs[digest("another pack")], custody.shards[digest("another pack")] = LARGE, (0,)
+    custody.table.inputs[digest("another pack")], custody.table.shards[digest("another pack")] = (
+        LARGE,
+        (0,),
+    )
     assert wanted(bench.wait(DEFER_MS - 1_000)) == []
     assert wanted(told := bench.wait(2_100)) == [blob]
     assert kept(arrive(bench, job, told) + bench.wait(100)) == [blob]

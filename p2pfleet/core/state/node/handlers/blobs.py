@@ -75,7 +75,7 @@ def _inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list[E
         job.private.opened(event.chosen, event.delegate, own=job.publisher is not None)
     # Only a publisher that writes options sends Leaving, and it cannot reach several shards.
     paced = event.options != PLAIN and job.manifest.shards == 1
-    job.custody.weights = frozenset(blob.sha256 for blob in event.options.weights)
+    job.custody.copies.weights = frozenset(blob.sha256 for blob in event.options.weights)
     job.custody.inputs_known(job.manifest, event.packs, now, paced)
     return advance(node, job, now)
 
@@ -84,9 +84,9 @@ def _leaving(node: NodeState, event: ev.PublisherLeaving, now: Millis) -> list[E
     job = node.jobs.get(event.job)
     if job is None or event.peer != job.manifest.publisher:
         return []
-    job.custody.pacing.hurry()
+    job.custody.repair.pacing.hurry()
     peers = tuple(node.membership.candidates())
-    if job.own and job.options != PLAIN and peers and job.custody.pacing.announces(now):
+    if job.own and job.options != PLAIN and peers and job.custody.repair.pacing.announces(now):
         return [Send(peers, Leaving(job.id))]
     return []
 
@@ -117,7 +117,7 @@ def _blob_failed(node: NodeState, event: ev.BlobFailed, now: Millis) -> list[Eff
     job = node.jobs.get(event.job)
     if job is None:
         return []
-    job.write(job.custody.not_fetched(Digest(event.ref.sha256), now), now)
+    job.write(job.custody.copies.not_fetched(Digest(event.ref.sha256), now), now)
     if job.publisher is not None:
         job.publisher.failed(event.ref, now)
     return []

@@ -45,7 +45,7 @@ def _open_of(node: NodeState, publisher: PeerId) -> bool:
 
 def _keeps_for(node: NodeState, publisher: PeerId) -> bool:
     theirs = (job for job in node.jobs.values() if job.manifest.publisher == publisher)
-    return any(job.custody.mine for job in theirs)
+    return any(job.custody.copies.mine for job in theirs)
 
 
 def due(node: NodeState, now: Millis) -> list[Effect]:

@@ -71,7 +71,7 @@ def _displaced(node: NodeState, new: Job, now: Millis) -> list[Job]:
 
 def unpin(job: Job) -> ShutJob:
     """Stop the runtime's work on a job and let its model and table be evicted."""
-    cids = (cid for cid in _blobs((job,)) if Digest(cid_sha256(cid)) not in job.custody.mine)
+    cids = (cid for cid in _blobs((job,)) if Digest(cid_sha256(cid)) not in job.custody.copies.mine)
     return ShutJob(job.id, keep=True, unpin=tuple(cids))
 
 
@@ -95,7 +95,7 @@ def make_room(node: NodeState, new: Job, now: Millis) -> list[Effect]:
     for job in _displaced(node, new, now):
         if _idle(node, job, now):
             node.openings.rest_until[job.id] = Millis(now + REST_MS)
-        job.write(job.custody.drop_weights(), now)
+        job.write(job.custody.copies.drop_weights(), now)
         left = job.leave(node.me, node.incarnation, now)
         effects.extend(unpin(job) if isinstance(one, ShutJob) else one for one in left)
         if node.consents(job) and job.volunteer is not None:

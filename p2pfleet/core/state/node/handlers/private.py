@@ -27,7 +27,7 @@ def _requested(node: NodeState, event: ev.KeysRequested, now: Millis) -> list[Ef
         return []
     if job.publisher is None:
         return _delegated(node, job, event, now)
-    if job.private is None and job.custody.known:
+    if job.private is None and job.custody.table.known:
         return []  # it is not private
     if job.private is None or job.private.chosen is None:
         # Only others remembered the job, and its table is not here yet: it says who may have keys.

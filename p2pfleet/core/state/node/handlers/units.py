@@ -48,7 +48,7 @@ def _executed(node: NodeState, job: Job, event: ev.UnitExecuted, now: Millis) ->
 
 
 def _arrived(job: Job, event: ev.BlobArrived) -> None:
-    job.custody.fetched(Digest(event.ref.sha256))
+    job.custody.copies.fetched(Digest(event.ref.sha256))
     for number in () if job.publisher is None else job.publisher.arrived(event.ref):
         job.settlement.touched[number] = True
 

@@ -1,0 +1,227 @@
+"""Replica repair: find the blobs that lack copies, and decide whether this node makes one.
+
+Inputs (model, unit table, packs) are replicated from the start, as :class:`Pacing` allows. A
+certified output is held by its voters; other peers take custody of it only while the publisher is
+away and fewer than ``COPIES`` holders remain.
+"""
+
+from __future__ import annotations
+
+from itertools import cycle, islice, takewhile
+
+import msgspec
+
+from p2pfleet.core.model.ids import Digest, Millis, PeerId
+from p2pfleet.core.rules.custody import COPIES, meant, place, wait_ms
+from p2pfleet.core.state.replication.copies import LocalCopies
+from p2pfleet.core.state.replication.replicas import (
+    CustodyContext,
+    ReplicaTable,
+)
+from p2pfleet.core.state.voting.settlement import Settlement
+
+SHORT_MS = 4_000
+AWAY_MS = 5_000
+TRIAL_MS = 30_000
+OUTPUTS_A_LOOK = 512
+INPUTS_A_LOOK = 32
+SLACK = 1
+DEFER_MS = 60_000
+QUIET_MS = 5_000
+SMALL_BYTES = 2**20
+BYTES_A_MS = 1_000
+ANNOUNCE_MS = 2_000
+
+
+class Pacing(msgspec.Struct):
+    """Delays copies of packs, so that they do not compete with the job itself.
+
+    The next large pack may be copied at ``next_at``; with ``None``, all may be at once. No keeper
+    is challenged before ``challenges_at``: a short job is over by then.
+    """
+
+    next_at: Millis | None = None
+    announced_at: Millis | None = None
+    challenges_at: Millis = Millis(0)
+
+    def defer(self, now: Millis) -> None:
+        """Copy nothing large for a while, and slowly after that."""
+        self.next_at, self.challenges_at = Millis(now + DEFER_MS), Millis(now + QUIET_MS)
+
+    def hurry(self) -> None:
+        """Stop pacing, because the publisher is leaving or has left."""
+        self.next_at, self.challenges_at = None, Millis(0)
+
+    def announces(self, now: Millis) -> bool:
+        """Return whether a leaving publisher is to say so again, and if so note that it did."""
+        if self.announced_at is not None and now - self.announced_at < ANNOUNCE_MS:
+            return False
+        self.announced_at = now
+        return True
+
+    def waits(self, length: int, now: Millis) -> bool:
+        """Return whether a copy of ``length`` bytes has to wait."""
+        return self.next_at is not None and length > SMALL_BYTES and now < self.next_at
+
+    def started(self, length: int, now: Millis) -> None:
+        """Count a copy that starts now."""
+        if self.next_at is not None and length > SMALL_BYTES:
+            self.next_at = Millis(now + length // BYTES_A_MS)
+
+
+class ReplicaRepair(msgspec.Struct):
+    """Each scan reviews the next few inputs, from ``cursor`` on, and the ``dirty`` outputs.
+
+    Attributes:
+        todo: The blobs that this node is to fetch.
+        short: Since when a blob has too few copies.
+        waiting: Outputs that are short of copies or on trial, with the time of their last review.
+        offered: How many of the lowest-ranked peers may fetch an output. They are ranked among
+            the volunteers that were ``nearby`` at the last scan; ``entitled`` ones were admitted.
+        away_at: Since when the publisher is away.
+        around: The nearby and the gone peers at the last scan; empty to review all outputs.
+        concerning: The last argument and result of :meth:`_concerned`.
+    """
+
+    pacing: Pacing = msgspec.field(default_factory=Pacing)
+    cursor: int = 0
+    dirty: dict[Digest, bool] = {}
+    todo: list[Digest] = []
+    short: dict[Digest, Millis] = {}
+    waiting: dict[Digest, Millis] = {}
+    offered: dict[Digest, int] = {}
+    nearby: tuple[PeerId, ...] = ()
+    entitled: dict[Digest, dict[PeerId, bool]] = {}
+    away_at: Millis | None = None
+    around: tuple[tuple[PeerId, ...], ...] = ()
+    concerning: tuple[tuple[int, ...], tuple[Digest, ...]] = ((), ())
+
+    def may_have(
+        self, table: ReplicaTable, settlement: Settlement, peer: PeerId, digest: Digest
+    ) -> bool:
+        """Whether a peer's rank entitles it to fetch an output for custody."""
+        if peer in self.entitled.get(digest, ()):
+            return True
+        most = self.offered.get(digest, 0)
+        voters = table.voters(settlement, digest) if most else {}
+        # Keys that only signed a Keep take no rank: enough of them would outrank every volunteer.
+        keepers = (one for one in table.claimed.get(digest, ()) if one in table.passed)
+        others = {*self.nearby, *keepers} - {*voters, table.me}
+        if peer not in others or place(settlement.job, digest, peer, others) >= most:
+            return False
+        self.entitled.setdefault(digest, {})[peer] = (
+            True  # it may fetch the output in several requests
+        )
+        return True
+
+    def scan(self, table: ReplicaTable, copies: LocalCopies, context: CustodyContext) -> None:
+        """Fill ``todo`` with the blobs that this node is to copy now. A publisher copies none."""
+        settlement, now = context.settlement, context.now
+        if settlement.judge:
+            return
+        if not context.away:
+            self.away_at = None
+        elif self.away_at is None:
+            self.away_at = now
+        away = self.away_at is not None and now - self.away_at >= AWAY_MS
+        if away:
+            self.pacing.hurry()
+        self.todo = [digest for digest in copies.unsure if digest not in copies.fetching]
+        inputs = self._concerned(table, context.shards)
+        for digest in islice(
+            cycle(inputs), self.cursor, self.cursor + min(INPUTS_A_LOOK, len(inputs))
+        ):
+            self._review(table, copies, digest, context)
+        self.cursor = (self.cursor + INPUTS_A_LOOK) % max(1, len(inputs))
+        if not away:
+            self.around = ()
+            self.offered.clear()  # peers that are already entitled may finish
+            return
+        self.nearby = tuple(context.volunteers)
+        # The rank that is due rises with time, but not every second.
+        for digest in list(takewhile(lambda d: self.waiting[d] <= now - SHORT_MS, self.waiting)):
+            del self.waiting[digest]
+            self.dirty[digest] = True
+        seen = (self.nearby, tuple(table.gone(now)))
+        if not self.around:
+            self.dirty.update((digest, True) for digest in table.outputs)
+        elif self.around != seen:
+            for before, after in zip(self.around, seen, strict=True):
+                for peer in sorted({*before} ^ {*after}):
+                    self._peer_changed(table, settlement, peer)
+        self.around = seen
+        for digest in list(self.dirty)[:OUTPUTS_A_LOOK]:
+            del self.dirty[digest]
+            if table.lasting(settlement, digest):
+                self._review(table, copies, digest, context, output=True)
+            else:
+                self.short.pop(digest, None)
+                self.offered.pop(digest, None)
+            self.waiting.pop(digest, None)
+            if digest in self.short or now < table.trial_until.get(digest, now):
+                self.waiting[digest] = now
+
+    def _concerned(self, table: ReplicaTable, served: tuple[int, ...]) -> tuple[Digest, ...]:
+        """Return the inputs that the members of the ``served`` shards replicate.
+
+        Otherwise every shard would keep three copies of all inputs of a large job.
+        """
+        if self.concerning[0] != served or not self.concerning[1]:
+            mine = tuple(
+                digest
+                for digest in table.inputs
+                if digest not in table.shards or any(s in served for s in table.shards[digest])
+            )
+            self.concerning = (served, mine)
+        return self.concerning[1]
+
+    def _peer_changed(self, table: ReplicaTable, settlement: Settlement, peer: PeerId) -> None:
+        """Queue the outputs of a peer that came or went for review."""
+        for number in settlement.answered.get(peer, ()):
+            certificate = settlement.units[number].certificate
+            if certificate is not None:
+                self.dirty[certificate.digest] = True
+        if peer in table.custodians:
+            for digest in table.outputs:
+                if peer in table.claimed.get(digest, ()):
+                    self.dirty[digest] = True
+
+    def _review(
+        self,
+        table: ReplicaTable,
+        copies: LocalCopies,
+        digest: Digest,
+        context: CustodyContext,
+        output: bool = False,
+    ) -> None:
+        """Count a blob's copies, and queue it if this node's rank is due to make one."""
+        settlement, now = context.settlement, context.now
+        length = table.length(settlement, digest)
+        if table.claimed.get(digest):
+            table.trial_until.setdefault(digest, Millis(now + TRIAL_MS))
+        holders = table.holders(digest, context)
+        missing = COPIES - len(holders)
+        if missing <= 0:
+            self.short.pop(digest, None)
+        if digest in table.shards and self.pacing.waits(length, now):
+            # Later ranks must not all become due while the first ones wait.
+            self.short.pop(digest, None)
+            return
+        since = self.short.setdefault(digest, now) if missing > 0 else now
+        if output and table.me in holders:
+            voters = table.voters(settlement, digest)
+            wanted = max(1, COPIES - sum(peer in voters for peer in holders))
+            self.offered[digest] = meant(wanted, now - since, length) + SLACK
+        if missing <= 0 or not context.willing or table.me in holders or copies.is_here(digest):
+            return
+        if copies.retry_at.get(digest, 0) > now or any(
+            map(context.busy, table.outputs.get(digest, ()))
+        ):
+            return
+        # A peer whose Keep does not count will write no other: do not wait for it.
+        others = set(context.volunteers).difference(holders, table.claimed.get(digest, ()))
+        before = place(settlement.job, digest, table.me, others)
+        if now - since >= wait_ms(before, missing, length) and copies.fits(digest, length, context):
+            if digest in table.shards:
+                self.pacing.started(length, now)
+            self.todo.append(digest)
