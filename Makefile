@@ -192,8 +192,9 @@ $(HIVEMIND)/.stamp: $(VENV)/.stamp
 	@touch $@
 
 # Exit code 1 if a target is missed. The result is kept in tests/bench/results/bench.json.
-bench: peers $(if $(ARGS),,bench-latency)
-	$(BIN)/python tests/bench/bench.py --write $(ARGS)
+bench: peers
+	$(BIN)/python tests/bench/bench.py --write $(ARGS); status=$$?; \
+	$(if $(ARGS),,$(MAKE) bench-latency &&) exit $$status
 
 bench-latency: fetch
 	$(PYTEST) --latency $(ARGS)

@@ -152,11 +152,12 @@ class Testnet:
         process = psutil.Process(self.client(number).call("ping")["pid"])
         command = process.cmdline()
         os.kill(process.pid, signal.SIGKILL)
-        wait_until("the killed node is gone", lambda: not _runs(process))
+        wait_until("the killed node is gone", lambda: not runs(process))
         return command
 
 
-def _runs(process: psutil.Process) -> bool:
+def runs(process: psutil.Process) -> bool:
+    """Say whether a process has not ended. A zombie has."""
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:

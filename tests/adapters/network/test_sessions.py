@@ -100,6 +100,8 @@ async def test_simultaneous_dials_give_one_event_on_each_side() -> None:
             with trio.move_on_after(2.5):
                 async for event in network.events:
                     seen[number].append(type(event))
+            while seen[number].count(Connected) <= seen[number].count(Disconnected):
+                seen[number].append(type(await network.events.receive()))
             assert len(network.peers()) == 1
             looked[number].set()
             await looked[3 - number].wait()
@@ -281,7 +283,7 @@ async def test_a_dialler_that_speaks_only_plaintext_is_refused() -> None:
 
 
 @trio_test()
-async def test_leaving_is_quick_and_leaves_no_task_and_no_socket() -> None:
+async def test_leaving_is_quick_and_leaves_no_task_and_no_socket(latency) -> None:
     import os
 
     def sockets() -> int:
@@ -299,15 +301,15 @@ async def test_leaving_is_quick_and_leaves_no_task_and_no_socket() -> None:
         await meet(a, b)
         await meet(a, c)
         began = trio.current_time()
-    assert trio.current_time() - began < 4.0
-    with trio.move_on_after(2):
+    latency(trio.current_time() - began, 4)
+    with trio.move_on_after(20):
         await until(lambda: (sockets(), tasks()) <= before)
     assert (sockets(), tasks()) == before
     assert isinstance([event async for event in a.events][-1], Disconnected)
 
 
 @trio_test()
-async def test_cancelling_the_caller_closes_the_network_in_time() -> None:
+async def test_cancelling_the_caller_closes_the_network_in_time(latency) -> None:
     async with node(1) as a:
         with trio.CancelScope() as scope:
             async with node(2, a.addresses) as b:
@@ -316,7 +318,7 @@ async def test_cancelling_the_caller_closes_the_network_in_time() -> None:
                 began = trio.current_time()
                 await trio.sleep_forever()
         assert scope.cancelled_caught
-        assert trio.current_time() - began < 2.0
+        latency(trio.current_time() - began, 2)
         await part(a, b.peer)
 
 

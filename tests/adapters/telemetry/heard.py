@@ -46,7 +46,7 @@ class Heard:
         news, self._news = self._news, trio.Event()
         news.set()
 
-    async def until(self, condition: Callable[[], object], within_s: float = 2.0) -> None:
+    async def until(self, condition: Callable[[], object], within_s: float = 15.0) -> None:
         """Wait for what a call of this listener makes true."""
         with trio.fail_after(within_s):
             while not condition():

@@ -89,22 +89,22 @@ def test_entities_become_sensors_by_their_own_unit(token: Path) -> None:
             telemetry = HomeAssistantTelemetry(source(service.url, token, entities))
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(telemetry.run, heard)
-                await heard.until(lambda: len(heard.said) >= 14, within_s=10)
+                await heard.until(lambda: len(heard.said) >= 14)
                 states["sensor.soc"] = entity("70", "%")
-                await heard.until(lambda: heard.values["state_of_charge_pct"] == 70, within_s=10)
+                await heard.until(lambda: heard.values["state_of_charge_pct"] == 70)
                 assert telemetry.state.connected
                 assert telemetry.state.trouble == ""
 
                 states["sensor.soc"] = entity("70", "W")
-                await heard.until(lambda: heard.values["state_of_charge_pct"] is None, within_s=10)
+                await heard.until(lambda: heard.values["state_of_charge_pct"] is None)
                 await until(lambda: "does not support the unit 'W'" in telemetry.state.trouble)
 
                 del states["sensor.soc"]
                 await until(lambda: "has no sensor.soc" in telemetry.state.trouble)
                 states["sensor.cabin"] = entity("77", "°F")
-                await heard.until(lambda: heard.values["cabin_celsius"] == 25, within_s=10)
+                await heard.until(lambda: heard.values["cabin_celsius"] == 25)
                 states["sensor.cabin"] = entity("68", "°F")
-                await heard.until(lambda: heard.values["cabin_celsius"] == 20, within_s=10)
+                await heard.until(lambda: heard.values["cabin_celsius"] == 20)
 
                 await trio.to_thread.run_sync(token.write_text, "wrong")
                 await until(lambda: "does not accept the token" in telemetry.state.trouble)
@@ -198,7 +198,7 @@ class House:
 
 
 def test_a_node_appears_as_a_device_with_a_switch_that_comes_back(
-    broker: Mosquitto, monkeypatch: pytest.MonkeyPatch
+    broker: Mosquitto, monkeypatch: pytest.MonkeyPatch, latency
 ) -> None:
     house, button = House(broker.port), Publisher(broker.port)
     device_id = random_device_id()
@@ -240,7 +240,7 @@ def test_a_node_appears_as_a_device_with_a_switch_that_comes_back(
             began = time.monotonic()
             device.tell(msgspec.structs.replace(figures, action="run", reason="running"))
             await until(lambda: "running" in house.messages[f"{root}/state"])
-            assert time.monotonic() - began < 2
+            latency(time.monotonic() - began, 2)
             nursery.cancel_scope.cancel()
         await until(lambda: house.messages[f"{root}/available"] == "offline")
 

@@ -248,7 +248,7 @@ def test_this_machine_tells_what_it_can_and_says_what_it_cannot() -> None:
         telemetry = MachineTelemetry(MachineSource(every_s=0.05), own_cpu_s)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(telemetry.run, heard)
-            await heard.until(lambda: heard.values.get("others_cpu_pct") is not None, within_s=10)
+            await heard.until(lambda: heard.values.get("others_cpu_pct") is not None)
             nursery.cancel_scope.cancel()
         assert set(heard.values) <= set(KINDS)
         assert {"is_on_battery", "cpu_celsius", "idle_s", "is_on_wifi"} <= set(heard.values)
@@ -275,7 +275,7 @@ def test_a_kernel_that_knows_no_batteries_silences_nothing_else(
         telemetry = MachineTelemetry(MachineSource(every_s=0.05), lambda: 0.0, places)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(telemetry.run, heard)
-            await heard.until(lambda: "is_metered" in heard.values, within_s=5)
+            await heard.until(lambda: "is_metered" in heard.values)
             nursery.cancel_scope.cancel()
         assert heard.values["is_on_battery"] is False
 
@@ -295,7 +295,7 @@ def test_beside_a_car_the_charge_of_the_machine_is_not_told(tmp_path: Path) -> N
             telemetry = MachineTelemetry(source, lambda: 0.0, places)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(telemetry.run, heard)
-                await heard.until(lambda heard=heard: "is_metered" in heard.values, within_s=5)
+                await heard.until(lambda heard=heard: "is_metered" in heard.values)
                 nursery.cancel_scope.cancel()
             assert heard.values["is_on_battery"] is True
             assert ("state_of_charge_pct" in heard.values) is charge

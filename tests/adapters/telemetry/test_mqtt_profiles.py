@@ -65,7 +65,7 @@ def test_recorded_messages_become_sensors_within_two_seconds(
     assert set(telemetry.state.sensors) == told
 
 
-async def connected(telemetry: MqttTelemetry, within_s: float = 10) -> None:
+async def connected(telemetry: MqttTelemetry, within_s: float = 15) -> None:
     with trio.fail_after(within_s):
         while not telemetry.state.connected:  # noqa: ASYNC110 (its state has no event)
             await trio.sleep(0.005)

@@ -102,13 +102,13 @@ def test_a_last_will_ends_the_signs_of_life(
             assert heard.alive_count["car"] == 0
 
             await send(device, OVMS + "v/e/parktime", "60")
-            await heard.until(lambda: heard.alive_count["car"], within_s=8)
+            await heard.until(lambda: heard.alive_count["car"])
 
             device.vanish()
             await trouble(telemetry, "not connected")
             assert telemetry.state.connected
             await send(await trio.to_thread.run_sync(publisher), OVMS + "v/b/soc", "71")
-            await heard.until(lambda: heard.values["state_of_charge_pct"] == 71, within_s=8)
+            await heard.until(lambda: heard.values["state_of_charge_pct"] == 71)
             assert heard.alive_count["car"] == 1
 
     listens()
@@ -170,7 +170,7 @@ def test_a_tesla_that_lost_its_connection_gives_no_sign_of_life(
 
 
 def test_a_broker_that_is_killed_and_comes_back_is_heard_again_within_two_seconds(
-    broker: Mosquitto, publisher: Make
+    broker: Mosquitto, publisher: Make, latency
 ) -> None:
     first = publisher()
 
@@ -182,9 +182,10 @@ def test_a_broker_that_is_killed_and_comes_back_is_heard_again_within_two_second
 
             first.close()
             await trio.to_thread.run_sync(broker.stop)
-            with trio.fail_after(2):
-                while telemetry.state.connected:  # noqa: ASYNC110
-                    await trio.sleep(0.005)
+            began = trio.current_time()
+            while telemetry.state.connected:  # noqa: ASYNC110
+                await trio.sleep(0.005)
+            latency(trio.current_time() - began, 2)
             assert "127.0.0.1" in telemetry.state.trouble
             assert telemetry.state.advice
             told, alive = len(heard.said), dict(heard.alive_count)
@@ -193,7 +194,9 @@ def test_a_broker_that_is_killed_and_comes_back_is_heard_again_within_two_second
             assert heard.alive_count == alive
 
             await trio.to_thread.run_sync(broker.start)
-            await connected(telemetry, within_s=4)
+            began = trio.current_time()
+            await connected(telemetry)
+            latency(trio.current_time() - began, 4)
             second = await trio.to_thread.run_sync(Publisher, broker.port)
             try:
                 await send(second, TESLAMATE + "battery_level", "59")
@@ -215,7 +218,7 @@ def test_many_messages_at_once_end_with_the_newest_of_each(
             for number in range(500):
                 device._client.publish(TESLAMATE + "battery_level", str(number / 10), qos=0)
             await send(device, TESLAMATE + "battery_level", "99")
-            await heard.until(lambda: heard.values.get("state_of_charge_pct") == 99, within_s=5)
+            await heard.until(lambda: heard.values.get("state_of_charge_pct") == 99)
 
     listens()
 
@@ -350,7 +353,12 @@ def test_a_broker_with_tls_and_a_password(tmp_path: Path, mosquitto_program: Non
         broker.stop()
 
 
-def test_a_node_that_stops_does_not_wait_for_a_broker_that_says_nothing() -> None:
+def test_a_node_that_stops_does_not_wait_for_a_broker_that_says_nothing(
+    monkeypatch: pytest.MonkeyPatch, latency
+) -> None:
+    # Whoever waited for these timeouts would hang.
+    for name in ("CONNECT_S", "ANSWER_S"):
+        monkeypatch.setattr(f"p2pfleet.adapters.telemetry.broker.{name}", 100.0)
     with socket.create_server(("127.0.0.1", 0)) as silent:
 
         @guarded()
@@ -364,7 +372,7 @@ def test_a_node_that_stops_does_not_wait_for_a_broker_that_says_nothing() -> Non
                     await trio.to_thread.run_sync(one.recv, 1)
                     nursery.cancel_scope.cancel()
                     began = trio.current_time()
-            assert trio.current_time() - began < 2
+            latency(trio.current_time() - began, 2)
             assert not telemetry.state.connected
 
         stops(tls=False)

@@ -53,7 +53,7 @@ def told(answerer: Answerer, config: dict[str, Any], count: int = 1) -> tuple[He
             telemetry = TariffTelemetry(source(url=service.url, **config))
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(telemetry.run, heard)
-                await heard.until(lambda: len(heard.tariffs) >= count, within_s=10)
+                await heard.until(lambda: len(heard.tariffs) >= count)
                 nursery.cancel_scope.cancel()
             assert telemetry.state.trouble == ""
             assert telemetry.state.connected
@@ -242,7 +242,7 @@ def test_nobody_is_asked_while_nobody_wants_to_know(monkeypatch: pytest.MonkeyPa
                 assert service.asked == []
                 assert "no preference needs it" in telemetry.state.trouble
                 wanted = True
-                await heard.until(lambda: heard.tariffs, within_s=10)
+                await heard.until(lambda: heard.tariffs)
                 nursery.cancel_scope.cancel()
 
         main()
@@ -292,7 +292,7 @@ def test_a_week_of_ones_own_is_told_without_anybody_to_ask() -> None:
         telemetry = TariffTelemetry(source(**config), lambda: False)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(telemetry.run, heard)
-            await heard.until(lambda: len(heard.tariffs) >= 2, within_s=10)
+            await heard.until(lambda: len(heard.tariffs) >= 2)
             nursery.cancel_scope.cancel()
         assert 1 <= len(heard.tariffs[0].price) <= 2
         assert telemetry.state.sensors == ("price_per_kwh",)
@@ -327,12 +327,12 @@ def test_a_week_follows_a_new_time_zone_and_a_corrected_clock(
         week = source(kind="week", hours=[row], refresh_s=3600)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(TariffTelemetry(week, now=lambda: now).run, heard)
-            await heard.until(lambda: heard.tariffs, within_s=10)
+            await heard.until(lambda: heard.tariffs)
             if change == "zone":
                 monkeypatch.setenv("TZ", "EET-2")
             else:
                 now = datetime(2026, 1, 31, tzinfo=UTC)
-            await heard.until(lambda: len(heard.tariffs) == 2, within_s=10)
+            await heard.until(lambda: len(heard.tariffs) == 2)
             nursery.cancel_scope.cancel()
         hours = [(one.price[0].start_ms - T0) // HOUR for one in heard.tariffs]
         assert hours == [22, 20 if change == "zone" else 30 * 24 + 22]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from tests.e2e.local import (
     p2pfleet,
     publisher,
     running_testnet,
+    runs,
     wait_until,
 )
 
@@ -153,7 +155,7 @@ def test_a_killed_publisher_finishes_its_job_after_its_restart(
 
 
 def test_a_killed_node_leaves_no_child_behind(
-    net: Testnet, owner: NodeProcess, restarts: Restarts, tmp_path: Path
+    net: Testnet, owner: NodeProcess, restarts: Restarts, tmp_path: Path, latency
 ) -> None:
     job = submit(owner, tmp_path, layers=600)
     node = psutil.Process(net.client(1).call("ping")["pid"])
@@ -162,9 +164,9 @@ def test_a_killed_node_leaves_no_child_behind(
         lambda: found if len(found := node.children(recursive=True)) >= 2 else None,
     )
     command = net.kill(1)
-    gone, alive = psutil.wait_procs(children, timeout=2)
-    assert len(gone) == len(children)
-    assert not alive
+    began = time.monotonic()
+    wait_until("its children have ended", lambda: not any(map(runs, children)))
+    latency(time.monotonic() - began, 2)
     restarts.start(command)
     owner.client.call("cancel", job=job)
     assert finished(owner.client, job)["state"] == "cancelled"

@@ -21,7 +21,7 @@ from tests.e2e.small_network import small_network
 pytestmark = pytest.mark.e2e
 
 UNITS = 16
-LEASE_S = 600
+LEASE_S = 600  # longer than all waits of the test together, so no lease runs out
 # Nine seconds of silence are noticed; five more of grace, and its claims do not count any more. The
 # rest is for a busy machine, and still far from the lease's end.
 NOTICED_S = 15.0
@@ -61,7 +61,7 @@ def claims(data_dir: Path, job: str, peer: str) -> tuple[set[int], set[int]]:
 
 
 def test_units_of_a_frozen_volunteer_are_taken_over_within_seconds_and_it_comes_back(
-    tmp_path: Path,
+    tmp_path: Path, latency
 ) -> None:
     with small_network(tmp_path / "net") as network:
         frozen, other = network.volunteer(), network.volunteer()
@@ -76,7 +76,7 @@ def test_units_of_a_frozen_volunteer_are_taken_over_within_seconds_and_it_comes_
                 "its neighbour knows",
                 lambda: frozen.peer not in [row["peer"] for row in other.client.call("peers")],
             )
-            assert time.monotonic() - began < NOTICED_S
+            latency(time.monotonic() - began, NOTICED_S)
             # Volunteers forget a job's frames when it is over; the publisher keeps them.
             kept = network.owner.data_dir
             _, left = claims(kept, job, frozen.peer)
@@ -85,10 +85,10 @@ def test_units_of_a_frozen_volunteer_are_taken_over_within_seconds_and_it_comes_
                 "its neighbour has what it left behind",
                 lambda: left <= claims(kept, job, other.peer)[0],
             )
-            assert time.monotonic() - began < TAKEN_OVER_S
+            latency(time.monotonic() - began, TAKEN_OVER_S)
             view = finished(network.owner.client, job)
             assert (view["settled"], view["failed"]) == (UNITS, 0)
-            assert time.monotonic() - began < LEASE_S / 6
+            latency(time.monotonic() - began, LEASE_S / 6)
         finally:
             frozen.process.send_signal(signal.SIGCONT)
         wait_until("it is back", lambda: frozen.status()["peers"] == 2)

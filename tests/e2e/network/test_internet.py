@@ -81,22 +81,28 @@ def transfer_s(source: Host, target: Host, size: int) -> float:
 
 
 def test_a_link_delays_and_squeezes_what_passes_it_until_its_weather_changes(
-    internet: Internet,
+    internet: Internet, latency
 ) -> None:
     near, far = internet.host("near"), internet.host("far", LinkConditions(latency_ms=60))
-    assert 0.12 <= round_trip_s(near, far) < 0.5
+    delayed = round_trip_s(near, far)
+    assert delayed >= 0.12
+    latency(delayed, 0.5)
     far.change(LinkConditions(bandwidth_mbit=16))
     # Two megabytes a second, less what its queue takes at once.
-    assert 0.4 <= transfer_s(near, far, 10**6) < 10
+    squeezed = transfer_s(near, far, 10**6)
+    assert squeezed >= 0.4
+    latency(squeezed, 10)
     far.change(CLEAR)
-    assert round_trip_s(near, far) < 0.1
+    wait_until(
+        "a round trip is faster than the delay allowed", lambda: round_trip_s(near, far) < 0.1
+    )
 
 
-def test_fast_links_carry_thirty_megabytes_a_second(internet: Internet) -> None:
+def test_fast_links_carry_thirty_megabytes_a_second(internet: Internet, latency) -> None:
     size = 60 * 10**6
     took = transfer_s(internet.host("here"), internet.host("there"), size)
     print(f"{size / took / 1e6:.0f} MB/s between two hosts")
-    assert size / took > 30e6
+    latency(took, size / 30e6)
 
 
 def test_tcp_gets_through_loss_and_the_link_counts_what_it_took(internet: Internet) -> None:

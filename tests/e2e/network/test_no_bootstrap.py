@@ -69,7 +69,9 @@ def seconds_until(what: str, holds: Callable[[], object], since: float) -> float
     return time.monotonic() - since
 
 
-def test_a_restarted_node_finds_its_network_with_every_bootstrap_gone(place: Place) -> None:
+def test_a_restarted_node_finds_its_network_with_every_bootstrap_gone(
+    place: Place, latency
+) -> None:
     first = place.node(place.internet.host("first"), "bootstrap")
     first.start()
     place.write(*first.client.call("status")["addresses"][:1])
@@ -93,11 +95,11 @@ def test_a_restarted_node_finds_its_network_with_every_bootstrap_gone(place: Pla
     print(f"back after {took:.1f} s, of which it took {started:.1f} s to start")
     assert gone not in peers(lost)
     # How long a process takes to start says more about what else runs on the machine.
-    assert took - started < BACK_WITHIN_S
+    latency(took - started, BACK_WITHIN_S)
     wait_until("it knows all of them", lambda: len(peers(lost)) == 2)
 
 
-def test_two_fresh_nodes_on_one_lan_find_each_other(place: Place) -> None:
+def test_two_fresh_nodes_on_one_lan_find_each_other(place: Place, latency) -> None:
     office = [place.node(place.internet.host(name, lan="office")) for name in ("desk", "shelf")]
     stranger = place.node(place.internet.host("elsewhere", lan="attic"))
     with ThreadPoolExecutor() as threads:
@@ -105,12 +107,14 @@ def test_two_fresh_nodes_on_one_lan_find_each_other(place: Place) -> None:
     since = time.monotonic()
     took = seconds_until("they are connected", lambda: peers(office[0]), since)
     print(f"connected {took:.1f} s after both were up")
-    assert took < BACK_WITHIN_S
+    latency(took, BACK_WITHIN_S)
     assert list(peers(office[0])) == [own_id(office[1])]
     assert not peers(stranger)
 
 
-def test_a_node_whose_address_changes_is_back_at_once_and_tells_the_new_one(place: Place) -> None:
+def test_a_node_whose_address_changes_is_back_at_once_and_tells_the_new_one(
+    place: Place, latency
+) -> None:
     hosts = [place.internet.host(name) for name in ("still", "moving")]
     still, moving = (place.node(host) for host in hosts)
     still.start()
@@ -125,5 +129,5 @@ def test_a_node_whose_address_changes_is_back_at_once_and_tells_the_new_one(plac
         "it comes from there", lambda: f"/{ip}/" in peers(still).get(name, ""), since
     )
     print(f"back from its new address after {took:.1f} s")
-    assert took < 15
+    latency(took, 15)
     assert any(f"/{ip}/" in one for one in moving.client.call("status")["addresses"])

@@ -102,7 +102,7 @@ def test_where_single_votes_of_liars_count_the_run_says_what_went_wrong(nothing_
     assert "all processes have stopped" in done.stdout
 
 
-def test_an_interrupted_run_leaves_no_process(nothing_left: Path) -> None:
+def test_an_interrupted_run_leaves_no_process(nothing_left: Path, latency) -> None:
     scenario = nothing_left / "most-lie.toml"
     scenario.write_text(SMALL)
     net = nothing_left / "net"
@@ -123,5 +123,5 @@ def test_an_interrupted_run_leaves_no_process(nothing_left: Path) -> None:
         process.wait()
     assert process.returncode == ExitCode.INTERRUPTED, err
     assert "Traceback" not in err
-    assert time.monotonic() - begin < 30
+    latency(time.monotonic() - begin, 30)
     assert not _processes(net)

@@ -11,7 +11,7 @@ import pytest
 from tests.adapters.telemetry.heard import Publisher
 from tests.adapters.telemetry.mosquitto import Mosquitto, find
 from tests.debian import NoProgram
-from tests.e2e.local import affine_model, inputs, wait_until
+from tests.e2e.local import PATIENCE_S, affine_model, inputs, wait_until
 from tests.e2e.small_network import SmallNetwork, Volunteer, small_network
 
 pytestmark = pytest.mark.e2e
@@ -79,14 +79,14 @@ def many_units(net: SmallNetwork, folder: Path) -> str:
 
 def gone_after_s(car: Volunteer, began: float) -> float:
     while car.children():
-        assert time.monotonic() - began < 10, "children run though somebody drives"
+        assert time.monotonic() - began < PATIENCE_S, "children run though somebody drives"
         time.sleep(0.002)
     return time.monotonic() - began
 
 
 @pytest.mark.parametrize("times", [4, pytest.param(20, marks=pytest.mark.long)])
 def test_who_drives_off_has_no_child_running_a_second_later(
-    tmp_path: Path, broker: Mosquitto, tesla: Tesla, times: int
+    tmp_path: Path, broker: Mosquitto, tesla: Tesla, times: int, latency
 ) -> None:
     with small_network(tmp_path / "net") as net:
         car = net.volunteer(CAR % broker.port)
@@ -118,7 +118,7 @@ def test_who_drives_off_has_no_child_running_a_second_later(
             f"drive-off, {times} times: no child {sorted(took)[times // 2]:.3f} s after the car's"
             f" word (median), {max(took):.3f} s at worst; at most {LIMIT_S:g} s"
         )
-        assert max(took) <= LIMIT_S
+        latency(max(took), LIMIT_S)
 
         # The leases were given back: they run for ten minutes, and the other is done long before.
         other.client.call("resume")

@@ -27,7 +27,7 @@ def joules_of(rows: list[dict[str, Any]], kind: str = "units") -> float:
 
 
 def test_the_energy_of_every_executed_unit_is_found_while_a_node_runs_and_after_a_kill(
-    tmp_path: Path,
+    tmp_path: Path, latency
 ) -> None:
     files = []
     for number in range(UNITS):
@@ -55,7 +55,7 @@ def test_the_energy_of_every_executed_unit_is_found_while_a_node_runs_and_after_
         volunteer.node.kill()
         killed_at = time.monotonic()
         cold = document("energy", "--data-dir", folder)
-        assert time.monotonic() - killed_at < 60
+        latency(time.monotonic() - killed_at, 60)
         assert cold["jobs"] == live["jobs"]
         assert cold["method"] is None
 

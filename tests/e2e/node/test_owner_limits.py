@@ -77,14 +77,6 @@ def state_letter(process: psutil.Process) -> str:
     return stat.rpartition(")")[2].split()[0]
 
 
-def seconds_until(condition: object, began: float, within_s: float) -> float:
-    assert callable(condition)
-    while not condition():
-        assert time.monotonic() - began < within_s
-        time.sleep(0.005)
-    return time.monotonic() - began
-
-
 def test_children_have_the_lowest_priority_there_is(tmp_path: Path) -> None:
     with real_priority(), small_network(tmp_path / "net", checked=False) as net:
         volunteer = net.volunteer()
@@ -121,7 +113,7 @@ def test_status_shows_the_limits(net: SmallNetwork) -> None:
 
 
 def test_a_pause_freezes_within_a_second_and_others_finish_the_unit(
-    net: SmallNetwork, tmp_path: Path
+    net: SmallNetwork, tmp_path: Path, latency
 ) -> None:
     lease_s = 5
     before = net.records()
@@ -135,7 +127,8 @@ def test_a_pause_freezes_within_a_second_and_others_finish_the_unit(
     ) as command:
         assert command.wait(30) == 0
     answered = time.monotonic()
-    seconds_until(lambda: state_letter(child) == "T", answered, 1.0)
+    wait_until("it is frozen", lambda: state_letter(child) == "T")
+    latency(time.monotonic() - answered, 1)
     print(f"frozen {time.monotonic() - began:.3f} s after the command was started")
 
     used = cpu_s(child)
@@ -148,7 +141,9 @@ def test_a_pause_freezes_within_a_second_and_others_finish_the_unit(
         time.sleep(0.05)
 
     # It renewed its claim for the last time before the pause.
-    gone = seconds_until(lambda: is_gone(child), began, lease_s + 3)
+    wait_until("it is killed", lambda: is_gone(child))
+    gone = time.monotonic() - began
+    latency(gone, lease_s + 3)
     print(f"killed {gone:.1f} s after the pause, lease {lease_s} s")
     assert finished(net.owner.client, job)["settled"] == 1
     assert paused.children() == []

@@ -469,9 +469,7 @@ async def test_a_fetch_that_is_cancelled_ends_at_once_and_leaves_no_thread(tmp_p
             with trio.CancelScope() as scope:
                 partial.on_write = lambda: trio.from_thread.run_sync(scope.cancel, trio_token=token)
                 await b.bulk.fetch(partial, [a.peer])
-            began = trio.current_time()
             assert scope.cancelled_caught
-            assert trio.current_time() - began < 1.0
             assert b.bulk._transport._threads.borrowed_tokens == 0
             assert 0 < partial.present <= 1_500_000, "what came is kept"
         finally:

@@ -84,17 +84,20 @@ async def test_five_processes_that_know_one_address_all_find_each_other() -> Non
             assert one.connected == set(names) - {name}
 
 
-@trio_test(30)
-async def test_a_killed_process_is_noticed_at_once_and_a_frozen_one_by_its_silence() -> None:
-    config = msgspec.structs.replace(QUICK, ping_every_s=0.5, ping_timeout_s=1.0)
-    async with node(1, config=config) as a:
-        for how, limit in ((signal.SIGKILL, 2.0), (signal.SIGSTOP, 6.0)):
-            async with child(7, a.addresses[0]) as other:
-                await until(lambda: len(a.peers()) == 1)
-                began = trio.current_time()
-                other.process.send_signal(how)
-                await next_of(a, Disconnected)
-                assert trio.current_time() - began < limit
+@pytest.mark.parametrize(
+    ("how", "ping_every_s", "limit_s"), [(signal.SIGKILL, 3600.0, 2.0), (signal.SIGSTOP, 0.5, 6.0)]
+)
+@trio_test()
+async def test_a_killed_process_is_noticed_at_once_and_a_frozen_one_by_its_silence(
+    how: int, ping_every_s: float, limit_s: float, latency
+) -> None:
+    config = msgspec.structs.replace(QUICK, ping_every_s=ping_every_s, ping_timeout_s=1.0)
+    async with node(1, config=config) as a, child(7, a.addresses[0]) as other:
+        await until(lambda: len(a.peers()) == 1)
+        began = trio.current_time()
+        other.process.send_signal(how)
+        await next_of(a, Disconnected)
+        latency(trio.current_time() - began, limit_s)
 
 
 @trio_test(45)

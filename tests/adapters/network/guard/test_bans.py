@@ -319,7 +319,7 @@ async def test_where_the_banned_come_back_all_wait_a_little_and_nobody_is_locked
 
 
 @trio_test(20)
-async def test_whoever_comes_from_where_nobody_was_banned_does_not_wait() -> None:
+async def test_whoever_comes_from_where_nobody_was_banned_does_not_wait(latency) -> None:
     async with node(1) as victim:
         for _ in range(1000):
             victim._admission._came_back(address_group("10.0.0.7"))
@@ -327,7 +327,7 @@ async def test_whoever_comes_from_where_nobody_was_banned_does_not_wait() -> Non
         async with node(2, victim.addresses) as honest:
             await meet(victim, honest)
         assert victim._admission._returns[b"127.0.0.1"].owe(0) == 0
-        assert trio.current_time() - began < 15
+        latency(trio.current_time() - began, 15)
 
 
 @trio_test(30)

@@ -268,7 +268,7 @@ async def test_who_was_invited_comes_in_with_its_proof_and_without_it_not() -> N
 
 
 @trio_test()
-async def test_a_removed_member_is_parted_from_at_once_and_does_not_come_back() -> None:
+async def test_a_removed_member_is_parted_from_at_once_and_does_not_come_back(latency) -> None:
     gate = Gate(1, 2)
     async with node(1, gate=gate) as a, node(2, a.addresses, gate=Gate(1, 2)) as b:
         await meet(a, b)
@@ -277,7 +277,7 @@ async def test_a_removed_member_is_parted_from_at_once_and_does_not_come_back() 
         a.reconsider()
         await part(a, b.peer)
         await part(b, a.peer)
-        assert trio.current_time() - began < 3
+        latency(trio.current_time() - began, 3)
         await until(lambda: a.refused[NO_MEMBER] >= 2)
         assert a.peers() == ()
 
