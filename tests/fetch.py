@@ -1,4 +1,4 @@
-"""Download what tests need beside Python packages: ``python -m tests.fetch [NAME...]``.
+"""Download the programs and packages that tests need: ``python -m tests.fetch [NAME...]``.
 
 Tests never download these. What cannot be fetched is reported here, and its tests skip.
 """
@@ -10,9 +10,11 @@ from functools import partial
 
 from tests import debian
 from tests.interop import guest
+from tests.packaging import wheels
 
 FETCHERS = {name: partial(debian.fetch, name) for name in ("mosquitto", "nft", "miniupnpd")} | {
-    "js-libp2p": guest.fetch
+    "js-libp2p": guest.fetch,
+    "wheels": wheels.fetch,
 }
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ import httpx
 import pytest
 
 import p2pfleet
+from tests.packaging import wheels
 
 pytestmark = pytest.mark.packaging
 
@@ -64,7 +65,7 @@ def _run(
 
 
 @pytest.fixture(scope="module")
-def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+def online(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     root = tmp_path_factory.mktemp("fresh")
     hidden = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV", "PIP_NO_CACHE_DIR", "MAKEFLAGS")
     return {name: value for name, value in os.environ.items() if name not in hidden} | {
@@ -74,6 +75,15 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
         "UV_CACHE_DIR": str(root / "uv"),
         "PIP_DISABLE_PIP_VERSION_CHECK": "1",
     }
+
+
+@pytest.fixture(scope="module")
+def environment(online: dict[str, str]) -> dict[str, str]:
+    """The same, with the fetched packages in place of the index."""
+    if not wheels.folder().is_dir():
+        pytest.skip("the pinned packages are missing: run `make fetch`")
+    links = dict.fromkeys(("PIP_FIND_LINKS", "UV_FIND_LINKS"), str(wheels.folder()))
+    return online | links | {"PIP_NO_INDEX": "1", "UV_OFFLINE": "1"}
 
 
 @pytest.fixture(scope="module")
@@ -234,9 +244,12 @@ def test_files_of_others_in_the_prefix_are_left_alone(
     assert (tmp_path / name).read_text() == "mine"
 
 
+@pytest.mark.parametrize("source", ["environment", pytest.param("online", marks=pytest.mark.long)])
 def test_uv_with_the_override_runs_the_scikit_learn_example(
-    wheel: Path, environment: dict[str, str], tmp_path: Path
+    wheel: Path, source: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
+    """Online it resolves the newest versions, which can break without a commit of ours."""
+    environment = request.getfixturevalue(source)
     script = CHECKOUT / "nodes" / "publisher" / "scikit_learn.py"
     assert len(script.read_text().splitlines()) < 20
     uv = Path(sys.executable).with_name("uv")

@@ -1,0 +1,45 @@
+"""A folder of the pinned packages, from which the tests of the release install without an index."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.debian import NoProgram
+
+CHECKOUT = Path(__file__).parents[2]
+CACHE = CHECKOUT / ".cache" / "wheels"
+RELEASE, BUILD, DEV = (
+    CHECKOUT / "requirements" / f"{name}.txt" for name in ("release", "build", "dev")
+)
+
+
+def folder() -> Path:
+    """Return the folder for these pins and this Python."""
+    pins = b"".join(path.read_bytes() for path in (RELEASE, BUILD, DEV))
+    return CACHE / hashlib.sha256(pins + sys.version.encode()).hexdigest()[:16]
+
+
+def fetch() -> None:
+    """Download the files that pip would install, unless they are there. Raises NoProgram."""
+    if folder().is_dir():
+        return
+    shutil.rmtree(CACHE, ignore_errors=True)
+    partial = CACHE / "partial"
+    partial.mkdir(parents=True)
+    # A hash in a constraint would make pip demand one for each requirement.
+    versions = CACHE / "versions.txt"
+    versions.write_text("\n".join(re.findall(r"(?m)^\w[^\\\n]*", DEV.read_text())))
+    for wanted in (
+        ["--no-deps", "--require-hashes", "--no-build-isolation", "-r", RELEASE, "-r", BUILD],
+        ["-c", versions, "scikit-learn", "skl2onnx"],
+    ):
+        command = [sys.executable, "-m", "pip", "download", "--quiet", "--dest", partial, *wanted]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        if done.returncode != 0:
+            raise NoProgram(f"pip download failed:\n{done.stderr[-2000:]}")
+    partial.rename(folder())
