@@ -44,7 +44,7 @@ help:
 	@echo 'make lock          regenerate the pins in requirements/ (UPGRADE=1: newest versions)'
 	@echo 'make release       build the wheel and copy its requirements to dist/'
 	@echo 'make setup         create the development environment in .venv'
-	@echo 'make fetch         download the programs that tests need into .cache'
+	@echo 'make fetch         download the programs and packages that tests need into .cache'
 	@echo 'make clean         remove .venv, caches and build output'
 
 # ---- set-up ----------------------------------------------------------------------------------
@@ -111,35 +111,41 @@ format: $(VENV)/.stamp
 	$(BIN)/ruff check --fix
 	$(BIN)/ruff format
 
-# Tests that only compute share out one by one. Tests that start processes go file by file, so that
-# a file's network is started once. pytest exits with 5 when ARGS select none of a group's tests.
-PURE := $(addprefix tests/,core properties spec)
-QUICK := $(addprefix tests/,e2e/test_main_job.py api cli config docs jobs node runtime testnet training \
-    adapters/inputs adapters/meter adapters/store adapters/telemetry)
-SIMULATED := $(addprefix tests/,sim conformance)
-WAITING := $(addprefix tests/,e2e adapters/network interop)
+# Four groups; each test is in one. `make test` runs QUICK, and `make test-rest` runs SIMULATED (it
+# only computes), WAITING (it often waits for processes and timers) and whatever no list names.
+QUICK := $(addprefix tests/,e2e/test_main_job.py api cli config core docs jobs node properties runtime \
+    spec testnet training adapters/inputs adapters/meter adapters/store adapters/telemetry)
+SIMULATED := $(addprefix tests/,sim conformance core/test_chaos.py core/test_cluster.py)
+WAITING := $(addprefix tests/,e2e adapters/network interop adapters/store/test_store_crash.py \
+    cli/dev/test_testnet.py cli/jobs/test_interrupt_prompt.py)
 PYTEST = $(BIN)/python -m pytest -m 'not long and not soak'
-# In the order of tests/conftest.py, which puts the longest files first.
-BY_FILE := -n 2 --dist loadfile --no-loadscope-reorder
+# File by file, so that a file's network starts once. tests/conftest.py puts the longest first.
+BY_FILE := --dist loadfile --no-loadscope-reorder
 ignoring = $(addprefix --ignore=,$(1))
+# pytest exits with 5 when ARGS select none of a group's tests.
+group = { $(PYTEST) --group $(1) $(ARGS) || [ $$? -eq 5 ]; }
 
-# mypy uses one core, so it runs beside the first group and reports after it.
+# mypy runs beside the tests and reports after them. The third worker fills the others' waits.
 test: $(VENV)/.stamp
 	$(RUFF)
 	$(BIN)/python -m tests.fetch mosquitto
 	@mkdir -p build
 	{ $(ANALYSE); } >build/lint.log 2>&1 & lint=$$!; \
-	$(PYTEST) -n auto --dist worksteal --group pure $(PURE) $(ARGS); tests=$$?; \
-	wait $$lint; lint=$$?; cat build/lint.log; \
-	[ $$lint -eq 0 ] && { [ $$tests -eq 0 ] || [ $$tests -eq 5 ]; }
-	$(PYTEST) $(BY_FILE) --group quick $(QUICK) $(ARGS) || [ $$? -eq 5 ]
+	$(call group,quick -n 3 $(BY_FILE) $(QUICK) \
+	    $(call ignoring,$(SIMULATED) $(filter-out tests/e2e,$(WAITING)))); \
+	tests=$$?; wait $$lint; lint=$$?; cat build/lint.log; [ $$lint -eq 0 ] && [ $$tests -eq 0 ]
 
-# Sandboxes run at idle priority, so the tests with real nodes must not run beside CPU-bound ones.
-test-rest: fetch
-	$(PYTEST) -n auto --dist worksteal --group simulated $(SIMULATED) $(ARGS) || [ $$? -eq 5 ]
-	$(PYTEST) $(BY_FILE) --group rest $(call ignoring,$(PURE) $(QUICK) $(SIMULATED) $(WAITING)) \
-	    $(ARGS) || [ $$? -eq 5 ]
-	$(PYTEST) $(BY_FILE) --group waiting $(WAITING) $(call ignoring,$(QUICK)) $(ARGS) || [ $$? -eq 5 ]
+# The simulations take the time that the downloads and the waiting tests leave. The last group runs
+# alone, because it tests sandboxes at idle priority.
+test-rest: $(VENV)/.stamp
+	@mkdir -p build
+	{ nice -n 19 $(PYTEST) --group simulated -n 2 --dist worksteal $(SIMULATED) $(ARGS) \
+	    || [ $$? -eq 5 ]; } >build/simulated.log 2>&1 & simulated=$$!; \
+	$(BIN)/python -m tests.fetch && \
+	$(call group,waiting -n 3 $(BY_FILE) $(WAITING) --ignore=tests/e2e/test_main_job.py); \
+	tests=$$?; wait $$simulated; simulated=$$?; cat build/simulated.log; \
+	[ $$simulated -eq 0 ] && [ $$tests -eq 0 ]
+	$(call group,rest -n 2 $(BY_FILE) $(call ignoring,$(QUICK) $(SIMULATED) $(WAITING)))
 
 test-all: test test-rest
 
@@ -249,5 +255,5 @@ release: $(VENV)/.stamp
 clean:
 	rm -rf $(VENV) dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache \
 	    .cache/interop-js .cache/debian .cache/peers .cache/hivemind .cache/turbo-seti .cache/torch .cache/p2pfleet \
-	    .cache/aarch64 .cache/bench .cache/generation
+	    .cache/aarch64 .cache/wheels .cache/bench .cache/generation
 	find $(wildcard p2pfleet tests testnet protocol) -name __pycache__ -type d -prune -exec rm -rf {} +

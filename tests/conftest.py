@@ -16,6 +16,7 @@ from hypothesis import HealthCheck, settings
 import p2pfleet
 from tests import timeouts
 from tests.durations import Durations
+from tests.foreground import sitecustomize  # noqa: F401 - for nodes in this process
 
 assert p2pfleet.__version__
 

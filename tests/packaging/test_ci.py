@@ -37,6 +37,7 @@ def suite(tmp_path: Path) -> Path:
     (tmp_path / "tests").mkdir()
     for name in ("__init__.py", "conftest.py", "durations.py", "timeouts.py"):
         shutil.copy(CHECKOUT / "tests" / name, tmp_path / "tests")
+    shutil.copytree(CHECKOUT / "tests" / "foreground", tmp_path / "tests" / "foreground")
     for folder in ("e2e", "packaging", "bench", "adapters", "core"):
         (tmp_path / "tests" / folder).mkdir()
         source = f"def test_{folder}():\n    assert True\n"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import os
+import random
 import subprocess
 import sys
 from collections.abc import Callable
@@ -118,7 +119,7 @@ OTHER_PEER = peer_text(peer_of(bytes(32)))
         lambda data: data[:60],
         lambda data: data[:-10],
         lambda data: data * 100,
-        lambda data: os.urandom(200),
+        lambda data: random.Random(1).randbytes(200),
         lambda data: bytes(len(data)),
         lines_changed(lambda lines: lines[1:]),
         lines_changed(lambda lines: [lines[0], lines[1][4:], lines[2]]),

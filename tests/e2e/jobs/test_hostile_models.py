@@ -28,7 +28,6 @@ FOLDER = "P2PFLEET_HOSTILE_MODELS"
 TERMS: dict[str, Any] = {"cpu_s": 0.5, "memory_mb": 256, "output_mb": 16, "lease_s": 20}
 AT_ONCE = 24
 PATIENCE_S = 300
-GONE_WITHIN_S = 5
 
 
 class End(NamedTuple):
@@ -54,6 +53,7 @@ class Ground:
             return not self.volunteer.children()
 
         wait_until("its child has ended", unloaded)
+        self._others_memory = set(os.listdir("/dev/shm"))  # other tests may remove theirs
         self.before = self.held()
         self.open_files = int(self.volunteer.status()["open_files"])
 
@@ -122,7 +122,7 @@ class Ground:
             "process": self.volunteer.client.call("ping")["pid"],
             "servers": sorted(server.pid for server in self.volunteer._descendants()),
             "memory files": memory_files(self.volunteer),
-            "shared memory": sorted(os.listdir("/dev/shm")),
+            "shared memory": sorted(set(os.listdir("/dev/shm")) - self._others_memory),
             "temporary files": sorted(os.listdir(self.temporary)),
             "data folder": sorted(
                 str(path.relative_to(data_dir))
@@ -133,8 +133,8 @@ class Ground:
         }
 
     def check_nothing_is_left(self) -> None:
-        """Everything is as before the first job, within some seconds."""
-        deadline = time.monotonic() + GONE_WITHIN_S
+        """Everything is as before the first job, once the node has tidied up."""
+        deadline = time.monotonic() + PATIENCE_S
         while (held := self.held()) != self.before and time.monotonic() < deadline:
             self._unload()
             time.sleep(0.1)

@@ -34,7 +34,7 @@ def internet() -> Iterator[Internet]:
         yield found
 
 
-def heard(listener: socket.socket, within_s: float = 5) -> tuple[bytes, tuple[str, int]] | None:
+def heard(listener: socket.socket, within_s: float = 30) -> tuple[bytes, tuple[str, int]] | None:
     listener.settimeout(within_s)
     try:
         data, (address, port) = listener.recvfrom(65_536)

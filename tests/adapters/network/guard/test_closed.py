@@ -185,7 +185,7 @@ async def test_a_host_with_a_key_dials_one_without_and_both_live_on() -> None:
 async def test_garbage_before_the_key_does_not_end_a_node() -> None:
     async with node(1, swarm_key=KEY) as a:
         host, port = a.addresses[0].split("/")[2], int(a.addresses[0].split("/")[4])
-        for garbage in (b"", b"\xff" * 50, GREETING, secrets.token_bytes(100_000), bytes(24)):
+        for garbage in (b"", b"\xff" * 50, GREETING, noise(100_000, 1), bytes(24)):
             stream = await trio.open_tcp_stream(host, port)
             try:
                 await stream.send_all(garbage)
