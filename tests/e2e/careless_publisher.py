@@ -89,8 +89,8 @@ def main() -> None:
     )
 
     async def serve(node: RunningNode) -> None:
-        unseen: Any = partial(prepare_unseen, packs=node._packs)
-        node._submitter.prepare = unseen
+        unseen: Any = partial(prepare_unseen, packs=node.job_service.packs)
+        node.job_service.submitter.prepare = unseen
         await trio.sleep_forever()
 
     with_node(config, serve)

@@ -13,7 +13,7 @@ import trio
 from p2pfleet.adapters.store import load_or_create_identity, peer_of
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
+from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.model.puzzle import fits
 from p2pfleet.node import app
@@ -106,24 +106,25 @@ def test_a_node_whose_key_does_not_fit_is_refused_and_its_votes_count_for_nothin
                     await context.__aenter__()
                 try:
                     await refusals.heard["peer"].wait()
-                    job = await publisher.submit(request())
+                    job = (await publisher.job_service.submitter.submit(request())).hex()
                     await refusals.heard["author"].wait()
-                    found = publisher.job(job)
+                    found = await publisher.call("job", job=job)
                     assert found["state"] == "active"
                     assert (found["certified"], found["settled"]) == (0, 0)
-                    connected = [one["peer"] for one in publisher.peers()]
+                    connected = [one["peer"] for one in await publisher.call("peers")]
                     assert connected == [peer_text(stranger_peer)]
-                    assert publisher.status()["peers"] == 0, "connected, but not one of us"
+                    status = await publisher.call("status")
+                    assert status["peers"] == 0, "connected, but not one of us"
                     async with open_node(
                         config(tmp_path / "volunteer", bootstrap=bootstrap)
                     ) as volunteer:
-                        while publisher.job(job)["state"] == "active":
-                            await publisher.wait_changed()
-                        fitting = parse_peer(str(volunteer.status()["peer"]))
+                        while found["state"] == "active":
+                            found = await publisher.call("ended", job=job, wait_s=30)
+                        fitting = volunteer.peer
                         assert fits(NETWORK.terms, fitting)
-                    found = publisher.job(job)
+                    found = await publisher.call("job", job=job)
                     assert (found["state"], found["settled"]) == ("completed", found["units"])
-                    records = {one["peer"] for one in publisher.reputation(None)}
+                    records = {one["peer"] for one in await publisher.call("reputation")}
                     assert peer_text(stranger_peer) not in records
                 finally:
                     await context.__aexit__(None, None, None)

@@ -52,7 +52,7 @@ def test_a_recorded_job_replays_to_the_same_effects(tmp_path: Path) -> None:
     async def main() -> None:
         with trio.fail_after(90):
             async with three_volunteers_and_a_publisher(tmp_path) as publisher:
-                job = await publisher.submit(
+                job = await publisher.job_service.submitter.submit(
                     SubmitRequest(
                         model=str(DIGITS / "digits.onnx"),
                         inputs=(str(DIGITS / "digits.npz"),),
@@ -60,9 +60,10 @@ def test_a_recorded_job_replays_to_the_same_effects(tmp_path: Path) -> None:
                         split="0:200",
                     )
                 )
-                while publisher.job(job)["state"] == "active":
-                    await publisher.wait_changed()
-                assert publisher.job(job)["settled"] == 9
+                found = await publisher.call("job", job=job.hex())
+                while found["state"] == "active":
+                    found = await publisher.call("ended", job=job.hex(), wait_s=30)
+                assert found["settled"] == 9
 
     trio.run(main)
     for name in ("first", "second", "third", "publisher"):
