@@ -29,6 +29,7 @@ from tests.adapters.network.harness import (
     meet,
     next_of,
     node,
+    noise,
     part,
     seed_of,
     trio_test,
