@@ -99,7 +99,7 @@ class Commands(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in _COMMANDS:
-            return None
+            return super().get_command(ctx, cmd_name)
         require_posix()
         module, name = _COMMANDS[cmd_name][0].split(":")
         command = getattr(importlib.import_module(f"p2pfleet.cli.{module}"), name)

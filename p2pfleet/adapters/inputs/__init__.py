@@ -14,7 +14,7 @@ from p2pfleet.adapters.inputs.bundles import (
 from p2pfleet.adapters.inputs.files import MAX_INPUT_BYTES
 from p2pfleet.adapters.inputs.joined import write_joined
 from p2pfleet.adapters.inputs.outputs import outputs_path, read_outputs_file, write_outputs
-from p2pfleet.adapters.inputs.units import Split, parse_split, read_input_file, units_from_files
+from p2pfleet.adapters.inputs.units import Split, parse_split, units_from_files
 
 __all__ = [
     "MAX_INPUT_BYTES",
@@ -25,7 +25,6 @@ __all__ = [
     "describe",
     "outputs_path",
     "parse_split",
-    "read_input_file",
     "read_outputs_file",
     "units_from_files",
     "write_joined",

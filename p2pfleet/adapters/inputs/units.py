@@ -61,21 +61,6 @@ def parse_split(text: str) -> Split:
     return Split(int(match[1]), int(match[2]) if match[2] else 1)
 
 
-def read_input_file(
-    path: Path, signature: ModelSignature, max_bytes: int = MAX_INPUT_BYTES
-) -> dict[str, Array]:
-    """Read all arrays of a file by input name; together they may take ``max_bytes``.
-
-    Raises:
-        P2pfleetError: The file is refused, or is a table with a row that cannot be used.
-    """
-    if holds_table(path):
-        (group,) = Grouping(signature, 0, 0, max_bytes, None, None, ignore).groups(path, 0)
-        return group.take_arrays(signature)
-    with open_input_file(path, signature) as arrays:
-        return read_rows(arrays, None, max_bytes)
-
-
 def units_from_files(
     paths: Iterable[Path],
     signature: ModelSignature,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -13,7 +14,7 @@ from p2pfleet.cli.jobs.destination import FORMAT_NAMES, unused_path
 from p2pfleet.cli.jobs.publication import Submission
 from p2pfleet.cli.jobs.submit import JobSource, launch, named
 from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options
-from p2pfleet.cli.options import Command, common, located
+from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.jobs.submit.request import make_request
@@ -32,8 +33,6 @@ _EPILOG = (
 # With one of these, --output surely does not mean a results folder.
 _OTHER_FORMATS = (".arrow", ".feather", ".h5", ".json", ".npy", ".pkl", ".txt", ".xls", ".xlsx")
 
-_model = click.argument("model", metavar="MODEL")
-_inputs = click.argument("inputs", type=click.Path(path_type=Path), nargs=-1, required=True)
 _column = click.option(
     "--column", metavar="NAME", help="The table's column to read, if there is a choice."
 )
@@ -43,121 +42,38 @@ _max_tokens = click.option(
 )  # fmt: skip
 
 
-def _output(default: str) -> Callable[[Command], Command]:
-    return click.option(
+def task_command(
+    task: type[Task], default: str, text: str, *options: Callable[[Any], Any]
+) -> click.Command:
+    """Build the command of a task, with the arguments and job options that all tasks have.
+
+    Args:
+        task: The task's dataclass. Its kind is the command's name.
+        default: The end of the default output's name, such as ``"labels.csv"``.
+        text: The command's help.
+        *options: A click option for each field of ``task``.
+    """
+
+    @click.option(
         "--output", "to", metavar="FILE|DIR", type=click.Path(path_type=Path),
-        help=f"A {FORMAT_NAMES} file, or a results folder with certificates (default: {default}).",
+        help=f"A {FORMAT_NAMES} file, or a results folder with certificates (default: "
+        f"INPUT-{default}).",
     )  # fmt: skip
+    @job_options(brief=True)
+    @located
+    @common
+    @click.pass_obj
+    def run(
+        output: Output, /, place: DataDir, model: str, inputs: tuple[Path, ...], **given: Any
+    ) -> int:
+        own = {name: given.pop(name) for name in inspect.signature(task).parameters}
+        return _run(output, place, task(**own), model, inputs, Path(default), given)
 
-
-@click.command(cls=PublishingCommand, epilog=_EPILOG)
-@_model
-@_inputs
-@_column
-@_output("INPUT-embeddings.parquet")
-@_max_tokens
-@click.option(
-    "--normalize/--no-normalize", default=None,
-    help="Scale vectors to unit length (default: as the model's configuration says).",
-)  # fmt: skip
-@click.option(
-    "--pooling", type=click.Choice(POOLINGS),
-    help="How token vectors become one vector (default: as the model's configuration says).",
-)  # fmt: skip
-@click.option("--prefix", metavar="TEXT", default="", help="Put TEXT before every text.")
-@job_options(brief=True)
-@located
-@common
-@click.pass_obj
-def embed(
-    output: Output, /, place: DataDir, model: str, inputs: tuple[Path, ...], **options: Any
-) -> int:
-    """Compute a vector for each text in INPUTS.
-
-    MODEL is hf:ORG/NAME, a model folder, or an ONNX file with its tokenizer.json. INPUTS are a
-    table (CSV, TSV, JSONL, parquet), a text file with one text per line, or folders of text files.
-    The output has the input's rows and columns, and the column 'embedding'.
-
-    \b
-    p2pfleet embed hf:Xenova/all-MiniLM-L6-v2 papers.csv --column abstract --local
-    """
-    names = ("column", "max_tokens", "normalize", "pooling", "prefix")
-    task = Embed(**{name: options.pop(name) for name in names})
-    return _run(output, place, task, model, inputs, ("embeddings", ".parquet"), options)
-
-
-@click.command(cls=PublishingCommand, epilog=_EPILOG)
-@_model
-@_inputs
-@click.option(
-    "--top", metavar="N", type=click.IntRange(1), default=1, show_default=True,
-    help="Number of labels for each item.",
-)  # fmt: skip
-@_column
-@_output("INPUT-labels.csv")
-@_max_tokens
-@job_options(brief=True)
-@located
-@common
-@click.pass_obj
-def classify(
-    output: Output, /, place: DataDir, model: str, inputs: tuple[Path, ...], **options: Any
-) -> int:
-    """Label each picture or text in INPUTS.
-
-    MODEL is hf:ORG/NAME, a model folder, or an ONNX file with its config.json. INPUTS are pictures,
-    folders, a table (CSV, TSV, JSONL, parquet), or a text file with one text per line. The output
-    has a row for each item, with its file name or columns, its labels and their scores.
-
-    \b
-    p2pfleet classify ./resnet50/ photos/ --top 3 --output labels.csv --local
-    """
-    task = Classify(**{name: options.pop(name) for name in ("column", "max_tokens", "top")})
-    return _run(output, place, task, model, inputs, ("labels", ".csv"), options)
-
-
-@click.command(cls=PublishingCommand, epilog=_EPILOG)
-@_model
-@_inputs
-@_column
-@_output("INPUT-answers.jsonl")
-@click.option(
-    "--max-tokens", metavar="N", type=int,
-    help=f"The longest answer (default: a batch request's own limit, or {DEFAULT_ANSWER_TOKENS}).",
-)  # fmt: skip
-@click.option(
-    "--temperature", metavar="T", type=float,
-    help="Sample at this temperature (default: that of a batch file, or 0 for greedy decoding).",
-)  # fmt: skip
-@click.option(
-    "--top-p", metavar="P", type=float,
-    help="Sample from the most probable tokens that together have the probability P.",
-)  # fmt: skip
-@click.option("--seed", metavar="N", default=0, show_default=True, help="The seed for sampling.")
-@click.option(
-    "--system", metavar="TEXT", default="", help="A system message for prompts that have none."
-)
-@click.option("--raw", is_flag=True, help="Continue each text as it is, without the chat template.")
-@job_options(brief=True)
-@located
-@common
-@click.pass_obj
-def generate(
-    output: Output, /, place: DataDir, model: str, inputs: tuple[Path, ...], **options: Any
-) -> int:
-    """Answer each prompt in INPUTS with a language model.
-
-    MODEL is hf:ORG/NAME, a model folder, or an ONNX decoder with its tokenizer.json. INPUTS are an
-    OpenAI batch file, a table (CSV, TSV, JSONL, parquet) with a column of prompts or messages, a
-    text file with one prompt per line, or folders of text files. The output has the input's rows
-    and the column 'answer'; a .jsonl output for a batch file has OpenAI's format.
-
-    \b
-    p2pfleet generate ./smollm2/ prompts.jsonl --max-tokens 128 --output answers.jsonl --local
-    """
-    names = ("column", "max_tokens", "temperature", "top_p", "seed", "system", "raw")
-    task = Generate(**{name: options.pop(name) for name in names})
-    return _run(output, place, task, model, inputs, ("answers", ".jsonl"), options)
+    model = click.argument("model", metavar="MODEL")
+    inputs = click.argument("inputs", type=click.Path(path_type=Path), nargs=-1, required=True)
+    for option in reversed((model, inputs, *options)):
+        option(run)
+    return click.command(task.kind, PublishingCommand, help=text, epilog=_EPILOG)(run)
 
 
 def _run(
@@ -166,10 +82,10 @@ def _run(
     task: Task,
     model: str,
     inputs: tuple[Path, ...],
-    default: tuple[str, str],
+    default: Path,
     options: dict[str, Any],
 ) -> int:
-    """Publish ``task``. ``default`` has the last word and suffix of the default output's name."""
+    """Publish ``task``. ``default`` is the end of the default output's name."""
     to = options["to"]
     if to is not None and to.suffix.lower() in _OTHER_FORMATS and not to.is_dir():
         raise usage_error(
@@ -205,7 +121,92 @@ def _run(
         request = make_request(prepared.model, [prepared.inputs], rows=prepared.rows, **terms)
         return {**request, **prepared.fields}
 
-    word, suffix = default
     stem = inputs[0].absolute().stem if len(inputs) == 1 else ""
-    source = JobSource(prepare, inputs, unused_path(f"{stem}-{word}", suffix), always_saves=True)
+    unused = unused_path(f"{stem}-{default.stem}", default.suffix)
+    source = JobSource(prepare, inputs, unused, always_saves=True)
     return launch(output, place, source, **options)
+
+
+embed = task_command(
+    Embed,
+    "embeddings.parquet",
+    """Compute a vector for each text in INPUTS.
+
+    MODEL is hf:ORG/NAME, a model folder, or an ONNX file with its tokenizer.json. INPUTS are a
+    table (CSV, TSV, JSONL, parquet), a text file with one text per line, or folders of text files.
+    The output has the input's rows and columns, and the column 'embedding'.
+
+    \b
+    p2pfleet embed hf:Xenova/all-MiniLM-L6-v2 papers.csv --column abstract --local
+    """,
+    _column,
+    _max_tokens,
+    click.option(
+        "--normalize/--no-normalize", default=None,
+        help="Scale vectors to unit length (default: as the model's configuration says).",
+    ),
+    click.option(
+        "--pooling", type=click.Choice(POOLINGS),
+        help="How token vectors become one vector (default: as the model's configuration says).",
+    ),
+    click.option("--prefix", metavar="TEXT", default="", help="Put TEXT before every text."),
+)  # fmt: skip
+
+classify = task_command(
+    Classify,
+    "labels.csv",
+    """Label each picture or text in INPUTS.
+
+    MODEL is hf:ORG/NAME, a model folder, or an ONNX file with its config.json. INPUTS are pictures,
+    folders, a table (CSV, TSV, JSONL, parquet), or a text file with one text per line. The output
+    has a row for each picture or text, with its file name or columns, its labels and their scores.
+
+    \b
+    p2pfleet classify ./resnet50/ photos/ --top 3 --output labels.csv --local
+    """,
+    click.option(
+        "--top", metavar="N", type=click.IntRange(1), default=1, show_default=True,
+        help="Number of labels for each row.",
+    ),
+    _column,
+    _max_tokens,
+)  # fmt: skip
+
+generate = task_command(
+    Generate,
+    "answers.jsonl",
+    """Answer each prompt in INPUTS with a language model.
+
+    MODEL is hf:ORG/NAME, a model folder, or an ONNX decoder with its tokenizer.json. INPUTS are an
+    OpenAI batch file, a table (CSV, TSV, JSONL, parquet) with a column of prompts or messages, a
+    text file with one prompt per line, or folders of text files. The output has the input's rows
+    and the column 'answer'; a .jsonl output for a batch file has OpenAI's format.
+
+    \b
+    p2pfleet generate ./smollm2/ prompts.jsonl --max-tokens 128 --output answers.jsonl --local
+    """,
+    _column,
+    click.option(
+        "--max-tokens", metavar="N", type=int,
+        help=f"The longest answer (default: a batch request's own limit, or "
+        f"{DEFAULT_ANSWER_TOKENS}).",
+    ),
+    click.option(
+        "--temperature", metavar="T", type=float,
+        help="Sample at this temperature (default: that of a batch file, or 0 for greedy "
+        "decoding).",
+    ),
+    click.option(
+        "--top-p", metavar="P", type=float,
+        help="Sample from the most probable tokens that together have the probability P.",
+    ),
+    click.option(
+        "--seed", metavar="N", default=0, show_default=True, help="The seed for sampling."
+    ),
+    click.option(
+        "--system", metavar="TEXT", default="", help="A system message for prompts that have none."
+    ),
+    click.option(
+        "--raw", is_flag=True, help="Continue each text as it is, without the chat template."
+    ),
+)  # fmt: skip

@@ -163,7 +163,8 @@ def _item(value: object, count: int) -> object:
     """Return the item of a row with ``count`` values, which are a sequence unless it is 1."""
     if count == 1:
         return _present(value)
-    if not isinstance(value, list | tuple | np.ndarray) or len(value) != count:
+    value = value.tolist() if isinstance(value, np.ndarray) else value
+    if not isinstance(value, list | tuple) or len(value) != count:
         return BadItem(f"expected a tuple of {count} values")
     for number, one in enumerate(value, 1):
         if isinstance(_present(one), BadItem):

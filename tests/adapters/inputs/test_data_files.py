@@ -22,12 +22,12 @@ from safetensors.numpy import save_file
 from p2pfleet.adapters.inputs import (
     Split,
     arrays_from_bundle,
-    read_input_file,
     units_from_files,
 )
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import ITEM_BYTES
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
+from tests.adapters.inputs.whole_file import read_input_file
 
 F32 = np.float32
 ROWS = np.arange(60, dtype=F32).reshape(20, 3)

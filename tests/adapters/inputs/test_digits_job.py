@@ -13,13 +13,13 @@ import pytest
 from p2pfleet.adapters.inputs import (
     arrays_from_bundle,
     parse_split,
-    read_input_file,
     read_outputs_file,
     units_from_files,
     write_outputs,
 )
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
+from tests.adapters.inputs.whole_file import read_input_file
 
 JOB = Path(__file__).parents[3] / "testnet" / "jobs" / "digits"
 SIGNATURE = ModelSignature(

@@ -16,10 +16,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from p2pfleet.adapters.inputs import read_input_file
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import ITEM_BYTES
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
+from tests.adapters.inputs.whole_file import read_input_file
 
 X = ModelSignature((TensorSpec("x", "float32", (None, 3)),), ())
 XY = ModelSignature((*X.inputs, TensorSpec("y", "int64", ())), ())

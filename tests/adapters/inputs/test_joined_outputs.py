@@ -15,7 +15,6 @@ from safetensors.numpy import load_file
 from p2pfleet.adapters.inputs import (
     bundle_from_arrays,
     joined,
-    read_input_file,
     result_rows,
     table_writers,
     write_joined,
@@ -23,6 +22,7 @@ from p2pfleet.adapters.inputs import (
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import ITEM_BYTES
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
+from tests.adapters.inputs.whole_file import read_input_file
 
 Arrays = dict[str, np.ndarray]
 

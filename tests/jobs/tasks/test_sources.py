@@ -15,6 +15,7 @@ from PIL import Image
 from p2pfleet import P2pfleetError
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
+from p2pfleet.jobs.tasks.sources import BadItem, read_source
 from tests.jobs.tasks.tiny import picture_model, run, text_model, tokens_of, unit
 
 
@@ -104,3 +105,41 @@ def test_picture_paths_in_a_table_are_relative_to_it(tmp_path: Path) -> None:
 def test_unusable_sources_are_refused(model: Path, source: object, words: str) -> None:
     with pytest.raises(P2pfleetError, match=words):
         run(Embed(), model, source)
+
+
+PAIR = {"--query": "Question", "--passage": "text"}
+UNNAMED = dict.fromkeys(PAIR)
+
+
+def items_of(source: object, columns: dict[str, Any]) -> list[object]:
+    chunks = read_source(source, columns, [], pictures=False)
+    items = [item for chunk in chunks for item in chunk.items]
+    return [str(item) if isinstance(item, BadItem) else item for item in items]
+
+
+def test_several_columns_give_tuples_in_the_order_of_the_options() -> None:
+    table = pa.table({"text": ["a", None, "c"], "id": [1, 2, 3], "question": ["x", "y", "z"]})
+    assert items_of(table, PAIR) == [("x", "a"), "value 2 of 2 is missing", ("z", "c")]
+    (chunk,) = read_source(table, PAIR, [], pictures=False)
+    assert chunk.columns.schema.names == ["text", "id", "question"]
+
+
+def test_an_iterable_gives_several_values_as_tuples() -> None:
+    rows = [("x", "a"), ["y", "b"], "zc", ("x",), (float("nan"), "a"), None, np.array(3)]
+    wrong, missing = "expected a tuple of 2 values", "value 1 of 2 is missing"
+    assert items_of(rows, UNNAMED) == [("x", "a"), ("y", "b"), wrong, wrong, missing, wrong, wrong]
+
+
+@pytest.mark.parametrize(
+    ("source", "columns", "words"),
+    [
+        (pa.table({"question": ["a b"]}), {**PAIR, "--passage": None}, "--passage is needed"),
+        (pa.table({"question": ["a b"]}), PAIR, "no column 'text'"),
+        (pa.table({"question": ["a b"], "text": [1]}), PAIR, "int64.* another with --passage"),
+        ([("x", "a")], PAIR, "--query applies only to a table"),
+        ([Path("a.txt"), Path("b.txt")], UNNAMED, "2 values .* --query and --passage"),
+    ],
+)
+def test_several_columns_are_never_guessed(source: object, columns: Any, words: str) -> None:
+    with pytest.raises(P2pfleetError, match=words):
+        items_of(source, columns)

@@ -12,10 +12,10 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
-from p2pfleet.adapters.inputs import read_input_file
 from p2pfleet.adapters.inputs.tables import grouping, process
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
+from tests.adapters.inputs.whole_file import read_input_file
 
 X = ModelSignature((TensorSpec("x", "float32", (None, 3)),), ())
 CAP_BYTES = 5 * 2**27
