@@ -36,10 +36,11 @@ from p2pfleet.api.local import local_client
 from p2pfleet.api.mapping import MapFutures
 from p2pfleet.api.pending import Parts, PendingUnit
 from p2pfleet.api.tasks import Classification, Status, TaskRows
-from p2pfleet.api.terms import Terms, checked_terms, in_python, merged
+from p2pfleet.api.terms import Terms, checked_terms, in_python
 from p2pfleet.api.trio_client import Items, Job, KnownModel, TrioClient, open_client
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.error_bound import ErrorBound, error_bound_of
+from p2pfleet.jobs.submit.keywords import merged
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.tasks import Task
 from p2pfleet.jobs.tasks.classify import Classify

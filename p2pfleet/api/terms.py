@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-import difflib
 import re
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any, TypedDict
 
-import msgspec
-
-from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.core.model.labels import SUBJECTS
-from p2pfleet.jobs.submit.request import check_max_wrong, make_request
-from p2pfleet.jobs.submit.submission import SubmitRequest, audit_ppm, stop_of
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.jobs.submit.keywords import request_from
 
 
 class Terms(TypedDict, total=False):
@@ -101,86 +95,9 @@ _ARGUMENTS = {
 
 
 def checked_terms(terms: Mapping[str, Any]) -> dict[str, Any]:
-    """The same terms. Raises :class:`P2pfleetError` for a word that is none, for a value of the
-    wrong type, and for terms that contradict each other."""
-    for word in terms:
-        if word not in WORDS:
-            near = difflib.get_close_matches(word, sorted(WORDS), 1)
-            meant = f"Did you mean {near[0]!r}?" if near else "See help(p2pfleet.Terms)."
-            raise usage_error(f"unknown job term {word!r}.", meant)
-    plain = {word: value for word, value in terms.items() if word not in ("exact", "tolerance")}
-    if isinstance(plain.get("max_wrong"), str):
-        plain["max_wrong"] = check_max_wrong(plain["max_wrong"])
-    try:
-        request = msgspec.convert(
-            {"model": "", "inputs": [], "name": "", **plain}, SubmitRequest, strict=True
-        )
-    except msgspec.ValidationError as error:
-        word = str(error).rpartition("`$.")[2].rstrip("`")
-        problem = str(error).partition(" - at")[0]
-        raise usage_error(
-            f"{word} cannot be {terms.get(word)!r}: {problem}.", "See help(p2pfleet.Terms)."
-        ) from error
-    _tolerances(terms.get("tolerance", False))
-    if request.subject not in SUBJECTS:
-        raise usage_error(
-            f"unknown subject {request.subject!r}.", f"Choose one of {', '.join(SUBJECTS)}."
-        )
-    stop_of(request)
-    audit_ppm(request)
+    """Return a copy of ``terms``. Raises :class:`P2pfleetError` if they are invalid."""
+    request_from(terms)
     return dict(terms)
-
-
-def merged(usual: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
-    """``own`` terms, and the ``usual`` ones where they say nothing else."""
-    instead = {
-        "quorum": ("confidence", "assume_faulty"), "confidence": ("quorum",),
-        "audit": ("max_wrong",), "max_wrong": ("audit",),
-    }  # fmt: skip
-    dropped = {word for given in own for word in instead.get(given, ())}
-    return {**{word: usual[word] for word in usual if word not in dropped}, **own}
-
-
-def request_fields(
-    model: Path,
-    inputs: Sequence[Path],
-    terms: Mapping[str, Any],
-    *,
-    name: str | None,
-    split: str | None = None,
-    unit_seconds: float | None = None,
-    columns: Sequence[str] | str | None = None,
-) -> dict[str, Any]:
-    """The fields of a :class:`SubmitRequest`, checked as the command line does it."""
-    others = {word: value for word, value in terms.items() if word != "tolerance"}
-    if "volunteers" in others:
-        others["volunteers"] = ",".join(others["volunteers"]) or None
-    if terms.get("tolerance") is False:
-        others["exact"] = True
-    tolerances = _tolerances(terms.get("tolerance", False))
-    return make_request(
-        model, inputs, name=name, split=split, unit_seconds=unit_seconds, tolerances=tolerances,
-        columns=columns if columns is None or isinstance(columns, str) else ",".join(columns),
-        **others,
-    )  # fmt: skip
-
-
-def _tolerances(asked: Any) -> list[str]:
-    """As ``--tolerance`` has them."""
-    if asked is False:
-        return []
-    if asked is True:
-        return [""]
-    try:
-        return [
-            f"{name}={float(absolute)!r},{float(relative)!r}"
-            for name, (absolute, relative) in asked.items()
-        ]
-    except (AttributeError, TypeError, ValueError) as error:
-        raise usage_error(
-            f"tolerance cannot be {asked!r}.",
-            "Give True, or {'output': (absolute, relative)} as in {'y': (1e-6, 1e-4)}.",
-        ) from error
 
 
 class UnitFailed(P2pfleetError):

@@ -31,9 +31,10 @@ from p2pfleet.api.job import JobWarning, TrioJob
 from p2pfleet.api.link import EmbeddedLink, Link, open_link
 from p2pfleet.api.pending import Outputs, PendingUnit
 from p2pfleet.api.tasks import Classification, Status, TaskRows
-from p2pfleet.api.terms import Terms, checked_terms, for_python, in_python, merged, request_fields
+from p2pfleet.api.terms import Terms, checked_terms, for_python, in_python
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.jobs.results.error_bound import ErrorBound
+from p2pfleet.jobs.submit.keywords import check_complete, merged, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.tasks import Task, prepare_task
 from p2pfleet.jobs.tasks.classify import Classify
@@ -44,6 +45,7 @@ from p2pfleet.ports.sandbox import ModelSignature
 
 _PATHS = (str, os.PathLike)
 _LIMITS = ("memory_mb", "cpu_s", "output_mb")
+_CUT = ("split", "unit_seconds", "columns")
 
 AnyPath = str | os.PathLike[str]
 
@@ -432,20 +434,15 @@ class TrioClient:
         cut: Job | None = None,
         more: Mapping[str, Any] | None = None,
     ) -> dict[str, Any]:
+        fields = {} if cut is None else {word: getattr(cut, word) for word in _CUT}
+        paths = list(map(_expanded, inputs))
         with self._plain():
-            fields = await trio.to_thread.run_sync(
-                lambda: request_fields(
-                    model,
-                    [Path(one).expanduser() for one in inputs],
-                    terms,
-                    name=name,
-                    split=None if cut is None else cut.split,
-                    unit_seconds=None if cut is None else cut.unit_seconds,
-                    columns=None if cut is None else cut.columns,
-                )
+            request = request_from(terms, name=name, **fields)
+            check_complete(request)
+            request = await trio.to_thread.run_sync(
+                partial(with_files, request, model, paths, **more or {})
             )
-            fields.update(more or {})
-            answer: dict[str, Any] = await self._link.call(method, **fields)
+            answer: dict[str, Any] = await self._link.call(method, **request.params())
         for kind in answer.keys() & {"warnings", "notes"}:
             answer[kind] = [for_python(text) for text in answer[kind]]
         return answer
@@ -513,7 +510,11 @@ def _callers_level() -> int:
 
 
 def _path(given: str | os.PathLike[str] | None) -> Path | None:
-    return None if given is None else Path(given).expanduser()
+    return None if given is None else _expanded(given)
+
+
+def _expanded(given: AnyPath) -> Path:
+    return Path(given).expanduser()
 
 
 def _told_apart(inputs: Iterator[Any]) -> tuple[list[AnyPath], Iterator[Arrays | Array]]:

@@ -9,6 +9,10 @@
 from __future__ import annotations
 
 import enum
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 
 import msgspec
 
@@ -98,3 +102,29 @@ class Accept(msgspec.Struct, frozen=True, tag="accept"):
 
 Verdict = Accept | Ignore | Reject
 ACCEPT = Accept()
+
+
+_KEYWORDS = ContextVar("keywords", default=False)
+
+
+def option(name: str, value: object = None) -> str:
+    """Name an option in a message as the caller writes it: ``--cpu-s 9`` or ``cpu_s=9``."""
+    if uses_keywords():
+        return name if value is None else f"{name}={value!r}"
+    flag = "--window" if name == "window_s" else "--" + name.replace("_", "-")
+    return flag if value is None or value is True else f"{flag} {shlex.quote(str(value))}"
+
+
+def uses_keywords() -> bool:
+    """Return whether the current caller is a Python program rather than the command line."""
+    return _KEYWORDS.get()
+
+
+@contextmanager
+def for_caller(*, keywords: bool) -> Iterator[None]:
+    """Choose how :func:`option` names options in this block and the tasks that it starts."""
+    token = _KEYWORDS.set(keywords)
+    try:
+        yield
+    finally:
+        _KEYWORDS.reset(token)

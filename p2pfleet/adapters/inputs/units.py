@@ -67,7 +67,7 @@ def units_from_files(
     split: Split | None = None,
     max_bytes: int = MAX_INPUT_BYTES,
     *,
-    columns: str | None = None,
+    columns: str | tuple[str, ...] | None = None,
     rows: RowIndexWriter | None = None,
     note: Callable[[str], None] = ignore,
 ) -> Iterator[tuple[str, bytes]]:

@@ -120,7 +120,7 @@ def _publish(
     output: Output, network: LocalNetwork, data_dir: Path, folder: Path, deadline: float
 ) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """Publish the digits from ``data_dir``; return the finished job and the peers' records."""
-    from p2pfleet.jobs.submit.submission import SubmitRequest
+    from p2pfleet.jobs.submit.request import SubmitRequest
 
     digits = resource_path("testnet", "jobs", "digits")
     published = publish_here(

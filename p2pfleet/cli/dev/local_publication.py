@@ -23,7 +23,7 @@ from p2pfleet.testnet.cluster import LocalNetwork
 
 if TYPE_CHECKING:
     from p2pfleet.api.link import Link
-    from p2pfleet.jobs.submit.submission import SubmitRequest
+    from p2pfleet.jobs.submit.request import SubmitRequest
 
 CONNECT_TIMEOUT_S = 20.0
 VOLUNTEER_TIMEOUT_S = 60.0
@@ -108,7 +108,7 @@ async def wait_for_volunteers(
 
 async def submit(link: Link, output: Output, request: SubmitRequest) -> str:
     """Publish ``request`` and return the job's id."""
-    answer = await link.call("submit", **msgspec.to_builtins(request))
+    answer = await link.call("submit", **request.params())
     for text in answer["warnings"]:
         output.note(f"warning: {text}")
     output.note(f"published job {answer['job'][:12]}")

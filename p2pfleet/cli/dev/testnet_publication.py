@@ -21,7 +21,7 @@ from p2pfleet.testnet.scenarios.fault_schedule import FaultSchedule
 if TYPE_CHECKING:
     from p2pfleet.api.link import Link
     from p2pfleet.cli.output import Output
-    from p2pfleet.jobs.submit.submission import SubmitRequest
+    from p2pfleet.jobs.submit.request import SubmitRequest
 
 _POLL_S = 0.2
 _COLLECT_S = 60.0

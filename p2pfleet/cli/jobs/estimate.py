@@ -50,7 +50,7 @@ def estimate_lines(found: dict[str, Any]) -> list[str]:
             f"{name:<11}{f'about {text}' if text else 'unknown'}  ({reasons[key]})"
             for key, (name, text) in rows.items()
         ),
-        *(_audit_lines(found) if "quorums" in found else ()),  # an older node reports none
+        *_audit_lines(found),
     ]
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from p2pfleet.cli.hints import without_folder_commands
 from p2pfleet.cli.jobs.destination import Destination, unused_path
@@ -19,7 +19,7 @@ from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
-from p2pfleet.jobs.submit.request import VOLUNTEER_MEMORY_MB
+from p2pfleet.jobs.submit.request import VOLUNTEER_MEMORY_MB, SubmitRequest
 from p2pfleet.node.data_dir import DataDir, join_network, make_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system import usable_cores, usable_memory
@@ -36,10 +36,10 @@ DISK_MB = 2**20
 """No quota in effect: the nodes hold one job, and notice a full disk themselves."""
 
 
-def network_size(terms: Mapping[str, Any], cores: int, memory_mb: int) -> tuple[int, int]:
+def network_size(request: SubmitRequest, cores: int, memory_mb: int) -> tuple[int, int]:
     """Return the number of volunteers, and of slots for each, that suit a job and a machine."""
-    votes = CONFIDENCE_VOLUNTEERS if terms.get("confidence") else terms.get("quorum") or 2
-    parallel = min(cores, memory_mb // (terms.get("memory_mb") or VOLUNTEER_MEMORY_MB))
+    votes = CONFIDENCE_VOLUNTEERS if request.confidence else request.least_votes
+    parallel = min(cores, memory_mb // (request.memory_mb or VOLUNTEER_MEMORY_MB))
     volunteers = max(votes, min(parallel, MAX_VOLUNTEERS))
     return volunteers, max(1, parallel // volunteers)
 
@@ -60,14 +60,14 @@ def temporary_place(interruptions: Interruptions) -> Iterator[DataDir]:
 
 @contextmanager
 def local_volunteers(
-    output: Output, interruptions: Interruptions, place: DataDir, terms: Mapping[str, Any]
+    output: Output, interruptions: Interruptions, place: DataDir, request: SubmitRequest
 ) -> Iterator[None]:
     """Run volunteers beside the temporary ``place``, and make it join their network."""
     memory_mb = usable_memory().total // 2**20
-    volunteers, slots = network_size(terms, usable_cores(), memory_mb)
+    volunteers, slots = network_size(request, usable_cores(), memory_mb)
     network = LocalNetwork(place.folder.parent / "network", lambda _: None)
     # The user owns these volunteers, so they accept any job that the machine can hold.
-    unit_mb = min(2**20, max(memory_mb, VOLUNTEER_MEMORY_MB, terms.get("memory_mb") or 0))
+    unit_mb = min(2**20, max(memory_mb, VOLUNTEER_MEMORY_MB, request.memory_mb or 0))
     limits = f"memory_mb = {unit_mb}\nunit_cpu_s = 86400\ndisk_mb = {DISK_MB}\nmdns = false\n"
     for folder in (place.folder, *map(network.folder, range(volunteers))):
         make_folder(folder)

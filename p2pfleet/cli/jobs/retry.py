@@ -12,13 +12,13 @@ import msgspec
 from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination
 from p2pfleet.cli.jobs.publication import Submission, finish, publish
 from p2pfleet.cli.jobs.session import check_used
+from p2pfleet.cli.jobs.terms import term_option
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode
-from p2pfleet.core.model.job import BUDGET_MAX
 from p2pfleet.jobs.results.folder import check_results_folder
+from p2pfleet.jobs.submit.keywords import request_from
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
-from p2pfleet.jobs.submit.request import check_max_wrong
 from p2pfleet.node.data_dir import DataDir
 
 if TYPE_CHECKING:
@@ -27,27 +27,15 @@ if TYPE_CHECKING:
 
 @click.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS))
 @click.argument("job_id", metavar="ID", type=parse_job_text)
-@click.option("--memory-mb", type=click.IntRange(16, 2**20), help="Memory limit per unit, in MiB.")
-@click.option(
-    "--cpu-s", type=click.FloatRange(0.001, 86400), help="CPU time limit per unit, in seconds."
-)
-@click.option(
-    "--output-mb", type=click.IntRange(1, 4096), help="Output size limit per unit, in MiB."
-)
-@click.option(
-    "--lease-s", type=click.FloatRange(1, 86400),
-    help="Seconds a volunteer may hold a unit without returning a result.",
-)  # fmt: skip
-@click.option(
-    "--replicas-max", type=click.IntRange(1, 64), help="Fail a unit after this many replicas."
-)
-@click.option("--audit", metavar="SHARE", type=click.FloatRange(0, 1), help="As for submit.")
-@click.option("--max-wrong", metavar="SHARE", help="As for submit, for the retried units.")
-@click.option("--deadline", metavar="WHEN", help="As for submit (default: none).")
-@click.option(
-    "--budget", type=click.IntRange(1, BUDGET_MAX), metavar="N",
-    help="As for submit (default: none).",
-)  # fmt: skip
+@term_option("memory_mb", help="Memory limit per unit, in MiB.")
+@term_option("cpu_s", help="CPU time limit per unit, in seconds.")
+@term_option("output_mb", help="Output size limit per unit, in MiB.")
+@term_option("lease_s", help="Seconds a volunteer may hold a unit without returning a result.")
+@term_option("replicas_max", help="Fail a unit after this many executions.")
+@term_option("audit", help="As for submit.")
+@term_option("max_wrong", help="As for submit, for the retried units.")
+@term_option("deadline", help="As for submit (default: none).")
+@term_option("budget", help="As for submit (default: none).")
 @click.option("--wait", is_flag=True, help="Wait until the new job ends.")
 @click.option("--wait-for-peers", is_flag=True, help="Wait for volunteers without a time limit.")
 @click.option(
@@ -78,7 +66,9 @@ def retry(
     """
     changes = {name: value for name, value in limits.items() if value is not None}
     if "max_wrong" in changes:
-        changes["max_wrong"] = check_max_wrong(changes["max_wrong"], changes.get("audit"))
+        changes["max_wrong"] = request_from(
+            {w: limits[w] for w in ("max_wrong", "audit")}
+        ).max_wrong
     target = None if to is None else checked_destination(to)
     check_used(place)
     submission = Submission(output=to)

@@ -16,7 +16,13 @@ from p2pfleet.adapters.models import resolve_model
 from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination, unused_path
 from p2pfleet.cli.jobs.estimate import show_estimate
 from p2pfleet.cli.jobs.publication import Submission, finish, publish
-from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options
+from p2pfleet.cli.jobs.terms import (
+    EXIT_CODES,
+    PublishingCommand,
+    job_options,
+    parse_tolerances,
+    parse_volunteers,
+)
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output
 from p2pfleet.config.network_file import NETWORK_FILE
@@ -24,8 +30,9 @@ from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.errors import usage_error
 from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.submit.input_files import input_files
+from p2pfleet.jobs.submit.keywords import check_complete, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
-from p2pfleet.jobs.submit.request import MAX_NAME_CHARS, check_terms, make_request
+from p2pfleet.jobs.submit.request import TERMS, SubmitRequest
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.signals import Interruptions
 
@@ -38,14 +45,14 @@ class JobSource:
     """What differs between the commands that publish a job.
 
     Attributes:
-        prepare: Builds the request. It gets a stack that holds its files until the command ends,
-            the data folder, the terms, and the submission that collects warnings.
+        prepare: Adds the files to a request. It gets a stack that holds them until the command
+            ends, the data folder, the request, and the submission that collects warnings.
         reads: Inputs that ``--output`` must not overwrite.
         default_output: Where results go if they must be saved and ``--output`` is missing.
         always_saves: Wait and save the results even without ``--output`` or ``--local``.
     """
 
-    prepare: Callable[[ExitStack, Path, dict[str, Any], Submission], dict[str, Any]]
+    prepare: Callable[[ExitStack, Path, SubmitRequest, Submission], SubmitRequest]
     reads: Sequence[Path]
     default_output: Path
     always_saves: bool = False
@@ -110,9 +117,9 @@ def submit(
     --output or to the folder MODEL-results.
     """
 
-    def prepare(_: ExitStack, __: Path, terms: dict[str, Any], ___: Submission) -> dict[str, Any]:
+    def prepare(_: ExitStack, __: Path, request: SubmitRequest, ___: Submission) -> SubmitRequest:
         found = resolve_model(model, progress=True)
-        return make_request(found.onnx, inputs, **named(terms, found.name))
+        return with_files(request, found.onnx, inputs, found.name)
 
     default = unused_path(f"{Path(model).name.removesuffix('.onnx')}-results")
     return launch(output, place, JobSource(prepare, input_files(inputs), default), **options)
@@ -130,13 +137,18 @@ def launch(
     wait: bool,
     detach: bool,
     wait_for_peers: bool,
-    **terms: Any,
+    **options: Any,
 ) -> int:
     """Check the options, prepare and publish a job, save its results, and return the exit code."""
     if local:
-        _check_local(place, terms, detach)
-    _check_conflicts(terms, detach, wait or to is not None)
-    check_terms(**terms)
+        _check_local(place, options, detach)
+    terms = {word: options.pop(word, None) for word in TERMS} | {"resume": not anew}
+    terms["tolerance"] = parse_tolerances(terms["tolerance"])
+    if terms["volunteers"] is not None:
+        terms["volunteers"] = parse_volunteers(terms["volunteers"])
+    request = request_from(terms, **options)
+    _check_detach(request, detach, wait or to is not None)
+    check_complete(request)
     saves = (local or source.always_saves) and not detach
     target = None
     if to is not None or saves:
@@ -156,16 +168,18 @@ def launch(
             from p2pfleet.cli.jobs import local_network
 
             place = held.enter_context(local_network.temporary_place(interruptions))
-        request = {**source.prepare(held, place.folder, terms, submission), "resume": not anew}
+        request = source.prepare(held, place.folder, request, submission)
         if local:
-            held.enter_context(local_network.local_volunteers(output, interruptions, place, terms))
+            held.enter_context(
+                local_network.local_volunteers(output, interruptions, place, request)
+            )
         if dry_run:
-            return show_estimate(output, place, request)
+            return show_estimate(output, place, request.params())
         timeout_s = LOCAL_TIMEOUT_S if local else VOLUNTEER_TIMEOUT_S
         try:
             found = publish(
-                output, place, lambda link: link.call("submit", **request), submission, to=target,
-                timeout_s=None if wait_for_peers else timeout_s,
+                output, place, lambda link: link.call("submit", **request.params()), submission,
+                to=target, timeout_s=None if wait_for_peers else timeout_s,
                 wait=wait or wait_for_peers or target is not None,
             )  # fmt: skip
         except BaseException:
@@ -173,12 +187,6 @@ def launch(
                 local_network.rescue_results(output, place, submission.job, target)
             raise
     return finish(output, found, submission, place)
-
-
-def named(terms: dict[str, Any], name: str) -> dict[str, Any]:
-    """Return ``terms`` with ``name`` as the job's name, unless ``--name`` was given."""
-    valid = "".join(char if char.isprintable() else "_" for char in name)[:MAX_NAME_CHARS]
-    return terms if terms["name"] is not None or not valid else {**terms, "name": valid}
 
 
 def _reserve_folder(held: ExitStack, folder: Path) -> None:
@@ -217,19 +225,14 @@ def _check_local(place: DataDir, terms: dict[str, Any], detach: bool) -> None:
             )
 
 
-def _check_conflicts(terms: dict[str, Any], detach: bool, waits: bool) -> None:
+def _check_detach(request: SubmitRequest, detach: bool, waits: bool) -> None:
     if detach and waits:
         raise usage_error(
             "--detach returns before there are results, so it conflicts with --wait and --output.",
             "Remove one of these options. After --detach, 'job results' saves the results.",
         )
-    if detach and terms["private"] and terms["key_delegate"] is None:
+    if detach and request.private and request.key_delegate is None:
         raise usage_error(
             "a private job cannot use --detach without --key-delegate: nobody else has the keys.",
             "Name a peer you trust with all the data, or omit --detach and keep this machine on.",
         )
-    for name in ("key_delegate", "volunteers"):
-        if terms[name] is not None and not terms["private"]:
-            raise usage_error(
-                f"--{name.replace('_', '-')} applies only to a private job.", "Add --private."
-            )

@@ -12,12 +12,13 @@ import click
 
 from p2pfleet.cli.jobs.destination import FORMAT_NAMES, unused_path
 from p2pfleet.cli.jobs.publication import Submission
-from p2pfleet.cli.jobs.submit import JobSource, launch, named
+from p2pfleet.cli.jobs.submit import JobSource, launch
 from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.jobs.submit.request import make_request
+from p2pfleet.jobs.submit.keywords import with_files
+from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.tasks import Task, prepare_task
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import POOLINGS, Embed
@@ -95,8 +96,8 @@ def _run(
     inputs = tuple(path.expanduser() for path in inputs)
 
     def prepare(
-        held: ExitStack, data_dir: Path, terms: dict[str, Any], submission: Submission
-    ) -> dict[str, Any]:
+        held: ExitStack, data_dir: Path, request: SubmitRequest, submission: Submission
+    ) -> SubmitRequest:
         make_folder(data_dir)
         folder = held.enter_context(scratch_folder(data_dir))
         read = 0
@@ -110,16 +111,15 @@ def _run(
         with output.while_busy(lambda: f"preparing: {read:,} rows read" if read else ""):
             source = inputs[0] if len(inputs) == 1 else list(inputs)
             prepared = prepare_task(task, model, source, folder, count)
-        if terms["strict"] and prepared.warnings:
+        if request.strict and prepared.warnings:
             raise P2pfleetError(
                 " ".join(prepared.warnings), "Nothing was published, because of --strict."
             )
         output.note(f"prepared {prepared.count:,} rows as {prepared.units:,} units")
         submission.tell(output, prepared.warnings, prepared.notes)
-        terms = named(terms, prepared.name)
         submission.counts_tokens = prepared.decoding is not None
-        request = make_request(prepared.model, [prepared.inputs], rows=prepared.rows, **terms)
-        return {**request, **prepared.fields}
+        fields = {"rows": str(prepared.rows.absolute()), **prepared.fields}
+        return with_files(request, prepared.model, [prepared.inputs], prepared.name, **fields)
 
     stem = inputs[0].absolute().stem if len(inputs) == 1 else ""
     unused = unused_path(f"{stem}-{default.stem}", default.suffix)

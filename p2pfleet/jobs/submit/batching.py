@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import option
 from p2pfleet.core.model.job import MAX_BATCH, FixedQuorum, StopRule
 from p2pfleet.core.rules.credibility import replicas_missing
 from p2pfleet.core.rules.shards import CROWD
 from p2pfleet.core.rules.terms import batch_for_records
-from p2pfleet.jobs.submit.submission import SubmitRequest, lease_ms, limits_of, stop_of, window_ms
+from p2pfleet.jobs.submit.request import SubmitRequest
+from p2pfleet.jobs.submit.submission import lease_ms, limits_of, stop_of, window_ms
 
 BATCH_US: Final = 2_000_000
 """The CPU time of a full batch: well below the default window for commitments."""
@@ -93,15 +94,6 @@ def first_replicas(stop: StopRule) -> int:
     return replicas_missing({}, 0, stop.faulty_ppm, stop.error_ppb) or stop.replicas_max
 
 
-def check_batch(request: SubmitRequest) -> None:
-    """Raise :class:`P2pfleetError` if the request's batch size is out of range."""
-    if request.batch is not None and not 1 <= request.batch <= MAX_BATCH:
-        raise usage_error(
-            f"A batch of {request.batch} units is out of range.",
-            f"Set --batch to a number from 1 to {MAX_BATCH:,}, or omit it.",
-        )
-
-
 def batch_size(request: SubmitRequest, load: Load, audience: Audience) -> tuple[int, str]:
     """Return the number of items in a batch (1: plain units), and a note or an empty string."""
     if request.batch is not None:
@@ -118,7 +110,8 @@ def batch_size(request: SubmitRequest, load: Load, audience: Audience) -> tuple[
     large = load.items >= LARGE_JOB and gain >= 2
     if size == 1 or audience.gains(gain, stop) or (large and not audience.known(stop)):
         left_out = f"{audience.older} connected volunteers are too old for batches and skip the job"
-        return size, f"{left_out}; --batch 1 includes them" if size > 1 and audience.older else ""
+        note = f"{left_out}; {option('batch', 1)} includes them"
+        return size, note if size > 1 and audience.older else ""
     note = "too few connected volunteers can run batches, so each unit is scheduled on its own"
     return 1, f"{note}, which is slow; ask them to upgrade" if large else ""
 

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import re
 from datetime import datetime
+from typing import TYPE_CHECKING
 
-from p2pfleet.core.errors import usage_error
-from p2pfleet.core.model.job import BUDGET_MAX, PRIORITIES, Effort, FixedQuorum, StopRule
+from p2pfleet.core.errors import option, usage_error
+from p2pfleet.core.model.job import PRIORITIES, Effort, FixedQuorum, StopRule
+
+if TYPE_CHECKING:
+    from p2pfleet.jobs.submit.request import SubmitRequest
 
 YEAR_MS = 366 * 24 * 3600 * 1000
 _SPAN_TEXT = re.compile(
@@ -36,38 +40,26 @@ def deadline_at(text: str, wall_ms: int) -> int:
     except (ValueError, OverflowError, OSError) as error:
         raise usage_error(
             f"{text[:80]!r} is not a valid deadline.",
-            "Write a time span or a date and time, as in --deadline 6h or "
-            "--deadline 2027-03-01T18:00.",
+            "Write a time span such as 6h, or a date and time such as 2027-03-01T18:00.",
         ) from error
     if at <= wall_ms:
         raise usage_error(f"The deadline {text} has passed.", "Use a later one, or omit it.")
     return at
 
 
-def effort_of(
-    priority: str, deadline: str | None, budget: int | None, *, wall_ms: int, expires_ms: int
-) -> Effort:
-    """What a manifest says of it. Raises :class:`P2pfleetError` for what cannot be."""
-    if priority not in PRIORITIES:
-        raise usage_error(
-            f"Unknown priority {priority[:80]!r}.", f"Choose one of {', '.join(PRIORITIES)}."
-        )
-    if budget is not None and not 1 <= budget <= BUDGET_MAX:
-        raise usage_error(
-            f"A budget of {budget} executions is out of range.",
-            f"Set --budget to a number from 1 to {BUDGET_MAX:,}, or omit it.",
-        )
-    at = None if deadline is None else deadline_at(deadline, wall_ms)
+def effort_of(request: SubmitRequest, wall_ms: int, expires_ms: int) -> Effort:
+    """Return a job's effort. Raises :class:`P2pfleetError` if the deadline cannot be kept."""
+    at = None if request.deadline is None else deadline_at(request.deadline, wall_ms)
     if at is not None and at > expires_ms:
         raise usage_error(
             "The deadline is after the job expires.",
-            "Use an earlier deadline, or raise --expires-h (720 at most).",
+            f"Use an earlier deadline, or raise {option('expires_h')} (720 at most).",
         )
-    return Effort(PRIORITIES.index(priority), at, budget)
+    return Effort(PRIORITIES.index(request.priority), at, request.budget)
 
 
 def too_little(effort: Effort, stop: StopRule, units: int) -> str:
-    """Why the budget cannot be enough, whoever comes; empty if it may be."""
+    """Explain why the budget is too small for any volunteers; empty if it may be enough."""
     least = stop.quorum if isinstance(stop, FixedQuorum) else 1
     if effort.budget is None or effort.budget >= units * least:
         return ""

@@ -7,7 +7,8 @@ import hashlib
 import msgspec
 
 from p2pfleet.core.model.ids import Cid, JobId, sha256
-from p2pfleet.jobs.submit.submission import SubmitRequest, comparable
+from p2pfleet.jobs.submit.request import SubmitRequest
+from p2pfleet.jobs.submit.submission import comparable
 
 _NO_TERMS = ("model", "inputs", "resume")
 
@@ -21,8 +22,7 @@ class SameJob(Exception):
 
 
 class Fingerprint:
-    """What makes two requests the same: every input's name and tensors in their order, the model's
-    bytes, and each of the terms. Where the files lie does not matter, nor how they are written."""
+    """A hash of the inputs' names and tensors, the model and the terms; not of any file's path."""
 
     def __init__(self) -> None:
         self._inputs = hashlib.sha256()
@@ -50,6 +50,8 @@ class Fingerprint:
 
     def _hashed(self, request: SubmitRequest, model: Cid, tolerance: str | bool) -> str:
         terms = {**comparable(request), "tolerance": tolerance}
+        if isinstance(request.columns, tuple):  # 0.2.0 stored a list as its text
+            terms["columns"] = ",".join(request.columns)
         for name in _NO_TERMS:
             del terms[name]
         told = msgspec.json.encode(terms, order="sorted")

@@ -15,11 +15,12 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.sandbox.config import own_memory
+from p2pfleet.core.errors import option
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.jobs.submit.limits import BY_FAULT, CPU, MEMORY, MIB, OUTPUT, Resource, Usage
-from p2pfleet.jobs.submit.request import VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB
+from p2pfleet.jobs.submit.request import VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB, SubmitRequest
 from p2pfleet.jobs.submit.ringers import Bench
-from p2pfleet.jobs.submit.submission import LEAST_LIMITS, SubmitRequest, limits_of
+from p2pfleet.jobs.submit.submission import LEAST_LIMITS, limits_of
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, Sandbox, SandboxJob
 from p2pfleet.system import usable_memory
 
@@ -177,13 +178,13 @@ class FittingBench(Bench):
         key = "unit_cpu_s" if one is CPU else "memory_mb"
         if reached == one.of(self._most):
             problem += ", the most that this node gives a unit"
-            remedy = f"raise {key} in its node.toml and {one.option}"
+            remedy = f"raise {key} in its node.toml and {option(one.term)}"
         elif one is MEMORY and reached == self._ceiling:
             problem += ", the most that this machine can spare now"
-            remedy = f"close other programs, or set {one.option}"
+            remedy = f"close other programs, or set {option(one.term)}"
         else:
-            remedy = f"set a higher {one.option}"
-        return problem, f"Make smaller units with --split AXIS:SIZE, or {remedy}."
+            remedy = f"set a higher {option(one.term)}"
+        return problem, f"Make smaller units with {option('split', 'AXIS:SIZE')}, or {remedy}."
 
     async def _loaded(self) -> SandboxJob:
         while True:

@@ -10,21 +10,21 @@ from collections import deque
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from p2pfleet.adapters.inputs import parse_split, units_from_files
 from p2pfleet.adapters.inputs.bundle_file import SUFFIX, is_lent
 from p2pfleet.adapters.inputs.row_index import RowIndexWriter
 from p2pfleet.adapters.inputs.unit_names import UnitNames
-from p2pfleet.core.errors import usage_error
+from p2pfleet.adapters.sandbox.inside.bundle import BadBundle, BundleReader, Entry
+from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.job import MAX_UNITS, UnitTable
 from p2pfleet.core.wire.batches import decode_inputs, encode_batch
 from p2pfleet.jobs.submit.batching import MAX_BATCH_BYTES
 from p2pfleet.jobs.submit.fingerprint import Fingerprint
 from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.packing import Keep, pack, read_input
-from p2pfleet.jobs.submit.samples import Sample, Samples
-from p2pfleet.jobs.submit.submission import SubmitRequest
+from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.runtime.crypto.private_jobs import JobCipher, sealed_length
@@ -33,6 +33,54 @@ AHEAD_BYTES: Final = 64 * 2**20
 AHEAD_ITEMS: Final = 2**17
 
 Named = Generator[tuple[str, bytes], None, None]
+
+
+class Sample(NamedTuple):
+    """One unit of the job, with its input in the clear."""
+
+    number: int
+    name: str
+    inputs: bytes
+
+
+class Samples:
+    """Keeps the ``leading`` units, the largest, and the one with the longest sequences.
+
+    The last two differ when units hold equally many tokens: attention grows with the square of
+    the length. Of equal units the earliest is kept, so a uniform job has no further sample.
+    """
+
+    def __init__(self, leading: int = 1) -> None:
+        self._leading = leading
+        self._first: list[Sample] = []
+        self._best: dict[str, tuple[int, Sample]] = {}
+        self._reader = BundleReader()
+        self._last: list[Entry] = []
+
+    def add(self, sample: Sample) -> None:
+        """Consider the next unit."""
+        if len(self._first) < self._leading:
+            self._first.append(sample)
+        try:
+            entries = self._reader.read(memoryview(sample.inputs))
+        except BadBundle:  # the sandbox will say what is wrong with it
+            return
+        if entries is self._last:
+            return
+        self._last = entries
+        tensors = [(one.stop - one.start, max(one.shape[1:], default=1)) for one in entries]
+        scores = {
+            "largest": sum(size for size, _ in tensors),
+            "longest": sum(size * length for size, length in tensors),
+        }
+        for kind, score in scores.items():
+            if kind not in self._best or score > self._best[kind][0]:
+                self._best[kind] = score, sample
+
+    def chosen(self) -> list[Sample]:
+        """Return the samples in the order of their units."""
+        best = (sample for _, sample in self._best.values())
+        return sorted({sample.number: sample for sample in (*self._first, *best)}.values())
 
 
 class InputFiles:
@@ -184,5 +232,6 @@ def _check_size(name: str, size: int, most_bytes: int) -> None:
         raise usage_error(
             f"The input {name} is {size / 2**20:.0f} MiB; the memory limit per unit is "
             f"{most_bytes // 2**20} MiB.",
-            "Make smaller units with --split AXIS:SIZE, or raise --memory-mb.",
+            f"Make smaller units with {option('split', 'AXIS:SIZE')}, or raise "
+            f"{option('memory_mb')}.",
         )

@@ -12,9 +12,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from p2pfleet.core.errors import option
 from p2pfleet.core.model.job import Limits
-from p2pfleet.jobs.submit.request import VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB
-from p2pfleet.jobs.submit.submission import LEAST_LIMITS, SubmitRequest
+from p2pfleet.jobs.submit.request import VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB, SubmitRequest
+from p2pfleet.jobs.submit.submission import LEAST_LIMITS
 
 MIB: Final = 2**20
 _SIZES_MB: Final = tuple(step << power for power in range(5, 19) for step in (2, 3))
@@ -56,11 +57,6 @@ class Resource(NamedTuple):
     margin: float
     steps: tuple[int, ...]
     usual: int
-
-    @property
-    def option(self) -> str:
-        """The option of ``submit`` that sets it."""
-        return "--" + self.term.replace("_", "-")
 
     def of(self, values: Limits | Usage) -> int:
         """Return its value in ``values``."""
@@ -136,9 +132,9 @@ def shortfall(exceeded: Iterable[Resource], limits: Limits, usage: Usage) -> tup
         problems.append(
             f"it needs about {one.text(need)} of {one.noun}; the limit is {one.text(limit)}"
         )
-        options.append(f"{one.option} {one.fit(need)}")
+        options.append(option(one.term, one.fit(need)))
     return (
         ", and ".join(problems),
-        f"Use {' '.join(options)}, leave the limit out to have it fitted, or make smaller units "
-        "with --split AXIS:SIZE.",
+        f"Use {' and '.join(options)}, leave the limit out to have it fitted, or make smaller "
+        f"units with {option('split', 'AXIS:SIZE')}.",
     )

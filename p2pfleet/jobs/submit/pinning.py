@@ -8,17 +8,15 @@ from __future__ import annotations
 
 from typing import Final
 
+from p2pfleet.core.errors import option
 from p2pfleet.core.model.needs import class_need
 from p2pfleet.jobs.submit.batching import Audience, first_replicas
-from p2pfleet.jobs.submit.submission import SubmitRequest, audit_ppm, stop_of
+from p2pfleet.jobs.submit.request import SubmitRequest
+from p2pfleet.jobs.submit.submission import audit_ppm, stop_of
 
 QUANTISED: Final = "the model is quantised"
 EXACT: Final = "floating-point outputs are compared byte for byte"
 SENSITIVE: Final = "the model amplifies rounding errors beyond the tolerance"
-PINNED: Final = (
-    "volunteers with this machine's numeric class take part (--audit 0 accepts other classes and "
-    "prints no error bound)"
-)
 _REPLACED: Final = "an audit replaces any result that differs from this machine's"
 
 
@@ -41,8 +39,8 @@ def pin_class(
     alike = audience.classes.count(need)
     if not audit_ppm(request):
         return (), (
-            f"{why}. With --audit 0, volunteers of every numeric class take part and no error "
-            "bound is printed; a unit needs volunteers that agree, or is executed here",
+            f"{why}. With {option('audit', 0)}, volunteers of every numeric class take part and no "
+            "error bound is printed; a unit needs volunteers that agree, or is executed here",
         )
     if not own_class:
         return (), (
@@ -56,4 +54,12 @@ def pin_class(
         )
     connected = audience.current + audience.older
     count = f"; that is {alike} of the {connected} connected now" if alike < connected else ""
-    return (need,), (f"{why}. Only {PINNED}{count}",)
+    return (need,), (f"{why}. Only {same_class()}{count}",)
+
+
+def same_class() -> str:
+    """Say who takes part in a job that is pinned to this machine's numeric class."""
+    return (
+        f"volunteers with this machine's numeric class take part ({option('audit', 0)} accepts "
+        "other classes and prints no error bound)"
+    )

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import secrets
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -18,14 +18,14 @@ from typing import Any
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from p2pfleet.adapters.models import store_model
 from p2pfleet.adapters.sandbox.quantisation import is_quantised
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.model.ids import Cid, Digest, JobId, NetworkId, PeerId, cid_of
 from p2pfleet.core.model.job import (
     PLAIN,
-    Confidence,
     Limits,
     PrivateTable,
     RunOptions,
@@ -46,27 +46,24 @@ from p2pfleet.jobs.submit.batching import (
     Audience,
     Load,
     batch_size,
-    check_batch,
 )
 from p2pfleet.jobs.submit.effort import effort_of, too_little
 from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, FittingBench, SpareBench
 from p2pfleet.jobs.submit.generation import trial as generation
-from p2pfleet.jobs.submit.items import InputFiles, Items, all_stored_items, pack_items
+from p2pfleet.jobs.submit.items import InputFiles, Items, Samples, all_stored_items, pack_items
+from p2pfleet.jobs.submit.keywords import check_complete
 from p2pfleet.jobs.submit.limits import MEMORY, OUTPUT, fitted
 from p2pfleet.jobs.submit.packing import parted
 from p2pfleet.jobs.submit.pinning import pin_class
-from p2pfleet.jobs.submit.request import check_seconds
+from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.retry import StoredUnits
-from p2pfleet.jobs.submit.samples import Samples
 from p2pfleet.jobs.submit.sizing import measures, sized, small_units
 from p2pfleet.jobs.submit.submission import (
     LEAST_LIMITS,
-    SubmitRequest,
     audit_notes,
     audit_ppm,
     check_bounds,
-    check_ringers,
     chosen_of,
     delegate_of,
     lease_ms,
@@ -100,13 +97,18 @@ DELEGATE_NOTE = (
 
 
 class PreparedJob(msgspec.Struct, frozen=True):
-    """A manifest whose blobs are all durably in the packs, and the names of its items.
+    """A manifest whose blobs are stored durably, and what the publisher knows beside it.
 
-    ``warnings``: why volunteers may not agree on it; ``notes``: what was not tested, or took long.
-    ``ringers`` and ``ringers_secret`` are what only the publisher knows until the job ends.
-    ``fingerprint`` is equal for what was asked for equally, ``inputs`` for equal inputs. ``split``
-    is how these were cut. ``first`` is what the first item took here. ``needs`` is what the
-    job requires of volunteers. ``max_wrong`` is the error bound that was asked for, if any.
+    Attributes:
+        names: The name of each item.
+        warnings: Reasons why volunteers may not agree.
+        notes: What was chosen, was not tested or took long.
+        ringers: Secret, like ``ringers_secret``, until the job ends.
+        fingerprint: Equal for equal requests; ``inputs`` is equal for equal inputs.
+        split: How the inputs were cut.
+        first: The trial's execution of the first item.
+        needs: What the job requires of volunteers.
+        max_wrong: The error bound that was asked for.
     """
 
     manifest: Manifest
@@ -173,71 +175,145 @@ async def prepare(
         spare: May have a child with the model loaded.
 
     Returns:
-        The draft, with the trial's warnings and notes.
+        The job, with the trial's warnings and notes.
 
     Raises:
         P2pfleetError: The request, the model or an input is invalid.
         SameJob: The request has the fingerprint of an ``unfinished`` job.
     """
+    check_complete(request)
     request = generation.checked(request)
-    limits, stop = limits_of(request), stop_of(request)
-    expires_ms = wall_ms + round(request.expires_h * 3600 * 1000)
-    effort = effort_of(
-        request.priority, request.deadline, request.budget, wall_ms=wall_ms, expires_ms=expires_ms
-    )
-    check_seconds(request.unit_seconds, request.cpu_s)
-    trust = Trust(
-        model_class=request.model_class,
-        # By a fixed quorum all votes count alike, and no snapshot is handed out.
-        snapshot=Digest(snapshot) if snapshot and isinstance(stop, Confidence) else None,
-        audit_ppm=audit_ppm(request),
-        window_ms=window_ms(request),
-    )
-    check_bounds(trust)
-    check_ringers(request)
-    check_batch(request)
-    chosen = chosen_of(request, stop)
     if delegate_of(request) == publisher:
         raise usage_error(
-            "--key-delegate names this node itself.",
+            f"{option('key_delegate')} names this node itself.",
             "Name another machine that stays online while this one is offline.",
         )
-    early = _early_warnings(shortage(stop) if snapshot is None else "", request.strict)
-    salt, keep = secrets.token_bytes(16), partial(_keep, packs, pin=pin)
-    if stored is None:
-        model, weights, notes = await trio.to_thread.run_sync(
-            store_model, Path(request.model), keep
-        )
-    else:
-        weights = options_of(stored.table).weights
-        model, notes = await trio.to_thread.run_sync(packs.read, stored.retried.manifest.model), ()
-    if MEMORY.given(request):
-        _check_model_size(model, weights, limits)
-    lock = JobCipher(secret_of(salt), salt) if request.private else None
-    audience = Audience() if survey is None else await survey(stop, chosen)
-    full = not request.exact and audience.gains(FULL_OPTIMIZATION_GAIN, stop)
-    options = generation.trial_options(request) or RunOptions(full_optimization=full)
-    options = msgspec.structs.replace(options, weights=weights)
-    bench = FittingBench(model, request, sandbox, most, options)
-    if stored is not None:
-        bench.allow_time(max(RETRY_CPU_MS, stored.retried.manifest.limits.cpu_ms))
+    job = _Preparation(request, packs, pin, secret_of, wall_ms)
+    if snapshot is None:
+        job.warn(shortage(job.stop))
     with ExitStack() as cleanup:
-        quantised = await _load(bench, request, model, spare, cleanup)
-        signature = bench.child.signature
-        if measures(request):
-            found = await sized(request, bench, signature)
-            request = msgspec.structs.replace(request, split=found.split)
-            notes += (found.note,)
-        model_cid = await trio.to_thread.run_sync(keep, model)
-        reading = partial(InputFiles, request, signature, rows)
+        await job.read_model(stored)
+        audience = Audience() if survey is None else await survey(job.stop, job.chosen)
+        await job.load(sandbox, audience, most, stored, spare, cleanup)
+        reading = partial(InputFiles, job.request, job.bench.child.signature, rows)
         if unfinished:
-            await trio.to_thread.run_sync(_find_same, reading(), request, model_cid, unfinished)
+            await trio.to_thread.run_sync(_find_same, reading(), job.request, job.cid, unfinished)
         files = reading()
         source = files.read() if stored is None else stored.read(packs, secret_of)
-        samples, trial = Samples(1 if stored is None else RETRY_SAMPLES), Trial(bench, request)
-        own_class = sandbox.report.capability.numeric_class
+        await job.try_and_pack(source, audience, 1 if stored is None else RETRY_SAMPLES, cleanup)
+        await job.finish_table(audience, min(max(1, crowd()), 1_000_000))
+        fingerprint = files.marks.of(job.request, job.cid)
+        await job.fit_limits(files)
+        ringers = await job.trial.ringers(
+            job.request, packs, job.table, job.names, job.keep, job.lock
+        )
+    manifest = await job.manifest(network, publisher, snapshot, ringers.hash)
+    weights = (blob.cid for blob in job.weights)
+    return PreparedJob(
+        manifest,
+        (job.cid, manifest.table, *weights, *job.table.packs, *ringers.blobs),
+        job.names,
+        (*unconfined(sandbox.report), *job.warnings, *job.trial.warnings),
+        (*job.notes, *audit_notes(request, len(job.names)), *job.trial.notes),
+        ringers.ringers,
+        ringers.secret if ringers.ringers else b"",
+        job.table,
+        fingerprint,
+        files.marks.inputs if stored is None else stored.retried.inputs,
+        job.request.split,
+        job.first,
+        job.needs,
+        request.max_wrong,
+    )
+
+
+class _Preparation:
+    """The steps of :func:`prepare`, in their order. Each sets attributes that later ones read."""
+
+    def __init__(
+        self, request: SubmitRequest, packs: Packs, pin: Pin, secret_of: SecretOf, wall_ms: int
+    ) -> None:
+        self.request, self.packs, self.keep = request, packs, partial(_keep, packs, pin=pin)
+        self.wall_ms, self.expires_ms = wall_ms, wall_ms + round(request.expires_h * 3600 * 1000)
+        self.effort = effort_of(request, wall_ms, self.expires_ms)
+        self.stop, self.chosen = stop_of(request), chosen_of(request)
+        self.salt = secrets.token_bytes(16)
+        self.lock = JobCipher(secret_of(self.salt), self.salt) if request.private else None
+        self.warnings: list[str] = []
+        self.notes: list[str] = []
+
+    def warn(self, problem: str) -> None:
+        if problem and self.request.strict:
+            raise usage_error(
+                f"The job was not published: {problem}.",
+                f"Omit {option('strict')} to publish it anyway.",
+            )
+        if problem:
+            self.warnings.append(f"{problem}.")
+
+    async def read_model(self, stored: StoredUnits | None) -> None:
+        if stored is None:
+            self.model, self.weights, notes = await trio.to_thread.run_sync(
+                store_model, Path(self.request.model), self.keep
+            )
+            self.notes += notes
+        else:
+            self.weights = options_of(stored.table).weights
+            cid = stored.retried.manifest.model
+            self.model = await trio.to_thread.run_sync(self.packs.read, cid)
+        _check_model_size(self.model, self.weights, self.request)
+
+    async def load(
+        self,
+        sandbox: Sandbox,
+        audience: Audience,
+        most: Limits,
+        stored: StoredUnits | None,
+        spare: SpareBench | None,
+        cleanup: ExitStack,
+    ) -> None:
+        """Load the model as volunteers will, store it, and find the unit size if asked to."""
+        request = self.request
+        full = not request.exact and audience.gains(FULL_OPTIMIZATION_GAIN, self.stop)
+        options = generation.trial_options(request) or RunOptions(full_optimization=full)
+        options = replace(options, weights=self.weights)
+        bench = self.bench = FittingBench(self.model, request, sandbox, most, options)
+        self.own_class = sandbox.report.capability.numeric_class
+        if stored is not None:
+            bench.allow_time(max(RETRY_CPU_MS, stored.retried.manifest.limits.cpu_ms))
+        try:
+            await bench.start(spare)
+            cleanup.callback(bench.kill)
+            # Only an admitted model can be examined.
+            self.quantised = await trio.to_thread.run_sync(is_quantised, self.model)
+            floats = any(spec.dtype in FLOATS for spec in bench.child.signature.outputs)
+            # Full optimisation changes the last digits by processor: it needs a tolerance.
+            if bench.options.full_optimization and (self.quantised or not floats):
+                bench.options = replace(bench.options, full_optimization=False)
+                await bench.renew()
+        except ExecutionFault as fault:
+            raise cannot_load(request.model, fault, bench) from fault
+        self.needs = bench.child.signature.needs
+        if measures(request):
+            found = await sized(request, bench, bench.child.signature)
+            self.request = replace(request, split=found.split)
+            self.notes.append(found.note)
+        self.cid = await trio.to_thread.run_sync(self.keep, self.model)
+
+    async def try_and_pack(
+        self,
+        source: Generator[tuple[str, bytes], None, None],
+        audience: Audience,
+        leading: int,
+        cleanup: ExitStack,
+    ) -> None:
+        """Run some items, choose the batch size, and pack all items."""
+        request, bench = self.request, self.bench
+        # No axes at all is also how onnxruntime shows an undeclared shape.
+        fixed = all(one.shape and None not in one.shape for one in bench.child.signature.outputs)
+        samples, trial = Samples(leading), Trial(bench, request)
         if request.decoding is not None:
-            trial = generation.GenerationTrial(bench, request, quantised, own_class)
+            trial = generation.GenerationTrial(bench, request, self.quantised, self.own_class)
             samples = trial.prompts
         items = Items(source, samples, bench.most_memory, request.private)
         cleanup.callback(items.close)
@@ -246,130 +322,97 @@ async def prepare(
 
         def choose() -> tuple[int, str]:
             sizes = items.total_bytes, items.largest_bytes, bench.usage.output_bytes
-            # No axes at all is also how onnxruntime shows an undeclared shape.
-            fixed = all(spec.shape and None not in spec.shape for spec in signature.outputs)
             load = Load(len(items.names), *sizes, trial.slowest_us, fixed)
             return batch_size(request, load, audience)
 
         size, note = choose()
-        table = await trio.to_thread.run_sync(pack_items, items, size, keep, lock)
+        table = await trio.to_thread.run_sync(pack_items, items, size, self.keep, self.lock)
         await trial.measure(samples)
         better, remark = choose()
         if _recut(request, size, better):
-            again = all_stored_items(packs, table, size > 1, lock)
-            table = await trio.to_thread.run_sync(pack_items, again, better, keep, lock)
+            again = all_stored_items(self.packs, table, size > 1, self.lock)
+            table = await trio.to_thread.run_sync(pack_items, again, better, self.keep, self.lock)
             size, note = better, remark
-        names, count = items.names, len(items.names)
-        volunteers = min(max(1, crowd()), 1_000_000)
-        shards = shards_of(request, len(table.units), volunteers, size * trial.first_us // 1000)
-        early += _early_warnings(too_little(effort, stop, count), request.strict)
-        table = await trio.to_thread.run_sync(parted, table, salt, shards, packs, keep)
+        self.trial, self.table, self.size, self.names = trial, table, size, items.names
+        self.notes += filter(None, [note])
+
+    async def finish_table(self, audience: Audience, crowd: int) -> None:
+        """Divide the unit table into shards, and add the job's needs and run options to it."""
+        request, trial, size, count = self.request, self.trial, self.size, len(self.names)
+        self.crowd = crowd
+        shards = shards_of(request, len(self.table.units), crowd, size * trial.first_us // 1000)
+        self.warn(too_little(self.effort, self.stop, count))
+        table = await trio.to_thread.run_sync(
+            parted, self.table, self.salt, shards, self.packs, self.keep
+        )
         if request.private:
-            table = PrivateTable(table.packs, table.units, chosen, delegate_of(request))
-        options, execution = msgspec.structs.replace(trial.options, weights=weights), trial.first
+            table = PrivateTable(table.packs, table.units, self.chosen, delegate_of(request))
+            self.notes.append(PRIVATE_NOTE if request.key_delegate is None else DELEGATE_NOTE)
+        options, self.first = replace(trial.options, weights=self.weights), trial.first
         if size > 1:
-            options = msgspec.structs.replace(options, batch=size, items=count)
-            execution = msgspec.structs.replace(execution, cpu_us=trial.first_us + ITEM_OVERHEAD_US)
-        needs = (*signature.needs, *options.needs)
-        cause = await trial.class_dependence(quantised)
-        pinned, class_notes = pin_class(request, cause, own_class, audience, bool(needs))
-        table = with_options(with_needs(table, (*needs, *pinned)), options)
-        raw_table = encode(table)
-        if len(raw_table) > MAX_TABLE_BYTES:
+            options = replace(options, batch=size, items=count)
+            self.first = replace(trial.first, cpu_us=trial.first_us + ITEM_OVERHEAD_US)
+        needs = (*self.needs, *options.needs)
+        cause = await trial.class_dependence(self.quantised)
+        pinned, notes = pin_class(request, cause, self.own_class, audience, bool(needs))
+        self.notes += notes
+        self.needs, self.shards = (*needs, *pinned), shards
+        self.table = with_options(with_needs(table, self.needs), options)
+        self.raw_table = encode(self.table)
+        if len(self.raw_table) > MAX_TABLE_BYTES:
             raise P2pfleetError(
                 f"The job has {len(table.units)} units, too many for one unit table.",
-                "Make larger units with --split AXIS:SIZE, or publish several jobs.",
+                f"Make larger units with {option('split', 'AXIS:SIZE')}, or publish several jobs.",
             )
-        if request.split or request.rows or files.were_cut:
-            await trial.check_rows(quantised)
-        fingerprint = files.marks.of(request, model_cid)
-        request, chosen_limits = fitted(request, bench.usage)
-        small = (
-            small_units(request, count, execution.cpu_ms)
-            if size == 1 and not options.decoding
-            else ()
+
+    async def fit_limits(self, files: InputFiles) -> None:
+        """Test that rows are independent where inputs were cut, then fit the open limits."""
+        if self.request.split or self.request.rows or files.were_cut:
+            await self.trial.check_rows(self.quantised)
+        self.request, notes = fitted(self.request, self.bench.usage)
+        self.notes += (*files.notes, *notes)
+        if self.size == 1 and self.request.decoding is None:
+            self.notes += small_units(self.request, len(self.names), self.first.cpu_ms)
+
+    async def manifest(
+        self, network: NetworkId, publisher: PeerId, snapshot: bytes | None, ringers: Digest | None
+    ) -> Manifest:
+        request, effort = self.request, self.effort
+        if effort.budget is not None:
+            effort = replace(effort, budget=max(1, effort.budget // self.size))
+        manifest = Manifest(
+            network=network,
+            publisher=publisher,
+            name=request.name,
+            model=self.cid,
+            model_bytes=len(self.model),
+            table=await trio.to_thread.run_sync(self.keep, self.raw_table),
+            table_bytes=len(self.raw_table),
+            units=len(self.table.units),
+            total_bytes=sum(unit.length for unit in self.table.units),
+            limits=limits_of(request),
+            comparison=self.trial.comparison,
+            stop=self.stop,
+            shards=self.shards,
+            lease_ms=lease_ms(request),
+            issued_ms=self.wall_ms,
+            expires_ms=self.expires_ms,
+            salt=self.salt,
+            trust=Trust(
+                model_class=request.model_class,
+                # Under a fixed quorum all votes count alike, so no snapshot is handed out.
+                snapshot=Digest(snapshot) if snapshot and request.confidence else None,
+                ringers=ringers,
+                audit_ppm=audit_ppm(request, len(self.names)),
+                crowd=self.crowd,
+                window_ms=window_ms(request),
+            ),
+            work=min(self.trial.work * self.size, MAX_WORK),
+            labels=Labels(request.purpose, request.subject, request.licence),
+            effort=effort,
         )
-        notes += (*files.notes, *small, *filter(None, [note]), *chosen_limits)
-        ringers = await trial.ringers(request, packs, table, names, keep, lock)
-    if effort.budget is not None:
-        effort = msgspec.structs.replace(effort, budget=max(1, effort.budget // size))
-    table_cid = await trio.to_thread.run_sync(_keep, packs, raw_table, pin)
-    manifest = Manifest(
-        network=network,
-        publisher=publisher,
-        name=request.name,
-        model=model_cid,
-        model_bytes=len(model),
-        table=table_cid,
-        table_bytes=len(raw_table),
-        units=len(table.units),
-        total_bytes=sum(unit.length for unit in table.units),
-        limits=limits_of(request),
-        comparison=trial.comparison,
-        stop=stop,
-        shards=shards,
-        lease_ms=lease_ms(request),
-        issued_ms=wall_ms,
-        expires_ms=expires_ms,
-        salt=salt,
-        trust=msgspec.structs.replace(
-            trust,
-            ringers=ringers.hash,
-            audit_ppm=audit_ppm(request, count),
-            crowd=volunteers,
-        ),
-        work=min(trial.work * size, MAX_WORK),
-        labels=Labels(request.purpose, request.subject, request.licence),
-        effort=effort,
-    )
-    check_bounds(manifest)
-    return PreparedJob(
-        manifest,
-        (model_cid, table_cid, *(blob.cid for blob in weights), *table.packs, *ringers.blobs),
-        names,
-        (*unconfined(sandbox.report), *early, *trial.warnings),
-        (
-            *notes,
-            *_private_notes(request),
-            *class_notes,
-            *audit_notes(request, count),
-            *trial.notes,
-        ),
-        ringers.ringers,
-        ringers.secret if ringers.ringers else b"",
-        table,
-        fingerprint,
-        files.marks.inputs if stored is None else stored.retried.inputs,
-        request.split,
-        execution,
-        (*needs, *pinned),
-        request.max_wrong,
-    )
-
-
-async def _load(
-    bench: FittingBench,
-    request: SubmitRequest,
-    model: bytes,
-    spare: SpareBench | None,
-    cleanup: ExitStack,
-) -> bool:
-    """Load the model as volunteers will, and return whether it is quantised.
-
-    Full optimisation changes the last digits by processor, so it is kept only where a tolerance
-    absorbs that. Only an admitted model can be examined for it.
-    """
-    try:
-        await bench.start(spare)
-        cleanup.callback(bench.kill)
-        quantised = await trio.to_thread.run_sync(is_quantised, model)
-        floats = any(spec.dtype in FLOATS for spec in bench.child.signature.outputs)
-        if bench.options.full_optimization and (quantised or not floats):
-            bench.options = msgspec.structs.replace(bench.options, full_optimization=False)
-            await bench.renew()
-    except ExecutionFault as fault:
-        raise cannot_load(request.model, fault, bench) from fault
-    return quantised
+        check_bounds(manifest)
+        return manifest
 
 
 def _find_same(
@@ -411,66 +454,39 @@ async def read_signature(
         assert packs is not None
         return _keep(packs, blob, partial(packs.pin, holder))
 
+    request = SubmitRequest(model, cpu_s=limits.cpu_ms / 1000)
+    for one in (MEMORY, OUTPUT):
+        if (value := one.of(limits) // one.scale) != LEAST_LIMITS[one.term]:
+            request = replace(request, **{one.term: value})
     try:
         data, weights, _ = await trio.to_thread.run_sync(store_model, Path(model), keep)
-        return await _signature(model, data, weights, limits, sandbox, most, spare)
+        _check_model_size(data, weights, request)
+        options = RunOptions(full_optimization=True, weights=weights)
+        bench = FittingBench(data, request, sandbox, most, options)
+        try:
+            await bench.start()
+        except ExecutionFault as fault:
+            raise cannot_load(model, fault, bench) from fault
+        if spare is None:
+            bench.kill()
+        else:
+            spare.keep(bench)
+        return bench.child.signature
     finally:
         if packs is not None:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(packs.unpin, holder)
 
 
-async def _signature(
-    model: str,
-    data: bytes,
-    weights: tuple[WeightBlob, ...],
-    limits: Limits,
-    sandbox: Sandbox,
-    most: Limits,
-    spare: SpareBench | None,
-) -> ModelSignature:
-    request = SubmitRequest(model, (), "", cpu_s=limits.cpu_ms / 1000)
-    for one in (MEMORY, OUTPUT):
-        if (value := one.of(limits) // one.scale) != LEAST_LIMITS[one.term]:
-            request = msgspec.structs.replace(request, **{one.term: value})
-    if MEMORY.given(request):
-        _check_model_size(data, weights, limits)
-    options = RunOptions(full_optimization=True, weights=weights)
-    bench = FittingBench(data, request, sandbox, most, options)
-    try:
-        await bench.start()
-    except ExecutionFault as fault:
-        raise cannot_load(model, fault, bench) from fault
-    if spare is None:
-        bench.kill()
-    else:
-        spare.keep(bench)
-    return bench.child.signature
-
-
-def _check_model_size(model: bytes, weights: Sequence[WeightBlob], limits: Limits) -> None:
+def _check_model_size(model: bytes, weights: Sequence[WeightBlob], request: SubmitRequest) -> None:
     size = len(model) + sum(blob.length for blob in weights)
-    if size > limits.memory_bytes:
+    if request.memory_mb is not None and size > request.memory_mb * 2**20:
         raise usage_error(
             f"The model is {size / 2**20:.0f} MiB; the memory limit per unit is "
-            f"{limits.memory_bytes // 2**20} MiB.",
-            "Raise --memory-mb, or leave it out to have it fitted; a running model needs more "
-            "memory than its file size.",
+            f"{request.memory_mb} MiB.",
+            f"Raise {option('memory_mb')}, or leave it out to have it fitted; a running model "
+            "needs more memory than its file size.",
         )
-
-
-def _private_notes(request: SubmitRequest) -> tuple[str, ...]:
-    if not request.private:
-        return ()
-    return (PRIVATE_NOTE if request.key_delegate is None else DELEGATE_NOTE,)
-
-
-def _early_warnings(shortage: str, strict: bool) -> tuple[str, ...]:
-    if shortage and strict:
-        raise usage_error(
-            f"The job was not published: {shortage}.", "Omit --strict to publish it anyway."
-        )
-    return (f"{shortage}.",) if shortage else ()
 
 
 def _keep(packs: Packs, data: bytes, pin: Pin) -> Cid:

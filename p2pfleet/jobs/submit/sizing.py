@@ -13,11 +13,11 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.inputs import Split, parse_split, units_from_files
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.wire.tensors import decode_bundle
 from p2pfleet.jobs.submit.input_files import input_files
+from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.ringers import Bench
-from p2pfleet.jobs.submit.submission import SubmitRequest
 from p2pfleet.jobs.submit.trial import cannot_run
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature
 
@@ -49,7 +49,7 @@ def small_units(request: SubmitRequest, units: int, cpu_ms: int) -> tuple[str, .
         return ()
     return (
         f"a unit takes {max(1, cpu_ms)} ms here, less than its scheduling overhead: "
-        "--unit-seconds 5 makes fewer, larger units",
+        f"{option('unit_seconds', 5)} makes fewer, larger units",
     )
 
 
@@ -71,7 +71,7 @@ async def sized(request: SubmitRequest, bench: Bench, signature: ModelSignature)
     if not names:
         raise usage_error(
             f"No input of the model has a variable axis {axis}, so the unit size cannot be chosen.",
-            "Omit --unit-seconds, or choose another axis with --split.",
+            f"Omit {option('unit_seconds')}, or choose another axis with {option('split')}.",
         )
     files = await trio.to_thread.run_sync(input_files, map(Path, request.inputs))
     largest = max(files, key=lambda path: path.stat().st_size)

@@ -18,7 +18,7 @@ from p2pfleet.adapters.inputs.unit_names import UnitNames
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.model.ids import JobId, PeerId, sha256
 from p2pfleet.core.model.job import StopRule
 from p2pfleet.core.model.needs import BATCHES, CLASS
@@ -28,7 +28,8 @@ from p2pfleet.durable_file import replace_file
 from p2pfleet.jobs.submit.batching import LARGE_JOB, Audience, first_replicas
 from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.input_files import input_files
-from p2pfleet.jobs.submit.prepare import PreparedJob, SubmitRequest
+from p2pfleet.jobs.submit.prepare import PreparedJob
+from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.retry import Retried, StoredUnits
 from p2pfleet.jobs.submit.row_staging import StagedRows
 from p2pfleet.jobs.submit.sizing import measures
@@ -106,8 +107,8 @@ class Submitter:
                 await trio.Path(self._rows_of(sealed_id)).unlink(missing_ok=True)
                 raise usage_error(
                     "The job was not published: its terms are outside what the network allows.",
-                    "Check --quorum, --confidence, --replicas-max and --expires-h (30 days at "
-                    "most).",
+                    f"Check {option('quorum')}, {option('confidence')}, {option('replicas_max')} "
+                    f"and {option('expires_h')} (30 days at most).",
                 )
             if request.max_wrong is not None:
                 await self._driver.carry_out(ev.BoundRequested(sealed_id))

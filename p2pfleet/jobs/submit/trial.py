@@ -12,7 +12,7 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.inputs import parse_split
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.model.ids import Cid
 from p2pfleet.core.model.job import Comparison, Exact, RunOptions, UnitTable
 from p2pfleet.core.rules.comparison import FLOATS
@@ -21,11 +21,12 @@ from p2pfleet.core.wire.tables import options_of
 from p2pfleet.jobs.submit.batch_dependence import batch_dependence
 from p2pfleet.jobs.submit.conditioning import Conditioning, examine
 from p2pfleet.jobs.submit.fitting_bench import FittingBench
+from p2pfleet.jobs.submit.items import Sample, Samples
 from p2pfleet.jobs.submit.limits import BY_FAULT, Usage, shortfall
 from p2pfleet.jobs.submit.pinning import EXACT, QUANTISED, SENSITIVE
+from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.ringers import TIME_LIMIT_MS, Bench, Ringers, compute, how_many
-from p2pfleet.jobs.submit.samples import Sample, Samples
-from p2pfleet.jobs.submit.submission import SubmitRequest, comparison_of, limits_of
+from p2pfleet.jobs.submit.submission import comparison_of, limits_of
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import (
     Execution,
@@ -152,17 +153,17 @@ class Trial:
         return ringers
 
 
-_LIMIT_ADVICE = {
-    "cpu": "Raise --cpu-s, or make smaller units with --split AXIS:SIZE. (If that limit is this "
-    "node's own, it is unit_cpu_s in its node.toml.)",
-    "memory": "Raise --memory-mb, or make smaller units with --split AXIS:SIZE. (If that limit is "
-    "this node's own, it is memory_mb in its node.toml.)",
-    "output": "Raise --output-mb, or make smaller units with --split AXIS:SIZE.",
-    "wall": "This machine is too slow or too busy for it. Try again later, or make smaller units "
-    "with --split AXIS:SIZE.",
-    "killed": "The node's sandbox was stopped. Try again.",
-}
-_UNIT_ADVICE = "Volunteers would fail in the same way: correct the model or the input."
+def _advice(fault: ExecutionFault, otherwise: str) -> str:
+    """Return the remedy for a limit that was reached, or ``otherwise``."""
+    smaller = f"make smaller units with {option('split', 'AXIS:SIZE')}."
+    own = "(If that limit is this node's own, it is {} in its node.toml.)"
+    return {
+        "cpu": f"Raise {option('cpu_s')}, or {smaller} {own.format('unit_cpu_s')}",
+        "memory": f"Raise {option('memory_mb')}, or {smaller} {own.format('memory_mb')}",
+        "output": f"Raise {option('output_mb')}, or {smaller}",
+        "wall": f"This machine is too slow or too busy for it. Try again later, or {smaller}",
+        "killed": "The node's sandbox was stopped. Try again.",
+    }.get(fault.kind, otherwise)
 
 
 def cannot_load(
@@ -170,12 +171,10 @@ def cannot_load(
 ) -> P2pfleetError:
     """Return the error for a model that the sandbox refused, as a volunteer's would."""
     problem = _plain(fault.reason).rstrip(".")
-    advice = _LIMIT_ADVICE.get(
-        fault.kind, "Volunteers would refuse it too; protocol/volunteers.md has the rules."
-    )
+    advice = _advice(fault, "Volunteers would refuse it too; protocol/volunteers.md has the rules.")
     if bench is not None and fault.kind == "memory":
         problem, _ = explained(fault, bench)
-        advice = "Use a smaller model, or raise --memory-mb and memory_mb in this node's node.toml."
+        advice = f"Use a smaller model, or raise {option('memory_mb')}, and memory_mb in node.toml."
     return P2pfleetError(f"{path} cannot be used as a model: {problem}.", advice)
 
 
@@ -279,7 +278,8 @@ async def batch_warnings(
 def _warning(text: str, remedy: str, strict: bool) -> str:
     if strict:
         raise usage_error(
-            f"The job was not published: {text}.", f"{remedy} Omit --strict to publish it anyway."
+            f"The job was not published: {text}.",
+            f"{remedy} Omit {option('strict')} to publish it anyway.",
         )
     return f"{text}. {remedy}"
 
@@ -294,7 +294,8 @@ def cannot_run(
 
 def explained(fault: ExecutionFault, bench: FittingBench | None) -> tuple[str, str]:
     found = None if bench is None else bench.explain(fault)
-    return found or (_plain(fault.reason).rstrip("."), _LIMIT_ADVICE.get(fault.kind, _UNIT_ADVICE))
+    advice = "Volunteers would fail in the same way: correct the model or the input."
+    return found or (_plain(fault.reason).rstrip("."), _advice(fault, advice))
 
 
 def findings(
@@ -312,14 +313,15 @@ def findings(
     if found.verdict == "too long" and strict:
         raise P2pfleetError(
             f"The job was not published; {where}{found.sentence}.",
-            "Make smaller units with --split AXIS:SIZE, or omit --strict.",
+            f"Make smaller units with {option('split', 'AXIS:SIZE')}, or omit {option('strict')}.",
         )
     if found.verdict in ("too long", "untested"):
         compared = ""
         if floats_exact:
             compared = (
                 "; its floating-point outputs are compared byte for byte, so volunteers with "
-                "different processors may disagree; use --tolerance in place of --exact"
+                f"different processors may disagree; use {option('tolerance')} in place of "
+                f"{option('exact')}"
             )
         elif floats:
             compared = "; its floating-point outputs are compared within a tolerance"
@@ -328,8 +330,8 @@ def findings(
         outputs = ", ".join(repr(output) for output in found.shifted[:3])
         notes.append(
             f"{where}the last digits of {outputs} are sensitive to rounding but compared byte for "
-            "byte, so volunteers with different processors may disagree; use --tolerance in place "
-            "of --exact"
+            "byte, so volunteers with different processors may disagree; use "
+            f"{option('tolerance')} in place of {option('exact')}"
         )
     if first.seconds >= LONG_TRIAL_S:
         notes.append(
@@ -359,13 +361,13 @@ def _instability(first: FirstUnit, floats_exact: bool, strict: bool) -> tuple[st
         )
         if floats_exact:
             advice += (
-                " Or allow floating-point outputs to differ: --tolerance, or --tolerance "
-                "NAME=ABS,REL, in place of --exact."
+                f" Or allow floating-point outputs to differ: use {option('tolerance')} in place "
+                f"of {option('exact')}."
             )
     if strict:
         raise P2pfleetError(
             f"The job was not published: {warning}{found.sentence}.",
-            f"{advice} Omit --strict to publish it anyway.",
+            f"{advice} Omit {option('strict')} to publish it anyway.",
         )
     return (f"{warning}{found.sentence}. {advice}",)
 
@@ -395,7 +397,7 @@ async def ringers_of(
     count = how_many(len(names), asked, item_ms, batch or 1)
     if not count:
         took = found.first.wall_ms / 1000
-        note = f"no ringers: a unit takes {took:.0f} s here (--ringers N forces N)"
+        note = f"no ringers: a unit takes {took:.0f} s here ({option('ringers')} forces them)"
         return Ringers(), TrialReport(notes=(note,))
     started = trio.current_time()
     try:
@@ -406,7 +408,7 @@ async def ringers_of(
     except ExecutionFault as fault:
         raise P2pfleetError(
             f"The ringers cannot be computed: {_plain(fault.reason)}",
-            _LIMIT_ADVICE.get(fault.kind, "Try again, or disable them with --ringers 0."),
+            _advice(fault, f"Try again, or disable them with {option('ringers', 0)}."),
         ) from fault
     warnings = tuple(
         f"the unit {unit} ({names[unit]}) cannot be run: {_plain(reason)}. It will probably fail "
@@ -416,7 +418,7 @@ async def ringers_of(
     if warnings and request.strict:
         raise P2pfleetError(
             f"The job was not published: {warnings[0]}",
-            "Correct the model or the input, or omit --strict to publish it anyway.",
+            f"Correct the model or the input, or omit {option('strict')} to publish it anyway.",
         )
     notes = []
     seconds = trio.current_time() - started

@@ -36,7 +36,7 @@ from p2pfleet.testnet.scenarios.groups import (
 )
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.submit.submission import SubmitRequest
+    from p2pfleet.jobs.submit.request import SubmitRequest
 
 UNITS_MAX = 100_000
 INPUTS_MAX = 10_000
@@ -141,7 +141,7 @@ class NetworkScenario(msgspec.Struct, frozen=True):
 
     def request(self) -> SubmitRequest:
         """The job as a node is asked to publish it."""
-        from p2pfleet.jobs.submit.submission import SubmitRequest
+        from p2pfleet.jobs.submit.request import SubmitRequest
 
         # Expectations count executions and votes by unit.
         return msgspec.convert({**msgspec.to_builtins(self.job), "batch": 1}, SubmitRequest)

@@ -379,13 +379,13 @@ def test_warnings_reach_the_person_and_the_document(
 def test_a_job_that_is_under_way_is_gone_on_with_unless_a_new_one_is_asked_for(
     invoke: Invoke, files: Path, node: FakeNode
 ) -> None:
-    node.answers["submit"] = lambda params: {"job": JOB, "resumed": params["resume"]}
+    node.answers["submit"] = lambda params: {"job": JOB, "resumed": "resume" in params}
     result = invoke("submit", "model.onnx", "in")
     assert "already active" in result.stderr
     new = invoke("submit", "model.onnx", "in", "--anew", "--json")
     assert document(new)["resumed"] is False
     assert "already active" not in new.stderr
-    assert [sent["resume"] for sent in node.of("submit")] == [True, False]
+    assert [sent.get("resume", False) for sent in node.of("submit")] == [True, False]
 
 
 def test_volunteers_of_a_private_job_are_named_at_once_or_in_a_file(
@@ -497,7 +497,7 @@ def test_the_terms_of_the_own_node_reach_the_document(
 def test_strict_is_asked_of_the_node(invoke: Invoke, files: Path, node: FakeNode) -> None:
     assert invoke("submit", "model.onnx", "in").exit_code == 0
     assert invoke("submit", "model.onnx", "in", "--strict").exit_code == 0
-    assert [sent["strict"] for sent in node.of("submit")] == [False, True]
+    assert [sent.get("strict", False) for sent in node.of("submit")] == [False, True]
 
 
 def test_a_job_with_failed_units_is_a_failure(invoke: Invoke, files: Path, node: FakeNode) -> None:

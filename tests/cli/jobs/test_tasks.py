@@ -13,6 +13,7 @@ import pytest
 from p2pfleet.cli.jobs import local_network, saving, tasks
 from p2pfleet.cli.jobs.local_network import network_size
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.tasks import PreparedTask
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
@@ -187,4 +188,4 @@ def test_an_interrupted_local_job_saves_what_is_settled(invoke: Invoke, local: F
 def test_a_local_network_fits_the_machine_and_reaches_the_quorum(
     terms: dict[str, Any], cores: int, memory_gb: int, size: tuple[int, int]
 ) -> None:
-    assert network_size(terms, cores, memory_gb * 1024) == size
+    assert network_size(SubmitRequest(**terms), cores, memory_gb * 1024) == size

@@ -18,7 +18,6 @@ from onnx import TensorProto, helper
 
 from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.adapters.store import FilePacks
-from p2pfleet.api.terms import request_fields
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
@@ -38,6 +37,7 @@ from p2pfleet.core.wire.messages import RINGERS_MAX, OpenRingers
 from p2pfleet.core.wire.tensors import decode_bundle, digest_of
 from p2pfleet.jobs.submit import ringers as ringing
 from p2pfleet.jobs.submit.fingerprint import Fingerprint, SameJob
+from p2pfleet.jobs.submit.keywords import request_from
 from p2pfleet.jobs.submit.packing import read_input
 from p2pfleet.jobs.submit.prepare import PreparedJob, SubmitRequest, prepare
 from p2pfleet.jobs.submit.ringers import Bench, Ringers, compute, how_many
@@ -132,15 +132,15 @@ def test_a_confident_job_has_room_for_the_votes_of_strangers() -> None:
     [
         ({"quorum": 2, "confidence": 0.9}, "cannot be combined"),
         ({"assume_faulty": 0.1}, "requires --confidence"),
-        ({"confidence": 1.0}, "confidence of 1"),
-        ({"confidence": 0.49}, "confidence of 0.49"),
-        ({"confidence": math.nan}, "confidence of nan"),
+        ({"confidence": 1.0}, "--confidence 1.0 is out"),
+        ({"confidence": 0.49}, "--confidence 0.49 is out"),
+        ({"confidence": math.nan}, "--confidence nan is out"),
         ({"confidence": 0.9999999999}, "too high"),
         ({"confidence": 0.9, "assume_faulty": 0.0}, "out of range"),
         ({"confidence": 0.9, "assume_faulty": 0.51}, "out of range"),
-        ({"confidence": 0.9, "replicas_max": 65}, "cannot be published"),
-        ({"confidence": 0.9, "replicas_max": 0}, "cannot be published"),
-        ({"quorum": 33}, "cannot be published"),
+        ({"confidence": 0.9, "replicas_max": 65}, "out of range"),
+        ({"confidence": 0.9, "replicas_max": 0}, "out of range"),
+        ({"quorum": 33}, "out of range"),
         ({"quorum": 3, "replicas_max": 2}, "quorum of 3"),
     ],
 )
@@ -157,14 +157,8 @@ def test_other_numbers_have_bounds_as_well() -> None:
     assert window_ms(request(window_s=3600)) == 3_600_000
     for wrong in (0.0999, 3600.1, -1.0, math.nan, math.inf):
         assert "window" in refused(lambda wrong=wrong: window_ms(request(window_s=wrong)))
-    assert "129 ringers" in refused(lambda: ringing_checked(129))
-    assert "-1 ringers" in refused(lambda: ringing_checked(-1))
-
-
-def ringing_checked(count: int) -> None:
-    from p2pfleet.jobs.submit.submission import check_ringers
-
-    check_ringers(request(ringers=count))
+    assert "--ringers 129" in refused(lambda: request(ringers=129))
+    assert "--ringers -1" in refused(lambda: request(ringers=-1))
 
 
 # ---- how answers are compared ----------------------------------------------------------------
@@ -202,13 +196,8 @@ def test_a_model_without_floating_outputs_is_exact_without_a_warning(tolerance: 
         ({"tolerance": False}, True), ({"exact": True, "tolerance": False}, True),
     ],
 )  # fmt: skip
-def test_python_terms_choose_the_comparison(
-    tmp_path: Path, terms: dict[str, Any], exact: bool
-) -> None:
-    save(tmp_path, models.matmul(16), {"x": ROWS})
-    fields = request_fields(tmp_path / "model.onnx", [tmp_path / "first.npz"], terms, name=None)
-    assert msgspec.convert(fields, SubmitRequest).exact is exact
-    assert isinstance(fields.get("tolerance", False), bool), "as an older node requires"
+def test_python_terms_choose_the_comparison(terms: dict[str, Any], exact: bool) -> None:
+    assert msgspec.convert(request_from(terms).params(), SubmitRequest).exact is exact
 
 
 def test_a_tolerance_is_suggested_by_the_first_result_and_settable_by_output() -> None:
@@ -229,8 +218,6 @@ def test_a_tolerance_that_sets_nothing_is_warned_of_or_refused() -> None:
     assert "'zz' has no effect: there is no such output" in warnings[1]
     strict = request(tolerances=vain, strict=True)
     assert "'i'" in refused(lambda: comparison_of(strict, OUTPUTS, SIGNATURE))
-    twice = request(tolerances=(SINGLE, SINGLE))
-    assert "twice" in refused(lambda: comparison_of(twice, OUTPUTS, SIGNATURE))
 
 
 # ---- ringers ---------------------------------------------------------------------------------

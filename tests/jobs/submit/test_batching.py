@@ -4,7 +4,7 @@ import pytest
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.job import Confidence, FixedQuorum
-from p2pfleet.jobs.submit.batching import Audience, Load, batch_size, check_batch
+from p2pfleet.jobs.submit.batching import Audience, Load, batch_size
 from p2pfleet.jobs.submit.ringers import how_many
 from p2pfleet.jobs.submit.submission import SubmitRequest
 
@@ -64,7 +64,7 @@ def test_a_given_size_that_cannot_fit_is_lowered_with_a_note():
 @pytest.mark.parametrize("batch", [0, -1, 65_537])
 def test_a_size_out_of_range_is_refused(batch):
     with pytest.raises(P2pfleetError, match="out of range"):
-        check_batch(SubmitRequest("m", (), "job", batch=batch))
+        SubmitRequest("m", (), "job", batch=batch)
 
 
 def test_older_volunteers_are_left_out_only_if_the_others_are_faster_without_them():

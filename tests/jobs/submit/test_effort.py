@@ -9,6 +9,7 @@ import pytest
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.job import Confidence, Effort, FixedQuorum
 from p2pfleet.jobs.submit.effort import deadline_at, effort_of, span_ms, too_little
+from p2pfleet.jobs.submit.request import SubmitRequest
 
 NOW_MS = round(datetime(2027, 1, 1, tzinfo=UTC).timestamp() * 1000)
 DAY_MS = 24 * 3600 * 1000
@@ -21,26 +22,29 @@ def test_a_deadline_is_a_time_span_or_a_date() -> None:
 
 
 def test_what_a_job_is_worth_is_told_in_its_manifest() -> None:
-    told = effort_of("high", "6h", 500, wall_ms=NOW_MS, expires_ms=NOW_MS + DAY_MS)
+    told = effort_of(
+        SubmitRequest(priority="high", deadline="6h", budget=500), NOW_MS, NOW_MS + DAY_MS
+    )
     assert told == Effort(2, NOW_MS + DAY_MS // 4, 500)
-    assert effort_of("normal", None, None, wall_ms=0, expires_ms=1) == Effort()
+    assert effort_of(SubmitRequest(), 0, 1) == Effort()
 
 
 @pytest.mark.parametrize(
     ("terms", "word"),
     [
-        (("urgent", None, None), "Unknown priority"),
+        (("urgent", None, None), "unknown priority"),
         (("low", "soon", None), "not a valid deadline"),
         (("low", "2026-12-31T00:00+00:00", None), "has passed"),
         (("low", "2d", None), "--expires-h"),
-        (("low", None, 0), "budget of 0"),
+        (("low", None, 0), "--budget 0 is out of range"),
     ],
 )
 def test_what_cannot_be_kept_is_refused(
     terms: tuple[str, str | None, int | None], word: str
 ) -> None:
+    given = dict(zip(("priority", "deadline", "budget"), terms, strict=True))
     with pytest.raises(P2pfleetError) as caught:
-        effort_of(*terms, wall_ms=NOW_MS, expires_ms=NOW_MS + DAY_MS)
+        effort_of(SubmitRequest(**given), NOW_MS, NOW_MS + DAY_MS)
     assert word in f"{caught.value.message} {caught.value.advice}"
     assert caught.value.code is ExitCode.USAGE
 

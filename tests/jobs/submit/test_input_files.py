@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.jobs.submit import request
+from p2pfleet.jobs.submit import keywords
 from p2pfleet.jobs.submit.input_files import input_files
-from p2pfleet.jobs.submit.request import make_request
+from p2pfleet.jobs.submit.keywords import with_files
+from p2pfleet.jobs.submit.request import SubmitRequest
 
 
 @pytest.fixture
@@ -62,11 +63,11 @@ def test_what_matches_has_to_be_a_file_with_something_in_it(scans: Path) -> None
 
 def test_very_many_files_are_left_to_the_node(scans: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     model, pattern = scans / "notes.txt", scans / "scan*.npy"
-    assert make_request(model, [pattern])["inputs"] == [
+    assert list(with_files(SubmitRequest(), model, [pattern]).inputs) == [
         str(scans / "scan9.npy"), str(scans / "scan10.npy")
     ]  # fmt: skip
-    monkeypatch.setattr(request, "INPUTS_NAMED", 1)
-    assert make_request(model, [pattern])["inputs"] == [str(pattern)]
+    monkeypatch.setattr(keywords, "INPUTS_NAMED", 1)
+    assert list(with_files(SubmitRequest(), model, [pattern]).inputs) == [str(pattern)]
 
 
 def test_a_folder_gives_its_tables_only_if_it_has_no_arrays(tmp_path: Path) -> None:

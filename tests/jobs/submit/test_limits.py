@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import numpy as np
 import pytest
 
+from p2pfleet.jobs.submit.items import Sample, Samples
 from p2pfleet.jobs.submit.limits import CPU, LEASE, MEMORY, MIB, OUTPUT, Resource, Usage, fitted
-from p2pfleet.jobs.submit.request import make_request
-from p2pfleet.jobs.submit.samples import Sample, Samples
 from p2pfleet.jobs.submit.submission import SubmitRequest
 from tests.adapters.sandbox.models import bundle
 
@@ -50,12 +47,3 @@ def test_the_first_the_largest_and_the_longest_unit_are_tried() -> None:
     assert chosen((8, 8), (8, 8), (3, 8)) == [0]
     assert chosen((8, 8), (64, 16), (2, 512), (65, 16), (9, 9)) == [0, 2, 3]
     assert chosen((8, 8), (8, 8), (8, 8), leading=2) == [0, 1]
-
-
-def test_a_request_has_new_fields_only_where_they_are_used(tmp_path: Path) -> None:
-    file = tmp_path / "file.npy"
-    file.write_bytes(b"x")
-    unset = dict.fromkeys(("memory_mb", "cpu_s", "output_mb", "lease_s", "rows", "columns"))
-    assert not make_request(file, [file], **unset).keys() & unset.keys()
-    request = make_request(file, [file], rows=file, columns="a,b", memory_mb=768)
-    assert (request["rows"], request["columns"], request["memory_mb"]) == (str(file), "a,b", 768)

@@ -5,13 +5,13 @@ import math
 import numpy as np
 import pytest
 
-from p2pfleet.api.terms import checked_terms, merged
+from p2pfleet.api.terms import checked_terms
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.rules.audit import block_units
 from p2pfleet.core.rules.error_bound import wrong_share_max
-from p2pfleet.jobs.submit.request import check_max_wrong
+from p2pfleet.jobs.submit.keywords import merged, request_from
 from p2pfleet.jobs.submit.submission import SubmitRequest, audit_notes, audit_ppm, comparable
 from tests.adapters.sandbox import models
 from tests.jobs.submit.test_trial import publisher, running
@@ -29,7 +29,7 @@ def asking(share):
      ("0.07%", 0.0007), (0.5, 0.5)],
 )  # fmt: skip
 def test_a_percentage_or_a_fraction_is_read(given, share):
-    assert check_max_wrong(given) == share
+    assert request_from({"max_wrong": given}).max_wrong == share
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ def test_a_percentage_or_a_fraction_is_read(given, share):
 )  # fmt: skip
 def test_an_ambiguous_or_impossible_share_is_refused(given, words):
     with pytest.raises(P2pfleetError) as caught:
-        check_max_wrong(given)
+        request_from({"max_wrong": given})
     assert caught.value.code is ExitCode.USAGE
     assert words in f"{caught.value.message} {caught.value.advice}"
 

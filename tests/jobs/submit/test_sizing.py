@@ -12,7 +12,7 @@ import trio
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import decode_bundle
-from p2pfleet.jobs.submit.request import check_seconds
+from p2pfleet.jobs.submit.keywords import check_complete
 from p2pfleet.jobs.submit.ringers import Bench
 from p2pfleet.jobs.submit.sizing import measures, next_size, sized, small_units
 from p2pfleet.jobs.submit.submission import SubmitRequest
@@ -101,9 +101,9 @@ def test_who_cuts_inputs_into_crumbs_hears_of_it(request_: SubmitRequest) -> Non
 
 
 def test_a_unit_keeps_away_from_its_time_limit() -> None:
-    check_seconds(30, 60)
+    check_complete(SubmitRequest(unit_seconds=30, cpu_s=60))
     with pytest.raises(P2pfleetError, match="may be 2 times slower"):
-        check_seconds(31, 60)
+        check_complete(SubmitRequest(unit_seconds=31, cpu_s=60))
 
 
 def test_steps_are_bounded() -> None:

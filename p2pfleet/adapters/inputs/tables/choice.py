@@ -63,7 +63,10 @@ def exact_choice(table: Table, specs: Sequence[TensorSpec]) -> Choice | None:
 
 
 def choose_columns(
-    table: Table, sample: pa.RecordBatch, specs: Sequence[TensorSpec], asked: str | None
+    table: Table,
+    sample: pa.RecordBatch,
+    specs: Sequence[TensorSpec],
+    asked: str | tuple[str, ...] | None,
 ) -> Choice:
     """Choose by ``--columns``, else by the inputs' names, else by counting numeric columns.
 
@@ -106,11 +109,13 @@ def choose_columns(
 
 
 def _as_asked(
-    table: Table, sample: pa.RecordBatch, specs: Sequence[TensorSpec], asked: str
+    table: Table, sample: pa.RecordBatch, specs: Sequence[TensorSpec], asked: str | tuple[str, ...]
 ) -> Choice:
     order: list[str] = table.schema.names
     names: list[str] = []
-    for part in [asked] if table.find(asked) else asked.split(","):
+    if isinstance(asked, str):
+        asked = (asked,) if table.find(asked) else tuple(asked.split(","))
+    for part in asked:
         first, colon, last = part.partition(":")
         if not colon or table.find(part):
             names.append(table.column(part))

@@ -55,7 +55,7 @@ class Grouping:
     size: int | None
     axis: int
     max_bytes: int
-    columns: str | None
+    columns: str | tuple[str, ...] | None
     rows: RowIndexWriter | None
     note: Callable[[str], None]
 

@@ -13,13 +13,13 @@ class Request(msgspec.Struct, frozen=True):
 
     Attributes:
         inputs: The model's inputs.
-        columns: The text of ``--columns``.
+        columns: A list of columns, or the text of ``--columns``.
         axis: The axis along which units are split.
         carry: Send the columns that the model does not use.
     """
 
     inputs: tuple[TensorSpec, ...]
-    columns: str | None = None
+    columns: str | tuple[str, ...] | None = None
     axis: int = 0
     carry: bool = False
 

@@ -13,17 +13,18 @@ from msgspec.structs import replace
 
 from p2pfleet.adapters.inputs import arrays_from_bundle
 from p2pfleet.adapters.sandbox.inside.generation.sampling import SKETCH_COLUMNS
-from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
+from p2pfleet.core.errors import Malformed, P2pfleetError, option, usage_error
 from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
 from p2pfleet.core.model.decoding import DRAFT_TOKENS_MAX, Decoding
 from p2pfleet.core.model.job import Exact, RunOptions
 from p2pfleet.core.wire.generation import TOKEN_BYTES, draft_of, prompt_bundle, with_draft
 from p2pfleet.jobs.submit.fitting_bench import FittingBench
+from p2pfleet.jobs.submit.items import Sample, Samples
 from p2pfleet.jobs.submit.limits import CPU, Usage, shortfall
-from p2pfleet.jobs.submit.pinning import PINNED
+from p2pfleet.jobs.submit.pinning import same_class
+from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.ringers import Ringers
-from p2pfleet.jobs.submit.samples import Sample, Samples
-from p2pfleet.jobs.submit.submission import SubmitRequest, audit_ppm, check_bounds, limits_of
+from p2pfleet.jobs.submit.submission import audit_ppm, check_bounds, limits_of
 from p2pfleet.jobs.submit.trial import Trial, explained
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
 
@@ -78,15 +79,15 @@ def checked(request: SubmitRequest) -> SubmitRequest:
         return request
     check_bounds(request.decoding)
     foreign = {
-        "--batch": (request.batch or 1) > 1,
-        "--ringers": request.ringers,
-        "--split": request.split,
-        "--tolerance": request.tolerances,
-        "--unit-seconds": request.unit_seconds,
+        "batch": (request.batch or 1) > 1,
+        "ringers": request.ringers,
+        "split": request.split,
+        "tolerance": request.tolerances,
+        "unit_seconds": request.unit_seconds,
     }
-    for option, value in foreign.items():
+    for term, value in foreign.items():
         if value:
-            raise usage_error(f"{option} does not apply to text generation.", "Leave it out.")
+            raise usage_error(f"{option(term)} does not apply to text generation.", "Leave it out.")
     return replace(request, batch=1, ringers=0)
 
 
@@ -183,7 +184,9 @@ class GenerationTrial(Trial):
         return P2pfleetError(
             f"The prompt {prompts.name} ({len(prompts.tokens):,} tokens, {prompts.longest_text:,} "
             f"with its answer) cannot be run: {problem}.",
-            remedy.replace("smaller units with --split AXIS:SIZE", "the token limit lower"),
+            remedy.replace(
+                f"smaller units with {option('split', 'AXIS:SIZE')}", "the token limit lower"
+            ),
         )
 
     async def _cannot_check(self, inputs: bytes, output: bytes) -> str:
@@ -211,7 +214,7 @@ class GenerationTrial(Trial):
 
 
 def _regenerating(why: str, pinned: bool) -> str:
-    who = PINNED if pinned else "volunteers of one numeric class can agree on an answer"
+    who = same_class() if pinned else "volunteers of one numeric class can agree on an answer"
     return (
         f"{why}. Every vote therefore generates the answer again, which doubles the cost, and "
         f"only {who}. A float32 model with the default comparison has neither limit"
