@@ -16,7 +16,6 @@ import trio
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.config.node_file import NodeConfig, load_config
-from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.data_dir import DataDir, check_network, ready_folder
 from p2pfleet.node.logs import logged_aside
 
@@ -39,14 +38,11 @@ class EmbeddedLink:
     """Link to a node in this process."""
 
     def __init__(self, node: RunningNode) -> None:
-        from p2pfleet.node.rpc import methods_of
-
         self.node = node
-        self._methods = methods_of(node)
 
     async def call(self, method: str, **params: Any) -> Any:
         """See :meth:`Link.call`."""
-        return await self._methods[method](params)
+        return await self.node.call(method, **params)
 
 
 class SocketLink:
@@ -58,12 +54,7 @@ class SocketLink:
     async def call(self, method: str, **params: Any) -> Any:
         """See :meth:`Link.call`."""
         ask = partial(self._client.call, method, **params)
-        try:
-            return await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
-        except P2pfleetError as error:
-            if "Object contains unknown field" in error.message:
-                error.advice = "The running node is too old for that option: restart it."
-            raise
+        return await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
 
 
 def node_is_running(place: DataDir) -> bool:

@@ -79,7 +79,9 @@ ESTIMATE: dict[str, Any] = {
     "rests_on": {
         "unit_seconds": "the first unit", "replicas": "the quorum", "cpu_hours": "all alike",
         "transfer_bytes": "inputs", "energy_kwh": "10 W", "seconds": "4 volunteers",
+        "audits": "a tenth", "wrong_share_max": "10 audits",
     },
+    "audits": 10, "wrong_share_max": 0.25, "quorums": [],
     "warnings": ["it wavers"], "notes": [], "terms": {"quorum": 2},
 }  # fmt: skip
 DONE = job(state="completed", open=0, settled=10)

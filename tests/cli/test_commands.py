@@ -197,7 +197,7 @@ def run_measured(code: str) -> tuple[float, str]:
     return cpu_s, done.stdout
 
 
-def test_the_command_line_stays_thin() -> None:
+def test_the_command_line_stays_thin(latency) -> None:
     """No help and no command that only talks to a node may import what is heavy."""
     code = f"""
 import sys
@@ -215,7 +215,7 @@ print("HEAVY", [name for name in {HEAVY!r} if name in sys.modules])
     assert out.splitlines()[-1] == "HEAVY []"
     help_s, _ = run_measured("from p2pfleet.cli.main import cli\ncli.main(['--help'])")
     print(f"\n--help: {help_s:.2f} s CPU; five commands in one process: {cpu_s:.2f} s CPU")
-    assert help_s < 3, "it takes about 0.2 s; even a very busy machine needs no 3"
+    latency(help_s, 3)
 
 
 def test_a_reader_that_leaves_early_causes_no_noise(tmp_path: Path) -> None:

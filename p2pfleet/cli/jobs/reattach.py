@@ -41,12 +41,12 @@ async def known_jobs(link: Link, output: Output, refresh: bool) -> list[dict[str
     """
     if not is_embedded(link):
         return list(await link.call("jobs"))
-    stored, missing = link.node.own_jobs()
+    stored, missing = link.node.job_service.own_jobs()
     if refresh or missing or not stored or not all(map(is_over, stored)):
         output.note("no node is running here: asking the network for the jobs of this identity")
         if not await _recall(link, FIND_S if refresh or not stored else CONNECT_S, LIST_S):
             output.note(STALE)
-    return link.node.own_jobs()[0]
+    return link.node.job_service.own_jobs()[0]
 
 
 async def find_job(link: Link, output: Output, job_id: str) -> dict[str, Any]:
@@ -54,14 +54,14 @@ async def find_job(link: Link, output: Output, job_id: str) -> dict[str, Any]:
     if is_embedded(link):
         with suppress(P2pfleetError):
             return dict(await link.call("job", job=job_id))
-        node = link.node
+        jobs = link.node.job_service
 
         def known() -> bool:
-            return any(job["id"].startswith(job_id) for job in node.jobs())
+            return any(job["id"].startswith(job_id) for job in jobs.views())
 
         if not known():  # otherwise the id is ambiguous
             output.note(f"the job {job_id[:12]} is not in the data folder: asking the network")
-            connect_s = CONNECT_S if node.own_jobs()[0] else FIND_S
+            connect_s = CONNECT_S if jobs.own_jobs()[0] else FIND_S
             if not await _recall(link, connect_s, FIND_S, known) and not known():
                 raise P2pfleetError(
                     f"The job {job_id[:12]} is not known here, and no other node answered.",
@@ -128,7 +128,7 @@ async def _recall(
             return True
         if met is None:
             return now - began >= connect_s
-        found, missing = link.node.own_jobs()
+        found, missing = link.node.job_service.own_jobs()
         return now - met >= (SETTLE_S if found and not missing else search_s)
 
     async with _recalling(link):

@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from types import ModuleType
@@ -25,8 +25,9 @@ from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.comparison import OutputTolerance
 from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.jobs.submit.submitter import answer, request_of
 from tests.cli.conftest import Invoke, document
-from tests.cli.fake_node import DONE, ESTIMATE, JOB, KEPT, NETWORK, FakeNode, Refusal, job, serving
+from tests.cli.fake_node import DONE, ESTIMATE, JOB, KEPT, NETWORK, FakeNode, job, serving
 
 CHOSEN = [peer_text(PeerId(bytes([number]) * 32)) for number in (1, 2)]
 TERMS = {"stop": "quorum", "quorum": 2, "work": 7}
@@ -85,43 +86,27 @@ class EmbeddedNode:
     def __init__(self, app: FakeApp) -> None:
         self._app = app
 
-    async def submit(self, request: SubmitRequest, drafted: Callable[[PreparedJob], None]) -> bytes:
+    async def call(self, method: str, **params: Any) -> Any:
         await trio.lowlevel.checkpoint()
-        if self._app.refusal is not None:
-            raise self._app.refusal
-        drafted(self._app.draft)
-        self._app.requests.append(request)
-        return bytes.fromhex(JOB)
-
-    def job(self, _: bytes) -> dict[str, Any]:
-        self._app.waiting.set()
-        states = self._app.states
-        return states.pop(0) if len(states) > 1 else states[0]
-
-    def find_job(self, text: str) -> bytes:
-        return bytes.fromhex(text)
-
-    async def announce_leaving(self, job: bytes) -> None:
-        await trio.lowlevel.checkpoint()
-        self._app.leaving = job.hex()
-
-    async def refresh_jobs(self, *_: bytes) -> None:
-        await trio.lowlevel.checkpoint()
-
-    async def durable(self) -> None:
-        await trio.lowlevel.checkpoint()
-
-    async def cancel(self, _: bytes) -> None:
-        await trio.lowlevel.checkpoint()
-        self._app.states[:] = [job(state="cancelled")]
-
-    async def fetched(self, _: bytes) -> None:
-        await trio.lowlevel.checkpoint()
-
-    async def results(self, _: bytes, folder: Path, **how: bool) -> dict[str, Any]:
-        await trio.lowlevel.checkpoint()
-        (folder / "report.json").write_text(json.dumps({"job": {"id": JOB}}))
-        return {"job": DONE}
+        app = self._app
+        if method == "submit":
+            request = request_of(params)
+            if app.refusal is not None:
+                raise app.refusal
+            app.requests.append(request)
+            return answer(bytes.fromhex(JOB), [app.draft])
+        if method == "job":
+            if params.get("leaving"):
+                app.leaving = params["job"]
+            app.waiting.set()
+            return app.states.pop(0) if len(app.states) > 1 else app.states[0]
+        if method == "results":
+            (Path(params["output"]) / "report.json").write_text(json.dumps({"job": {"id": JOB}}))
+            return {"job": DONE}
+        if method == "cancel":
+            app.states[:] = [job(state="cancelled")]
+        assert method in ("cancel", "fetched")
+        return {}
 
 
 class FakeApp(ModuleType):
@@ -324,12 +309,9 @@ def test_a_bound_is_sent_only_if_it_is_asked_for(invoke: Invoke, files: Path, no
 def test_a_node_that_does_not_know_an_option_is_to_be_restarted(
     invoke: Invoke, files: Path, node: FakeNode
 ):
-    def as_release_0_2_0(_):
-        message = "The job cannot be published: Object contains unknown field `max_wrong`."
-        raise Refusal(message, "See p2pfleet submit --help.", ExitCode.USAGE)
-
-    node.answers["submit"] = as_release_0_2_0
-    assert "restart it" in invoke("submit", "model.onnx", "in", "--max-wrong", "1%").stderr
+    node.answers["ping"] = lambda _: {"pid": 1}  # as release 0.2.0
+    assert "Restart the node" in invoke("submit", "model.onnx", "in", "--max-wrong", "1%").stderr
+    assert node.of("submit") == []
 
 
 def test_what_a_job_is_worth_is_passed_on(invoke: Invoke, files: Path, node: FakeNode) -> None:
