@@ -40,8 +40,6 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import Cid, JobId, PeerId, parse_peer
 from p2pfleet.core.model.metering import Circumstances
-from p2pfleet.core.model.needs import WEIGHTS, WEIGHTS_ONNXRUNTIME, accepted_needs
-from p2pfleet.core.rules.consent import version_at_least
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.volunteer.fair_share import FairShare
@@ -296,9 +294,7 @@ async def _running(
             disk=disk,
         )
         report = executors.strangers.report
-        accepts = accepted_needs(config.contrib_ops, report.capability.numeric_class)
-        if not version_at_least(report.capability.onnxruntime, WEIGHTS_ONNXRUNTIME):
-            accepts = tuple(need for need in accepts if need != WEIGHTS)
+        accepts = report.accepts(config.contrib_ops)
         executor = Executor(
             me=signer.peer,
             network=config.network.id,

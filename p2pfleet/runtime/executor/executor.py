@@ -51,7 +51,7 @@ from p2pfleet.core.model.ids import (
     cid_from_sha256,
     cid_sha256,
 )
-from p2pfleet.core.model.job import BlobRef, PrivateTable, UnitTable
+from p2pfleet.core.model.job import BlobRef, Exact, PrivateTable, UnitTable
 from p2pfleet.core.model.needs import DEFAULT_ACCEPTS
 from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.commitment import SEED_BYTES
@@ -141,6 +141,7 @@ class Executor:
     ) -> None:
         self._me = me
         self._accepts = accepts
+        self._backend = sandbox.report.backend
         self._packs = packs
         self._bulk = bulk
         self._submit = submit
@@ -320,8 +321,9 @@ class Executor:
             await self.fetch(effect.job, table, effect.sources)
             raw = await trio.to_thread.run_sync(self._packs.read, manifest.table)
             units = await trio.to_thread.run_sync(checked_table, raw, manifest)
-            chosen = may_read(units, self._me)
-            why = unaccepted(needs_of(units), self._accepts) if chosen else NOT_CHOSEN
+            needs, exact = needs_of(units), isinstance(manifest.comparison, Exact)
+            why = self._backend.refusal(needs, exact) or unaccepted(needs, self._accepts)
+            why = why if may_read(units, self._me) else NOT_CHOSEN
             if why and not own:
                 await self._submit(JobUnavailable(effect.job, why, final=True))
                 return

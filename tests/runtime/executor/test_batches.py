@@ -149,7 +149,7 @@ async def test_bad_items_among_good_ones_fail_alone_in_a_real_sandbox():
         for index in (1, 2, 99, 3, 4)
     ]
     items.insert(4, b"no bundle")
-    async with open_sandbox(SandboxConfig(idle=False)) as sandbox:
+    async with open_sandbox(SandboxConfig(idle=False, nice=0)) as sandbox:
         found, _ = await run_items(items, lender(sandbox, model.SerializeToString()), LIMITS)
     assert [
         item.partition(":")[0] if isinstance(item, str) else decode_bundle(item, 99)[0].data[0]

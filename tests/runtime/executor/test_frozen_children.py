@@ -14,7 +14,7 @@ from tests.adapters.sandbox import models
 
 JOB = JobId(b"\1" * 32)
 LIMITS = Limits(memory_bytes=256 * 2**20, cpu_ms=10_000, output_bytes=2**20)
-CONFIG = SandboxConfig(load_wall_ms=1_000)
+CONFIG = SandboxConfig(load_wall_ms=1_000, idle=False, nice=0)
 ONE = models.bundle(x=np.ones(1, np.float32))
 
 
