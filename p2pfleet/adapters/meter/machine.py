@@ -48,11 +48,9 @@ class MachineMeter:
 
     @property
     def state(self) -> MeterState:
-        """How it did at the last look."""
         return self._state
 
     def take(self, *, must: bool = False) -> Interval | None:
-        """See the port."""
         with self._lock:
             at, at_asleep_too = self._clock()
             span_s = max(0.0, at - self._at)

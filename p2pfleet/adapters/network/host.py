@@ -216,7 +216,6 @@ class Host:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Own listening multiaddresses, each ending in ``/p2p/<peer id>``."""
         return tuple(map(str, self._named(self._own_addresses())))
 
     @property
@@ -254,7 +253,6 @@ class Host:
         return self._blobs
 
     def peers(self) -> tuple[Connected, ...]:
-        """The peers connected now, sorted."""
         return self._sessions.peers()
 
     async def send(self, peer: PeerId, data: bytes) -> None:

@@ -58,16 +58,8 @@ class BanFile:
             ) from error
 
     def save_bans(self, bans: Sequence[Ban]) -> None:
-        """Keep these, durably, and no others."""
         rows = [
-            _Row(
-                "" if ban.peer is None else peer_text(ban.peer),
-                ban.address,
-                ban.reason,
-                ban.since_ms,
-                ban.lasts_ms,
-                ban.times,
-            )
-            for ban in bans[-MAX_BANS:]
+            _Row("" if peer is None else peer_text(peer), *rest)
+            for peer, *rest in map(msgspec.structs.astuple, bans[-MAX_BANS:])
         ]
         replace_file(self._path, msgspec.json.format(msgspec.json.encode(rows), indent=1))

@@ -11,7 +11,7 @@ import itertools
 import logging
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO
@@ -119,7 +119,7 @@ class BlobFiles:
             return files
         with os.scandir(folder) as entries:
             for entry in sorted(entries, key=lambda entry: entry.name):
-                cid = _named(entry.name)
+                cid = named_cid(entry.name)
                 if (
                     cid is not None
                     and entry.is_file(follow_symlinks=False)
@@ -146,12 +146,21 @@ def _path_of(blobs: Path, cid: Cid) -> Path:
     return blobs / digits[0] / digits[1] / cid_text(cid)
 
 
-def _named(name: str) -> Cid | None:
+def named_cid(name: str) -> Cid | None:
     try:
-        cid = parse_cid(name)
+        return parse_cid(name)
     except Malformed:
         return None
-    return cid if cid_text(cid) == name else None
+
+
+@contextmanager
+def opened(path: Path, flags: int) -> Iterator[int]:
+    """Yield a descriptor of ``path``, which is created 0600 if the flags say so."""
+    descriptor = os.open(path, flags, 0o600)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
 
 
 def hash_file(descriptor: int) -> bytes:

@@ -17,6 +17,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from p2pfleet.adapters.store.blob_files import opened
 from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError
 from p2pfleet.durable_file import (
     CHECK_DISK,
@@ -138,6 +139,16 @@ class Database:
             self._writer.close()
 
 
+def statements(*sql: str) -> Migration:
+    """Return the migration that executes these statements in order."""
+
+    def migrate(connection: sqlite3.Connection) -> None:
+        for statement in sql:
+            connection.execute(statement)
+
+    return migrate
+
+
 def check_database(path: Path, kind: DatabaseKind) -> None:
     """Raise what :meth:`Database.open` would, but neither create nor migrate the file."""
     with os_errors_explained(path):
@@ -217,11 +228,8 @@ def _create(path: Path, kind: DatabaseKind) -> None:
         _migrate(connection, fresh, kind)
     finally:
         connection.close()
-    descriptor = os.open(fresh, os.O_RDONLY)
-    try:
+    with opened(fresh, os.O_RDONLY) as descriptor:
         os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
     fresh.rename(path)
     sync_folder(path.parent)
 

@@ -51,7 +51,6 @@ class SqliteEnergyLedger:
         self._database = database
 
     def add(self, day: int, entries: Sequence[Entry]) -> None:
-        """See the port."""
         days: dict[tuple[Kind, Method], list[Amount]] = {}
         jobs: dict[tuple[JobId, Method], list[Amount]] = {}
         units: list[tuple[Any, ...]] = []
@@ -75,7 +74,6 @@ class SqliteEnergyLedger:
             insert_rows(connection, _ADD_UNITS, units)
 
     def forget_before(self, day: int) -> None:
-        """See the port."""
         with self._database.transaction() as connection:
             connection.execute("DELETE FROM energy_units WHERE day <= ?", (day - UNIT_DAYS,))
             connection.execute("DELETE FROM energy_jobs WHERE day <= ?", (day - JOB_DAYS,))
@@ -83,7 +81,6 @@ class SqliteEnergyLedger:
             _forget_beyond(connection, "energy_jobs", "job", JOB_ROWS_MAX)
 
     def days(self, since: int, job: JobId | None = None) -> list[EnergyRow]:
-        """See the port."""
         if job is None:
             rows = self._database.rows(
                 f"SELECT day, kind, method, {_NAMES} FROM energy_days WHERE day >= ?"  # noqa: S608
@@ -101,7 +98,6 @@ class SqliteEnergyLedger:
         return [EnergyRow(day, "units", method, _amount(sums), job) for day, method, *sums in rows]
 
     def jobs(self, since: int, job: JobId | None = None) -> list[EnergyRow]:
-        """See the port."""
         named = "" if job is None else "AND jobs.job = ?"
         rows = self._database.rows(
             f"SELECT jobs.job, method, {_SUMS} FROM energy_jobs"  # noqa: S608
@@ -115,7 +111,6 @@ class SqliteEnergyLedger:
         ]
 
     def units(self, since: int, job: JobId, most: int) -> list[EnergyRow]:
-        """See the port."""
         rows = self._database.rows(
             f"SELECT unit, method, {_SUMS} FROM energy_units WHERE day >= ? AND job = {_JOB}"  # noqa: S608
             " GROUP BY unit, method ORDER BY unit, method LIMIT ?",

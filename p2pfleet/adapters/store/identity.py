@@ -18,6 +18,7 @@ from pathlib import Path
 from nacl.bindings import crypto_sign_seed_keypair
 from nacl.signing import SigningKey
 
+from p2pfleet.adapters.store.blob_files import opened
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkTerms
@@ -157,8 +158,7 @@ def _text(seed: bytes) -> bytes:
 
 def _load(path: Path) -> bytes:
     # Non-blocking: a named pipe of that name must not hold the start up.
-    descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
-    try:
+    with opened(path, os.O_RDONLY | os.O_NONBLOCK) as descriptor:
         status = os.fstat(descriptor)
         if not stat.S_ISREG(status.st_mode):
             raise _damaged(path, "it is not a regular file")
@@ -170,8 +170,6 @@ def _load(path: Path) -> bytes:
                 "new identity.",
             )
         data = os.read(descriptor, _MAX_FILE_BYTES + 1)
-    finally:
-        os.close(descriptor)
     return _parse(path, data)
 
 

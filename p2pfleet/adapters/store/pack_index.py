@@ -9,7 +9,6 @@ Members are keyed by hash, so each insert would write a different page. New memb
 
 from __future__ import annotations
 
-import sqlite3
 import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
@@ -17,7 +16,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import NamedTuple
 
-from p2pfleet.adapters.store.database import Database, DatabaseKind, insert_rows
+from p2pfleet.adapters.store.database import Database, DatabaseKind, insert_rows, statements
 from p2pfleet.core.model.ids import Cid, cid_from_sha256
 
 _PAGE_ROWS = 256
@@ -27,9 +26,9 @@ _PIN = (
     "INSERT INTO pins (owner, cid) VALUES (?, ?) ON CONFLICT (owner, cid) DO UPDATE SET spare = 0"
 )
 
-
-def _first_tables(connection: sqlite3.Connection) -> None:
-    for statement in (
+_MIGRATIONS = (
+    # Version 1. Blobs, the members of packs, and pins.
+    statements(
         """CREATE TABLE blobs (
             number INTEGER PRIMARY KEY,
             cid BLOB NOT NULL UNIQUE,
@@ -51,29 +50,21 @@ def _first_tables(connection: sqlite3.Connection) -> None:
             PRIMARY KEY (owner, cid)
         ) WITHOUT ROWID""",
         "CREATE INDEX pins_by_cid ON pins (cid)",
-    ):
-        connection.execute(statement)
-
-
-def _spare_pins(connection: sqlite3.Connection) -> None:
-    """Version 2. What an owner would like to keep, and can do without."""
-    connection.execute("ALTER TABLE pins ADD COLUMN spare INTEGER NOT NULL DEFAULT 0")
-
-
-def _unsorted_members(connection: sqlite3.Connection) -> None:
-    """Version 3. The members of the newest packs, which are not in ``members`` yet."""
-    connection.execute(
+    ),
+    # Version 2. Spare pins, whose blobs may be evicted for room.
+    statements("ALTER TABLE pins ADD COLUMN spare INTEGER NOT NULL DEFAULT 0"),
+    # Version 3. The members of the newest packs, which are not in ``members`` yet.
+    statements(
         """CREATE TABLE unsorted (
             pack INTEGER NOT NULL REFERENCES blobs (number) ON DELETE CASCADE,
             members BLOB NOT NULL
         )"""
-    )
-
-
+    ),
+)
 PACK_INDEX = DatabaseKind(
     name="the blob index",
     application_id=0x70326602,
-    migrations=(_first_tables, _spare_pins, _unsorted_members),
+    migrations=_MIGRATIONS,
     if_damaged=(
         "Move it away together with its -wal and -shm files, then start again. The blobs are "
         "kept, checked and indexed again. The positions of results within packs are lost, so "
@@ -283,7 +274,6 @@ class PackIndex:
         return [(Cid(cid), length) for cid, length in rows]
 
     def unpin(self, owner: bytes, cids: Iterable[Cid] | None = None) -> None:
-        """Remove the pins of ``owner`` on ``cids``, or all of its pins."""
         self._sort_in()
         with self._database.transaction() as connection:
             if cids is not None:

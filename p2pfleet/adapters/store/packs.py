@@ -18,17 +18,16 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from p2pfleet.adapters.store.blob_files import BlobFiles
+from p2pfleet.adapters.store.blob_files import BlobFiles, named_cid
 from p2pfleet.adapters.store.pack_index import BlobLocation, Member, PackIndex
 from p2pfleet.adapters.store.partial import FilePartial
 from p2pfleet.adapters.store.piece_file import size_in_pieces
-from p2pfleet.core.errors import DiskTrouble, ExitCode, Malformed, P2pfleetError
+from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import (
     Cid,
     cid_from_sha256,
     cid_of,
     cid_text,
-    parse_cid,
 )
 from p2pfleet.core.model.job import MAX_EXPIRY_MS, BlobRef
 from p2pfleet.durable_file import FREE_SPACE, make_folder, os_errors_explained
@@ -155,7 +154,6 @@ class FilePacks:
     # ---- looking up --------------------------------------------------------------------------
 
     def locate(self, cid: Cid) -> tuple[Path, int, int] | None:
-        """File, offset and length of the blob ``cid`` (which may be a member of a pack)."""
         with self._lock:
             place = self._place(cid)
             if place is None:
@@ -234,7 +232,6 @@ class FilePacks:
             self._index.pin(owner, cids)
 
     def pin_present(self, owner: bytes, cids: Sequence[Cid]) -> set[Cid]:
-        """Those of these that are here; they are pinned for ``owner``."""
         with self._lock:
             here = self._places(cids)
             if here:
@@ -242,7 +239,6 @@ class FilePacks:
         return set(here)
 
     def unpin(self, owner: bytes, cids: Sequence[Cid] | None = None) -> None:
-        """Remove the pins of ``owner`` on ``cids``, or all of its pins."""
         with self._lock:
             self._index.unpin(owner, cids)
 
@@ -497,7 +493,4 @@ def _arriving_cid(name: str) -> Cid | None:
     parts = name.split(".")
     if len(parts) != 3 or parts[2] != "part" or not parts[1].isdigit():
         return None
-    try:
-        return parse_cid(parts[0])
-    except Malformed:
-        return None
+    return named_cid(parts[0])

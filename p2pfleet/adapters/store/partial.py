@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from p2pfleet.adapters.store.blob_files import hash_file
+from p2pfleet.adapters.store.blob_files import hash_file, opened
 from p2pfleet.adapters.store.piece_file import FilePieces, size_in_pieces
 from p2pfleet.core.model.ids import Cid, cid_from_sha256, cid_text
 from p2pfleet.core.model.job import BlobRef
@@ -47,7 +47,6 @@ class FilePartial:
 
     @property
     def present(self) -> int:
-        """Bytes from the start that are there already; the next ``write`` continues there."""
         return self._present if self._pieces is None else self._pieces.present()
 
     def pieces(self) -> FilePieces:
@@ -81,12 +80,11 @@ class FilePartial:
         # A file that somebody deleted meanwhile must not come back with a hole at its front.
         create = 0 if self._present else os.O_CREAT
         try:
-            with os_errors_explained(self._path):
-                descriptor = os.open(self._path, os.O_WRONLY | create, 0o600)
-                try:
-                    write_all(descriptor, data, self._present)
-                finally:
-                    os.close(descriptor)
+            with (
+                os_errors_explained(self._path),
+                opened(self._path, os.O_WRONLY | create) as descriptor,
+            ):
+                write_all(descriptor, data, self._present)
         except BaseException:
             self._resize(self._path, self._present)
             raise
@@ -95,7 +93,6 @@ class FilePartial:
         self._present = end
 
     def restart(self) -> None:
-        """Throw away what is there (the bytes turned out wrong)."""
         if self._kept:
             raise ValueError(f"{cid_text(self._cid)} is complete and kept")
         if self._pieces is not None:
@@ -120,13 +117,9 @@ class FilePartial:
         if self._pieces is not None:
             return self._finish_pieces(self._pieces)
         create = 0 if self._present else os.O_CREAT
-        with os_errors_explained(self._path):
-            descriptor = os.open(self._path, os.O_RDWR | create, 0o600)
-            try:
-                os.fsync(descriptor)
-                digest = hash_file(descriptor) if self._hash is None else self._hash.digest()
-            finally:
-                os.close(descriptor)
+        with os_errors_explained(self._path), opened(self._path, os.O_RDWR | create) as descriptor:
+            os.fsync(descriptor)
+            digest = hash_file(descriptor) if self._hash is None else self._hash.digest()
         if digest != self._ref.sha256:
             self.restart()
             return False
@@ -139,13 +132,9 @@ class FilePartial:
             self.restart()
             return False
         pieces.end()
-        with os_errors_explained(self._path):
-            descriptor = os.open(self._path, os.O_RDWR)
-            try:
-                os.ftruncate(descriptor, self._ref.length)
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+        with os_errors_explained(self._path), opened(self._path, os.O_RDWR) as descriptor:
+            os.ftruncate(descriptor, self._ref.length)
+            os.fsync(descriptor)
         # Without its marks it is a file that has grown from the front to its end.
         self._present, self._pieces, self._hash = self._ref.length, None, None
         self._keep(self._path, self._cid, self._ref.length)

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from p2pfleet.adapters.store.blob_files import opened
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.names import PIECE_BYTES
 from p2pfleet.durable_file import os_errors_explained, write_all
@@ -50,25 +51,17 @@ class FilePieces:
     def convert(cls, ref: BlobRef, path: Path, present: int) -> FilePieces:
         """Bring a file that has grown from the front to ``present`` bytes into the form for
         pieces. Raises :class:`P2pfleetError`."""
-        with os_errors_explained(path):
-            create = 0 if present else os.O_CREAT
-            descriptor = os.open(path, os.O_WRONLY | create, 0o600)
-            try:
-                os.ftruncate(descriptor, size_in_pieces(ref.length))
-                whole = piece_count(present) if present == ref.length else present // PIECE_BYTES
-                write_all(descriptor, b"\1" * whole, ref.length)
-            finally:
-                os.close(descriptor)
+        create = 0 if present else os.O_CREAT
+        with os_errors_explained(path), opened(path, os.O_WRONLY | create) as descriptor:
+            os.ftruncate(descriptor, size_in_pieces(ref.length))
+            whole = piece_count(present) if present == ref.length else present // PIECE_BYTES
+            write_all(descriptor, b"\1" * whole, ref.length)
         return cls(ref, path)
 
     @contextmanager
     def _opened(self, flags: int) -> Iterator[int]:
-        with os_errors_explained(self._path):
-            descriptor = os.open(self._path, flags | os.O_CLOEXEC)
-            try:
-                yield descriptor
-            finally:
-                os.close(descriptor)
+        with os_errors_explained(self._path), opened(self._path, flags) as descriptor:
+            yield descriptor
 
     def _span(self, piece: int) -> tuple[int, int]:
         if not 0 <= piece < len(self._held):
@@ -77,7 +70,6 @@ class FilePieces:
         return start, min(PIECE_BYTES, self._ref.length - start)
 
     def held(self) -> bytearray:
-        """One byte a piece: 1 if it is here. A copy."""
         with self._lock:
             return bytearray(mark == 1 for mark in self._held)
 
@@ -136,7 +128,6 @@ class FilePieces:
             return os.pread(descriptor, length, start)
 
     def right(self) -> bool:
-        """Whether all pieces are here and have the blob's hash. Changes nothing; blocks."""
         with self._lock:
             if any(mark != 1 for mark in self._held):
                 return False

@@ -5,14 +5,24 @@ Never change a released migration; append a new one.
 
 from __future__ import annotations
 
-import sqlite3
+from p2pfleet.adapters.store.database import DatabaseKind, Migration, statements
 
-from p2pfleet.adapters.store.database import DatabaseKind, Migration
+_AMOUNT = """
+            energy_uj INTEGER NOT NULL,
+            cpu_ms INTEGER NOT NULL,
+            units INTEGER NOT NULL,
+            priced_uj INTEGER NOT NULL,
+            cost REAL NOT NULL,
+            graded_uj INTEGER NOT NULL,
+            carbon_g REAL NOT NULL,
+            sunlit_uj INTEGER NOT NULL,
+            solar_uj INTEGER NOT NULL,
+            sourced_uj INTEGER NOT NULL,
+            battery_uj INTEGER NOT NULL"""
 
-
-def first_tables(connection: sqlite3.Connection) -> None:
-    """Version 1. Jobs and peers get small numbers, because rows and indexes repeat them."""
-    for statement in (
+MIGRATIONS: tuple[Migration, ...] = (
+    # Version 1. Jobs and peers get small numbers, because rows and indexes repeat them.
+    statements(
         """CREATE TABLE node (
             name TEXT PRIMARY KEY NOT NULL,
             value INTEGER NOT NULL
@@ -59,28 +69,17 @@ def first_tables(connection: sqlite3.Connection) -> None:
             useful_ms INTEGER NOT NULL,
             UNIQUE (peer, address)
         )""",
-    ):
-        connection.execute(statement)
-
-
-def requirement(connection: sqlite3.Connection) -> None:
-    """Version 2. What the network's owner asks for: one row, or none."""
-    connection.execute(
+    ),
+    # Version 2. The network owner's requirement: one row, or none.
+    statements(
         """CREATE TABLE requirement (
             number INTEGER PRIMARY KEY CHECK (number = 1),
             sealed BLOB NOT NULL
         )"""
-    )
-
-
-def trust(connection: sqlite3.Connection) -> None:
-    """Version 3. What trust rests on: moves instead of judgements, records, proofs, seeds, trust
-    snapshots.
-
-    ``moves.place`` is the order of first saving, over all jobs. Records were sums over judgements
-    before; now they are kept, and moves of a job join them when it ends.
-    """
-    for statement in (
+    ),
+    # Version 3. Reputation updates (``moves``) replace judgements; ``place`` is their order of
+    # first saving over all jobs. A job's updates join ``records`` when it ends.
+    statements(
         """CREATE TABLE moves (
             place INTEGER PRIMARY KEY,
             job INTEGER NOT NULL REFERENCES jobs (number),
@@ -126,13 +125,9 @@ def trust(connection: sqlite3.Connection) -> None:
         " FROM judgements JOIN jobs ON jobs.number = judgements.job"
         " WHERE jobs.state <> 'active' GROUP BY judgements.peer",
         "DROP TABLE judgements",
-    ):
-        connection.execute(statement)
-
-
-def credit(connection: sqlite3.Connection) -> None:
-    """Version 4. What settled units earned their voters, and the receipts for it."""
-    for statement in (
+    ),
+    # Version 4. The credit that settled units earned, and its receipts.
+    statements(
         """CREATE TABLE earnings (
             job INTEGER NOT NULL REFERENCES jobs (number),
             unit INTEGER NOT NULL,
@@ -148,18 +143,11 @@ def credit(connection: sqlite3.Connection) -> None:
             PRIMARY KEY (job, peer)
         )""",
         "CREATE INDEX receipts_of_peers ON receipts (peer, job)",
-    ):
-        connection.execute(statement)
-
-
-def poisoned(connection: sqlite3.Connection) -> None:
-    """Version 5. Which jobs were found poisoned, so that nothing of them moves a record."""
-    connection.execute("ALTER TABLE jobs ADD COLUMN poisoned INTEGER NOT NULL DEFAULT 0")
-
-
-def withdrawn(connection: sqlite3.Connection) -> None:
-    """Version 6. Votes that count no more, because their authors were caught."""
-    connection.execute(
+    ),
+    # Version 5. Jobs found poisoned, which change no reputation.
+    statements("ALTER TABLE jobs ADD COLUMN poisoned INTEGER NOT NULL DEFAULT 0"),
+    # Version 6. Votes withdrawn because their authors were caught.
+    statements(
         """CREATE TABLE withdrawn (
             job INTEGER NOT NULL REFERENCES jobs (number),
             unit INTEGER NOT NULL,
@@ -167,12 +155,9 @@ def withdrawn(connection: sqlite3.Connection) -> None:
             attempt INTEGER NOT NULL,
             PRIMARY KEY (job, unit, peer, attempt)
         ) WITHOUT ROWID"""
-    )
-
-
-def closed_networks(connection: sqlite3.Connection) -> None:
-    """Version 7. Who belongs to a closed network: the owner's pages, and whom it invited."""
-    for statement in (
+    ),
+    # Version 7. A closed network's membership pages and acceptances.
+    statements(
         """CREATE TABLE members (
             page INTEGER PRIMARY KEY,
             sealed BLOB NOT NULL
@@ -184,23 +169,16 @@ def closed_networks(connection: sqlite3.Connection) -> None:
             sealed BLOB NOT NULL,
             UNIQUE (key, peer)
         )""",
-    ):
-        connection.execute(statement)
-
-
-def jobs_records(connection: sqlite3.Connection) -> None:
-    """Version 8. The newest record that a publisher signed of its jobs."""
-    connection.execute(
+    ),
+    # Version 8. Each publisher's newest jobs record.
+    statements(
         """CREATE TABLE jobs_records (
             publisher BLOB PRIMARY KEY NOT NULL,
             sealed BLOB NOT NULL
         ) WITHOUT ROWID"""
-    )
-
-
-def shards(connection: sqlite3.Connection) -> None:
-    """Version 9. Authors count their frames by shard. Before, every job had one shard."""
-    for statement in (
+    ),
+    # Version 9. Frames are numbered per shard; existing ones belong to shard 0.
+    statements(
         """CREATE TABLE frames_by_shard (
             number INTEGER PRIMARY KEY,
             job INTEGER NOT NULL REFERENCES jobs (number),
@@ -215,53 +193,33 @@ def shards(connection: sqlite3.Connection) -> None:
         " SELECT number, job, author, 0, incarnation, sequence, sealed FROM frames ORDER BY number",
         "DROP TABLE frames",
         "ALTER TABLE frames_by_shard RENAME TO frames",
-    ):
-        connection.execute(statement)
-
-
-def energy(connection: sqlite3.Connection) -> None:
-    """Version 10. Energy by local day, by job and by unit; ``kind`` and ``method`` keep apart what
-    must not be added up unseen. Energies are in microjoules."""
-    amount = """
-            energy_uj INTEGER NOT NULL,
-            cpu_ms INTEGER NOT NULL,
-            units INTEGER NOT NULL,
-            priced_uj INTEGER NOT NULL,
-            cost REAL NOT NULL,
-            graded_uj INTEGER NOT NULL,
-            carbon_g REAL NOT NULL,
-            sunlit_uj INTEGER NOT NULL,
-            solar_uj INTEGER NOT NULL,
-            sourced_uj INTEGER NOT NULL,
-            battery_uj INTEGER NOT NULL"""
-    for statement in (
+    ),
+    # Version 10. Energy in microjoules by local day, job and unit. ``kind`` and ``method`` separate
+    # amounts that must not be summed silently.
+    statements(
         f"""CREATE TABLE energy_days (
             day INTEGER NOT NULL,
             kind TEXT NOT NULL,
-            method TEXT NOT NULL,{amount},
+            method TEXT NOT NULL,{_AMOUNT},
             PRIMARY KEY (day, kind, method)
         ) WITHOUT ROWID""",
         f"""CREATE TABLE energy_jobs (
             day INTEGER NOT NULL,
             job INTEGER NOT NULL REFERENCES jobs (number),
-            method TEXT NOT NULL,{amount},
+            method TEXT NOT NULL,{_AMOUNT},
             PRIMARY KEY (day, job, method)
         ) WITHOUT ROWID""",
         f"""CREATE TABLE energy_units (
             job INTEGER NOT NULL REFERENCES jobs (number),
             unit INTEGER NOT NULL,
             day INTEGER NOT NULL,
-            method TEXT NOT NULL,{amount},
+            method TEXT NOT NULL,{_AMOUNT},
             PRIMARY KEY (job, unit, day, method)
         ) WITHOUT ROWID""",
         "CREATE INDEX energy_units_by_day ON energy_units (day)",
-    ):
-        connection.execute(statement)
-
-
-def spent(connection: sqlite3.Connection) -> None:
-    """Version 11. What volunteers told of the energy that one's own jobs took them."""
-    connection.execute(
+    ),
+    # Version 11. Volunteers' energy reports for own jobs.
+    statements(
         """CREATE TABLE spent (
             job INTEGER NOT NULL REFERENCES jobs (number),
             peer INTEGER NOT NULL REFERENCES peers (number),
@@ -269,69 +227,40 @@ def spent(connection: sqlite3.Connection) -> None:
             measured INTEGER NOT NULL,
             PRIMARY KEY (job, peer)
         ) WITHOUT ROWID"""
-    )
-
-
-def private_jobs(connection: sqlite3.Connection) -> None:
-    """Version 12. Who was given keys of one's own private jobs."""
-    connection.execute(
+    ),
+    # Version 12. Who was given keys of private jobs.
+    statements(
         """CREATE TABLE keys_given (
             job INTEGER NOT NULL REFERENCES jobs (number),
             unit INTEGER NOT NULL,
             peer INTEGER NOT NULL REFERENCES peers (number),
             PRIMARY KEY (job, unit, peer)
         ) WITHOUT ROWID"""
-    )
-
-
-def unit_times(connection: sqlite3.Connection) -> None:
-    """Version 13. When this node first saw a unit certified, and when it was over (UTC)."""
-    connection.execute("ALTER TABLE units ADD COLUMN certified_ms INTEGER")
-    connection.execute("ALTER TABLE units ADD COLUMN over_ms INTEGER")
-
-
-def delegations(connection: sqlite3.Connection) -> None:
-    """Version 14. Private jobs whose delegate was given the secret: at the delegate in a box for
-    its identity, at the publisher whether all are known to whom the delegate gave keys."""
-    connection.execute(
+    ),
+    # Version 13. When this node first saw a unit certified, and final (UTC).
+    statements(
+        "ALTER TABLE units ADD COLUMN certified_ms INTEGER",
+        "ALTER TABLE units ADD COLUMN over_ms INTEGER",
+    ),
+    # Version 14. Private jobs whose delegate holds the secret (``SaveDelegation``).
+    statements(
         """CREATE TABLE delegations (
             job INTEGER PRIMARY KEY REFERENCES jobs (number),
             box BLOB NOT NULL,
             listed INTEGER NOT NULL
         )"""
-    )
-
-
-def microseconds(connection: sqlite3.Connection) -> None:
-    """Version 15. Processor time in microseconds: many a unit needs less than a millisecond."""
-    for table in ("energy_days", "energy_jobs", "energy_units"):
-        connection.execute(f"ALTER TABLE {table} RENAME COLUMN cpu_ms TO cpu_us")
-        connection.execute(f"UPDATE {table} SET cpu_us = cpu_us * 1000")  # noqa: S608
-
-
-def audits(connection: sqlite3.Connection) -> None:
-    """Version 16. The audit counts of own jobs. Which votes count follows from the moves."""
-    connection.execute("ALTER TABLE jobs ADD COLUMN audits BLOB")
-    connection.execute("DROP TABLE withdrawn")
-
-
-MIGRATIONS: tuple[Migration, ...] = (
-    first_tables,
-    requirement,
-    trust,
-    credit,
-    poisoned,
-    withdrawn,
-    closed_networks,
-    jobs_records,
-    shards,
-    energy,
-    spent,
-    private_jobs,
-    unit_times,
-    delegations,
-    microseconds,
-    audits,
+    ),
+    # Version 15. CPU time in microseconds, since many units take less than a millisecond.
+    statements(
+        "ALTER TABLE energy_days RENAME COLUMN cpu_ms TO cpu_us",
+        "UPDATE energy_days SET cpu_us = cpu_us * 1000",
+        "ALTER TABLE energy_jobs RENAME COLUMN cpu_ms TO cpu_us",
+        "UPDATE energy_jobs SET cpu_us = cpu_us * 1000",
+        "ALTER TABLE energy_units RENAME COLUMN cpu_ms TO cpu_us",
+        "UPDATE energy_units SET cpu_us = cpu_us * 1000",
+    ),
+    # Version 16. The audit counts of own jobs. Which votes count follows from ``moves``.
+    statements("ALTER TABLE jobs ADD COLUMN audits BLOB", "DROP TABLE withdrawn"),
 )
 
 STORE = DatabaseKind(

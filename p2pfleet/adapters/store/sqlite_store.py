@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from itertools import starmap
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -82,7 +83,6 @@ class SqliteStore:
             carry_out(connection, writes)
 
     def next_incarnation(self, now_ms: int) -> int:
-        """``max(now_ms, last + 1)``, made durable before it is returned."""
         with self._database.transaction() as connection:
             row = connection.execute("SELECT value FROM node WHERE name = 'incarnation'").fetchone()
             incarnation = now_ms if row is None else max(now_ms, int(row[0]) + 1)
@@ -94,24 +94,17 @@ class SqliteStore:
             return incarnation
 
     def requirement(self) -> Sealed | None:
-        """What the network's owner asked for last, if anything was ever heard."""
         rows = self._database.rows("SELECT sealed FROM requirement")
         return self._sealed(rows[0][0]) if rows else None
 
     def members(self) -> list[Sealed]:
-        """The pages of the closed network's list of members, by number."""
-        rows = self._database.rows("SELECT sealed FROM members ORDER BY page")
-        return [self._sealed(sealed) for (sealed,) in rows]
+        return self._all_sealed("SELECT sealed FROM members ORDER BY page")
 
     def acceptances(self) -> list[Sealed]:
-        """The acceptances of invited peers, in the order in which they were first saved."""
-        rows = self._database.rows("SELECT sealed FROM acceptances ORDER BY number")
-        return [self._sealed(sealed) for (sealed,) in rows]
+        return self._all_sealed("SELECT sealed FROM acceptances ORDER BY number")
 
     def jobs_records(self) -> list[Sealed]:
-        """The newest record of its jobs of each publisher that one is kept of, by publisher."""
-        rows = self._database.rows("SELECT sealed FROM jobs_records ORDER BY publisher")
-        return [self._sealed(row[0]) for row in rows]
+        return self._all_sealed("SELECT sealed FROM jobs_records ORDER BY publisher")
 
     def save_address(self, peer: PeerId, address: str, now_ms: int) -> None:
         """Remember an address that a connection proved to work.
@@ -144,22 +137,18 @@ class SqliteStore:
     # ---- reading -----------------------------------------------------------------------------
 
     def load_addresses(self) -> list[tuple[PeerId, str]]:
-        """Known addresses, the most recently useful first."""
         rows = self._database.rows(
             "SELECT peer, address FROM addresses ORDER BY useful_ms DESC, number DESC"
         )
         return [(PeerId(peer), address) for peer, address in rows]
 
     def jobs(self) -> list[StoredJob]:
-        """Every job known, in the order in which they were first seen."""
         return self._stored_jobs("ORDER BY number")
 
     def job(self, job: JobId) -> StoredJob | None:
-        """One job, if it is known."""
         return next(iter(self._stored_jobs("WHERE job = ?", job)), None)
 
     def find_jobs(self, prefix: str) -> list[JobId]:
-        """At most two jobs whose id, in lower-case hexadecimal, begins with ``prefix``."""
         rows = self._database.rows(
             "SELECT job FROM jobs WHERE substr(lower(hex(job)), 1, ?) = ? AND state <> 'removed'"
             " LIMIT 2",
@@ -185,7 +174,6 @@ class SqliteStore:
         ]
 
     def frames(self) -> list[tuple[JobId, Sealed]]:
-        """Every frame of every active job, in the order in which they were saved."""
         rows = self._database.rows(
             "SELECT jobs.job, frames.sealed FROM frames JOIN jobs ON jobs.number = frames.job"
             " WHERE jobs.state = 'active' ORDER BY frames.number"
@@ -193,30 +181,24 @@ class SqliteStore:
         return [(JobId(job), self._sealed(sealed)) for job, sealed in rows]
 
     def job_frames(self, job: JobId) -> list[Sealed]:
-        """Every frame of one job, in the order in which they were saved."""
-        rows = self._database.rows(
+        return self._all_sealed(
             "SELECT sealed FROM frames WHERE job = (SELECT number FROM jobs WHERE job = ?)"
             " ORDER BY number",
             (job,),
         )
-        return [self._sealed(sealed) for (sealed,) in rows]
 
     def frame_range(
         self, job: JobId, author: PeerId, incarnation: int, first: int, end: int, shard: int = 0
     ) -> list[Sealed]:
-        """The frames of one author's incarnation in a shard, from number ``first`` below
-        ``end``."""
-        rows = self._database.rows(
+        return self._all_sealed(
             "SELECT sealed FROM frames WHERE job = (SELECT number FROM jobs WHERE job = ?)"
             " AND author = (SELECT number FROM peers WHERE peer = ?)"
             " AND shard = ? AND incarnation = ? AND sequence >= ? AND sequence < ?"
             " ORDER BY sequence",
             (job, author, shard, incarnation, first, end),
         )
-        return [self._sealed(sealed) for (sealed,) in rows]
 
     def units(self, job: JobId) -> list[tuple[int, str, bytes]]:
-        """The ledger of a job, by unit: (unit, state, certificate or b"" or UTF-8 reason)."""
         return self._database.rows(
             "SELECT unit, state, detail FROM units"
             " WHERE job = (SELECT number FROM jobs WHERE job = ?) ORDER BY unit",
@@ -224,7 +206,6 @@ class SqliteStore:
         )
 
     def units_among(self, job: JobId, units: Sequence[int]) -> list[tuple[int, str, bytes]]:
-        """See the port."""
         return self._database.rows(
             "SELECT unit, state, detail FROM units"
             " WHERE job = (SELECT number FROM jobs WHERE job = ?)"
@@ -233,7 +214,6 @@ class SqliteStore:
         )
 
     def unit_times(self, job: JobId) -> list[tuple[int | None, int | None]]:
-        """See the port."""
         return self._database.rows(
             "SELECT certified_ms, over_ms FROM units"
             " WHERE job = (SELECT number FROM jobs WHERE job = ?) ORDER BY unit",
@@ -243,7 +223,6 @@ class SqliteStore:
     # ---- what trust rests on -----------------------------------------------------------------
 
     def records(self) -> list[RecordRow]:
-        """The records over all jobs that have ended, sorted by (class, peer)."""
         rows = self._database.rows(
             "SELECT model_class, peers.peer, agreed, contradicted, milli, faults FROM records"
             " JOIN peers ON peers.number = records.peer ORDER BY model_class, peers.peer"
@@ -256,33 +235,25 @@ class SqliteStore:
         ]
 
     def moves(self, job: JobId) -> list[ReputationUpdate]:
-        """The moves of a job of one's own, in the order in which they were first saved."""
         rows = self._database.rows(
             "SELECT unit, peers.peer, kind FROM moves JOIN peers ON peers.number = moves.peer"
             " WHERE job = (SELECT number FROM jobs WHERE job = ?) ORDER BY place",
             (job,),
         )
-        return [
-            ReputationUpdate(unit, peer, kind)
-            for unit, peer, kind in self._checked(rows, tuple[UnitIndex, PeerIdField, Kind])
-        ]
+        return list(
+            starmap(ReputationUpdate, self._checked(rows, tuple[UnitIndex, PeerIdField, Kind]))
+        )
 
     def keys_given(self, job: JobId) -> list[KeyGiven]:
-        """Who was given keys of a private job of one's own, or of one whose delegate this node is,
-        sorted by (unit, peer)."""
         rows = self._database.rows(
             "SELECT unit, peers.peer FROM keys_given"
             " JOIN peers ON peers.number = keys_given.peer"
             " WHERE job = (SELECT number FROM jobs WHERE job = ?) ORDER BY unit, peers.peer",
             (job,),
         )
-        return [
-            KeyGiven(unit, peer)
-            for unit, peer in self._checked(rows, tuple[UnitIndex, PeerIdField])
-        ]
+        return list(starmap(KeyGiven, self._checked(rows, tuple[UnitIndex, PeerIdField])))
 
     def delegation(self, job: JobId) -> SaveDelegation | None:
-        """What was saved of a private job's delegate last."""
         rows = self._database.rows(
             "SELECT box, listed FROM delegations"
             " WHERE job = (SELECT number FROM jobs WHERE job = ?)",
@@ -293,7 +264,6 @@ class SqliteStore:
         return None
 
     def latest_moves(self, most: int) -> list[tuple[PeerId, str, int | None]]:
-        """See the port."""
         rows = self._database.rows(
             "SELECT peers.peer, kind, coalesce(certified_ms, over_ms) FROM moves"
             " JOIN peers ON peers.number = moves.peer"
@@ -304,10 +274,6 @@ class SqliteStore:
         return self._checked(rows, tuple[PeerIdField, Kind, int | None])
 
     def story(self, peer: PeerId) -> list[tuple[JobId, int, str, int]]:
-        """Every move of one peer's record: (job, unit, kind, place), by place.
-
-        Places grow in the order of first saving, over all jobs and peers.
-        """
         rows = self._database.rows(
             "SELECT jobs.job, unit, kind, place FROM moves JOIN jobs ON jobs.number = moves.job"
             " WHERE peer = (SELECT number FROM peers WHERE peer = ?) ORDER BY place",
@@ -316,7 +282,6 @@ class SqliteStore:
         return self._checked(rows, tuple[JobIdField, UnitIndex, Kind, int])
 
     def proofs(self) -> list[tuple[PeerId, Sealed, Sealed]]:
-        """Of each peer that was caught, the two frames that prove it; sorted by peer."""
         rows = self._database.rows(
             "SELECT peers.peer, first, second FROM proofs"
             " JOIN peers ON peers.number = proofs.peer ORDER BY peers.peer"
@@ -327,7 +292,6 @@ class SqliteStore:
         ]
 
     def seeds(self, job: JobId) -> list[OwnSeed]:
-        """This node's own seeds in a job, in the order in which they were saved."""
         rows = self._database.rows(
             "SELECT seed_hash, data FROM seeds"
             " WHERE job = (SELECT number FROM jobs WHERE job = ?) ORDER BY number",
@@ -336,41 +300,32 @@ class SqliteStore:
         return [self._seed(seed_hash, data) for seed_hash, data in rows]
 
     def snapshots(self, job: JobId) -> list[Sealed]:
-        """The trust snapshots of a job, in the order in which they were saved."""
-        rows = self._database.rows(
+        return self._all_sealed(
             "SELECT sealed FROM snapshots"
             " WHERE job = (SELECT number FROM jobs WHERE job = ?) ORDER BY number",
             (job,),
         )
-        return [self._sealed(sealed) for (sealed,) in rows]
 
     # ---- credit ------------------------------------------------------------------------------
 
     def earnings(self, job: JobId) -> list[Earning]:
-        """What the settled units of a job of one's own earned, sorted by (unit, peer)."""
         rows = self._database.rows(
             "SELECT unit, peers.peer, credit FROM earnings"
             " JOIN peers ON peers.number = earnings.peer"
             " WHERE job = (SELECT number FROM jobs WHERE job = ?) ORDER BY unit, peers.peer",
             (job,),
         )
-        return [
-            Earning(unit, peer, credit)
-            for unit, peer, credit in self._checked(rows, tuple[UnitIndex, PeerIdField, _Credit])
-        ]
+        return list(starmap(Earning, self._checked(rows, tuple[UnitIndex, PeerIdField, _Credit])))
 
     def receipts(self, job: JobId | None = None) -> list[Sealed]:
-        """The newest receipts of a job, or of all jobs in the order of first sight; by peer."""
         which = "" if job is None else " WHERE jobs.job = ?"
-        rows = self._database.rows(
+        return self._all_sealed(
             "SELECT sealed FROM receipts JOIN jobs ON jobs.number = receipts.job"  # noqa: S608
             f" JOIN peers ON peers.number = receipts.peer{which} ORDER BY receipts.job, peers.peer",
             () if job is None else (job,),
         )
-        return [self._sealed(sealed) for (sealed,) in rows]
 
     def spent(self, job: JobId) -> tuple[list[tuple[int, bool]], int]:
-        """See the port."""
         told = self._database.rows(
             "SELECT step, measured FROM spent WHERE job = (SELECT number FROM jobs WHERE job = ?)"
             " ORDER BY step, measured",
@@ -383,16 +338,17 @@ class SqliteStore:
         return [(step, bool(measured)) for step, measured in told], earned
 
     def receipts_for(self, peer: PeerId, most: int) -> list[Sealed]:
-        """The newest receipts for a peer of the last ``most`` jobs of one's own that have one."""
-        rows = self._database.rows(
+        return self._all_sealed(
             "SELECT sealed FROM receipts JOIN jobs ON jobs.number = receipts.job"
             " WHERE receipts.peer = (SELECT number FROM peers WHERE peer = ?) AND jobs.own <> 0"
             " ORDER BY receipts.job DESC LIMIT ?",
             (peer, most),
         )
-        return [self._sealed(sealed) for (sealed,) in rows]
 
     # ---- checking what was read --------------------------------------------------------------
+
+    def _all_sealed(self, query: str, parameters: Sequence[Any] = ()) -> list[Sealed]:
+        return [self._sealed(sealed) for (sealed,) in self._database.rows(query, parameters)]
 
     def _checked(self, rows: list[Any], kind: Any) -> list[Any]:
         """The rows, each of which is a ``kind``: SQLite itself keeps no column to its type."""

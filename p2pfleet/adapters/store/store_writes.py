@@ -6,7 +6,7 @@ import itertools
 import sqlite3
 import time
 from collections.abc import Iterable, Sequence
-from typing import Any, Literal, cast
+from typing import Any, Literal
 
 import msgspec
 
@@ -169,7 +169,9 @@ def _save_seeds(connection: sqlite3.Connection, writes: Sequence[SaveSeed]) -> N
     )
 
 
-def _save_moves(connection: sqlite3.Connection, writes: Sequence[SaveReputationUpdates]) -> None:
+def _save_reputation_updates(
+    connection: sqlite3.Connection, writes: Sequence[SaveReputationUpdates]
+) -> None:
     rows = [(write.job, row) for write in writes for row in write.rows]
     for kept, run in itertools.groupby(rows, key=lambda each: bool(each[1].kind)):
         if kept:
@@ -195,14 +197,11 @@ def _save_audits(connection: sqlite3.Connection, writes: Sequence[SaveAudits]) -
 
 
 def _save_keys_given(connection: sqlite3.Connection, writes: Sequence[SaveKeysGiven]) -> None:
-    rows = [(write.job, row) for write in writes for row in write.rows]
-    _number_peers(connection, (row.peer for _, row in rows))
-    connection.executemany(
-        "INSERT INTO keys_given (job, unit, peer)"
-        " VALUES ((SELECT number FROM jobs WHERE job = ?), ?,"
-        "  (SELECT number FROM peers WHERE peer = ?))"
+    _insert_by_peer(
+        connection,
+        "INSERT INTO keys_given (job, unit, peer) VALUES {}"
         " ON CONFLICT (job, unit, peer) DO NOTHING",
-        [(job, row.unit, row.peer) for job, row in rows],
+        [(write.job, row.unit, row.peer) for write in writes for row in write.rows],
     )
 
 
@@ -352,14 +351,14 @@ def _forget_jobs(connection: sqlite3.Connection, writes: Sequence[ForgetJob]) ->
 
 
 def _insert_by_peer(
-    connection: sqlite3.Connection, statement: str, rows: Sequence[tuple[bytes, int, bytes, object]]
+    connection: sqlite3.Connection, statement: str, rows: Sequence[tuple[Any, ...]]
 ) -> None:
-    """Insert rows of job, unit, peer and a value, with jobs and peers by their numbers."""
+    """Insert rows that start with job, unit and peer, with jobs and peers by their numbers."""
     named = dict.fromkeys([row[2] for row in rows])
     _number_peers(connection, named)
     jobs = _numbers(connection, "job", {row[0] for row in rows})
     peers = _numbers(connection, "peer", named)
-    numbered = [(jobs[job], unit, peers[peer], value) for job, unit, peer, value in rows]
+    numbered = [(jobs[job], unit, peers[peer], *rest) for job, unit, peer, *rest in rows]
     insert_rows(connection, statement, numbered)
 
 
@@ -378,30 +377,27 @@ def _number_peers(connection: sqlite3.Connection, peers: Iterable[bytes]) -> Non
     )
 
 
-_WRITERS = cast(
-    "dict[type[Write], Any]",
-    {
-        SaveJob: _save_jobs,
-        CloseJob: _close_jobs,
-        SaveFrame: _save_frames,
-        SaveUnits: _save_units,
-        SaveSeed: _save_seeds,
-        SaveReputationUpdates: _save_moves,
-        SaveAudits: _save_audits,
-        SaveRecords: _save_records,
-        SaveEarnings: _save_earnings,
-        SaveReceipt: _save_receipts,
-        SaveSpent: _save_spent,
-        SaveSnapshot: _save_snapshots,
-        SaveProof: _save_proofs,
-        SaveRequirement: _save_requirements,
-        SaveMembers: _save_members,
-        SaveAcceptance: _save_acceptances,
-        DropAcceptance: _drop_acceptances,
-        SaveJobsRecord: _save_jobs_records,
-        ForgetJobsRecord: _forget_jobs_records,
-        SaveKeysGiven: _save_keys_given,
-        SaveDelegation: _save_delegations,
-        ForgetJob: _forget_jobs,
-    },
-)
+_WRITERS: dict[type[Write], Any] = {
+    SaveJob: _save_jobs,
+    CloseJob: _close_jobs,
+    SaveFrame: _save_frames,
+    SaveUnits: _save_units,
+    SaveSeed: _save_seeds,
+    SaveReputationUpdates: _save_reputation_updates,
+    SaveAudits: _save_audits,
+    SaveRecords: _save_records,
+    SaveEarnings: _save_earnings,
+    SaveReceipt: _save_receipts,
+    SaveSpent: _save_spent,
+    SaveSnapshot: _save_snapshots,
+    SaveProof: _save_proofs,
+    SaveRequirement: _save_requirements,
+    SaveMembers: _save_members,
+    SaveAcceptance: _save_acceptances,
+    DropAcceptance: _drop_acceptances,
+    SaveJobsRecord: _save_jobs_records,
+    ForgetJobsRecord: _forget_jobs_records,
+    SaveKeysGiven: _save_keys_given,
+    SaveDelegation: _save_delegations,
+    ForgetJob: _forget_jobs,
+}

@@ -144,7 +144,6 @@ class HomeAssistantTelemetry:
 
     @property
     def state(self) -> SourceState:
-        """How it is doing now."""
         told = tuple(sorted(self._told))
         name = self._source.name
         return SourceState(name, self._connected, self._trouble, self._advice, told)

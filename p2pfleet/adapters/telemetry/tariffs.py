@@ -119,7 +119,6 @@ class TariffTelemetry:
 
     @property
     def state(self) -> SourceState:
-        """How it is doing now."""
         name = self._source.name or str(self._source.__struct_config__.tag)
         told = tuple(sorted(self._told))
         return SourceState(name, self._connected, self._trouble, self._advice, told)
