@@ -40,6 +40,12 @@ Handler = Callable[[bytes, bool], None]
 """Takes a payload, and whether the broker had kept it."""
 
 
+class SourceSection(
+    msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="kind"
+):
+    """A ``[[telemetry]]`` section, selected by its ``kind``."""
+
+
 class Broker(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Where the broker is, and as whom to connect.
 

@@ -17,7 +17,7 @@ from msgspec import Meta
 
 from p2pfleet.adapters.telemetry import payloads
 from p2pfleet.adapters.telemetry.backoff import BackOff
-from p2pfleet.adapters.telemetry.broker import FilePath, Short
+from p2pfleet.adapters.telemetry.broker import FilePath, Short, SourceSection
 from p2pfleet.adapters.telemetry.conversions import conversion
 from p2pfleet.adapters.telemetry.departures import moment_ms
 from p2pfleet.adapters.telemetry.http_client import (
@@ -69,14 +69,7 @@ class Entity(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         conversion(self.sensor, self.unit)
 
 
-class HomeAssistantSource(
-    msgspec.Struct,
-    frozen=True,
-    kw_only=True,
-    forbid_unknown_fields=True,
-    tag_field="kind",
-    tag="home-assistant",
-):
+class HomeAssistantSource(SourceSection, frozen=True, kw_only=True, tag="home-assistant"):
     """``[[telemetry]]`` with ``kind = "home-assistant"``; ``url`` as http://ha.example:8123."""
 
     url: Url

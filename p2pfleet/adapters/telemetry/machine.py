@@ -16,7 +16,7 @@ import trio
 from msgspec import Meta
 
 from p2pfleet.adapters.telemetry import machine_network, power_supplies
-from p2pfleet.adapters.telemetry.broker import Short
+from p2pfleet.adapters.telemetry.broker import Short, SourceSection
 from p2pfleet.adapters.telemetry.machine_idle import IdleTime
 from p2pfleet.adapters.telemetry.machine_load import OthersLoad, cpu_celsius
 from p2pfleet.adapters.telemetry.power_supplies import PowerSupply
@@ -28,14 +28,7 @@ NETWORK_S = 30.0
 Said = dict[str, float | bool | None]
 
 
-class MachineSource(
-    msgspec.Struct,
-    frozen=True,
-    kw_only=True,
-    forbid_unknown_fields=True,
-    tag_field="kind",
-    tag="machine",
-):
+class MachineSource(SourceSection, frozen=True, kw_only=True, tag="machine"):
     """``[[telemetry]]`` with ``kind = "machine"``.
 
     ``charge``: whether its battery's charge is told; not beside a car, whose own is meant then.

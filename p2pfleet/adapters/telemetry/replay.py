@@ -10,7 +10,7 @@ import msgspec
 import trio
 from msgspec import Meta
 
-from p2pfleet.adapters.telemetry.broker import FilePath
+from p2pfleet.adapters.telemetry.broker import FilePath, SourceSection
 from p2pfleet.adapters.telemetry.recorded_lines import Moment, moments
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.ports.telemetry import Listener, SourceState
@@ -18,14 +18,7 @@ from p2pfleet.ports.telemetry import Listener, SourceState
 MIN_RATE, MAX_RATE = 1, 10_000
 
 
-class ReplaySource(
-    msgspec.Struct,
-    frozen=True,
-    kw_only=True,
-    forbid_unknown_fields=True,
-    tag_field="kind",
-    tag="replay",
-):
+class ReplaySource(SourceSection, frozen=True, kw_only=True, tag="replay"):
     """``[[telemetry]]`` with ``kind = "replay"``: a recorded day, ``rate`` times as fast."""
 
     file: FilePath

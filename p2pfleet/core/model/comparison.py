@@ -6,11 +6,12 @@ They are part of a job's manifest and are applied by ``core/rules/comparison.py`
 
 from __future__ import annotations
 
-from itertools import pairwise
 from typing import Annotated
 
 import msgspec
 from msgspec import Meta
+
+from p2pfleet.core.model.ids import check_ascending
 
 ABSOLUTE_UNIT = 10**12
 """``absolute`` is in units of 1e-12."""
@@ -48,6 +49,4 @@ class Tolerance(
     outputs: Annotated[tuple[OutputTolerance, ...], Meta(max_length=MAX_OUTPUTS)] = ()
 
     def __post_init__(self) -> None:
-        for one, two in pairwise(self.outputs):
-            if one.name >= two.name:
-                raise ValueError("tolerances must be in ascending order of names, each name once")
+        check_ascending((each.name for each in self.outputs), "tolerances", by="name")

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import base64
 import hashlib
-from typing import Annotated, NewType
+from collections.abc import Iterable
+from itertools import pairwise
+from typing import Annotated, Any, NewType
 
 import base58
 from msgspec import Meta
@@ -39,6 +41,14 @@ _PEER_PREFIX = b"\x00\x24\x08\x01\x12\x20"
 
 def sha256(data: bytes) -> bytes:
     return hashlib.sha256(data).digest()
+
+
+def check_ascending(values: Iterable[Any], what: str, by: str = "") -> None:
+    """Raise ValueError unless ``values`` strictly ascend, which gives a set one encoding."""
+    for one, two in pairwise(values):
+        if one >= two:
+            order = f"order of {by}s, each {by}" if by else "order, each"
+            raise ValueError(f"{what} must be in ascending {order} once")
 
 
 def cid_of(data: bytes) -> Cid:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
 from typing import Annotated
 
 import msgspec
@@ -10,7 +9,14 @@ from msgspec import Meta
 
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.core.model.ids import Cid, CidField, DigestField, PeerIdField, cid_from_sha256
+from p2pfleet.core.model.ids import (
+    Cid,
+    CidField,
+    DigestField,
+    PeerIdField,
+    check_ascending,
+    cid_from_sha256,
+)
 from p2pfleet.core.model.needs import BATCHES, FULL_OPTIMIZATION, NEEDS_MAX, WEIGHTS, Need
 
 MAX_UNITS = 1_000_000
@@ -133,9 +139,7 @@ class PrivateTable(
     delegate: PeerIdField | None = None
 
     def __post_init__(self) -> None:
-        for one, two in pairwise(self.chosen):
-            if one >= two:
-                raise ValueError("peers must be in ascending order, each once")
+        check_ascending(self.chosen, "peers")
 
 
 Needs = Annotated[tuple[Need, ...], Meta(min_length=1, max_length=NEEDS_MAX)]

@@ -17,6 +17,7 @@ from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from fractions import Fraction
 from functools import lru_cache
+from itertools import combinations
 
 import msgspec
 
@@ -250,51 +251,10 @@ def check_certificate(
     with one of the verifier's choice.
     """
     try:
-        _check(manifest, job, certificate, frames, snapshots, output, trust)
+        _Verifier(manifest, job, certificate, frames, snapshots).check(output, trust)
     except _Invalid as error:
         return str(error)
     return None
-
-
-def _check(
-    manifest: Manifest,
-    job: JobId,
-    certificate: Certificate,
-    frames: Mapping[FrameHash, VerifiedFrame],
-    snapshots: Mapping[Digest, VerifiedSnapshot],
-    output: bytes | None,
-    trust: Snapshot | None,
-) -> None:
-    if certificate.job != job:
-        raise _Invalid("it belongs to another job")
-    if not 0 <= certificate.unit < manifest.units:
-        raise _Invalid(f"the job has no unit {certificate.unit}")
-    snapshot = _snapshot(manifest, certificate, snapshots) if trust is None else trust
-    votes = [
-        _ballot(manifest, job, certificate, ref, frames, snapshot) for ref in certificate.votes
-    ]
-    against = [
-        _ballot(manifest, job, certificate, ref, frames, snapshot) for ref in certificate.against
-    ]
-    if len({ballot.peer for ballot in votes + against}) != len(votes) + len(against):
-        raise _Invalid("somebody votes twice")
-    if any(ballot.digest != certificate.digest for ballot in votes):
-        raise _Invalid("a vote is for something else")
-    if any(ballot.digest == certificate.digest for ballot in against):
-        raise _Invalid("what is listed against it is for it")
-    for number, ballot in enumerate(votes):
-        for other in votes[:number]:
-            if not together(ballot, other):
-                raise _Invalid("its votes are not closed: one was revealed before another was made")
-    if output is not None:
-        for ref in certificate.votes:
-            _open(manifest, job, certificate, ref, frames, output)
-    if certificate.audit is not None:
-        _check_audit(manifest, job, certificate, certificate.audit, frames)
-        return
-    mine = Candidate(certificate.digest, tuple(votes), tuple(against))
-    if not votes or not mine.holds(manifest.stop, snapshot is not None):
-        raise _Invalid(f"{len(votes)} votes are not enough beside {len(against)} for other answers")
 
 
 def passed(snapshot: Snapshot | None, peer: PeerId) -> int:
@@ -304,77 +264,6 @@ def passed(snapshot: Snapshot | None, peer: PeerId) -> int:
     if place < len(records) and records[place].peer == peer:
         return records[place].checks
     return 0
-
-
-def _snapshot(
-    manifest: Manifest,
-    certificate: Certificate,
-    snapshots: Mapping[Digest, VerifiedSnapshot],
-) -> Snapshot | None:
-    if certificate.snapshot is None:
-        if manifest.trust.snapshot is not None:
-            raise _Invalid("it leaves the job's trust snapshot out")
-        return None
-    found = snapshots.get(certificate.snapshot)
-    if found is None:
-        raise _Invalid(f"trust snapshot {certificate.snapshot.hex()[:16]} is missing")
-    snapshot = found.snapshot
-    if (snapshot.network, snapshot.publisher) != (manifest.network, manifest.publisher):
-        raise _Invalid("its trust snapshot is somebody else's")
-    if snapshot.model_class != manifest.trust.model_class:
-        raise _Invalid("its trust snapshot is for another class of models")
-    return snapshot
-
-
-def _frame(
-    manifest: Manifest, job: JobId, name: FrameHash, frames: Mapping[FrameHash, VerifiedFrame]
-) -> Frame:
-    found = frames.get(name)
-    if found is None:
-        raise _Invalid(f"frame {name.hex()[:16]} is missing")
-    if found.frame.job != job or found.frame.network != manifest.network:
-        raise _Invalid(f"frame {name.hex()[:16]} belongs to another job or network")
-    return found.frame
-
-
-def _ballot(
-    manifest: Manifest,
-    job: JobId,
-    certificate: Certificate,
-    ref: VoteRef,
-    frames: Mapping[FrameHash, VerifiedFrame],
-    snapshot: Snapshot | None,
-) -> Ballot:
-    where = f"entry {ref.index} of frame {ref.frame.hex()[:16]}"
-    frame = _frame(manifest, job, ref.frame, frames)
-    if frame.author == manifest.publisher:
-        raise _Invalid("the publisher's own vote does not count")
-    if ref.index >= len(frame.entries):
-        raise _Invalid(f"{where} is not there")
-    entry = frame.entries[ref.index]
-    checks = passed(snapshot, frame.author)
-    if isinstance(entry, Endorse):
-        if isinstance(manifest.comparison, Exact):
-            raise _Invalid(f"{where} endorses where results are compared byte for byte")
-        if entry.unit != certificate.unit or entry.own == ref:
-            raise _Invalid(f"{where} is about another unit")
-        if ref.item:
-            raise _Invalid(f"{where} has no item {ref.item}")
-        own = _frame(manifest, job, entry.own.frame, frames)
-        again = own.entries[entry.own.index] if entry.own.index < len(own.entries) else None
-        if own.author != frame.author or not isinstance(again, Reveal):
-            raise _Invalid(f"{where} endorses without an own result")
-        mine = _ballot(manifest, job, certificate, entry.own, frames, snapshot)
-        return msgspec.structs.replace(mine, digest=entry.digest, ref=ref)
-    if not isinstance(entry, Reveal):
-        raise _Invalid(f"{where} is no vote")
-    if ref.item >= len(entry.items):
-        raise _Invalid(f"{where} has no item {ref.item}")
-    item = entry.items[ref.item]
-    if item.unit != certificate.unit:
-        raise _Invalid(f"{where} votes on another unit")
-    _committed(manifest, job, entry, ref.item, frame.author, frames)
-    return Ballot(frame.author, item.digest, checks, item.attempt, entry.commit, entry.seen, ref)
 
 
 def matches(commit: Commit, reveal: Reveal) -> str:
@@ -390,57 +279,136 @@ def matches(commit: Commit, reveal: Reveal) -> str:
     return ""
 
 
-def _committed(
-    manifest: Manifest,
-    job: JobId,
-    reveal: Reveal,
-    number: int,
-    author: PeerId,
-    frames: Mapping[FrameHash, VerifiedFrame],
-) -> CommitItem:
-    frame = _frame(manifest, job, reveal.commit, frames)
-    if frame.author != author:
-        raise _Invalid("somebody reveals another's commitment")
-    entry = frame.entries[reveal.index] if reveal.index < len(frame.entries) else None
-    if not isinstance(entry, Commit):
-        raise _Invalid("a reveal without the commitment that it names")
-    fault = matches(entry, reveal)
-    if fault:
-        raise _Invalid(f"a reveal contradicts its commitment: {fault}")
-    return entry.items[number]
+class _Verifier(msgspec.Struct, frozen=True):
+    """One certificate and the evidence for it. Every method raises :class:`_Invalid`."""
 
+    manifest: Manifest
+    job: JobId
+    certificate: Certificate
+    frames: Mapping[FrameHash, VerifiedFrame]
+    snapshots: Mapping[Digest, VerifiedSnapshot]
 
-def _open(
-    manifest: Manifest,
-    job: JobId,
-    certificate: Certificate,
-    ref: VoteRef,
-    frames: Mapping[FrameHash, VerifiedFrame],
-    output: bytes,
-) -> None:
-    frame = frames[ref.frame].frame
-    entry = frame.entries[ref.index]
-    if not isinstance(entry, Reveal):
-        return  # an endorser committed to its own, different output
-    item = entry.items[ref.item]
-    wanted = _committed(manifest, job, entry, ref.item, frame.author, frames).commitment
-    made = commitment.commitment(
-        manifest.network, job, item.unit, item.attempt, frame.author, entry.seed, output
-    )
-    if made != wanted:
-        raise _Invalid("a vote for it was committed to without its bytes")
+    def check(self, output: bytes | None, trust: Snapshot | None) -> None:
+        certificate = self.certificate
+        if certificate.job != self.job:
+            raise _Invalid("it belongs to another job")
+        if not 0 <= certificate.unit < self.manifest.units:
+            raise _Invalid(f"the job has no unit {certificate.unit}")
+        snapshot = self._snapshot() if trust is None else trust
+        votes = [self._ballot(ref, snapshot) for ref in certificate.votes]
+        against = [self._ballot(ref, snapshot) for ref in certificate.against]
+        if len({ballot.peer for ballot in votes + against}) != len(votes) + len(against):
+            raise _Invalid("somebody votes twice")
+        if any(ballot.digest != certificate.digest for ballot in votes):
+            raise _Invalid("a vote is for something else")
+        if any(ballot.digest == certificate.digest for ballot in against):
+            raise _Invalid("what is listed against it is for it")
+        if not all(together(*pair) for pair in combinations(votes, 2)):
+            raise _Invalid("its votes are not closed: one was revealed before another was made")
+        if output is not None:
+            for ref in certificate.votes:
+                self._open(ref, output)
+        if certificate.audit is not None:
+            self._check_audit(certificate.audit)
+            return
+        mine = Candidate(certificate.digest, tuple(votes), tuple(against))
+        if not votes or not mine.holds(self.manifest.stop, snapshot is not None):
+            raise _Invalid(
+                f"{len(votes)} votes are not enough beside {len(against)} for other answers"
+            )
 
+    def _snapshot(self) -> Snapshot | None:
+        if self.certificate.snapshot is None:
+            if self.manifest.trust.snapshot is not None:
+                raise _Invalid("it leaves the job's trust snapshot out")
+            return None
+        found = self.snapshots.get(self.certificate.snapshot)
+        if found is None:
+            raise _Invalid(f"trust snapshot {self.certificate.snapshot.hex()[:16]} is missing")
+        snapshot, manifest = found.snapshot, self.manifest
+        if (snapshot.network, snapshot.publisher) != (manifest.network, manifest.publisher):
+            raise _Invalid("its trust snapshot is somebody else's")
+        if snapshot.model_class != manifest.trust.model_class:
+            raise _Invalid("its trust snapshot is for another class of models")
+        return snapshot
 
-def _check_audit(
-    manifest: Manifest,
-    job: JobId,
-    certificate: Certificate,
-    ref: VoteRef,
-    frames: Mapping[FrameHash, VerifiedFrame],
-) -> None:
-    frame = _frame(manifest, job, ref.frame, frames)
-    entry = frame.entries[ref.index] if ref.index < len(frame.entries) else None
-    if frame.author != manifest.publisher or not isinstance(entry, Audit) or ref.item:
-        raise _Invalid("what it names as the publisher's word is none")
-    if (entry.unit, entry.digest) != (certificate.unit, certificate.digest):
-        raise _Invalid("the publisher's word is about something else")
+    def _frame(self, name: FrameHash) -> Frame:
+        found = self.frames.get(name)
+        if found is None:
+            raise _Invalid(f"frame {name.hex()[:16]} is missing")
+        if found.frame.job != self.job or found.frame.network != self.manifest.network:
+            raise _Invalid(f"frame {name.hex()[:16]} belongs to another job or network")
+        return found.frame
+
+    def _ballot(self, ref: VoteRef, snapshot: Snapshot | None) -> Ballot:
+        where = f"entry {ref.index} of frame {ref.frame.hex()[:16]}"
+        frame = self._frame(ref.frame)
+        if frame.author == self.manifest.publisher:
+            raise _Invalid("the publisher's own vote does not count")
+        if ref.index >= len(frame.entries):
+            raise _Invalid(f"{where} is not there")
+        entry = frame.entries[ref.index]
+        checks = passed(snapshot, frame.author)
+        if isinstance(entry, Endorse):
+            if isinstance(self.manifest.comparison, Exact):
+                raise _Invalid(f"{where} endorses where results are compared byte for byte")
+            if entry.unit != self.certificate.unit or entry.own == ref:
+                raise _Invalid(f"{where} is about another unit")
+            if ref.item:
+                raise _Invalid(f"{where} has no item {ref.item}")
+            own = self._frame(entry.own.frame)
+            again = own.entries[entry.own.index] if entry.own.index < len(own.entries) else None
+            if own.author != frame.author or not isinstance(again, Reveal):
+                raise _Invalid(f"{where} endorses without an own result")
+            mine = self._ballot(entry.own, snapshot)
+            return msgspec.structs.replace(mine, digest=entry.digest, ref=ref)
+        if not isinstance(entry, Reveal):
+            raise _Invalid(f"{where} is no vote")
+        if ref.item >= len(entry.items):
+            raise _Invalid(f"{where} has no item {ref.item}")
+        item = entry.items[ref.item]
+        if item.unit != self.certificate.unit:
+            raise _Invalid(f"{where} votes on another unit")
+        self._committed(entry, ref.item, frame.author)
+        return Ballot(
+            frame.author, item.digest, checks, item.attempt, entry.commit, entry.seen, ref
+        )
+
+    def _committed(self, reveal: Reveal, number: int, author: PeerId) -> CommitItem:
+        frame = self._frame(reveal.commit)
+        if frame.author != author:
+            raise _Invalid("somebody reveals another's commitment")
+        entry = frame.entries[reveal.index] if reveal.index < len(frame.entries) else None
+        if not isinstance(entry, Commit):
+            raise _Invalid("a reveal without the commitment that it names")
+        fault = matches(entry, reveal)
+        if fault:
+            raise _Invalid(f"a reveal contradicts its commitment: {fault}")
+        return entry.items[number]
+
+    def _open(self, ref: VoteRef, output: bytes) -> None:
+        frame = self.frames[ref.frame].frame
+        entry = frame.entries[ref.index]
+        if not isinstance(entry, Reveal):
+            return  # an endorser committed to its own, different output
+        item = entry.items[ref.item]
+        wanted = self._committed(entry, ref.item, frame.author).commitment
+        made = commitment.commitment(
+            self.manifest.network,
+            self.job,
+            item.unit,
+            item.attempt,
+            frame.author,
+            entry.seed,
+            output,
+        )
+        if made != wanted:
+            raise _Invalid("a vote for it was committed to without its bytes")
+
+    def _check_audit(self, ref: VoteRef) -> None:
+        frame = self._frame(ref.frame)
+        entry = frame.entries[ref.index] if ref.index < len(frame.entries) else None
+        if frame.author != self.manifest.publisher or not isinstance(entry, Audit) or ref.item:
+            raise _Invalid("what it names as the publisher's word is none")
+        if (entry.unit, entry.digest) != (self.certificate.unit, self.certificate.digest):
+            raise _Invalid("the publisher's word is about something else")

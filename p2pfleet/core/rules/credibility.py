@@ -211,8 +211,3 @@ def countable_newcomers(known: int, newcomers: int, *, snapshot: bool) -> int:
     if known < 0 or newcomers < 0:
         raise ValueError(f"{known} known voters and {newcomers} newcomers: a count is negative")
     return min(newcomers, known) if snapshot else newcomers
-
-
-def within_newcomer_share(known: int, newcomers: int, *, snapshot: bool) -> bool:
-    """Whether all ``newcomers`` count."""
-    return countable_newcomers(known, newcomers, snapshot=snapshot) == newcomers

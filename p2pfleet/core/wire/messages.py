@@ -8,7 +8,6 @@ authenticates its sender.
 
 from __future__ import annotations
 
-from itertools import pairwise
 from typing import Annotated, Literal
 
 import msgspec
@@ -26,6 +25,7 @@ from p2pfleet.core.model.ids import (
     NetworkIdField,
     PeerId,
     PeerIdField,
+    check_ascending,
     sha256,
 )
 from p2pfleet.core.model.job import (
@@ -169,9 +169,7 @@ class Snapshot(_Body, frozen=True, tag="p2pfleet/1/snapshot"):
     records: Annotated[tuple[PeerChecks, ...], Meta(max_length=SNAPSHOT_PEERS_MAX)]
 
     def __post_init__(self) -> None:
-        for one, two in pairwise(self.records):
-            if one.peer >= two.peer:
-                raise ValueError("records must be in ascending order of keys, each key once")
+        check_ascending((each.peer for each in self.records), "records", by="key")
 
 
 class MemberEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -196,9 +194,7 @@ class Members(_Body, frozen=True, tag="p2pfleet/1/members"):
     entries: Annotated[tuple[MemberEntry, ...], Meta(max_length=MEMBERS_A_PAGE)]
 
     def __post_init__(self) -> None:
-        for one, two in pairwise(self.entries):
-            if one.peer >= two.peer:
-                raise ValueError("entries must be in ascending order of keys, each key once")
+        check_ascending((each.peer for each in self.entries), "entries", by="key")
 
 
 class Invitation(_Body, frozen=True, tag="p2pfleet/1/invitation"):
@@ -281,9 +277,7 @@ class Reveal(_Entry, frozen=True, tag=3):
     seen: Annotated[tuple[FrameHashField, ...], Meta(max_length=SEEN_MAX)]
 
     def __post_init__(self) -> None:
-        for one, two in pairwise(self.seen):
-            if one >= two:
-                raise ValueError("frames seen must be in ascending order, each once")
+        check_ascending(self.seen, "frames seen")
 
 
 class Failure(_Entry, frozen=True, tag=4):
@@ -345,9 +339,7 @@ class _Blobs(_Entry, frozen=True):
     digests: Annotated[tuple[DigestField, ...], Meta(min_length=1, max_length=CUSTODY_ITEMS_MAX)]
 
     def __post_init__(self) -> None:
-        for one, two in pairwise(self.digests):
-            if one >= two:
-                raise ValueError("blobs must be in ascending order, each once")
+        check_ascending(self.digests, "blobs")
 
 
 class Keep(_Blobs, frozen=True, tag=9):
@@ -435,9 +427,7 @@ class JobsRecord(_Body, frozen=True, tag="p2pfleet/1/jobs"):
     jobs: Annotated[tuple[OwnJob, ...], Meta(max_length=JOBS_RECORD_MAX)]
 
     def __post_init__(self) -> None:
-        for one, two in pairwise(self.jobs):
-            if one.job >= two.job:
-                raise ValueError("jobs must be in ascending order, each once")
+        check_ascending((each.job for each in self.jobs), "jobs")
 
 
 SignedBody = (
@@ -637,9 +627,7 @@ class ShardsSummary(_Message, frozen=True, tag="shards"):
     rows: Annotated[tuple[ShardRow, ...], Meta(min_length=1, max_length=SHARD_ROWS_MAX)]
 
     def __post_init__(self) -> None:
-        for one, two in pairwise(self.rows):
-            if one.shard >= two.shard:
-                raise ValueError("shards must be in ascending order, each once")
+        check_ascending((each.shard for each in self.rows), "shards")
 
 
 class Wanted(_Message, frozen=True, tag="wanted"):
@@ -663,9 +651,7 @@ class Excluded(_Message, frozen=True, tag="excluded"):
     peers: Annotated[tuple[PeerIdField, ...], Meta(min_length=1, max_length=EXCLUDED_MAX)]
 
     def __post_init__(self) -> None:
-        for one, two in pairwise(self.peers):
-            if one >= two:
-                raise ValueError("peers must be in ascending order, each once")
+        check_ascending(self.peers, "peers")
 
 
 class Leaving(_Message, frozen=True, tag="leaving"):

@@ -25,7 +25,6 @@ from p2pfleet.core.rules.credibility import (
     reaches,
     replicas_missing,
     threshold,
-    within_newcomer_share,
 )
 from p2pfleet.sim.table import ABSENT, ONLINE, PRODUCT, Share, lines, table
 from p2pfleet.sim.table_job import JobRun, TableTerms
@@ -114,8 +113,8 @@ def test_newcomers_are_at_most_half_of_a_certificate_unless_there_is_no_snapshot
     assert countable_newcomers(2, 5, snapshot=True) == 2
     assert countable_newcomers(0, 5, snapshot=True) == 0
     assert countable_newcomers(0, 5, snapshot=False) == 5
-    assert within_newcomer_share(1, 1, snapshot=True)
-    assert not within_newcomer_share(1, 2, snapshot=True)
+    assert countable_newcomers(1, 1, snapshot=True) == 1
+    assert countable_newcomers(1, 2, snapshot=True) == 1
 
 
 @pytest.mark.parametrize(

@@ -29,9 +29,8 @@ from p2pfleet.core.state.publisher.executions import (
     Fault,
 )
 from p2pfleet.core.state.publisher.lots import Lots
-from p2pfleet.core.state.publisher.ringers import Ringers
 from p2pfleet.core.state.publisher.settling import Settling
-from p2pfleet.core.state.publisher.state import JudgeState
+from p2pfleet.core.state.publisher.state import JudgeState, Ringers
 from p2pfleet.core.state.publisher.trials import OutputComparison
 from p2pfleet.core.state.voting.settlement import Outcome, Settlement
 from p2pfleet.core.wire.messages import Entry, Manifest, Ringer

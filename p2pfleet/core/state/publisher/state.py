@@ -4,15 +4,33 @@ from __future__ import annotations
 
 import msgspec
 
+from p2pfleet.core.model.ids import Digest
 from p2pfleet.core.state.publisher.conduct import Conduct
 from p2pfleet.core.state.publisher.disputes import Disputes
 from p2pfleet.core.state.publisher.executions import Executions
 from p2pfleet.core.state.publisher.items import ItemChecks
 from p2pfleet.core.state.publisher.outputs import LocalOutputs
-from p2pfleet.core.state.publisher.ringers import Ringers
 from p2pfleet.core.state.publisher.settling import Settling
 from p2pfleet.core.state.publisher.stalls import Stalls
 from p2pfleet.core.state.publisher.trials import OutputComparison
+from p2pfleet.core.wire.messages import Entry, OpenRingers, Ringer
+
+
+class Ringers(msgspec.Struct):
+    """The ``answers`` computed before publishing, and the ``secret`` in the manifest's hash."""
+
+    secret: bytes = b""
+    answers: dict[int, Digest] = {}
+    opened: bool = False
+
+    def open(self) -> list[Entry]:
+        """Return the entry that discloses the ringers, the first time only."""
+        if self.opened or not self.answers:
+            return []
+        self.opened = True
+        return [
+            OpenRingers(self.secret, tuple(Ringer(*each) for each in sorted(self.answers.items())))
+        ]
 
 
 class JudgeState(msgspec.Struct):
