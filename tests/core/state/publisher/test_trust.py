@@ -221,7 +221,7 @@ JOB, OTHER = JobId(bytes(31) + b"1"), JobId(bytes(31) + b"2")
 def standing(*moves: ReputationUpdate, model_class: str = "any") -> ReputationTable:
     found = ReputationTable()
     found.open(JOB, model_class)
-    found.move(JOB, list(moves))
+    found.apply(JOB, list(moves))
     return found
 
 
@@ -244,9 +244,9 @@ def test_to_be_caught_once_costs_every_check(kind: str) -> None:
 def test_a_later_move_of_a_unit_replaces_the_earlier_one_in_its_place() -> None:
     kinds = ("audited", "matched", "audited")
     found = standing(*(ReputationUpdate(unit, ALICE, kind) for unit, kind in enumerate(kinds)))
-    found.move(JOB, [ReputationUpdate(1, ALICE, "contradicted")])
+    found.apply(JOB, [ReputationUpdate(1, ALICE, "contradicted")])
     assert found.record(ALICE, "any") == Record(2, 1, MILLI), "what came after it still counts"
-    found.move(JOB, [ReputationUpdate(1, ALICE, "")])
+    found.apply(JOB, [ReputationUpdate(1, ALICE, "")])
     assert found.record(ALICE, "any").contradicted == 0
 
 
@@ -255,7 +255,7 @@ def test_records_of_one_class_say_nothing_in_another() -> None:
     found.open(OTHER, "other")
     assert not found.served(ALICE, "any")
     assert found.served(ALICE, "other")
-    found.move(OTHER, [ReputationUpdate(0, ALICE, "audited")])
+    found.apply(OTHER, [ReputationUpdate(0, ALICE, "audited")])
     assert found.record(ALICE, "other") == Record(1, 0, MILLI)
     assert found.record(ALICE) == Record(1, 5, MILLI), "for people, all together"
 
