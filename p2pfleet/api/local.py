@@ -3,37 +3,34 @@
 from __future__ import annotations
 
 import logging
-import shutil
-import tempfile
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
-from pathlib import Path
 
 import trio
 
 from p2pfleet.api.trio_client import TrioClient, open_client
 from p2pfleet.core.errors import usage_error
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.testnet.cluster import MAX_NODES, LocalNetwork
+from p2pfleet.testnet.cluster import MAX_NODES
+from p2pfleet.testnet.temporary import temporary_network
 
 log = logging.getLogger(__name__)
 
 
 @asynccontextmanager
 async def local_client(nodes: int, liars: int) -> AsyncIterator[TrioClient]:
-    """``nodes`` volunteers, the last ``liars`` of them lying, and a client, while the block lasts.
+    """Yield a client of ``nodes`` local volunteers, the last ``liars`` of which lie.
 
-    Should this process be killed, the nodes notice and end. Raises :class:`P2pfleetError`.
+    The nodes end even if this process is killed. Raises :class:`P2pfleetError`.
     """
     if not 1 <= nodes <= MAX_NODES or not 0 <= liars <= nodes:
         raise usage_error(
             f"cannot start a local network of {nodes} nodes with {liars} liars.",
             f"Use 1 to {MAX_NODES} nodes, and no more liars than nodes.",
         )
-    interruptions = Interruptions()
-    folder = Path(tempfile.mkdtemp(prefix="p2pfleet-local-"))
-    network = LocalNetwork(folder / "network", log.info)
+    interruptions, held = Interruptions(), ExitStack()
+    folder, network = held.enter_context(temporary_network("local", interruptions, log.info))
     up = partial(network.up, nodes, liars, interruptions, while_we_live=True, foreground=True)
     try:
         await trio.to_thread.run_sync(up)
@@ -41,5 +38,4 @@ async def local_client(nodes: int, liars: int) -> AsyncIterator[TrioClient]:
             yield client
     finally:
         with trio.CancelScope(shield=True):
-            await trio.to_thread.run_sync(network.down, interruptions)
-            await trio.to_thread.run_sync(partial(shutil.rmtree, folder, ignore_errors=True))
+            await trio.to_thread.run_sync(held.close)

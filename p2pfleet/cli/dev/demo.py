@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2pfleet.cli.dev.local_publication import publish_here, temporary_folder
+from p2pfleet.cli.dev.local_publication import publish_here
 from p2pfleet.cli.jobs.waiting import outcome, succeeded
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes, table
@@ -23,6 +23,7 @@ from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.resources import resource_path
 from p2pfleet.testnet.cluster import MAX_NODES, LocalNetwork
+from p2pfleet.testnet.temporary import temporary_network
 
 if TYPE_CHECKING:
     from p2pfleet.cli.dev.demo_answers import Comparison
@@ -72,11 +73,9 @@ def demo(
     interruptions = Interruptions()
     with (
         interruptions.raised(),
-        temporary_folder(output, interruptions, "demo", keep) as folder,
+        temporary_network("demo", interruptions, output.note, keep) as (folder, network),
         ExitStack() as running,
     ):
-        network = LocalNetwork(folder / "network", output.note)
-        running.callback(network.down, interruptions)
         output.note(f"starting {nodes} volunteers, {liars} of them lying")
         slow_s = WATCHED_UNIT_S if ui else 0.0
         network.up(nodes, liars, interruptions, while_we_live=True, slow_s=slow_s, foreground=True)
@@ -88,7 +87,7 @@ def demo(
             join_network(data_dir, load_network(network.network_file))
         job, reputation = _publish(output, network, data_dir, folder, begin + timeout_s)
         if not ui:
-            running.close()
+            network.down(interruptions)
         document, lines = _judge(network, folder, job, reputation)
         if keep:
             remember_publisher(job["publisher"])

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import shutil
-import tempfile
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +15,6 @@ from p2pfleet.cli.output import Output
 from p2pfleet.config.node_file import load_config
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.logs import log_to_file
-from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.cluster import LocalNetwork
 
 if TYPE_CHECKING:
@@ -35,22 +31,6 @@ class Published(msgspec.Struct, frozen=True):
     job: dict[str, Any]
     records: list[dict[str, Any]]
     late: bool
-
-
-@contextmanager
-def temporary_folder(
-    output: Output, interruptions: Interruptions, name: str, keep: bool
-) -> Iterator[Path]:
-    """A folder for as long as the block runs, or for good."""
-    folder = Path(tempfile.mkdtemp(prefix=f"p2pfleet-{name}-"))
-    try:
-        yield folder
-    finally:
-        with interruptions.held():
-            if keep:
-                output.note(f"kept: {folder}")
-            else:
-                shutil.rmtree(folder, ignore_errors=True)
 
 
 def publish_here(

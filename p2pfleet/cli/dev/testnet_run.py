@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from p2pfleet.cli.dev.local_publication import Published, publish_here, temporary_folder
+from p2pfleet.cli.dev.local_publication import Published, publish_here
 from p2pfleet.cli.dev.testnet_publication import enlarge_model, publish_there
 from p2pfleet.cli.jobs.waiting import outcome
 from p2pfleet.cli.options import common
@@ -36,6 +36,7 @@ from p2pfleet.testnet.scenarios.scenario import (
     find_scenario,
     load_network_scenario,
 )
+from p2pfleet.testnet.temporary import temporary_network
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.results.verify import Verification
@@ -108,7 +109,7 @@ def _folder(
     output: Output, interruptions: Interruptions, directory: Path | None, keep: bool
 ) -> Iterator[Path]:
     if directory is None:
-        with temporary_folder(output, interruptions, "testnet", keep) as folder:
+        with temporary_network("testnet", interruptions, output.note, keep) as (folder, _):
             yield folder
         return
     folder = directory.expanduser().absolute()

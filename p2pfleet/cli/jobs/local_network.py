@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -24,6 +23,7 @@ from p2pfleet.node.data_dir import DataDir, join_network, make_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system import usable_cores, usable_memory
 from p2pfleet.testnet.cluster import LocalNetwork
+from p2pfleet.testnet.temporary import temporary_network
 
 if TYPE_CHECKING:
     from p2pfleet.api.link import Link
@@ -45,27 +45,26 @@ def network_size(request: SubmitRequest, cores: int, memory_mb: int) -> tuple[in
 
 
 @contextmanager
-def temporary_place(interruptions: Interruptions) -> Iterator[DataDir]:
-    """Yield a temporary data folder. Errors suggest no command that needs it afterwards."""
-    folder = Path(tempfile.mkdtemp(prefix="p2pfleet-local-"))
-    try:
-        yield DataDir(folder / "publisher", None)
-    except P2pfleetError as error:
-        error.advice = without_folder_commands(error.advice)
-        raise
-    finally:
-        with interruptions.held():
-            shutil.rmtree(folder, ignore_errors=True)
+def temporary_place(interruptions: Interruptions) -> Iterator[tuple[DataDir, LocalNetwork]]:
+    """Yield a temporary data folder and network. Errors suggest no command that needs them."""
+    with temporary_network("local", interruptions, lambda _: None) as (folder, network):
+        try:
+            yield DataDir(folder / "publisher", None), network
+        except P2pfleetError as error:
+            error.advice = without_folder_commands(error.advice)
+            raise
 
 
-@contextmanager
-def local_volunteers(
-    output: Output, interruptions: Interruptions, place: DataDir, request: SubmitRequest
-) -> Iterator[None]:
-    """Run volunteers beside the temporary ``place``, and make it join their network."""
+def start_volunteers(
+    output: Output,
+    interruptions: Interruptions,
+    place: DataDir,
+    network: LocalNetwork,
+    request: SubmitRequest,
+) -> None:
+    """Start volunteers that suit ``request``, and make ``place`` join their network."""
     memory_mb = usable_memory().total // 2**20
     volunteers, slots = network_size(request, usable_cores(), memory_mb)
-    network = LocalNetwork(place.folder.parent / "network", lambda _: None)
     # The user owns these volunteers, so they accept any job that the machine can hold.
     unit_mb = min(2**20, max(memory_mb, VOLUNTEER_MEMORY_MB, request.memory_mb or 0))
     limits = f"memory_mb = {unit_mb}\nunit_cpu_s = 86400\ndisk_mb = {DISK_MB}\nmdns = false\n"
@@ -73,12 +72,8 @@ def local_volunteers(
         make_folder(folder)
         write_file(folder / NODE_FILE, limits)
     output.note(f"starting a temporary network of {volunteers} volunteers on this machine")
-    try:
-        network.up(volunteers, 0, interruptions, slots=slots, while_we_live=True, foreground=True)
-        join_network(place.folder, load_network(network.network_file))
-        yield
-    finally:
-        network.down(interruptions)
+    network.up(volunteers, 0, interruptions, slots=slots, while_we_live=True, foreground=True)
+    join_network(place.folder, load_network(network.network_file))
 
 
 def rescue_results(output: Output, place: DataDir, job: str, to: Destination) -> None:

@@ -167,12 +167,10 @@ def launch(
         if local:
             from p2pfleet.cli.jobs import local_network
 
-            place = held.enter_context(local_network.temporary_place(interruptions))
+            place, network = held.enter_context(local_network.temporary_place(interruptions))
         request = source.prepare(held, place.folder, request, submission)
         if local:
-            held.enter_context(
-                local_network.local_volunteers(output, interruptions, place, request)
-            )
+            local_network.start_volunteers(output, interruptions, place, network, request)
         if dry_run:
             return show_estimate(output, place, request.params())
         timeout_s = LOCAL_TIMEOUT_S if local else VOLUNTEER_TIMEOUT_S

@@ -44,31 +44,26 @@ async def wait_for_job(
 
     Raises :class:`CommandFailed` (NO_PEERS) with ``advice`` if no volunteer joins in ``timeout_s``.
     """
-    timeout = NoVolunteerTimeout(timeout_s)
+    import trio
 
-    def done(state: Mapping[str, Any]) -> bool:
-        progress.update(state)
-        if is_over(state):
-            return True
-        try:
-            timeout.check(state, f"{advice} To wait without a time limit, add --wait-for-peers.")
-        except P2pfleetError as error:
-            raise CommandFailed(error.message, error.advice, error.code, {"job": state}) from error
-        return False
-
-    with JobProgress(output) as progress:
-        if not counts_tokens:
-            return dict(await poll(link, done, "job", job=job))
-        import trio
-
+    timeout, tokens = NoVolunteerTimeout(timeout_s), None
+    advice += " To wait without a time limit, add --wait-for-peers."
+    if counts_tokens:
         from p2pfleet.jobs.results.token_rate import TokenRate
 
         tokens = TokenRate(link.call, job)
+    with JobProgress(output) as progress:
         while True:
-            state = await link.call("job", job=job)
-            progress.rate = await tokens.text()
-            if done(state):
-                return dict(state)
+            state: dict[str, Any] = await link.call("job", job=job)
+            if tokens is not None:
+                progress.rate = await tokens.text()
+            progress.update(state)
+            if is_over(state):
+                return state
+            try:
+                timeout.check(state, advice)
+            except P2pfleetError as late:
+                raise CommandFailed(late.message, late.advice, late.code, {"job": state}) from late
             await trio.sleep(POLL_S)
 
 
@@ -91,7 +86,7 @@ def outcome(job: Mapping[str, Any]) -> list[str]:
 
 
 def basis_lines(job: Mapping[str, Any]) -> list[str]:
-    """Say what the settled results of an own job rest on. Older nodes do not report it."""
+    """Say what the settled results of an own job rest on."""
     basis = job.get("basis")
     return [f"basis: {basis['sentence']}"] if basis and job["settled"] else []
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import sys
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,7 @@ from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.tasks import PreparedTask
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
-from p2pfleet.node.data_dir import DataDir, join_network
+from p2pfleet.node.data_dir import join_network
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import ESTIMATE, JOB, KEPT, NETWORK, PEER, FakeNode, job
 from tests.cli.jobs.test_submit import FakeApp, signal_once
@@ -126,13 +125,12 @@ def test_strict_refuses_unreadable_rows_and_leaves_no_folder(
 def local(home: Path, monkeypatch: pytest.MonkeyPatch) -> FakeApp:
     """A fake publisher for ``--local``, whose volunteers are never started."""
 
-    def volunteers(_: object, __: object, place: DataDir, ___: object) -> nullcontext[None]:
+    def volunteers(_, __, place, *___):
         join_network(place.folder, NETWORK)
-        return nullcontext()
 
     app = FakeApp()
     monkeypatch.setitem(sys.modules, "p2pfleet.node.app", app)
-    monkeypatch.setattr(local_network, "local_volunteers", volunteers)
+    monkeypatch.setattr(local_network, "start_volunteers", volunteers)
     for name in ("model.onnx", "in.npz"):
         Path(name).write_bytes(b"x")
     return app
