@@ -205,7 +205,7 @@ def test_records_are_the_totals_and_the_moves_of_open_jobs_in_their_order(steps:
     for job, moves in standing.updates.items():
         again.open(job, standing.classes[job])
         for who, kinds in moves.items():
-            again.move(job, [ReputationUpdate(unit, who, kind) for unit, kind in kinds.items()])
+            again.apply(job, [ReputationUpdate(unit, who, kind) for unit, kind in kinds.items()])
     for key in {*standing.current, *again.current}:
         assert standing.current.get(key, Record()) == again.current.get(key, Record())
 

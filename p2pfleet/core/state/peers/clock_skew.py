@@ -41,7 +41,7 @@ class ClockSkew(msgspec.Struct):
         self._estimate()
 
     def left(self, peer: PeerId) -> None:
-        """Forget a disconnected peer whose clock differs, if too few are known to trust it."""
+        """Forget a disconnected peer whose clock differs, if fewer than ``PEERS_MIN`` are known."""
         if len(self.heard) < PEERS_MIN and abs(self.heard.get(peer, 0)) > CLOCK_SKEW_MS:
             del self.heard[peer]
             self._estimate()

@@ -21,7 +21,7 @@ def spent_up(settlement: Settlement, shard: int) -> bool:
 def within(
     settlement: Settlement, numbers: Sequence[int], now: Millis, volunteers: int
 ) -> list[int]:
-    """Return those of these units that the budget allows to start; lost outputs always are.
+    """Return the units that the budget allows to start. One with a lost output is exempt.
 
     Each of the ``volunteers`` takes at most half its share of the rest, or one, because others may
     claim at the same moment.

@@ -25,7 +25,7 @@ def decide(
     outcome: Outcome,
     keep: bool = False,
 ) -> None:
-    """Apply the stop rule to the votes that count now. With ``keep``, a certificate stays."""
+    """Apply the stop rule. With ``keep``, a certificate stays unless a voter is excluded."""
     unit = settlement.unit(number)
     outcome.touched.append(number)
     settlement.touched[number] = settlement.dirty[number] = True
