@@ -79,9 +79,10 @@ async def run_campaign(
     seconds: float,
     *,
     only: int | None = None,
+    count: int | None = None,
     after_round: Callable[[Result], Awaitable[None]] | None = None,
 ) -> Result:
-    """Mutants 0, 1, 2 ... of ``seed`` until the time is up, or mutant ``only`` alone.
+    """Mutants of ``seed`` until the time or the ``count`` is up, or mutant ``only`` alone.
 
     ``after_round``: called before the sandbox is looked at after a round.
     """
@@ -92,7 +93,7 @@ async def run_campaign(
         await _serve_honestly(sandbox, result)
         before = _belongings()
         deadline = time.monotonic() + seconds
-        indices = iter([only]) if only is not None else itertools.count()
+        indices = iter([only]) if only is not None else itertools.islice(itertools.count(), count)
         while True:
             batch = list(itertools.islice(indices, ROUND))
             if not batch or (only is None and time.monotonic() >= deadline):
@@ -226,7 +227,7 @@ async def _serve_honestly(sandbox: SandboxPool, result: Result) -> None:
 async def _left_behind(before: Counter[str]) -> list[str]:
     """What there is now and was not ``before``, once the dead have had time to be collected."""
     left: list[str] = []
-    with trio.move_on_after(5):
+    with trio.move_on_after(STUCK_SECONDS):
         while left := sorted((_belongings() - before).elements()):  # noqa: ASYNC110
             await trio.sleep(0.01)
     return left

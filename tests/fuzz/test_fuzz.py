@@ -1,4 +1,4 @@
-"""Some seconds of mutated models: any child may die, the node never."""
+"""Some hundred mutated models: any child may die, the node never."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from tests.fuzz.campaign import Result, run_campaign
 from tests.fuzz.mutants import mutant
 
 SEED = "ci"
-SECONDS = 10
+COUNT = 600
 
 
 def test_the_node_survives_mutated_models_and_serves_honest_ones_in_between() -> None:
-    result = trio.run(lambda: run_campaign(SEED, SECONDS))
+    result = trio.run(lambda: run_campaign(SEED, math.inf, count=COUNT))
 
     print(f"{result.models} models, seed {SEED}: {dict(result.endings)}")
-    assert result.mistakes == [], f"again: python -m tests.fuzz --seed {SEED} --seconds {SECONDS}"
-    assert result.rounds > 0
+    assert result.mistakes == [], f"again: python -m tests.fuzz --seed {SEED}"
+    assert result.models == COUNT
     assert result.endings["ran"] > 0
     assert result.endings["refused at load: model"] > 0
 
@@ -44,7 +44,9 @@ def test_a_server_that_ends_on_the_way_is_told() -> None:
             server.wait()
 
     result = trio.run(
-        lambda: run_campaign(SEED, 3, after_round=kill_the_server_after_the_first_round)
+        lambda: run_campaign(
+            SEED, math.inf, count=101, after_round=kill_the_server_after_the_first_round
+        )
     )
 
     assert any("the server was ended" in mistake for mistake in result.mistakes)

@@ -11,19 +11,20 @@ import socket
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
 import trio
 
 from p2pfleet.adapters.sandbox.arena import memory_file
-from p2pfleet.adapters.sandbox.inside import boot
+from p2pfleet.adapters.sandbox.config import SandboxConfig
+from p2pfleet.adapters.sandbox.grading import ProbeReport
 from p2pfleet.adapters.sandbox.inside.terms import ChildLimits
-from p2pfleet.adapters.sandbox.interpreter import ENVIRONMENT, library_folders
+from p2pfleet.adapters.sandbox.interpreter import ENVIRONMENT, command, last_words
 from p2pfleet.adapters.sandbox.peak_memory import pid_of
-from p2pfleet.adapters.sandbox.probe import ProbeReport
-from p2pfleet.adapters.sandbox.starvation_timeout import answers, lacked_processor_s
 
 logger = logging.getLogger(__name__)
 
@@ -31,6 +32,7 @@ _ORDER_SECONDS = 10
 _ORDER_MOST_SECONDS = 60
 _START_MOST_SECONDS = 600
 _END_SECONDS = 3
+_NOTHING_S = 0.05
 _MAX_ANSWER_BYTES = 32 * 1024
 
 
@@ -44,20 +46,6 @@ class ForkFailed(Exception):
 
 Namespaces = Literal["yes", "no", "probe"]
 """Whether a server uses namespaces of its own; ``probe``: if this machine allows it."""
-
-
-class Start(msgspec.Struct, frozen=True):
-    """How to start a server; see ``inside.server.Setting``."""
-
-    namespaces: Namespaces
-    self_test: bool
-    idle: bool
-    wall_ms: int
-
-    def setting(self) -> str:
-        """As an argument of ``inside/boot.py``."""
-        words = ("no", "yes")
-        return f"{self.namespaces},{words[self.self_test]},{words[self.idle]}"
 
 
 class ForkServer:
@@ -81,8 +69,11 @@ class ForkServer:
         self._closed = False
 
     @classmethod
-    async def start(cls, how: Start) -> ForkServer:
+    async def start(
+        cls, namespaces: Namespaces, config: SandboxConfig, self_test: bool
+    ) -> ForkServer:
         """A server that is warm and obeys. Raises :class:`ServerGone` if it does not become so."""
+        flags = ["self_test"] * self_test + ["idle"] * config.idle
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         log = memory_file("p2pfleet-server-log")
         home = tempfile.mkdtemp(prefix="p2pfleet-sandbox-")
@@ -91,10 +82,7 @@ class ForkServer:
             # In this thread, and quick: the server is to die with the thread that started it, and
             # one of trio's worker threads would not live as long as the node.
             process = subprocess.Popen(  # noqa: ASYNC220
-                [
-                    sys.executable, "-I", "-S", "-B", boot.__file__,
-                    str(theirs.fileno()), how.setting(), *library_folders(),
-                ],
+                command("server", str(theirs.fileno()), namespaces, *flags),
                 cwd=home,
                 env=ENVIRONMENT,
                 stdin=subprocess.DEVNULL,
@@ -102,7 +90,7 @@ class ForkServer:
                 stderr=log,
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,
-            )  # fmt: skip
+            )
         except BaseException as error:
             ours.close()
             os.close(log)
@@ -114,9 +102,9 @@ class ForkServer:
             theirs.close()
         server = cls(process, ours, log)
         try:
-            if not await server._answers(how.wall_ms / 1000, _START_MOST_SECONDS):
-                raise ServerGone(f"it was not ready within {how.wall_ms} ms")
-            server._meet(*await server._receive(), how)
+            if not await server._answers(config.start_wall_ms / 1000, _START_MOST_SECONDS):
+                raise ServerGone(f"it was not ready within {config.start_wall_ms} ms")
+            server._meet(*await server._receive(), self_test)
             return server
         except BaseException:
             server._kill()  # still busy with its imports, it would not notice a closed channel
@@ -226,7 +214,7 @@ class ForkServer:
         with suppress(ProcessLookupError):
             signal.pidfd_send_signal(pidfd, signal.SIGKILL)
 
-    def _meet(self, hello: list[Any], fds: list[int], how: Start) -> None:
+    def _meet(self, hello: list[Any], fds: list[int], self_test: bool) -> None:
         """Take the server's word that it is ready, and its pidfd."""
         match hello:
             case [0, "ready", dict(findings)] if len(fds) == 1:
@@ -235,7 +223,7 @@ class ForkServer:
                 for fd in fds:
                     os.close(fd)
                 raise ServerGone(f"it sent an unexpected greeting: {hello!r}"[:300])
-        if how.self_test:
+        if self_test:
             try:
                 self._findings = msgspec.convert(findings, ProbeReport)
             except msgspec.ValidationError as error:
@@ -251,7 +239,7 @@ class ForkServer:
         try:
             return await answers(self._control, within_s, most_s, lacked)
         except (OSError, trio.ClosedResourceError) as error:
-            raise ServerGone(self._last_words()) from error
+            raise ServerGone(last_words(self._log)) from error
 
     async def _send(self, message: list[Any], fds: list[int]) -> None:
         rights = (
@@ -260,7 +248,7 @@ class ForkServer:
         try:
             await self._control.sendmsg([msgspec.msgpack.encode(message)], rights)
         except (OSError, trio.ClosedResourceError) as error:
-            raise ServerGone(self._last_words()) from error
+            raise ServerGone(last_words(self._log)) from error
 
     async def _receive(self) -> tuple[list[Any], list[int]]:
         try:
@@ -268,23 +256,37 @@ class ForkServer:
                 _MAX_ANSWER_BYTES, socket.CMSG_SPACE(4 * 4), socket.MSG_CMSG_CLOEXEC
             )
         except (OSError, trio.ClosedResourceError) as error:
-            raise ServerGone(self._last_words()) from error
+            raise ServerGone(last_words(self._log)) from error
         fds = array.array("i")
         for level, kind, rights in ancillary:
             if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
                 fds.frombytes(rights[: len(rights) - len(rights) % fds.itemsize])
         if not data:
-            raise ServerGone(self._last_words())
+            raise ServerGone(last_words(self._log))
         return msgspec.msgpack.decode(data, type=list[Any]), list(fds)
 
-    def _last_words(self) -> str:
-        """The last line of what the server wrote to its standard error."""
-        with suppress(OSError):
-            size = os.fstat(self._log).st_size
-            lines = (
-                os.pread(self._log, 2000, max(0, size - 2000)).decode(errors="replace").split("\n")
-            )
-            said = [line.strip() for line in lines if line.strip()]
-            if said:
-                return said[-1][:300]
-        return "it ended with no output"
+
+def lacked_processor_s(pid: int) -> float:
+    """For how long a process of one thread has been ready to run, and had to wait, since it began;
+    0.0 where the kernel does not tell (``/proc/PID/schedstat``, the second figure, in ns)."""
+    with suppress(OSError, ValueError, IndexError):
+        return int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
+    return 0.0
+
+
+async def answers(source: Any, within_s: float, most_s: float, lacked: Callable[[], float]) -> bool:
+    """Wait until ``source`` can be read; whether that is so within ``within_s``.
+
+    What was ``lacked`` of the processor meanwhile does not count, up to ``most_s`` in all: at the
+    lowest priority a server is slow but not broken, and a restart would cost more than any request.
+    """
+    begun = trio.current_time()
+    until, known = begun + within_s, lacked()
+    while True:
+        with trio.move_on_at(min(until, begun + most_s)):
+            await trio.lowlevel.wait_readable(source)
+            return True
+        more = lacked() - known
+        if more < _NOTHING_S or trio.current_time() >= begun + most_s:
+            return False
+        until, known = trio.current_time() + more, known + more

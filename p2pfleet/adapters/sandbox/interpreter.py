@@ -1,11 +1,16 @@
-"""The environment and library paths of a child's Python interpreter."""
+"""The command, environment and error output of the interpreter that runs ``inside``."""
 
 from __future__ import annotations
 
 import errno
 import importlib.util
+import os
+import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
+
+from p2pfleet.adapters.sandbox.inside import boot
 
 ENVIRONMENT: Final = {
     "LC_ALL": "C.UTF-8",
@@ -15,12 +20,15 @@ ENVIRONMENT: Final = {
     "ORT_DISABLE_TELEMETRY": "1",
 }
 """All that it is given of an environment."""
+INSTALL_ADVICE = (
+    "Check that numpy, msgpack and onnxruntime are installed in p2pfleet's environment."
+)
 
 _LIBRARIES = ("numpy", "msgpack", "onnxruntime")
 
 
-def library_folders() -> list[str]:
-    """Where it finds its libraries, without importing them here. Raises OSError."""
+def command(module: str, *arguments: str) -> list[str]:
+    """Return the command that runs a module of ``inside``. Raises OSError."""
     folders: list[str] = []
     for name in _LIBRARIES:
         spec = importlib.util.find_spec(name)
@@ -29,4 +37,21 @@ def library_folders() -> list[str]:
         folder = str(Path(spec.origin).parent.parent)
         if folder not in folders:
             folders.append(folder)
-    return folders
+    return [
+        sys.executable,
+        "-I",
+        "-S",
+        "-B",
+        boot.__file__,
+        ",".join((module, *arguments)),
+        *folders,
+    ]
+
+
+def last_words(log: int) -> str:
+    """Return the last line in the file ``log``, which is a process's standard error."""
+    said = ""
+    with suppress(OSError):
+        os.lseek(log, max(0, os.fstat(log).st_size - 2000), os.SEEK_SET)
+        said = os.read(log, 2000).decode(errors="replace").strip().rpartition("\n")[2]
+    return said.strip()[:300] or "it ended with no output"

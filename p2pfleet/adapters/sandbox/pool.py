@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import socket
 import sys
 from collections import deque
 from collections.abc import AsyncIterator
@@ -13,20 +12,15 @@ from contextlib import ExitStack, asynccontextmanager
 import msgspec
 import trio
 
-from p2pfleet.adapters.sandbox.arena import Arena, sealed_model
+from p2pfleet.adapters.sandbox.arena import sealed_model
 from p2pfleet.adapters.sandbox.config import ENGINE, ENGINE_SINCE, SandboxConfig
-from p2pfleet.adapters.sandbox.fork_server import (
-    ForkFailed,
-    ForkServer,
-    Namespaces,
-    ServerGone,
-    Start,
-)
-from p2pfleet.adapters.sandbox.grading import Denial, grade
+from p2pfleet.adapters.sandbox.fork_server import ForkFailed, ForkServer, Namespaces, ServerGone
+from p2pfleet.adapters.sandbox.forked_child import ForkedChild
+from p2pfleet.adapters.sandbox.grading import Denial, ProbeReport, grade
 from p2pfleet.adapters.sandbox.inside.terms import ChildLimits
+from p2pfleet.adapters.sandbox.interpreter import INSTALL_ADVICE
 from p2pfleet.adapters.sandbox.job import ChildJob
-from p2pfleet.adapters.sandbox.probe import ProbeReport
-from p2pfleet.adapters.sandbox.weights import Blobs, ReadBlob, SharedWeights
+from p2pfleet.adapters.sandbox.weights import ReadBlob, SharedWeights
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.model.needs import EVERY_NEED
@@ -60,11 +54,7 @@ async def open_sandbox(
         try:
             await pool.open()
         except ServerGone as error:
-            raise P2pfleetError(
-                f"The sandbox does not start: {error}.",
-                "Check that numpy, msgpack and onnxruntime are installed in p2pfleet's "
-                "environment.",
-            ) from error
+            raise P2pfleetError(f"The sandbox does not start: {error}.", INSTALL_ADVICE) from error
         yield pool
     finally:
         await pool.aclose()
@@ -95,7 +85,7 @@ class SandboxPool(Sandbox):
         self._server: ForkServer | None = None
         self._starting = trio.Lock()
         self._starts: deque[float] = deque(maxlen=_STARTS)
-        self._jobs: dict[ChildJob, Blobs] = {}
+        self._jobs: set[ChildJob] = set()
         self._closed = False
         self._namespaces: Namespaces = "probe" if config.user_namespaces else "no"
         self._report: SandboxReport | None = None
@@ -121,28 +111,26 @@ class SandboxPool(Sandbox):
         if self.report.capability.grade == "none":
             raise ExecutionFault("crash", f"this machine cannot run models: {self.report.reason}")
         terms = self._config.terms(limits, len(model), options)
-        with ExitStack() as on_failure:
+        with ExitStack() as held:
             try:
                 weights_fds = []
                 if options.weights:
                     weights_fds.append(await self._weights.acquire(options.weights))
-                    on_failure.callback(self._weights.release, options.weights)
+                    held.callback(self._weights.release, options.weights)
                 model_fd = await sealed_model(model)
             except OSError as error:
                 raise ExecutionFault(
                     "crash", f"this machine has no room for it: {error}"
                 ) from error
             try:
-                job = await self._start(terms, model_fd, weights_fds)
+                child = await self._fork(terms, model_fd, weights_fds)
             finally:
                 os.close(model_fd)
-            self._jobs[job] = options.weights
-            on_failure.pop_all()
+            job = ChildJob(child, terms, self._config)
+            self._jobs.add(job)
+            held.callback(self._jobs.remove, job)
+            child.held.push(held.pop_all())
         return job
-
-    def _forget(self, job: ChildJob) -> None:
-        if blobs := self._jobs.pop(job, ()):
-            self._weights.release(blobs)
 
     async def open(self) -> None:
         """Start the first server, which finds out what holds. Raises :class:`ServerGone`.
@@ -204,14 +192,8 @@ class SandboxPool(Sandbox):
                     "the next attempt has to wait"
                 )
             self._starts.append(now)
-            self._server = await ForkServer.start(
-                Start(
-                    namespaces=self._namespaces,
-                    self_test=self._report is None,
-                    idle=self._config.idle,
-                    wall_ms=self._config.start_wall_ms,
-                )
-            )
+            self_test = self._report is None
+            self._server = await ForkServer.start(self._namespaces, self._config, self_test)
             return self._server
 
     async def aclose(self) -> None:
@@ -226,7 +208,7 @@ class SandboxPool(Sandbox):
                     await self._server.aclose()
                     self._server = None
 
-    async def _start(self, terms: ChildLimits, model_fd: int, weights_fds: list[int]) -> ChildJob:
+    async def _fork(self, terms: ChildLimits, model_fd: int, weights_fds: list[int]) -> ForkedChild:
         reason = ""
         for _ in range(_FORK_ATTEMPTS):
             try:
@@ -235,7 +217,9 @@ class SandboxPool(Sandbox):
                 reason = str(error)
                 break
             try:
-                return await self._fork(server, terms, model_fd, weights_fds)
+                child = ForkedChild(server, terms)
+                await child.fork(model_fd, weights_fds)
+                return child
             except ServerGone as error:
                 # It may be about to end: only once it is gone can another take its place.
                 await server.aclose()
@@ -243,32 +227,3 @@ class SandboxPool(Sandbox):
             except (ForkFailed, OSError) as error:
                 raise ExecutionFault("crash", f"cannot start a child process: {error}") from error
         raise ExecutionFault("crash", f"the sandbox does not start: {reason}")
-
-    async def _fork(
-        self, server: ForkServer, terms: ChildLimits, model_fd: int, weights_fds: list[int]
-    ) -> ChildJob:
-        arena = Arena(terms.output_capacity)
-        try:
-            ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            try:
-                fds = [theirs.fileno(), model_fd, *arena.for_child(), *weights_fds]
-                number, pidfd = await server.fork(terms, fds)
-            except BaseException:
-                ours.close()
-                raise
-            finally:
-                theirs.close()
-        except BaseException:
-            arena.close()
-            raise
-        return ChildJob(
-            channel=ours,
-            pidfd=pidfd,
-            arena=arena,
-            terms=terms,
-            wall_ms=self._config.wall_ms(terms.cpu_ms),
-            load_wall_ms=self._config.load_wall_limit_ms(terms),
-            exit_of=lambda: server.exit_of(number),
-            forget=self._forget,
-            server_pid=lambda: self.server_pid,
-        )

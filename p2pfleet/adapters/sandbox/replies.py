@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -13,7 +13,6 @@ from p2pfleet.adapters.sandbox.inside.terms import CALL_UNITS_MAX, INLINE_BYTES,
 from p2pfleet.core.wire.tensors import MAX_RANK, MAX_TENSORS, DType
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, TensorSpec
 
-RequestId = Annotated[int, Meta(ge=0, lt=2**53)]
 Microseconds = Annotated[int, Meta(ge=0, lt=2**50)]
 Payload = (
     Annotated[bytes, Meta(max_length=INLINE_BYTES)]
@@ -39,10 +38,13 @@ Specs = Annotated[tuple[Spec, ...], Meta(max_length=MAX_TENSORS)]
 Need = Literal["all_contrib_ops", "contrib_ops", "many_tensors"]
 
 
-class Ready(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="ready"):
+class _Reply(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    request: Annotated[int, Meta(ge=0, lt=2**53)]
+
+
+class Ready(_Reply, frozen=True, tag="ready"):
     """The model is loaded."""
 
-    request: RequestId
     inputs: Specs
     outputs: Specs
     needs: Annotated[tuple[Need, ...], Meta(max_length=3)] = ()
@@ -53,57 +55,41 @@ class Ready(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
         return ModelSignature(_tensor_specs(self.inputs), _tensor_specs(self.outputs), needs)
 
 
-class Done(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="done"):
-    """A unit ran; ``payload`` is the output bundle, or its size in the arena."""
+class Done(_Reply, frozen=True, tag="done"):
+    """A unit ran; ``payload`` is the output bundle, or the size of a large one."""
 
-    request: RequestId
     payload: Payload
     cpu_us: Microseconds
 
+    @property
+    def units(self) -> tuple[tuple[bytes | int, int], ...]:
+        """The one unit, as a :class:`BatchReply` lists them."""
+        return ((self.payload, self.cpu_us),)
 
-class BatchReply(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="several"
-):
+
+class BatchReply(_Reply, frozen=True, tag="several"):
     """The first units of a call ran; of each what :class:`Done` says."""
 
-    request: RequestId
     units: Annotated[
         tuple[tuple[Payload, Microseconds], ...], Meta(min_length=1, max_length=CALL_UNITS_MAX)
     ]
 
 
-class Counted(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="counted"
-):
+class Counted(_Reply, frozen=True, tag="counted"):
     """How many operations a unit takes, by the model's graph."""
 
-    request: RequestId
     work: Annotated[int, Meta(ge=1, lt=2**53)]
 
 
-class FaultReply(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="fault"
-):
+class FaultReply(_Reply, frozen=True, tag="fault"):
     """The model or the unit cannot be run."""
 
-    request: RequestId
     kind: Literal["model", "input", "memory", "output"]
     reason: Annotated[str, Meta(max_length=MAX_REASON_CHARS)]
 
-    def to_execution_fault(self) -> ExecutionFault:
-        """For the node: printable, bounded, and marked as the child's own words."""
-        text = "".join(char if char.isprintable() else " " for char in self.reason)
-        return ExecutionFault(self.kind, f'the child says: "{text}"')
-
 
 Reply = Ready | Done | BatchReply | Counted | FaultReply
-
-
-def loaded(reply: Reply) -> ModelSignature:
-    """The signature in the answer to loading a model. Raises :class:`BadReply`."""
-    if not isinstance(reply, Ready):
-        raise BadReply("an unsolicited reply")
-    return reply.signature()
+_R = TypeVar("_R")
 
 
 def shapes_of(bundle: bytes) -> list[tuple[str, tuple[int, ...]]]:
@@ -114,14 +100,19 @@ def shapes_of(bundle: bytes) -> list[tuple[str, tuple[int, ...]]]:
 _decoder: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
 
 
-def parse_reply(data: bytes, request: int) -> Reply:
-    """The child's answer to ``request``. Raises :class:`BadReply`."""
+def parse_reply(data: bytes, request: int, expected: type[_R]) -> _R:
+    """Return the child's answer to ``request``. Raises :class:`BadReply`, or the fault in it."""
     try:
         reply = _decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise BadReply(f"not a reply: {str(error)[:200]}") from error
     if reply.request != request:
         raise BadReply(f"a reply to request {reply.request} where {request} was asked")
+    if isinstance(reply, FaultReply):
+        text = "".join(char if char.isprintable() else " " for char in reply.reason)
+        raise ExecutionFault(reply.kind, f'the child says: "{text}"')
+    if not isinstance(reply, expected):
+        raise BadReply("an unexpected reply")
     return reply
 
 

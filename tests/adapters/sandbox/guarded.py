@@ -9,8 +9,13 @@ from typing import Any
 import psutil
 import trio
 
+PATIENCE_S = 120
+"""Only a hang takes this long, however busy the machine is."""
 
-def guarded(seconds: float = 20) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
+
+def guarded(
+    seconds: float = PATIENCE_S,
+) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
     """Make a plain test of an async one; it fails after ``seconds``."""
 
     def decorate(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:

@@ -214,3 +214,12 @@ def string_input() -> bytes:
         [("x", TensorProto.STRING, ["n"])],
         [("y", TensorProto.STRING, ["n"])],
     )
+
+
+def gelu() -> bytes:
+    """y = Gelu(x), by an operator of com.microsoft."""
+    proto = onnx.load_from_string(doubling())
+    proto.graph.node[0].CopyFrom(helper.make_node("Gelu", ["x"], ["y"], domain="com.microsoft"))
+    proto.opset_import.append(helper.make_opsetid("com.microsoft", 1))
+    data: bytes = proto.SerializeToString()
+    return data

@@ -100,7 +100,7 @@ async def _outcome(sandbox: SandboxPool) -> str:
 
 
 async def main() -> None:
-    config = SandboxConfig(idle=False, **json.loads(sys.argv[1]))
+    config = SandboxConfig(idle=False, nice=0, **json.loads(sys.argv[1]))
     async with open_sandbox(config) as sandbox:
         report = sandbox.report
         said = {

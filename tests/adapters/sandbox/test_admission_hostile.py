@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pfleet.adapters.sandbox import SandboxConfig, SandboxPool, open_sandbox
+from p2pfleet.adapters.sandbox import SandboxPool
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.sandbox import ExecutionFault
 from tests.hostile import FAMILIES, HARMLESS_SAMPLES, HOSTILE, RUNS, Hostile, from_folder
@@ -20,12 +20,15 @@ from tests.hostile import FAMILIES, HARMLESS_SAMPLES, HOSTILE, RUNS, Hostile, fr
 from . import models
 from .guarded import guarded
 from .models import bundle
+from .warm import eager, warm_sandbox
+
+pytestmark = pytest.mark.usefixtures("warm_pool")
 
 MB = 2**20
 LIMITS = Limits(memory_bytes=512 * MB, cpu_ms=1_000, output_bytes=64 * MB)
 # Less than the four seconds for which the catalogue is written: what ends there at a limit ends
 # here at the same or at an earlier one, and the rest takes milliseconds.
-CONFIG = SandboxConfig(idle=False, load_cpu_ms=2_000, load_wall_ms=8_000, max_wall_ms=4_000)
+CONFIG = eager(load_cpu_ms=2_000, load_wall_ms=120_000, wall_factor=100)
 
 
 async def end_of(sandbox: SandboxPool, hostile: Hostile) -> tuple[str, str]:
@@ -62,11 +65,11 @@ async def wrong_ends(sandbox: SandboxPool, hostiles: Sequence[Hostile]) -> list[
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-@guarded(90)
+@guarded(300)
 async def test_a_class_of_hostile_models_ends_as_it_should_and_honest_work_goes_on(
     family: str,
 ) -> None:
-    async with open_sandbox(CONFIG) as sandbox:
+    async with warm_sandbox(CONFIG) as sandbox:
         server = sandbox.server_pid
         wrong = await wrong_ends(sandbox, [one for one in HOSTILE if one.family == family])
         assert sandbox.server_pid == server
@@ -80,5 +83,5 @@ if "P2PFLEET_HOSTILE_MODELS" in os.environ:
     async def test_a_folder_of_hostile_models_ends_in_refusals_and_limits() -> None:
         hostiles = from_folder(Path(os.environ["P2PFLEET_HOSTILE_MODELS"]), HARMLESS_SAMPLES)
         assert hostiles
-        async with open_sandbox(CONFIG) as sandbox:
+        async with warm_sandbox(CONFIG) as sandbox:
             assert await wrong_ends(sandbox, hostiles) == []

@@ -12,7 +12,6 @@ import pytest
 from onnx import TensorProto
 from onnx.backend.test.case.node import collect_testcases
 
-from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.adapters.sandbox.inside.admission import Refusal, admit
 from p2pfleet.adapters.sandbox.inside.model import open_session
 from p2pfleet.core.model.job import Limits
@@ -22,6 +21,7 @@ from tests.hostile.building import model, node, value
 from .admission_models import REAL
 from .guarded import guarded
 from .models import arrays, bundle
+from .warm import warm_sandbox
 
 ROOT = Path(__file__).parents[3]
 DATA = Path(onnx.__file__).parent / "backend/test/data"
@@ -59,9 +59,10 @@ def test_a_model_like_those_of_researchers_is_admitted(name: str) -> None:
     assert rule_against(make()) == ""
 
 
-@guarded(60)
+@pytest.mark.usefixtures("warm_pool")
+@guarded()
 async def test_models_like_those_of_researchers_run() -> None:
-    async with open_sandbox(SandboxConfig()) as sandbox:
+    async with warm_sandbox() as sandbox:
         for make, feeds in REAL.values():
             model = make()
             job = await sandbox.load(model, LIMITS)
@@ -73,12 +74,13 @@ async def test_models_like_those_of_researchers_run() -> None:
                 assert output.shape == wanted.shape
 
 
+@pytest.mark.usefixtures("warm_pool")
 @guarded()
 async def test_a_declared_scalar_has_to_be_one_and_undeclared_rank_may_be_anything() -> None:
     def negated(shape: list[int | str] | None) -> bytes:
         return model([node("Neg", ["x"], ["y"])], inputs=[value("x", shape=shape)])
 
-    async with open_sandbox(SandboxConfig()) as sandbox:
+    async with warm_sandbox() as sandbox:
         scalar = await sandbox.load(negated([]), LIMITS)
         unranked = await sandbox.load(negated(None), LIMITS)
         assert scalar.signature.inputs == unranked.signature.inputs

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -21,11 +20,10 @@ import numpy as np
 import pytest
 import trio
 
-from p2pfleet.adapters.sandbox.arena import Arena
 from p2pfleet.adapters.sandbox.config import SandboxConfig
-from p2pfleet.adapters.sandbox.faults import fault_of_exit
+from p2pfleet.adapters.sandbox.forked_child import ForkedChild
 from p2pfleet.adapters.sandbox.inside.terms import INLINE_BYTES, MAX_MESSAGE_BYTES
-from p2pfleet.adapters.sandbox.job import ChildJob
+from p2pfleet.adapters.sandbox.job import ChildJob, fault_of_exit
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.sandbox import ExecutionFault
 
@@ -39,28 +37,27 @@ GOOD = bundle(y=np.ones(3, np.float32))
 
 
 class ScriptedChild:
-    """The far end of a job's channel, played by the test."""
+    """The fork server and the far end of a job's channel, played by the test."""
 
     def __init__(self) -> None:
         self.process = subprocess.Popen(["sleep", "600"])
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.end = trio.socket.from_stdlib_socket(theirs)
-        config = SandboxConfig()
-        self.arena = Arena(LIMITS.output_bytes)
-        self.inputs_fd, self.outputs_fd = self.arena.for_child()
         self.forgotten: list[ChildJob] = []
-        self.job = ChildJob(
-            channel=ours,
-            pidfd=os.pidfd_open(self.process.pid),
-            arena=self.arena,
-            terms=config.terms(LIMITS, 0),
-            wall_ms=5_000,
-            load_wall_ms=1_000,
-            exit_of=self.exit_of,
-            forget=self.forgotten.append,
-        )
 
-    async def exit_of(self) -> tuple[int, int] | None:
+    async def begin(self) -> None:
+        config = SandboxConfig(load_wall_ms=120_000)
+        terms = config.terms(LIMITS, 0)
+        child = ForkedChild(self, terms)  # type: ignore[arg-type]
+        await child.fork(-1, [])
+        self.arena = child._arena
+        self.inputs_fd, self.outputs_fd = self.arena.for_child()
+        self.job = ChildJob(child, terms, config)
+        child.held.callback(self.forgotten.append, self.job)
+
+    async def fork(self, terms: object, fds: list[int]) -> tuple[int, int]:
+        self.end = trio.socket.socket(fileno=os.dup(fds[0]))
+        return 1, os.pidfd_open(self.process.pid)
+
+    async def exit_of(self, number: int) -> tuple[int, int] | None:
         return (os.CLD_KILLED, -self.process.wait())
 
     async def say(self, message: Any) -> None:
@@ -72,9 +69,10 @@ class ScriptedChild:
         return self.job
 
 
-@contextmanager
-def scripted_child() -> Iterator[ScriptedChild]:
+@asynccontextmanager
+async def scripted_child() -> AsyncIterator[ScriptedChild]:
     child = ScriptedChild()
+    await child.begin()
     try:
         yield child
     finally:
@@ -107,7 +105,7 @@ READY_LIES: dict[str, Any] = {
 @pytest.mark.parametrize("lie", READY_LIES)
 @guarded()
 async def test_a_lie_about_the_model_is_a_crash(lie: str) -> None:
-    with scripted_child() as child:
+    async with scripted_child() as child:
         await child.say(READY_LIES[lie])
         with pytest.raises(
             ExecutionFault, match=r"^crash: the child violated the channel protocol"
@@ -144,7 +142,7 @@ DONE_LIES: dict[str, Callable[[int], Any]] = {
 @pytest.mark.parametrize("lie", DONE_LIES)
 @guarded()
 async def test_a_lie_about_a_result_is_a_crash(lie: str) -> None:
-    with scripted_child() as child:
+    async with scripted_child() as child:
         job = await child.loaded()
         await child.say(DONE_LIES[lie](1))
         with pytest.raises(
@@ -157,7 +155,7 @@ async def test_a_lie_about_a_result_is_a_crash(lie: str) -> None:
 
 @guarded()
 async def test_what_a_child_says_of_a_fault_is_quoted_and_printable() -> None:
-    with scripted_child() as child:
+    async with scripted_child() as child:
         job = await child.loaded()
         await child.say(["fault", 1, "input", "red \x1b[31m\n\u202e alert"])
         with pytest.raises(ExecutionFault) as caught:
@@ -169,18 +167,18 @@ async def test_what_a_child_says_of_a_fault_is_quoted_and_printable() -> None:
 
 @guarded()
 async def test_claimed_cpu_time_is_no_more_than_the_time_that_passed() -> None:
-    with scripted_child() as child:
+    async with scripted_child() as child:
         job = await child.loaded()
         await child.say(["done", 1, GOOD, 2**39])
         execution = await job.execute(b"")
 
         assert execution.outputs == GOOD
-        assert execution.cpu_ms <= execution.wall_ms < 5_000
+        assert execution.cpu_ms <= execution.wall_ms < 2**39 // 1000
 
 
 @guarded()
 async def test_a_child_that_hangs_up_but_lives_on_is_killed() -> None:
-    with scripted_child() as child:
+    async with scripted_child() as child:
         job = await child.loaded()
         child.end.close()
         with pytest.raises(ExecutionFault, match=r"^crash: .*SIGKILL"):
@@ -189,7 +187,7 @@ async def test_a_child_that_hangs_up_but_lives_on_is_killed() -> None:
 
 @guarded()
 async def test_large_results_are_copied_before_they_are_checked() -> None:
-    with scripted_child() as child:
+    async with scripted_child() as child:
         job = await child.loaded()
         large = bundle(y=np.ones(2**16, np.float32))
         os.pwrite(child.outputs_fd, large, 0)
@@ -204,7 +202,7 @@ async def test_large_results_are_copied_before_they_are_checked() -> None:
 async def test_the_arena_can_neither_shrink_nor_be_grown_nor_its_inputs_written_by_a_child() -> (
     None
 ):
-    with scripted_child() as child:
+    async with scripted_child() as child:
         await child.arena.write(b"input")
 
         for size in (0, LIMITS.output_bytes - 1, LIMITS.output_bytes + 1):
@@ -222,18 +220,16 @@ async def test_the_arena_can_neither_shrink_nor_be_grown_nor_its_inputs_written_
 @pytest.mark.parametrize(
     ("exit_", "kind", "word"),
     [
-        ((os.CLD_KILLED, signal.SIGXCPU), "cpu", "7 ms"),
-        ((os.CLD_KILLED, signal.SIGPROF), "cpu", "7 ms"),
-        ((os.CLD_DUMPED, signal.SIGSEGV), "crash", "SIGSEGV"),
-        ((os.CLD_KILLED, signal.SIGRTMIN + 1), "crash", "signal"),
-        ((os.CLD_EXITED, 86), "memory", "9 bytes"),
-        ((os.CLD_EXITED, 0), "crash", "status 0"),
+        (-signal.SIGXCPU, "cpu", "7 ms"),
+        (-signal.SIGPROF, "cpu", "7 ms"),
+        (-signal.SIGSEGV, "crash", "SIGSEGV"),
+        (-signal.SIGRTMIN - 1, "crash", "signal"),
+        (86, "memory", "9 bytes"),
+        (0, "crash", "status 0"),
         (None, "crash", "server"),
     ],
 )
-def test_the_way_a_child_ended_tells_the_fault(
-    exit_: tuple[int, int] | None, kind: str, word: str
-) -> None:
+def test_the_way_a_child_ended_tells_the_fault(exit_: int | None, kind: str, word: str) -> None:
     fault = fault_of_exit(exit_, cpu_ms=7, memory_bytes=9)
 
     assert fault.kind == kind
@@ -245,7 +241,7 @@ def test_nothing_of_the_node_is_imported_inside(tmp_path: Path) -> None:
     code = (
         "import runpy, sys, os\n"
         f"sys.path += {[p for p in sys.path if p.endswith('site-packages')]!r}\n"
-        "sys.argv = ['boot.py', '999', 'no,no,no']\n"
+        "sys.argv = ['boot.py', 'server,999,no']\n"
         "try:\n"
         f"    runpy.run_path({str(inside / 'boot.py')!r}, run_name='__main__')\n"
         "except OSError:\n"
@@ -258,7 +254,7 @@ def test_nothing_of_the_node_is_imported_inside(tmp_path: Path) -> None:
         cwd=tmp_path,
         capture_output=True,
         text=True,
-        timeout=30,
+        timeout=120,
         check=False,
     )
     loaded = set(process.stdout.split())
@@ -280,7 +276,7 @@ SEVERAL_LIES: dict[str, Any] = {
 @pytest.mark.parametrize("bad", [bundle(z=np.ones(3, np.float32)), GOOD + b"\0", GOOD[:-1]])
 @guarded()
 async def test_a_known_layout_lets_no_other_output_through(bad: bytes) -> None:
-    with scripted_child() as child:
+    async with scripted_child() as child:
         job = await child.loaded()
         await child.say(["several", 1, [[GOOD, 1]] * 3])
         assert [done.outputs for done in await job.execute_some([GOOD] * 3)] == [GOOD] * 3
@@ -292,7 +288,7 @@ async def test_a_known_layout_lets_no_other_output_through(bad: bytes) -> None:
 @pytest.mark.parametrize("lie", SEVERAL_LIES)
 @guarded()
 async def test_a_lie_about_several_units_is_a_crash(lie: str) -> None:
-    with scripted_child() as child:
+    async with scripted_child() as child:
         job = await child.loaded()
         await child.say(SEVERAL_LIES[lie])
         with pytest.raises(

@@ -40,7 +40,7 @@ _CAPABILITIES = {
 _EXEMPT = {"335", "336"} if platform.machine() == "x86_64" else set()
 """Which recent kernels let pass every filter (uretprobe, uprobe): useless but for their probes."""
 
-_SECONDS = 120
+_SECONDS = 290
 _TESTS = Path(__file__).parents[1]
 _as_root = os.geteuid() == 0
 

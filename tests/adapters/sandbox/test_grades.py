@@ -15,16 +15,16 @@ import msgspec
 import numpy as np
 import pytest
 
-from p2pfleet.adapters.sandbox import SandboxConfig, grading, open_sandbox
-from p2pfleet.adapters.sandbox.grading import Denial
+from p2pfleet.adapters.sandbox import grading, open_sandbox
+from p2pfleet.adapters.sandbox.grading import Denial, Looked, ProbeReport, Tried
 from p2pfleet.adapters.sandbox.inside import boot
 from p2pfleet.adapters.sandbox.pool import LINUX
-from p2pfleet.adapters.sandbox.probe import Looked, ProbeReport, Tried
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.sandbox import ExecutionFault
 
 from . import models, ordinary_user
 from .guarded import guarded
+from .warm import EAGER
 
 LIMITS = Limits(memory_bytes=256 * 2**20, cpu_ms=10_000, output_bytes=8 * 2**20)
 REPORTING = str(Path(__file__).parent / "reporting.py")
@@ -60,7 +60,7 @@ def report(
     """What ``reporting.py`` says, as this user or as an ordinary one."""
     arguments = [REPORTING, json.dumps(config or {}), *circumstances]
     command = ordinary_user.command(*arguments) if user else [sys.executable, *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=180, check=False)
     assert done.returncode == 0, done.stderr
     said: dict[str, Any] = json.loads(done.stdout)
     return said
@@ -246,7 +246,7 @@ async def test_a_sandbox_with_a_hole_finds_it_and_runs_nothing(
 ) -> None:
     file, old, new, word = HOLES[hole]
     monkeypatch.setattr(boot, "__file__", altered(tmp_path, file, old, new))
-    async with open_sandbox(SandboxConfig(idle=False)) as sandbox:
+    async with open_sandbox(EAGER) as sandbox:
         told = sandbox.report
         with pytest.raises(ExecutionFault, match=r"^crash: this machine cannot run models"):
             await sandbox.start(models.doubling(), LIMITS)
@@ -268,7 +268,7 @@ async def test_a_child_that_cannot_be_locked_down_does_not_touch_its_model(
             tmp_path, "lockdown.py", "        _filter()\n", only_for_models + "        _filter()\n"
         ),
     )
-    async with open_sandbox(SandboxConfig(idle=False)) as sandbox:
+    async with open_sandbox(EAGER) as sandbox:
         assert sandbox.report.capability.grade == "A"
         with pytest.raises(ExecutionFault, match=r"^crash: .*could not be locked down"):
             await sandbox.load(models.crashing(), LIMITS)
@@ -282,7 +282,7 @@ async def test_a_server_that_dies_in_its_namespaces_is_started_without_them(
     monkeypatch.setattr(
         boot, "__file__", altered(tmp_path, "server.py", in_earnest, in_earnest + "        1 / 0\n")
     )
-    async with open_sandbox(SandboxConfig(idle=False)) as sandbox:
+    async with open_sandbox(EAGER) as sandbox:
         job = await sandbox.load(models.doubling(), LIMITS)
         done = await job.execute(models.bundle(x=np.ones(1, np.float32)))
 
@@ -299,7 +299,7 @@ def test_what_the_self_test_tries_works_for_everybody_else(user: bool) -> None:
     arguments = ["-c", _UNCONFINED]
     command = ordinary_user.command(*arguments) if user else [sys.executable, *arguments]
     done = subprocess.run(
-        command, capture_output=True, text=True, timeout=60, check=False,
+        command, capture_output=True, text=True, timeout=180, check=False,
         env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[3])},
     )  # fmt: skip
     assert done.returncode == 0, done.stderr

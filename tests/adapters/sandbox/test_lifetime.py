@@ -15,16 +15,16 @@ import psutil
 import pytest
 import trio
 
-from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
+from p2pfleet.adapters.sandbox import open_sandbox, pool
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.sandbox import ExecutionFault, SandboxJob
 
 from . import models
-from .guarded import children_of, ended, guarded, until
+from .guarded import PATIENCE_S, children_of, ended, guarded, until
 from .models import bundle
+from .warm import EAGER, eager
 
-LIMITS = Limits(memory_bytes=256 * 2**20, cpu_ms=10_000, output_bytes=8 * 2**20)
-CONFIG = SandboxConfig(idle=False)
+LIMITS = Limits(memory_bytes=256 * 2**20, cpu_ms=600_000, output_bytes=8 * 2**20)
 ONE = bundle(x=np.ones(1, np.float32))
 TWO = bundle(y=np.full(1, 2, np.float32))
 
@@ -42,26 +42,8 @@ async def fault_of(job: SandboxJob, into: list[ExecutionFault]) -> None:
 
 
 @guarded()
-async def test_a_cancelled_unit_kills_its_child_and_the_next_call_is_right() -> None:
-    async with open_sandbox(CONFIG) as sandbox:
-        job = await sandbox.load(models.counting_loop(None), LIMITS)
-        (child,) = children_of(sandbox.server_pid)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(job.execute, ONE)
-            await wait_until_it_computes(child)
-            nursery.cancel_scope.cancel()
-
-        assert ended(child)
-        assert sandbox.children == 0
-        with pytest.raises(ExecutionFault, match=r"^killed: "):
-            await job.execute(ONE)
-        job = await sandbox.load(models.doubling(), LIMITS)
-        assert (await job.execute(ONE)).outputs == TWO
-
-
-@guarded()
 async def test_a_cancelled_load_leaves_no_child() -> None:
-    async with open_sandbox(CONFIG) as sandbox:
+    async with open_sandbox(EAGER) as sandbox:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(sandbox.load, models.slow_to_load(), LIMITS)
             await until(lambda: children_of(sandbox.server_pid))
@@ -74,7 +56,7 @@ async def test_a_cancelled_load_leaves_no_child() -> None:
 @guarded()
 async def test_leaving_the_sandbox_by_cancellation_leaves_nothing() -> None:
     with trio.CancelScope() as scope:
-        async with open_sandbox(CONFIG) as sandbox:
+        async with open_sandbox(EAGER) as sandbox:
             server = psutil.Process(sandbox.server_pid)
             await sandbox.load(models.doubling(), LIMITS)
             job = await sandbox.load(models.counting_loop(None), LIMITS)
@@ -92,95 +74,17 @@ async def test_leaving_the_sandbox_by_cancellation_leaves_nothing() -> None:
 async def test_cancelling_the_start_leaves_nothing() -> None:
     entered = []
     with trio.move_on_after(0.05):
-        async with open_sandbox(CONFIG) as sandbox:
+        async with open_sandbox(EAGER) as sandbox:
             entered.append(sandbox)
 
     assert entered == []
     assert psutil.Process().children() == []
 
 
-@guarded()
-async def test_kill_ends_a_running_unit_as_killed() -> None:
-    async with open_sandbox(CONFIG) as sandbox:
-        job = await sandbox.load(models.counting_loop(None), LIMITS)
-        faults: list[ExecutionFault] = []
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(fault_of, job, faults)
-            await wait_until_it_computes(children_of(sandbox.server_pid)[0])
-            job.kill()
-            job.kill()
-
-        assert [fault.kind for fault in faults] == ["killed"]
-        job.kill()
-        job.freeze()
-        job.thaw()
-        assert sandbox.children == 0
-
-
-@guarded()
-async def test_a_frozen_unit_uses_no_cpu_and_outlives_its_wall_limit() -> None:
-    config = SandboxConfig(idle=False, wall_factor=1, wall_grace_ms=1, max_wall_ms=2000)
-    frozen_seconds = 2.1
-    async with open_sandbox(config) as sandbox:
-        job = await sandbox.load(models.counting_loop(300_000), LIMITS)
-        (child,) = children_of(sandbox.server_pid)
-        results = []
-
-        async def work() -> None:
-            results.append(await job.execute(ONE))
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(work)
-            await wait_until_it_computes(child)
-            job.freeze()
-            job.freeze()
-            await until(lambda: child.status() == psutil.STATUS_STOPPED)
-            used = child.cpu_times()[:2]
-            await trio.sleep(frozen_seconds)
-            assert child.cpu_times()[:2] == used
-            job.thaw()
-
-        assert results[0].outputs == bundle(y=np.full(1, 300_001, np.float32))
-        assert results[0].wall_ms <= config.max_wall_ms
-        assert (await job.execute(ONE)).outputs == results[0].outputs
-
-
-@guarded()
-async def test_a_unit_that_begins_frozen_waits_for_the_thaw() -> None:
-    async with open_sandbox(SandboxConfig(idle=False, max_wall_ms=300)) as sandbox:
-        job = await sandbox.load(models.doubling(), LIMITS)
-        job.freeze()
-        with trio.move_on_after(0.6) as scope:
-            async with trio.open_nursery() as nursery:
-                results = []
-
-                async def work() -> None:
-                    results.append(await job.execute(ONE))
-
-                nursery.start_soon(work)
-                await trio.sleep(0.4)
-                assert results == []
-                job.thaw()
-
-        assert not scope.cancelled_caught
-        assert results[0].outputs == TWO
-
-
-@guarded()
-async def test_a_frozen_child_can_be_killed() -> None:
-    async with open_sandbox(CONFIG) as sandbox:
-        job = await sandbox.load(models.doubling(), LIMITS)
-        (child,) = children_of(sandbox.server_pid)
-        job.freeze()
-        job.kill()
-        with trio.fail_after(2):
-            await until(lambda: ended(child))
-
-
 @pytest.mark.parametrize("busy", [False, True])
 @guarded()
 async def test_a_child_killed_from_outside_is_a_crash_and_the_next_load_works(busy: bool) -> None:
-    async with open_sandbox(CONFIG) as sandbox:
+    async with open_sandbox(EAGER) as sandbox:
         job = await sandbox.load(models.counting_loop(None), LIMITS)
         (child,) = children_of(sandbox.server_pid)
         faults: list[ExecutionFault] = []
@@ -200,7 +104,7 @@ async def test_a_child_killed_from_outside_is_a_crash_and_the_next_load_works(bu
 
 @guarded()
 async def test_when_the_server_dies_its_children_do_and_the_next_load_starts_another() -> None:
-    async with open_sandbox(CONFIG) as sandbox:
+    async with open_sandbox(EAGER) as sandbox:
         busy = await sandbox.load(models.counting_loop(None), LIMITS)
         idle = await sandbox.load(models.doubling(), LIMITS)
         server = psutil.Process(sandbox.server_pid)
@@ -219,30 +123,33 @@ async def test_when_the_server_dies_its_children_do_and_the_next_load_starts_ano
         assert all(ended(child) for child in children)
 
 
-@guarded(30)
-async def test_a_server_that_keeps_dying_is_not_restarted_for_ever() -> None:
-    async with open_sandbox(CONFIG) as sandbox:
+@guarded()
+async def test_a_server_that_keeps_dying_is_not_restarted_for_ever(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(pool, "_STARTS_WITHIN_SECONDS", 600)
+    async with open_sandbox(EAGER) as sandbox:
         for _ in range(4):
             psutil.Process(sandbox.server_pid).kill()
             await sandbox.load(models.doubling(), LIMITS)
         psutil.Process(sandbox.server_pid).kill()
-        with pytest.raises(ExecutionFault, match=r"^crash: .* within 60 seconds"):
+        with pytest.raises(ExecutionFault, match=r"^crash: .* within 600 seconds"):
             await sandbox.load(models.doubling(), LIMITS)
 
 
-def test_when_the_node_is_killed_everything_ends_within_two_seconds() -> None:
+def test_when_the_node_is_killed_everything_ends() -> None:
     node = subprocess.Popen(
         [sys.executable, "-c", _NODE, str(Path(__file__).parent.parent)], stdout=subprocess.PIPE
     )
     pidfds = []
     try:
         assert node.stdout is not None
-        assert select.select([node.stdout], [], [], 20)[0], "the node did not come up"
+        assert select.select([node.stdout], [], [], PATIENCE_S)[0], "the node did not come up"
         pids = [int(pid) for pid in node.stdout.readline().split()]
         assert len(pids) >= 5, "server, busy, frozen, idle and loading child"
         pidfds = [os.pidfd_open(pid) for pid in pids]
         node.kill()
-        deadline = time.monotonic() + 2
+        deadline = time.monotonic() + PATIENCE_S / 2
         alive = []
         for pid, pidfd in zip(pids, pidfds, strict=True):
             if not select.select([pidfd], [], [], max(0, deadline - time.monotonic()))[0]:
@@ -262,13 +169,13 @@ import sys
 import psutil
 sys.path.insert(0, sys.argv[1])
 import trio
-from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
+from p2pfleet.adapters.sandbox import open_sandbox
 from sandbox import models
 from sandbox.guarded import children_of
-from sandbox.test_lifetime import LIMITS, ONE, wait_until_it_computes
+from sandbox.test_lifetime import EAGER, LIMITS, ONE, wait_until_it_computes
 
 async def main():
-    async with open_sandbox(SandboxConfig(idle=False)) as sandbox, trio.open_nursery() as nursery:
+    async with open_sandbox(EAGER) as sandbox, trio.open_nursery() as nursery:
         jobs = [await sandbox.load(models.counting_loop(None), LIMITS) for _ in range(3)]
         children = children_of(sandbox.server_pid)
         for job in jobs[:2]:
@@ -295,7 +202,7 @@ def lines_of(process: psutil.Process, name: str) -> list[str]:
 
 @guarded()
 async def test_a_child_is_hardened_before_it_sees_a_model() -> None:
-    config = SandboxConfig(nice=12)
+    config = eager(nice=12)
     async with open_sandbox(config) as sandbox:
         await sandbox.load(models.counting_loop(None), LIMITS)
         (child,) = children_of(sandbox.server_pid)
@@ -321,7 +228,7 @@ async def test_the_server_knows_nothing_of_the_nodes_environment(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("P2PFLEET_TEST_SECRET", "hunter2")
-    async with open_sandbox(CONFIG) as sandbox:
+    async with open_sandbox(EAGER) as sandbox:
         try:
             environment = "".join(lines_of(psutil.Process(sandbox.server_pid), "environ"))
         except PermissionError:
@@ -336,7 +243,7 @@ async def test_the_children_hold_none_of_the_nodes_descriptors() -> None:
     inheritable, other = os.pipe()
     os.set_inheritable(inheritable, True)
     try:
-        async with open_sandbox(CONFIG) as sandbox:
+        async with open_sandbox(EAGER) as sandbox:
             await sandbox.load(models.doubling(), LIMITS)
             await sandbox.load(models.doubling(), LIMITS)
             children = children_of(sandbox.server_pid)

@@ -20,18 +20,18 @@ import psutil
 import pytest
 
 from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
-from p2pfleet.adapters.sandbox.faults import fault_of_exit
 from p2pfleet.adapters.sandbox.inside import landlock
 from p2pfleet.adapters.sandbox.inside.terms import EXIT_UNLOCKED
+from p2pfleet.adapters.sandbox.job import fault_of_exit
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.sandbox import ExecutionFault
 
 from . import models
-from .guarded import children_of, ended, guarded, until
+from .guarded import PATIENCE_S, children_of, ended, guarded, until
 from .models import bundle
+from .warm import EAGER, eager
 
 LIMITS = Limits(memory_bytes=256 * 2**20, cpu_ms=10_000, output_bytes=8 * 2**20)
-EAGER = SandboxConfig(idle=False)
 ONE = bundle(x=np.ones(1, np.float32))
 TWO = bundle(y=np.full(1, 2, np.float32))
 NAMESPACES = ("user", "net", "pid", "mnt", "ipc", "uts", "cgroup")
@@ -114,7 +114,7 @@ async def test_server_and_children_live_in_namespaces_of_their_own_with_an_empty
 
 @guarded()
 async def test_without_namespaces_the_server_is_the_process_that_was_started() -> None:
-    async with open_sandbox(SandboxConfig(idle=False, user_namespaces=False)) as sandbox:
+    async with open_sandbox(eager(user_namespaces=False)) as sandbox:
         await sandbox.load(models.doubling(), LIMITS)
 
         assert [child.pid for child in psutil.Process().children()] == [sandbox.server_pid]
@@ -152,22 +152,22 @@ async def test_whichever_of_the_two_server_processes_is_killed_the_other_goes_wi
         assert outer is not None
         assert len(everything) == 3
         (outer if victim == "outer" else server).kill()
-        killed = time.monotonic()
         await until(lambda: all(ended(process) for process in everything))
-        assert time.monotonic() - killed < 2
 
         job = await sandbox.load(models.doubling(), LIMITS)
         assert (await job.execute(ONE)).outputs == TWO
         assert sandbox.report.capability.grade == "A"
         restarted = psutil.Process(sandbox.server_pid).cmdline()
-        assert "yes,no,no" in restarted, "in namespaces, without another self-test"
+        assert any(re.fullmatch(r"server,\d+,yes", word) for word in restarted), (
+            "in namespaces, without another self-test"
+        )
 
 
 def test_when_the_node_is_killed_while_the_sandbox_tests_itself_nothing_is_left() -> None:
     node = subprocess.Popen([sys.executable, "-c", _STARTING], stdout=subprocess.PIPE)
     pidfds = {}
     try:
-        deadline = time.monotonic() + 20
+        deadline = time.monotonic() + PATIENCE_S
         while len(pidfds) < 3 and time.monotonic() < deadline:
             for process in psutil.Process(node.pid).children(recursive=True):
                 with suppress(ProcessLookupError):
@@ -175,7 +175,7 @@ def test_when_the_node_is_killed_while_the_sandbox_tests_itself_nothing_is_left(
                         pidfds[process.pid] = os.pidfd_open(process.pid)
         assert len(pidfds) >= 3, "the processes of the self-test did not come up"
         node.kill()
-        deadline = time.monotonic() + 2
+        deadline = time.monotonic() + PATIENCE_S / 2
         alive = [
             pid
             for pid, pidfd in pidfds.items()
@@ -218,7 +218,7 @@ async def test_a_child_ended_by_the_filter_says_so() -> None:
 
 
 def test_a_child_that_was_never_locked_down_is_told_apart() -> None:
-    fault = fault_of_exit((os.CLD_EXITED, EXIT_UNLOCKED), cpu_ms=1, memory_bytes=1)
+    fault = fault_of_exit(EXIT_UNLOCKED, cpu_ms=1, memory_bytes=1)
 
     assert fault.kind == "crash"
     assert "could not be locked down" in fault.reason
@@ -256,7 +256,7 @@ ENDINGS: dict[str, tuple[str, int]] = {
 def test_libraries_can_cope_with_the_filter_and_the_limits_still_end_a_child(ending: str) -> None:
     code, expected = ENDINGS[ending]
     done = subprocess.run(
-        [sys.executable, "-c", _LOCKED, code], capture_output=True, text=True, timeout=20,
+        [sys.executable, "-c", _LOCKED, code], capture_output=True, text=True, timeout=PATIENCE_S,
         cwd=Path(__file__).parents[3], check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr

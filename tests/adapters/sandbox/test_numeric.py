@@ -6,6 +6,7 @@ import hashlib
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -71,13 +72,13 @@ def test_every_process_of_a_machine_finds_the_same_class_in_little_memory() -> N
     assert in_a_child(256) == here
 
 
-def test_the_suite_is_quick() -> None:
+def test_the_suite_is_quick(latency: Callable[[float, float], None]) -> None:
     took = []
     for _ in range(3):
         started = time.process_time()
         numeric_class()
         took.append(time.process_time() - started)
-    assert min(took) < 0.3
+    latency(min(took), 0.3)
 
 
 def test_the_suite_is_what_its_name_stands_for() -> None:

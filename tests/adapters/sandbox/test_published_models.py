@@ -64,7 +64,7 @@ def test_a_model_needs_what_not_every_volunteer_accepts() -> None:
     assert needs(contrib("Inverse")) == (ALL_CONTRIB_OPS, CONTRIB_OPS)
 
 
-@guarded(120)
+@guarded()
 async def test_a_child_runs_a_model_with_1024_inputs_and_outputs() -> None:
     limits = Limits(memory_bytes=2**28, cpu_ms=60_000, output_bytes=2**20)
     async with open_sandbox(SandboxConfig(idle=False, nice=0)) as sandbox:

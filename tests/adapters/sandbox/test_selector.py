@@ -23,7 +23,7 @@ def session_nice(pid: int) -> int:
 
 
 @pytest.mark.parametrize("volunteer", [True, False])
-@guarded(120)
+@guarded()
 async def test_only_work_for_others_stands_back(volunteer: bool) -> None:
     async with open_executors(volunteer=volunteer) as executors:
         own, strangers = executors.own, executors.strangers

@@ -11,7 +11,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from p2pfleet.adapters.sandbox.starvation_timeout import answers, lacked_processor_s
+from p2pfleet.adapters.sandbox.fork_server import answers, lacked_processor_s
 
 
 def wait_for(share: float, answer_at: float | None) -> tuple[bool, float]:

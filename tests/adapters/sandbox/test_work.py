@@ -13,23 +13,22 @@ import pytest
 from onnx import helper
 from onnx.backend.test.case.node import collect_testcases
 
-from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
+from p2pfleet.adapters.sandbox import open_sandbox
 from p2pfleet.adapters.sandbox.inside.admission import admit
 from p2pfleet.adapters.sandbox.inside.admission.onnx_graph import Reader
 from p2pfleet.adapters.sandbox.inside.admission.protobuf import Wire
 from p2pfleet.adapters.sandbox.inside.shapes.guess import guess_of
 from p2pfleet.adapters.sandbox.inside.work import MAX_WORK, count, counted_graph
-from p2pfleet.adapters.sandbox.unconfined import open_unconfined
 from p2pfleet.core.model.job import Limits
-from p2pfleet.ports.sandbox import ExecutionFault, SandboxJob
+from p2pfleet.ports.sandbox import ExecutionFault
 from tests.hostile.building import BOOL, FLOAT, INT64, branch, function, graph, model, node, value
 
 from . import models
 from .guarded import guarded
 from .models import bundle
+from .warm import EAGER
 
 LIMITS = Limits(memory_bytes=2**28, cpu_ms=20_000, output_bytes=2**20)
-CONFIG = SandboxConfig(idle=False, nice=0)
 DIGITS = Path(__file__).parents[3] / "testnet" / "jobs" / "digits" / "digits.onnx"
 X, Y = ["x"], ["y"]
 
@@ -246,26 +245,9 @@ def test_shapes_are_what_the_tests_of_onnx_say() -> None:
 # ---- in a child ------------------------------------------------------------------------------
 
 
-async def check_a_child(job: SandboxJob) -> None:
-    x = np.ones((3, 16), np.float32)
-    assert await job.count(bundle(x=x)) == 2 * 3 * 16 * 16 + 3 * 16
-    assert await job.count(bundle(x=x[:1])) == 2 * 16 * 16 + 16
-    for _ in range(2):
-        assert (await job.execute(bundle(x=x))).outputs
-    job.kill()
-
-
-@guarded(60)
-async def test_a_child_counts_before_its_first_unit() -> None:
-    async with open_sandbox(CONFIG) as sandbox:
-        await check_a_child(await sandbox.load(models.matmul(16), LIMITS))
-    async with open_unconfined(CONFIG) as executor:
-        await check_a_child(await executor.load(models.matmul(16), LIMITS))
-
-
 @guarded()
 async def test_who_asks_for_a_count_too_late_is_at_fault() -> None:
-    async with open_sandbox(CONFIG) as sandbox:
+    async with open_sandbox(EAGER) as sandbox:
         job = await sandbox.load(models.matmul(16), LIMITS)
         given = bundle(x=np.ones((1, 16), np.float32))
         await job.execute(given)

@@ -1,33 +1,28 @@
-"""Entry point of the fork server: ``python -I -S -B boot.py CONTROL_FD SETTING PATH...``.
+"""Entry point of the fork server and of unconfined children.
 
-The interpreter is isolated and has no ``site``, so library folders are passed as arguments. SETTING
-is a comma-separated list of the words of ``server.Setting``.
+    python -I -S -B boot.py MODULE[,ARGUMENT...] PATH...
+
+It calls ``main`` of the module. The interpreter has no ``site``, so the library folders follow.
 """
 
 from __future__ import annotations
 
-import importlib.util
+import importlib
 import sys
 from pathlib import Path
+from types import ModuleType
 
 
 def main() -> None:
-    """Load the package beside this file under a name of its own, and serve."""
-    control_fd = int(sys.argv[1])
-    namespaces, self_test, idle = sys.argv[2].split(",")
-    sys.path += sys.argv[3:]
-    here = Path(__file__).resolve().parent
+    """Load the package beside this file under a name of its own, and run the module."""
+    if sys.byteorder != "little":
+        raise RuntimeError("bundles are little-endian, this machine is not")
+    module, *arguments = sys.argv[1].split(",")
+    sys.path += sys.argv[2:]
     # By path, because importing it as part of p2pfleet would pull in the node's code.
-    spec = importlib.util.spec_from_file_location(
-        "p2pfleet_inside", here / "__init__.py", submodule_search_locations=[str(here)]
-    )
-    assert spec is not None
-    assert spec.loader is not None
-    package = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = package
-    spec.loader.exec_module(package)
-    server = importlib.import_module("p2pfleet_inside.server")
-    server.serve(control_fd, server.Setting(namespaces, self_test == "yes", idle == "yes"))
+    package = sys.modules["p2pfleet_inside"] = ModuleType("p2pfleet_inside")
+    package.__path__ = [str(Path(__file__).resolve().parent)]
+    importlib.import_module(f"p2pfleet_inside.{module}").main(*arguments)
 
 
 if __name__ == "__main__":

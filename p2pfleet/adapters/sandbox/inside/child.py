@@ -1,25 +1,19 @@
-"""The child's main loop: load one model and run units from one channel in turn."""
+"""A sandboxed child: map what the node shares, lock down, and serve over a socket."""
 
 from __future__ import annotations
 
 import io
 import os
-import time
-from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import msgpack
 
-from .generation.decoder import load
 from .kernel import SharedMapping
 from .lockdown import CpuBudget, Locks, lock_down
-from .model import Model, ModelError
-from .terms import CALL_US, INLINE_BYTES, MAX_MESSAGE_BYTES, MAX_REASON_CHARS, OWN_FD, ChildLimits
-from .work import count_for
+from .serving import serve
+from .terms import MAX_MESSAGE_BYTES, OWN_FD, ChildLimits
 
 CHANNEL = 0
-REARM_US = 1_000
-"""Short units share a CPU timer for so long. It is less than a kernel tick, the timer's error."""
 
 
 class Origin(NamedTuple):
@@ -44,7 +38,7 @@ def keep_only(channel_fd: int, null_fd: int) -> None:
 
 
 def live(terms: ChildLimits, origin: Origin, fds: tuple[int, ...]) -> None:
-    """The whole life of a child; returns when the node hangs up.
+    """Lock the child down and serve; returns when the node hangs up.
 
     ``fds``: the channel, the model, the input half and the output half of the arena, and the
     weights if there are any. Raises :class:`LockDownFailed` before the model was touched.
@@ -55,98 +49,29 @@ def live(terms: ChildLimits, origin: Origin, fds: tuple[int, ...]) -> None:
     inputs = SharedMapping(input_fd, terms.input_capacity)
     outputs = SharedMapping(output_fd, terms.output_capacity, writable=True)
     keep_only(channel_fd, origin.null_fd)
-    channel = io.FileIO(CHANNEL, closefd=False)
+    channel = _SocketChannel(model_bytes, inputs.view, outputs.view)
     lock_down(terms, origin.server, origin.memory, origin.locks)
-
-    budget = CpuBudget()
-    budget.start(terms.load_cpu_ms)
-    try:
-        model = load(model_bytes.view, terms, weights)
-        budget.stop()
-        _send(["ready", 0, model.inputs, model.outputs, model.needs])
-    except ModelError as fault:
-        _send_fault(0, fault)
-        return
-
-    message = memoryview(bytearray(MAX_MESSAGE_BYTES + 1))
-    while size := channel.readinto(message):
-        number, payload, *asked = msgpack.unpackb(message[:size])
-        if asked:
-            # How much work a unit is: before the first one, while the model's bytes are there.
-            budget.start(terms.load_cpu_ms)
-            try:
-                _send(["counted", number, count_for(model_bytes.view, model.call_shapes(payload))])
-            except ModelError as fault:
-                _send_fault(number, fault)
-                return
-            budget.stop()
-            continue
-        model_bytes.unmap()
-        try:
-            if isinstance(payload, list):
-                bundles = [memoryview(each) for each in payload]
-                _send(["several", number, _run(model, bundles, outputs.view, terms, budget)])
-            else:
-                bundle = inputs.view[:payload] if isinstance(payload, int) else memoryview(payload)
-                _send(["done", number, *_run(model, [bundle], outputs.view, terms, budget)[0]])
-        except ModelError as fault:
-            _send_fault(number, fault)
+    serve(channel, CpuBudget(), terms, weights)
 
 
-def _run(
-    model: Model,
-    bundles: Iterable[memoryview],
-    arena: memoryview,
-    terms: ChildLimits,
-    budget: CpuBudget,
-) -> list[tuple[bytes | int, int]]:
-    """The answer and the microseconds of each unit, until the reply is full or overdue.
+class _SocketChannel:
+    """The child's socket, and its mappings of the model and of the arena."""
 
-    A unit that fails after others is left for the next call, so that a fault is the first unit's.
-    """
-    done: list[tuple[bytes | int, int]] = []
-    size = used_us = rearm_us = 0
-    began_ns = time.thread_time_ns()  # exact, unlike the process's; a child has one thread
-    try:
-        for bundle in bundles:
-            if used_us >= rearm_us:
-                budget.start(terms.cpu_ms)
-                rearm_us = used_us + REARM_US
-            answer = _answer(model, bundle, arena, terms)
-            before_us, used_us = used_us, (time.thread_time_ns() - began_ns) // 1000
-            done.append((answer, used_us - before_us))
-            size += answer if isinstance(answer, int) else len(answer)
-            if size > INLINE_BYTES or used_us > CALL_US:
-                break
-    except ModelError:
-        if not done:
-            raise
-    finally:
-        budget.stop()
-    return done
+    def __init__(self, model: SharedMapping, inputs: memoryview, outputs: memoryview) -> None:
+        self.model, self.forget_model = model.view, model.unmap
+        self._inputs, self._outputs = inputs, outputs
+        self._socket = io.FileIO(CHANNEL, closefd=False)
+        self._message = memoryview(bytearray(MAX_MESSAGE_BYTES + 1))
 
+    def receive(self) -> list[Any] | None:
+        size = self._socket.readinto(self._message)
+        request: list[Any] | None = msgpack.unpackb(self._message[:size]) if size else None
+        if request and isinstance(request[1], int):
+            request[1] = self._inputs[: request[1]]
+        return request
 
-def _answer(model: Model, bundle: memoryview, arena: memoryview, terms: ChildLimits) -> bytes | int:
-    """The output bundle itself, or, if it is large, its size in the arena."""
-    result = model.run(bundle, terms.output_bytes)
-    if result.size <= INLINE_BYTES:
-        return bytes(result)
-    if result.size > len(arena):
-        raise ModelError(
-            "output", f"the outputs take {result.size} bytes, {len(arena)} fit the arena"
-        )
-    result.write(arena)
-    return result.size
+    def output(self, size: int) -> memoryview:
+        return self._outputs
 
-
-def _send(message: list[Any]) -> None:
-    data: bytes = msgpack.packb(message)
-    if len(data) > MAX_MESSAGE_BYTES:
-        raise ModelError("model", "the names of its inputs and outputs are too long")
-    os.write(CHANNEL, data)
-
-
-def _send_fault(number: int, fault: ModelError) -> None:
-    reason = "".join(char if char.isprintable() else " " for char in fault.reason)
-    reason = reason.encode("utf-8", "replace").decode()[:MAX_REASON_CHARS]
-    _send(["fault", number, fault.kind, reason])
+    def write(self, message: bytes) -> None:
+        os.write(CHANNEL, message)

@@ -14,11 +14,10 @@ import platform
 import select
 import signal
 import socket
-import sys
 from collections import OrderedDict
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 import msgpack
 import onnxruntime
@@ -43,24 +42,16 @@ _MAX_ORDER_BYTES = 4096
 _REMEMBERED_EXITS = 1024
 
 
-class Setting(NamedTuple):
-    """What the node tells the server when it starts it."""
+def main(control_fd: str, use_namespaces: str, *flags: str) -> None:
+    """Warm up, lock up, say so, and obey until the node is gone.
 
-    namespaces: str
-    """``yes``, ``no``, or ``probe``: use them if this machine allows it."""
-
-    self_test: bool
-    """Whether to try to escape before anything else, and to tell what came of it."""
-
-    idle: bool
-    """Whether children are to compute only where the machine has nothing else to do."""
-
-
-def serve(control_fd: int, setting: Setting) -> None:
-    """Warm up, lock up, say so, and obey until the node is gone."""
+    Args:
+        control_fd: The socket to the node.
+        use_namespaces: ``yes``, ``no``, or ``probe``: use them if this machine allows it.
+        flags: ``self_test`` to try to escape first and report the results; ``idle`` if children
+            are to compute only where the machine has nothing else to do.
+    """
     node = os.getppid()
-    if sys.byteorder != "little":
-        raise RuntimeError("bundles are little-endian, this machine is not")
     warm_up()
     threads = len(list(Path("/proc/self/task").iterdir()))
     if threads != 1:
@@ -69,17 +60,17 @@ def serve(control_fd: int, setting: Setting) -> None:
     # The node made it for this process alone: once removed, nothing can be put into it.
     with suppress(OSError):
         Path.cwd().rmdir()
-    last_in_line = LastInLine() if setting.idle else None
+    last_in_line = LastInLine() if "idle" in flags else None
     drop_root()
     die_with_parent(node)
     locks = offered()
     gc.collect()
     gc.freeze()
-    control = socket.socket(fileno=control_fd)
+    control = socket.socket(fileno=int(control_fd))
     denied = None
-    if setting.namespaces == "probe":
+    if use_namespaces == "probe":
         denied = namespaces.probe()
-    elif setting.namespaces == "no":
+    elif use_namespaces == "no":
         denied = namespaces.Denied("", "not asked for")
     memory: list[Memory] = []
     if denied is None:
@@ -93,7 +84,7 @@ def serve(control_fd: int, setting: Setting) -> None:
         drop_capabilities()
         die_with_parent(node)
     server = _Server(control, null_fd, memory[0], locks)
-    findings = _findings(server, denied) if setting.self_test else {}
+    findings = _findings(server, denied) if "self_test" in flags else {}
     if last_in_line is not None:
         last_in_line.stand_back()
     server.run(findings)
@@ -108,7 +99,7 @@ def _wait_for(inner: int, control: socket.socket) -> NoReturn:
 
 
 def _findings(server: _Server, denied: namespaces.Denied | None) -> dict[str, Any]:
-    """What the self-test showed, for ``probe.Findings`` in the node."""
+    """What the self-test showed, for ``grading.ProbeReport`` in the node."""
     locks = server.locks
     test = SelfTest(server.origin)
     return {

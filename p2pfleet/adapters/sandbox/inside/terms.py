@@ -10,6 +10,9 @@ INLINE_BYTES = 64 * 1024
 MAX_MESSAGE_BYTES = 160 * 1024
 """The largest message on a child's channel; fits a Unix socket's default send buffer."""
 
+HEAD_BYTES = 4
+"""The length prefix of a message on a pipe."""
+
 CALL_UNITS_MAX = 256
 CALL_US = 50_000
 """One call holds so many units at most, and none is begun after so much CPU time."""

@@ -28,10 +28,10 @@ def _import_taken_over(name: str, package: str | None = None) -> ModuleType:
     """Import what the product's boot script asks for, and change how a child loads its model."""
     module = _import(name, package)
     if name.endswith(".server"):
-        child = _import(f"{name.partition('.')[0]}.child")
+        serving = _import(f"{name.partition('.')[0]}.serving")
         _load("p2pfleet_escapes", _here / "__init__.py", _here)
         taken_over = _import("p2pfleet_escapes.taken_over").taken_over
-        child.load = taken_over(child.ModelError)  # type: ignore[attr-defined]
+        serving.load = taken_over(serving.ModelError)  # type: ignore[attr-defined]
     return module
 
 

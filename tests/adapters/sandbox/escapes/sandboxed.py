@@ -19,7 +19,13 @@ from unittest import mock
 import msgspec
 import trio
 
-from p2pfleet.adapters.sandbox import SandboxConfig, SandboxPool, fork_server, open_sandbox
+from p2pfleet.adapters.sandbox import (
+    SandboxConfig,
+    SandboxPool,
+    fork_server,
+    interpreter,
+    open_sandbox,
+)
 from p2pfleet.adapters.sandbox.job import ChildJob
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.sandbox import ExecutionFault
@@ -33,7 +39,7 @@ IMPATIENT = frozenset({"limits.computes_on_and_on", "limits.waits_on_and_on"})
 """What may only be stopped by the wall limit, which is a short one for them."""
 
 _LIMITS = Limits(memory_bytes=MEMORY_BYTES, cpu_ms=10_000, output_bytes=ARENA_BYTES)
-_SECONDS = 100
+_SECONDS = 280
 _NUMBERS = 600
 """Beyond the highest of any kernel so far."""
 
@@ -49,7 +55,7 @@ async def main(namespaces: bool) -> None:
     hard = resource.getrlimit(resource.RLIMIT_STACK)[1]
     resource.setrlimit(resource.RLIMIT_STACK, (hard, hard))
     with (
-        mock.patch.object(fork_server, "boot", boot),
+        mock.patch.object(interpreter, "boot", boot),
         surroundings() as around,
         trio.fail_after(_SECONDS),
     ):
@@ -77,7 +83,7 @@ async def every_call(namespaces: bool) -> None:
     """Make each call there is, and some that there are not, in a child of its own."""
     config = SandboxConfig(user_namespaces=namespaces, idle=False, nice=0)
     outcomes = {}
-    with mock.patch.object(fork_server, "boot", boot), trio.fail_after(_SECONDS):
+    with mock.patch.object(interpreter, "boot", boot), trio.fail_after(_SECONDS):
         async with open_sandbox(config) as pool:
             for number in (*range(_NUMBERS), -1, *range(_X32, _X32 + 3)):
                 # Arguments that are good for nothing, so that no call does anything.
@@ -123,18 +129,18 @@ def _of_fault(fault: ExecutionFault, exit_: tuple[int, int] | None) -> Outcome:
 async def _waits(job: ChildJob) -> bool:
     """Whether a child that has nothing to do is still there."""
     with trio.move_on_after(0.05):
-        await trio.lowlevel.wait_readable(job._pidfd)
+        await trio.lowlevel.wait_readable(job._child._pidfd)
         return False
     return True
 
 
 def _host_pid(job: ChildJob) -> int:
-    return int(_line("Pid", Path(f"/proc/self/fdinfo/{job._pidfd}").read_text())[0])
+    return int(_line("Pid", Path(f"/proc/self/fdinfo/{job._child._pidfd}").read_text())[0])
 
 
 def _processes(sibling: ChildJob) -> tuple[int, ...]:
     """The fork server, the sibling and this process, by every number that they might go by."""
-    info = Path(f"/proc/self/fdinfo/{sibling._pidfd}").read_text()
+    info = Path(f"/proc/self/fdinfo/{sibling._child._pidfd}").read_text()
     numbers = [int(number) for number in _line("NSpid", info)]
     server = Path(f"/proc/{numbers[0]}/status").read_text()
     parent = Path(f"/proc/{_line('PPid', server)[0]}/status").read_text()

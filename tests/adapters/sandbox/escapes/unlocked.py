@@ -18,7 +18,7 @@ import msgpack
 
 from p2pfleet.adapters.sandbox.arena import Arena, memory_file, seal
 from p2pfleet.adapters.sandbox.config import SandboxConfig
-from p2pfleet.adapters.sandbox.inside import child
+from p2pfleet.adapters.sandbox.inside import child, serving
 from p2pfleet.adapters.sandbox.inside.lockdown import Locks
 from p2pfleet.adapters.sandbox.inside.model import ModelError
 from p2pfleet.core.model.job import Limits
@@ -41,11 +41,11 @@ def main() -> None:
     outcomes = {}
     # The names as the child's module uses them.
     changes: dict[str, Any] = {
-        "load": taken_over(ModelError),
         "lock_down": _seclude,
         "OWN_FD": _ALL_DESCRIPTORS,
     }
-    with mock.patch.multiple(child, **changes), surroundings() as around:
+    load = mock.patch.object(serving, "load", taken_over(ModelError))
+    with mock.patch.multiple(child, **changes), load, surroundings() as around:
         null_fd = os.open(os.devnull, os.O_RDWR)
         sibling = _sibling()
         try:

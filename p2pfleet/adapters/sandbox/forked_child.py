@@ -1,0 +1,113 @@
+"""The transport to a sandboxed child: a socket for messages, an arena for large bundles."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+from contextlib import ExitStack, closing, suppress
+
+import trio
+
+from p2pfleet.adapters.sandbox.arena import Arena
+from p2pfleet.adapters.sandbox.fork_server import ForkServer
+from p2pfleet.adapters.sandbox.inside.terms import MAX_MESSAGE_BYTES, ChildLimits
+from p2pfleet.adapters.sandbox.peak_memory import PeakMemory, pid_of
+from p2pfleet.adapters.sandbox.replies import BadReply
+from p2pfleet.ports.sandbox import ExecutionFault
+
+_END_SECONDS = 5
+
+# One for all children: it is read out before anything else can happen.
+_message = memoryview(bytearray(MAX_MESSAGE_BYTES))
+
+
+class ForkedChild:
+    """Implements ``job.Child``, once :meth:`fork` has returned. ``held`` is closed with it."""
+
+    times_itself = True
+
+    def __init__(self, server: ForkServer, terms: ChildLimits) -> None:
+        self._server = server
+        self._terms = terms
+        self._peak = PeakMemory()
+        self.held = ExitStack()
+
+    async def fork(self, model_fd: int, weights_fds: list[int]) -> None:
+        """Have the server fork it. Raises as ``ForkServer.fork``, and OSError."""
+        with ExitStack() as held:
+            self._arena = held.enter_context(closing(Arena(self._terms.output_capacity)))
+            self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            held.enter_context(self._channel).setblocking(False)
+            with theirs:
+                fds = [theirs.fileno(), model_fd, *self._arena.for_child(), *weights_fds]
+                self._number, self._pidfd = await self._server.fork(self._terms, fds)
+            held.callback(os.close, self._pidfd)
+            self.held = held.pop_all()
+
+    async def stage(self, bundle: bytes) -> None:
+        """Write a large input to the arena."""
+        try:
+            await self._arena.write(bundle)
+        except OSError as error:
+            reason = f"this machine has no memory for the input: {error}"
+            raise ExecutionFault("crash", reason) from error
+
+    async def exchange(self, request: bytes) -> bytes:
+        """Send a request and return the reply."""
+        # A child that is gone may still have left its reason.
+        with suppress(OSError):
+            try:
+                # Nearly always there is room; trio's own socket would go through its loop first.
+                if request:
+                    self._channel.send(request)
+            except BlockingIOError:
+                await trio.lowlevel.wait_writable(self._channel)
+                self._channel.send(request)
+        size = flags = 0
+        with suppress(OSError):
+            await trio.lowlevel.wait_readable(self._channel)
+            size, _, flags, _ = self._channel.recvmsg_into([_message])
+        if not size:
+            raise EOFError
+        if flags & socket.MSG_TRUNC:
+            raise BadReply("a message that is too long")
+        return bytes(_message[:size])
+
+    async def output(self, size: int) -> bytes:
+        """Copy a large output: the child could change the arena between a check and its use."""
+        return await self._arena.read(size)
+
+    def peak_memory(self) -> int | None:
+        """Return its peak, without what it inherited from the server and with its weights."""
+        server = self._server.pid if self._server.alive else None
+        peak = self._peak.read(pid_of(self._pidfd), server)
+        return None if peak is None else peak + self._terms.weights_bytes
+
+    def freeze(self, frozen: bool) -> None:
+        """Stop it, or let it go on."""
+        self._signal(signal.SIGSTOP if frozen else signal.SIGCONT)
+
+    def kill(self) -> None:
+        """End it at once."""
+        self._signal(signal.SIGKILL)
+
+    async def end(self, grace: float) -> int | None:
+        """Kill it after ``grace`` seconds, and ask the server how it ended."""
+        with trio.CancelScope(shield=True):
+            with trio.move_on_after(grace):
+                await trio.lowlevel.wait_readable(self._pidfd)
+            self.kill()
+            with trio.move_on_after(_END_SECONDS):
+                await trio.lowlevel.wait_readable(self._pidfd)
+                if exit_ := await self._server.exit_of(self._number):
+                    return exit_[1] if exit_[0] == os.CLD_EXITED else -exit_[1]
+        return None
+
+    def close(self) -> None:
+        """Release all that it holds."""
+        self.held.close()
+
+    def _signal(self, number: signal.Signals) -> None:
+        with suppress(ProcessLookupError):
+            signal.pidfd_send_signal(self._pidfd, number)

@@ -1,0 +1,143 @@
+"""The main loop of every child: load one model, then answer the node's requests in turn.
+
+A request is ``[number, payload]``. The payload is a bundle, the size of a large bundle that travels
+beside the message, or a list of bundles. ``[number, shapes, "count"]`` asks how much work a unit
+is. The node's ``replies`` module describes the answers.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from typing import Any, Protocol
+
+import msgpack
+
+from .generation.decoder import load
+from .model import Model, ModelError
+from .terms import CALL_US, INLINE_BYTES, MAX_MESSAGE_BYTES, MAX_REASON_CHARS, ChildLimits
+from .work import count_for
+
+REARM_US = 1_000
+"""Short units share a CPU timer for so long. It is less than a kernel tick, the timer's error."""
+
+
+class Channel(Protocol):
+    """The child's end of a transport; ``model`` is valid until ``forget_model``."""
+
+    model: memoryview
+
+    def receive(self) -> list[Any] | None:
+        """Return the next request, a large bundle in place of its size; ``None`` at the end."""
+
+    def output(self, size: int) -> memoryview:
+        """Return room for the large output that the next message announces."""
+
+    def write(self, message: bytes) -> None:
+        """Send one message."""
+
+    def forget_model(self) -> None:
+        """Free the model's bytes; idempotent."""
+
+
+class CpuTimer(Protocol):
+    """Ends the process by a signal when its CPU time runs out."""
+
+    def start(self, cpu_ms: int) -> None:
+        """Allow ``cpu_ms`` from now on."""
+
+    def stop(self) -> None:
+        """Stop counting."""
+
+
+def serve(
+    channel: Channel, budget: CpuTimer, terms: ChildLimits, weights: memoryview | None
+) -> None:
+    """Return when the node hangs up, or when the model cannot be loaded or counted."""
+    budget.start(terms.load_cpu_ms)
+    try:
+        model = load(channel.model, terms, weights)
+        budget.stop()
+        _send(channel, ["ready", 0, model.inputs, model.outputs, model.needs])
+    except ModelError as fault:
+        _send_fault(channel, 0, fault)
+        return
+
+    while request := channel.receive():
+        number, payload, *counting = request
+        try:
+            if counting:  # only before the first unit, while the model's bytes are there
+                budget.start(terms.load_cpu_ms)
+                work = count_for(channel.model, model.call_shapes(payload))
+                budget.stop()
+                _send(channel, ["counted", number, work])
+                continue
+            channel.forget_model()
+            several = isinstance(payload, list)
+            done = _run(
+                model, map(memoryview, payload if several else [payload]), channel, terms, budget
+            )
+            _send(channel, ["several", number, done] if several else ["done", number, *done[0]])
+        except ModelError as fault:
+            _send_fault(channel, number, fault)
+            if counting:
+                return
+
+
+def _run(
+    model: Model,
+    bundles: Iterable[memoryview],
+    channel: Channel,
+    terms: ChildLimits,
+    budget: CpuTimer,
+) -> list[tuple[bytes | int, int]]:
+    """Return the answer and the microseconds of each unit, until the reply is full or overdue.
+
+    A unit that fails after others is left for the next call, so that a fault is the first unit's.
+    """
+    done: list[tuple[bytes | int, int]] = []
+    size = used_us = rearm_us = 0
+    began_ns = time.thread_time_ns()  # exact, unlike the process's; one thread computes
+    try:
+        for bundle in bundles:
+            if used_us >= rearm_us:
+                budget.start(terms.cpu_ms)
+                rearm_us = used_us + REARM_US
+            answer = _answer(model, bundle, channel, terms)
+            before_us, used_us = used_us, (time.thread_time_ns() - began_ns) // 1000
+            done.append((answer, used_us - before_us))
+            size += answer if isinstance(answer, int) else len(answer)
+            if size > INLINE_BYTES or used_us > CALL_US:
+                break
+    except ModelError:
+        if not done:
+            raise
+    finally:
+        budget.stop()
+    return done
+
+
+def _answer(model: Model, bundle: memoryview, channel: Channel, terms: ChildLimits) -> bytes | int:
+    """Return the output bundle itself, or, if it is large, its size."""
+    result = model.run(bundle, terms.output_bytes)
+    if result.size <= INLINE_BYTES:
+        return bytes(result)
+    if result.size > terms.output_capacity:
+        raise ModelError(
+            "output", f"the outputs take {result.size} bytes, {terms.output_capacity} fit the arena"
+        )
+    result.write(channel.output(result.size))
+    return result.size
+
+
+def _send(channel: Channel, message: list[Any]) -> None:
+    data: bytes = msgpack.packb(message)
+    if len(data) > MAX_MESSAGE_BYTES:
+        raise ModelError("model", "the names of its inputs and outputs are too long")
+    channel.write(data)
+
+
+def _send_fault(channel: Channel, number: int, fault: ModelError) -> None:
+    reason = "".join(char if char.isprintable() else " " for char in fault.reason)
+    reason = reason.encode("utf-8", "replace").decode()[:MAX_REASON_CHARS]
+    _send(channel, ["fault", number, fault.kind, reason])
