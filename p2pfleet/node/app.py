@@ -97,7 +97,7 @@ class RunningNode:
 
 
 def flip(bundle: bytes) -> bytes:
-    """What a testnet's liar answers: the right names and shapes, every byte of data inverted."""
+    """Falsify a bundle for a testnet's liar: keep names and shapes, and invert the data."""
     tensors = decode_bundle(bundle, len(bundle))
     return encode_bundle(
         tuple(
@@ -113,10 +113,9 @@ def flip(bundle: bytes) -> bytes:
 
 
 def _use_few_arenas() -> None:
-    """Let glibc keep two heaps instead of eight a core.
+    """Limit glibc to two malloc arenas instead of eight per core.
 
-    Blocking work runs in whatever thread is free; with a heap a thread, each ends up holding the
-    largest thing that any of them ever did.
+    Blocking work runs in any free thread, so every arena would grow to the largest allocation.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
@@ -125,12 +124,13 @@ def _use_few_arenas() -> None:
 
 @asynccontextmanager
 async def open_node(config: NodeConfig, *, liar: bool = False) -> AsyncIterator[RunningNode]:
-    """Run a node for as long as the context lasts.
+    """Run a node for the duration of the block.
 
-    ``liar`` makes it vote for wrong outputs; only a testnet's nodes can be told to. Raises
-    :class:`P2pfleetError` when the data folder, the store, an address or the sandbox cannot be
-    used, its identity does not fit the network, or the network's owner did not sign what the
-    network file asks for.
+    ``liar`` makes it vote for wrong outputs, and is allowed only on a testnet.
+
+    Raises:
+        P2pfleetError: The data folder, the store, an address or the sandbox cannot be used, the
+            identity does not fit the network, or the network file lacks its owner's signatures.
     """
     if liar and not config.network.parameters.testnet:
         raise usage_error(
@@ -142,7 +142,7 @@ async def open_node(config: NodeConfig, *, liar: bool = False) -> AsyncIterator[
     _use_few_arenas()
     clock = SystemClock()
     with lock_data_dir(config.data_dir) as folder:
-        # In a thread, for a key that fits may take its time; a cancelled node makes none.
+        # In a thread, since the key puzzle can take long. Cancellation aborts it.
         seed = await trio.to_thread.run_sync(
             load_or_create_identity,
             folder / "identity.key",
@@ -163,30 +163,30 @@ async def open_node(config: NodeConfig, *, liar: bool = False) -> AsyncIterator[
 
 
 class _BlobGate:
-    """Who may have which blob of this node: the core decides, once there is one that remembers."""
+    """Denies all blob requests until the core is restored, then lets the core decide."""
 
     def __init__(self) -> None:
         self.node: Node | None = None
         self.executor: Executor | None = None
 
     def may_fetch(self, peer: PeerId, cid: Cid) -> bool:
-        """Whether ``peer`` may have it."""
+        """Whether ``peer`` may download the blob."""
         if self.node is None or not self.node.restored:
             return False
-        if self.executor is not None and self.executor.is_untold(cid):
+        if self.executor is not None and self.executor.is_unregistered(cid):
             return False
         return self.node.may_fetch(peer, cid)
 
 
 def check_network_signatures(config: NodeConfig) -> None:
-    """Raise :class:`P2pfleetError` unless the owner signed what the network file says it did."""
+    """Raise :class:`P2pfleetError` unless the owner signed the file's requirement and members."""
     if config.network.requirement is not None:
         opened_requirement(config.network)
     opened_pages(config.network)
 
 
 def own_admission(config: NodeConfig) -> VerifiedAdmission | None:
-    """What `p2pfleet network join` left in the data folder, if it was ever run there."""
+    """Read the admission that ``p2pfleet network join`` stored, if there is one."""
     file = config.data_dir / ADMISSION_FILE
     try:
         return read_admission(file.read_bytes())
@@ -200,21 +200,21 @@ def own_admission(config: NodeConfig) -> VerifiedAdmission | None:
         ) from error
 
 
-def _vouched(config: NodeConfig) -> tuple[PeerId, ...]:
-    """The peers that the configuration itself names as nodes of the network."""
+def _bootstrap_peers(config: NodeConfig) -> tuple[PeerId, ...]:
+    """Return the peers that the configured bootstrap addresses name."""
     named = (address.partition("/p2p/")[2] for address in config.bootstrap)
     return tuple(sorted({parse_peer(one) for one in named if one}))
 
 
-async def _tell_shown(members: RosterGate, driver: Driver) -> None:
-    """Tell the core of the proofs that strangers brought."""
+async def _forward_proofs(members: RosterGate, driver: Driver) -> None:
+    """Pass the membership proofs from handshakes to the core."""
     async for event in members.shown:
         await driver.carry_out(event)
         members.decided(shown_by(event))
 
 
 def _manifest_of(store: SqliteStore, job: JobId) -> Manifest | None:
-    """The manifest of a job that is known here. Blocks; call it in a thread."""
+    """Read a stored job's manifest. Blocks."""
     stored = store.job(job)
     return None if stored is None else stored_manifest(stored.manifest)
 
@@ -280,8 +280,8 @@ async def _running(
         def around() -> Circumstances:
             return controller.circumstances()
 
-        turns = FairShare()
-        work_filter = WorkFilter(config.work, config.data_dir, turns)
+        fair_share = FairShare()
+        work_filter = WorkFilter(config.work, config.data_dir, fair_share)
         choice = await work_filter.load()
         disk = DiskWatch(packs.check_room)
         meter = await trio.to_thread.run_sync(open_meter)
@@ -311,11 +311,11 @@ async def _running(
             own_cores=usable_cores(),
             own_memory_bytes=memory_for_own_jobs(),
             cpu_percent=config.cpu_percent,
-            twist=flip if liar else None,
+            falsify=flip if liar else None,
             slow_s=config.slow_s,
             disk=disk,
             metering=metering,
-            turns=turns,
+            fair_share=fair_share,
             is_quantised=is_quantised,
             accepts=accepts,
         )
@@ -343,7 +343,7 @@ async def _running(
                 config.roles,
                 consent,
                 config.network.terms,
-                _vouched(config),
+                _bootstrap_peers(config),
                 config.custody_mb * 2**20,
                 config.disk_mb * 2**20 // 2,
             ),
@@ -358,7 +358,7 @@ async def _running(
         )
         gate.node, gate.executor = driver.node, executor
         sources = OpenSources(
-            config, clock, metering, lambda: driver.traffic.octets + network.bulk.moved_bytes
+            config, clock, metering, lambda: driver.traffic.total_bytes + network.bulk.moved_bytes
         )
         heard: Recording | None = None
         if not config.heard_days:
@@ -454,7 +454,7 @@ async def _running(
             await _restore(driver, store, packs, clock, network.told, config)
             if members is not None:
                 network.reconsider()
-                nursery.start_soon(_tell_shown, members, driver)
+                nursery.start_soon(_forward_proofs, members, driver)
             nursery.start_soon(
                 receive, network, config.network.id, driver.submit, clock, driver.traffic
             )
@@ -478,9 +478,9 @@ async def _restore(
     told: tuple[str, ...],
     config: NodeConfig,
 ) -> None:
-    """Tell the core that it runs, and what the store holds."""
+    """Start the core, and load the stored state into it."""
     wall_ms = clock.wall_ms()
-    # No node starts twice in a second, and its frames need not tell more of when it did.
+    # Whole seconds suffice to tell starts apart, and frames reveal no more than that.
     second_ms = wall_ms // 1000 * 1000
     incarnation = await trio.to_thread.run_sync(store.next_incarnation, second_ms)
     sampling_secret = secrets.token_bytes(32)
@@ -496,7 +496,7 @@ async def _restore(
 
 
 def _inputs(jobs: Sequence[tuple[JobId, Manifest]], packs: FilePacks) -> list[ev.InputsKnown]:
-    """What packs these jobs have, as far as their tables are here."""
+    """Return the ``InputsKnown`` event of each job whose table is stored and valid."""
     known = []
     for job, manifest in jobs:
         try:

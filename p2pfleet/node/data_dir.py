@@ -31,18 +31,18 @@ DEFAULT_NETWORK = NetworkFile(
 
 @dataclass(frozen=True)
 class DataDir:
-    """What ``--data-dir`` and ``--network`` say."""
+    """The values of ``--data-dir`` and ``--network``."""
 
     data_dir: Path | None
     network: Path | None
 
     @functools.cached_property
     def folder(self) -> Path:
-        """The data folder meant.
+        """The data folder that the options select.
 
-        A network file without ``--data-dir`` means the default folder if that belongs to the same
-        network, else ``networks/<name>-<id>`` below it: every network gets its own identity, jobs
-        and reputation, and no command needs to be told twice.
+        A network file without ``--data-dir`` selects the default folder if that belongs to the same
+        network, and otherwise ``networks/<name>-<id>`` below it. So every network gets its own
+        identity, jobs and reputation without a second option.
         """
         if self.data_dir is not None:
             return self.data_dir.expanduser().absolute()
@@ -57,13 +57,15 @@ class DataDir:
 
 
 def folder_option(folder: Path) -> str:
-    """What a command needs behind it to mean ``folder``; nothing for the default one."""
+    """Return the option that selects ``folder`` in a command; empty for the default folder."""
     return "" if folder == default_data_dir() else f" --data-dir {shlex.quote(str(folder))}"
 
 
 def check_network(place: DataDir, running: Mapping[str, Any]) -> None:
-    """Raise :class:`P2pfleetError` if the node that runs in the folder meant is on another network
-    than the one meant; ``running`` is what it says of its own."""
+    """Raise :class:`P2pfleetError` if the running node is not on the network of ``--network``.
+
+    ``running`` is the ``network`` field of its status.
+    """
     if place.network is not None and load_network(place.network).id.hex() != running["id"]:
         raise usage_error(
             f"the node in {place.folder} is on the network {running['name']!r}, not the one in "
@@ -73,18 +75,20 @@ def check_network(place: DataDir, running: Mapping[str, Any]) -> None:
 
 
 def remembered_network(folder: Path) -> NetworkFile | None:
-    """The network that ``folder`` belongs to, or ``None`` if it belongs to none yet."""
+    """Return the network that ``folder`` belongs to, or ``None`` if it has none yet."""
     path = folder / NETWORK_FILE
     return load_network(path) if path.exists() else None
 
 
 def join_network(folder: Path, network: NetworkFile) -> None:
-    """Make ``folder`` (made 0700 if missing) belong to ``network``, for good.
+    """Bind ``folder`` to ``network`` permanently, creating it with mode 0700 if needed.
 
-    Bootstrap addresses and what the owner says may be others than before. Another network is
-    refused, since identity, jobs and reputation in the folder mean nothing there, and so are a
-    requirement or members that the network's owner did not sign and a network that the identity in
-    the folder does not fit.
+    Bootstrap addresses, the requirement and the members may change between calls.
+
+    Raises:
+        P2pfleetError: The folder belongs to another network, where alone its identity, jobs and
+            reputation count; the owner did not sign the requirement or the members; or the folder's
+            identity does not fit the network.
     """
     known = remembered_network(folder)
     if known == network:
@@ -116,12 +120,13 @@ def join_network(folder: Path, network: NetworkFile) -> None:
 def set_up(
     folder: Path, profile: str, network: NetworkFile, settings: Mapping[str, Any] | None = None
 ) -> None:
-    """Make ``folder`` a data folder of ``network`` that starts from ``profile``.
+    """Make ``folder`` a data folder of ``network``, configured from ``profile``.
 
-    ``settings`` replace the profile's lines for those keys, commented out or not.
+    ``settings`` replace the profile's lines for those keys, commented out or not. The configuration
+    is written last, so that an interrupted setup can be repeated.
 
-    The configuration is written last, so that what was cut off is begun again. Raises
-    :class:`P2pfleetError` if there is a configuration already.
+    Raises:
+        P2pfleetError: The folder already has a configuration.
     """
     from p2pfleet.resources import resource_path
 
@@ -140,8 +145,10 @@ def set_up(
 
 
 def ready_folder(place: DataDir) -> None:
-    """Give a folder that was never set up the configuration of a publisher: it ran nothing for
-    others before, and must not begin to because 'run' goes on with a job later."""
+    """Bind the folder to its network, and configure a new one as a publisher only.
+
+    A later ``p2pfleet run`` that continues a job must not start computing for others.
+    """
     known = remembered_network(place.folder)
     wanted = load_network(place.network) if place.network is not None else known
     if wanted is None:
@@ -153,7 +160,7 @@ def ready_folder(place: DataDir) -> None:
 
 
 def make_folder(folder: Path) -> None:
-    """Make ``folder`` and what is missing above it, for its owner only."""
+    """Create ``folder`` and its missing parents with mode 0700."""
     try:
         for missing in reversed([one for one in (folder, *folder.parents) if not one.exists()]):
             missing.mkdir(mode=0o700, exist_ok=True)
@@ -167,7 +174,7 @@ def make_folder(folder: Path) -> None:
 
 
 def profile_file(profile: str) -> Path:
-    """The file that ``--profile`` means: a path, or the name of one of the four profiles."""
+    """Resolve ``--profile``, which is a path or one of ``PROFILES``."""
     from p2pfleet.resources import resource_path
 
     if profile in PROFILES and not Path(profile).is_file():

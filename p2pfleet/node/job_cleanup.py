@@ -25,7 +25,7 @@ JOB_BYTES: Final = 32
 
 
 class FinishedJobs:
-    """``notes`` is the folder of what only the publisher knows of its jobs. Every method blocks."""
+    """Frees the data of finished jobs. ``notes`` holds the publisher's files. All methods block."""
 
     def __init__(self, store: Store, packs: FilePacks, notes: Path) -> None:
         self._store = store
@@ -33,17 +33,19 @@ class FinishedJobs:
         self._notes = notes
 
     def fetched(self, job: JobId) -> None:
-        """Whoever published ``job`` has its results: from now on it makes room for others, should
-        the quota be used up. Nothing happens while it goes on."""
+        """Let a finished job's blobs be evicted when the quota is full. Ignores an active job."""
         stored = self._store.job(job)
         if stored is None or not _is_over(stored):
             return
-        # Without its table nobody could tell that a job is private, and open what is still there.
+        # Keep the table: only it shows that a job is private and its outputs need decrypting.
         self._packs.spare(bytes(job), [stored_manifest(stored.manifest).table])
 
     def unfetched(self, jobs: Sequence[JobId]) -> list[JobId]:
-        """Those of ``jobs`` that have results which nobody has fetched. Raises
-        :class:`P2pfleetError` if one goes on, or was not published here."""
+        """Return those of ``jobs`` whose results were never fetched.
+
+        Raises:
+            P2pfleetError: A job is still active, or was not published here.
+        """
         found = []
         for job in jobs:
             stored = self._store.job(job)
@@ -66,7 +68,7 @@ class FinishedJobs:
         return found
 
     def clear(self, job: JobId) -> int:
-        """Delete what is left of a job that the store has as removed: how many bytes of blobs."""
+        """Delete the files of a job that is marked as removed; return the blob bytes freed."""
         rows = row_index_path(self._notes.parent, job.hex())
         for note in (self._notes / f"{job.hex()}.json", rows, failures_path(self._notes, job)):
             with os_errors_explained(note):
@@ -74,15 +76,15 @@ class FinishedJobs:
         return self._packs.remove(bytes(job))
 
     def tidy(self) -> None:
-        """Do what an earlier process could not finish; before the node runs."""
+        """Finish the clean-ups that an earlier process left undone. Call before the start."""
         discard_staged(self._notes)
         for owner in self._packs.owners():
-            if len(owner) != JOB_BYTES:  # somebody was about to publish, or tried a unit
+            if len(owner) != JOB_BYTES:  # an interrupted submit or "unit run"
                 self._packs.unpin(owner)
                 continue
             stored = self._store.job(JobId(owner))
             if stored is None:
-                continue  # the store may have been lost: then others still know the job
+                continue  # the store may have been lost while peers still know the job
             if stored.state == REMOVED:
                 self.clear(stored.job)
             elif not stored.own and _is_over(stored):

@@ -12,35 +12,35 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.data_dir import make_folder
 
 _FORMAT = "%(asctime)s %(levelname)-7s %(name)s: %(message)s"
-_LOUD = ("p2pfleet", "libp2p", "multiaddr", "zeroconf")
+_REDIRECTED = ("p2pfleet", "libp2p", "multiaddr", "zeroconf")
 
 
 def clean(text: str, keep: str = "") -> str:
-    """``text`` with everything that could move a cursor or change a title made visible."""
+    """Escape the characters of ``text`` that could move a cursor or change a terminal's title."""
     return "".join(
         char if char.isprintable() or char in keep else f"\\x{ord(char):02x}" for char in text
     )
 
 
 class _CleanFormatter(logging.Formatter):
-    """Log lines quote strangers; they must not steer the terminal that shows them."""
+    """Escapes control characters, because log lines quote untrusted peers."""
 
     def format(self, record: logging.LogRecord) -> str:
         return clean(super().format(record), keep="\n")
 
 
 def log_to_stderr(level: str) -> None:
-    """For a node in the foreground. ``level`` is one of the configuration's."""
+    """Log to standard error at a configuration's ``level``, for a node in the foreground."""
     _log_to(logging.StreamHandler(), level)
 
 
 def log_to_file(path: Path, level: str) -> None:
-    """For a node inside another command: the terminal belongs to that command."""
+    """Log to a file, for a node inside a command that needs the terminal."""
     _log_to(_file_handler(path), level)
 
 
-class _Aside:
-    """The loggers of nodes inside somebody's program: as they were before the first one came."""
+class _Redirection:
+    """Redirects our loggers while embedded nodes run, and restores them after the last."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -49,7 +49,7 @@ class _Aside:
 
     def enter(self, handler: logging.Handler, level: str) -> None:
         with self._lock:
-            loggers = [logging.getLogger(name) for name in _LOUD]
+            loggers = [logging.getLogger(name) for name in _REDIRECTED]
             if not self._nodes:
                 self._before = [(log, log.level, log.propagate) for log in loggers]
             self._nodes += 1
@@ -68,19 +68,21 @@ class _Aside:
                     log.propagate = propagate
 
 
-_aside = _Aside()
+_redirection = _Redirection()
 
 
 @contextmanager
 def logged_aside(path: Path, level: str) -> Iterator[None]:
-    """For a node inside somebody's program: while the block runs, what it and its libraries log
-    goes to ``path``. The program's own logging, and its terminal, stay as they are."""
+    """Send the logs of an embedded node and its libraries to ``path`` during the block.
+
+    The host program's own logging and terminal are not affected.
+    """
     handler = _file_handler(path)
-    _aside.enter(handler, level)
+    _redirection.enter(handler, level)
     try:
         yield
     finally:
-        _aside.leave(handler)
+        _redirection.leave(handler)
         handler.close()
 
 
@@ -103,12 +105,12 @@ def _log_to(handler: logging.Handler, level: str) -> None:
     for old in root.handlers[:]:
         root.removeHandler(old)
     root.addHandler(handler)
-    # Our libraries' everyday is not the owner's business; their trouble is.
+    # Show only the warnings of libraries, except when debugging.
     root.setLevel(logging.INFO if level == "debug" else logging.WARNING)
     _set_levels(level)
 
 
 def _set_levels(level: str) -> None:
     logging.getLogger("p2pfleet").setLevel(level.upper())
-    # libp2p reports what its peers do wrong as its own errors; our own checks have the last word.
+    # libp2p logs its peers' faults as errors; our own checks report those that matter.
     logging.getLogger("libp2p").setLevel(logging.INFO if level == "debug" else logging.CRITICAL)

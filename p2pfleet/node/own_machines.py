@@ -36,7 +36,7 @@ _MOST = 2**53 - 1
 def with_machine(
     known: Sequence[OwnMachine], name: str, peer: str, me: PeerId
 ) -> tuple[OwnMachine, ...]:
-    """``known`` and one more. Raises :class:`P2pfleetError` for what cannot be added."""
+    """Return ``known`` with one more machine. Raises :class:`P2pfleetError` if it is invalid."""
     try:
         found = PeerId(parse_peer(peer))
     except Malformed as error:
@@ -66,7 +66,7 @@ def with_machine(
 
 
 def without_machine(known: Sequence[OwnMachine], name: str) -> tuple[OwnMachine, ...]:
-    """``known`` without the one of this name. Raises :class:`P2pfleetError` if there is none."""
+    """Return ``known`` without the named machine. Raises :class:`P2pfleetError` if it is absent."""
     left = tuple(one for one in known if one.name != name)
     if len(left) == len(known):
         names = ", ".join(one.name for one in known) or "none"
@@ -75,8 +75,11 @@ def without_machine(known: Sequence[OwnMachine], name: str) -> tuple[OwnMachine,
 
 
 def machine_view(machine: OwnMachine, state: str) -> dict[str, Any]:
-    """One machine for JSON. ``state``: ``here``; ``silent``: it tells this node nothing, as it does
-    not know it; ``away``; ``unasked``: no node runs here. What it reported may be from before."""
+    """Describe a machine for JSON. Its report is the last one received, and may be old.
+
+    ``state`` is ``here``, ``silent`` (it has not paired this node), ``away``, or ``unasked`` (no
+    node runs on this machine).
+    """
     report = None if machine.report is None else msgspec.structs.asdict(machine.report)
     return {
         "name": machine.name,
@@ -88,7 +91,7 @@ def machine_view(machine: OwnMachine, state: str) -> dict[str, Any]:
 
 
 class Reporter:
-    """Says how this machine does; what the disk has to be asked for is some seconds old."""
+    """Builds this machine's report. Totals from the disk are cached for ``KEEPS_S`` seconds."""
 
     def __init__(
         self,
@@ -105,18 +108,18 @@ class Reporter:
         self._summed = -KEEPS_S
 
     async def report(self) -> MachineReport:
-        """How this machine does now."""
+        """Return this machine's current report."""
         if time.monotonic() - self._summed >= KEEPS_S:
             self._summed = time.monotonic()
             self._sums = await trio.to_thread.run_sync(self._sum)
         units, credit, energy_j = self._sums
         node, decision = self._node, self._controller.decision
-        hindered = f"paused: {self._disk.reason}" if self._disk.reason else ""
+        disk_problem = f"paused: {self._disk.reason}" if self._disk.reason else ""
         throttled = decision.sentence if decision.reason.code != "free" else ""
         return MachineReport(
             software=f"p2pfleet/{__version__}",
-            action="pause" if node.still or hindered else decision.action,
-            sentence=(hindered or idle_reason(node) or throttled)[:200],
+            action="pause" if node.still or disk_problem else decision.action,
+            sentence=(disk_problem or idle_reason(node) or throttled)[:200],
             resumes_ms=decision.resume_ms,
             peers=min(len(node.membership.present()), 65_535),
             units=min(units, _MOST),
@@ -137,7 +140,7 @@ class Reporter:
 
 
 class OwnMachines:
-    """Keeps the list of the owner's other machines, and asks them."""
+    """Stores the list of the owner's other machines, and queries them."""
 
     def __init__(
         self, me: PeerId, book: MachineStore, network: OpenNetwork, reporter: Reporter, clock: Clock
@@ -148,20 +151,20 @@ class OwnMachines:
         self._changing = trio.Lock()
 
     async def load(self) -> None:
-        """Begin with those that were added before. Raises :class:`P2pfleetError`."""
+        """Load the stored list. Raises :class:`P2pfleetError`."""
         self._known = await trio.to_thread.run_sync(self._book.load)
         self._accompany()
 
     async def add(self, name: str, peer: str) -> None:
-        """One more machine; it hears from this one from now on. Raises :class:`P2pfleetError`."""
+        """Add a machine and start answering its queries. Raises :class:`P2pfleetError`."""
         await self._change(lambda known: with_machine(known, name, peer, self._me))
 
     async def remove(self, name: str) -> None:
-        """It hears nothing from this one any more. Raises :class:`P2pfleetError`."""
+        """Remove a machine and stop answering its queries. Raises :class:`P2pfleetError`."""
         await self._change(lambda known: without_machine(known, name))
 
-    async def look(self) -> list[dict[str, Any]]:
-        """This machine first, then the others, as each of them says now or said last."""
+    async def query(self) -> list[dict[str, Any]]:
+        """Query all machines; return this one first, then each other's current or last report."""
         states: dict[PeerId, str] = {}
         heard: dict[PeerId, OwnMachine] = {}
 
@@ -201,7 +204,7 @@ class OwnMachines:
         self._accompany()
 
     def _accompany(self) -> None:
-        self._network.accompany([one.peer for one in self._known], self._tell)
+        self._network.accompany([one.peer for one in self._known], self._encoded_report)
 
-    async def _tell(self) -> bytes:
+    async def _encoded_report(self) -> bytes:
         return encode(await self._reporter.report())

@@ -33,7 +33,7 @@ PROBLEMS_MAX = 100
 
 
 class Sum(msgspec.Struct):
-    """What some receipts of one publisher add up to."""
+    """The totals of some receipts from one publisher."""
 
     units: int = 0
     work: int = 0
@@ -41,18 +41,18 @@ class Sum(msgspec.Struct):
     receipts: int = 0
 
     def add(self, receipt: Receipt) -> None:
-        """One more."""
+        """Add a receipt to the totals."""
         self.units += receipt.units
         self.work += receipt.work
         self.credit += receipt.credit
         self.receipts += 1
 
 
-# ---- what a node has -----------------------------------------------------------------------------
+# ---- stored receipts -----------------------------------------------------------------------------
 
 
 def _stored(store: Store, publishers: Collection[PeerId]) -> Iterator[tuple[Sealed, Receipt]]:
-    """The receipts in a store, by job; of ``publishers`` only, if there are any."""
+    """Yield the stored receipts in job order; only those of ``publishers``, if any are given."""
     for sealed in store.receipts():
         try:
             receipt: Receipt = decode(sealed.body, Receipt, MAX_FRAME_BYTES)
@@ -64,7 +64,7 @@ def _stored(store: Store, publishers: Collection[PeerId]) -> Iterator[tuple[Seal
 
 
 def credit_view(store: Store, me: PeerId, publishers: Collection[PeerId] = ()) -> dict[str, Any]:
-    """What this node has earned, by publisher and job, and what it owes for jobs of its own.
+    """Sum the credit that this node earned, and issued for its own jobs, by publisher and job.
 
     Blocks. Raises :class:`P2pfleetError` when the store cannot be read.
     """
@@ -119,7 +119,7 @@ def _name(store: Store, job: JobId) -> str:
 
 
 def export_receipts(store: Store, file: Path, publishers: Collection[PeerId] = ()) -> int:
-    """Write the receipts of a store to ``file``, whole or not at all; returns how many.
+    """Write the stored receipts to ``file`` atomically, and return their number.
 
     Blocks. Raises :class:`P2pfleetError` when there are none, or the file cannot be written.
     """
@@ -143,11 +143,11 @@ def export_receipts(store: Store, file: Path, publishers: Collection[PeerId] = (
     return len(lines)
 
 
-# ---- what a file says ----------------------------------------------------------------------------
+# ---- receipt files -------------------------------------------------------------------------------
 
 
 class CheckedReceipts(msgspec.Struct, frozen=True):
-    """What a file of receipts proves: sums by publisher. It holds if ``problems`` is empty."""
+    """The totals in a receipt file, by publisher. The file is valid if ``problems`` is empty."""
 
     receipts: int
     peers: int
@@ -156,7 +156,7 @@ class CheckedReceipts(msgspec.Struct, frozen=True):
 
 
 class _Check:
-    """The receipts of a file, as far as they were read."""
+    """The state of checking a receipt file line by line."""
 
     def __init__(self) -> None:
         self.problems: list[str] = []
@@ -169,7 +169,7 @@ class _Check:
             self.problems.append(f"line {number}: {text}")
 
     def line(self, number: int, line: bytes) -> None:
-        """Take one line in."""
+        """Check one line."""
         try:
             verified = open_sealed(msgspec.json.decode(line, type=SealedText).sealed())
         except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -217,11 +217,12 @@ class _Check:
 
 
 def check_receipts(file: Path) -> CheckedReceipts:
-    """Check every receipt in ``file``: its signature, its signer, its sums, and that none stands
-    there twice. Needs nothing but the file.
+    """Check the signature, signer, amounts and uniqueness of every receipt in ``file``.
 
-    Whose key a publisher's is, is another question. Raises :class:`P2pfleetError` if the file
-    cannot be read or holds nothing.
+    It needs only the file, and so cannot tell who owns a publisher's key.
+
+    Raises:
+        P2pfleetError: The file is unreadable or empty.
     """
     check = _Check()
     count = 0
@@ -245,7 +246,7 @@ def check_receipts(file: Path) -> CheckedReceipts:
 
 
 def checked_view(checked: CheckedReceipts) -> dict[str, Any]:
-    """The same for JSON."""
+    """Convert the result of :func:`check_receipts` for JSON."""
     return {
         "receipts": checked.receipts,
         "peers": checked.peers,
@@ -265,7 +266,7 @@ def checked_view(checked: CheckedReceipts) -> dict[str, Any]:
 
 
 def _lines(file: Path) -> Iterator[bytes]:
-    """The lines of a file, each read as far as it may be long."""
+    """Yield the lines of a file, each cut off one byte beyond ``LINE_MAX_BYTES``."""
     try:
         with file.open("rb") as stream:
             while line := stream.readline(LINE_MAX_BYTES + 1):

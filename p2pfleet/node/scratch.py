@@ -16,7 +16,7 @@ from pathlib import Path
 
 @contextmanager
 def scratch_folder(data_dir: Path) -> Iterator[Path]:
-    """A new empty folder below ``data_dir``, which exists; it is gone when the block ends."""
+    """Create an empty folder below the existing ``data_dir``, and delete it after the block."""
     home = data_dir / "client"
     home.mkdir(mode=0o700, exist_ok=True)
     with _locked(home):
@@ -42,7 +42,7 @@ def _locked(folder: Path, wait: bool = True) -> Iterator[None]:
 
 
 def _lock(folder: Path, wait: bool = True) -> int:
-    """A descriptor that holds a lock on ``folder``; it ends with the process at the latest."""
+    """Lock ``folder``, and return the descriptor that holds the lock until it is closed."""
     import fcntl  # not at the top: Windows has none, and the API must still import there
 
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

@@ -275,7 +275,7 @@ class NodeService:
         self, days: Annotated[int, msgspec.Meta(ge=1, le=DAYS_MAX)], job: str | None = None
     ) -> View:
         """Report the energy used in the last ``days`` days; see :func:`ledger_view`."""
-        await self.metering.look()
+        await self.metering.sample()
         read = partial(
             ledger_view,
             self.store.energy,
@@ -316,7 +316,7 @@ class NodeService:
     @rpc
     async def machines(self) -> list[View]:
         """Ask the owner's paired machines for their status."""
-        return await self.own_machines.look()
+        return await self.own_machines.query()
 
     @rpc
     async def machine_add(self, name: str, peer: str) -> dict[str, str]:

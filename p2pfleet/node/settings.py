@@ -21,7 +21,10 @@ from p2pfleet.runtime.power.controller import PowerController
 
 
 class Settings:
-    """``tell`` passes an event to the core. tomlkit is imported only when somebody asks."""
+    """The editable preferences. ``tell`` passes an event to the core.
+
+    Imports of ``config.editing`` are lazy, so that tomlkit is loaded only when needed.
+    """
 
     def __init__(
         self,

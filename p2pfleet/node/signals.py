@@ -12,7 +12,7 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 class Interruptions:
-    """Turns both signals into KeyboardInterrupt, but never in the middle of what must be whole."""
+    """Turns both signals into KeyboardInterrupt, except inside :meth:`held` blocks."""
 
     def __init__(self) -> None:
         self._held = False
@@ -22,9 +22,9 @@ class Interruptions:
 
     @contextmanager
     def raised(self) -> Iterator[None]:
-        """While the block runs, both signals raise KeyboardInterrupt in it."""
+        """Raise KeyboardInterrupt on either signal during the block."""
         if threading.current_thread() is not threading.main_thread():
-            yield  # signals are not ours to handle
+            yield  # only the main thread can install handlers
             return
         before = {number: signal.signal(number, self._arrived) for number in _SIGNALS}
         try:
@@ -35,10 +35,9 @@ class Interruptions:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """What arrives while the block runs is raised at its end.
+        """Defer signals until the block ends.
 
-        A process that was started but not yet written down would outlive everybody who knows of
-        it; a clean-up that is interrupted cleans nothing up.
+        This protects clean-ups, and the start of a process until its id is recorded.
         """
         if self._held:
             yield

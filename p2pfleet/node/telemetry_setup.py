@@ -49,19 +49,21 @@ Source = MqttSource | HomeAssistantSource | MachineSource | ReplaySource | Tarif
 
 log = logging.getLogger(__name__)
 
-OWN_TELLS = frozenset({"own_power_w", "own_energy_kwh", "own_traffic_mb"})
-BATTERY_TELLS = frozenset({"state_of_charge_pct", "battery_energy_kwh"})
-CAR_TELLS = frozenset(n for n, kind in KINDS.items() if kind.source == "car") - BATTERY_TELLS
-MACHINE_TELLS = frozenset(n for n, kind in KINDS.items() if kind.source == "machine") - OWN_TELLS
+OWN_SENSORS = frozenset({"own_power_w", "own_energy_kwh", "own_traffic_mb"})
+BATTERY_SENSORS = frozenset({"state_of_charge_pct", "battery_energy_kwh"})
+CAR_SENSORS = frozenset(n for n, kind in KINDS.items() if kind.source == "car") - BATTERY_SENSORS
+MACHINE_SENSORS = (
+    frozenset(n for n, kind in KINDS.items() if kind.source == "machine") - OWN_SENSORS
+)
 OWN_S, OWN_MIN_S = 10.0, 0.05
 HOME_ASSISTANT_S = 10.0
 DEVICE_FILE = "home-assistant-device"
 
 
 def read_sources(sections: Sections, folder: Path, mistakes: Mistakes) -> tuple[Any, ...]:
-    """``[[telemetry]]`` and ``[home_assistant]`` as what they mean; what is wrong is a mistake.
+    """Parse ``[[telemetry]]`` and ``[home_assistant]``, adding any errors to ``mistakes``.
 
-    Files are named relative to ``folder``, that of the configuration.
+    File names are relative to ``folder``, which holds the configuration.
     """
     found: list[Any] = []
     for number, section in enumerate(sections.telemetry, 1):
@@ -90,8 +92,10 @@ def _read(
 
 
 class OpenSources:
-    """What was configured, ready to run: ``telemetry`` for the controller, by ``clock``, ``rate``
-    times as fast as real time."""
+    """The configured sources, ready to run, and the policy's clock.
+
+    In a replay, ``clock`` runs ``rate`` times as fast as real time.
+    """
 
     def __init__(
         self,
@@ -128,11 +132,11 @@ class OpenSources:
         needed = {name for _, names in lacking(preferences) for name in names}
         running = {type(source) for source in self.telemetry}
         added: list[Telemetry] = []
-        if needed & MACHINE_TELLS and not running & {Replay, MachineTelemetry}:
+        if needed & MACHINE_SENSORS and not running & {Replay, MachineTelemetry}:
             machine = MachineSource(charge=not _has_car(self._config))
             added.append(MachineTelemetry(machine, own_cpu_s))
         solar = preferences.power_source in ("solar", "solar-or-cheap")
-        if (needed & OWN_TELLS or solar) and OwnUse not in running:
+        if (needed & OWN_SENSORS or solar) and OwnUse not in running:
             added.append(OwnUse(self._metering, self._moved_bytes, self.rate))
         self.telemetry += added
         return added
@@ -144,17 +148,19 @@ class OpenSources:
 
 
 class OwnUse:
-    """What this node draws, has used and has moved, as a source. ``moved_bytes`` are frames and
-    blobs, without what libp2p adds to them."""
+    """A telemetry source for this node's own power, energy and traffic.
+
+    ``moved_bytes`` counts messages and blobs, without libp2p's overhead.
+    """
 
     def __init__(self, metering: Metering, moved_bytes: Callable[[], int], rate: float) -> None:
         self._metering = metering
         self._moved_bytes = moved_bytes
         self._every_s = max(OWN_MIN_S, OWN_S / rate)
-        self.state = SourceState("this node", connected=True, sensors=tuple(sorted(OWN_TELLS)))
+        self.state = SourceState("this node", connected=True, sensors=tuple(sorted(OWN_SENSORS)))
 
     async def run(self, listener: Listener) -> None:
-        """Tell it every few seconds, until cancelled."""
+        """Report every few seconds, until cancelled."""
         while True:
             listener.say("own_power_w", self._metering.own_power_w)
             listener.say("own_energy_kwh", self._metering.own_energy_kwh)
@@ -172,9 +178,9 @@ async def run_home_assistant(
     metering: Metering,
     units: Callable[[], int],
 ) -> None:
-    """Appear in Home Assistant, obey its switch, and tell it what the node does; until cancelled.
+    """Appear as a device in Home Assistant, obey its switch and report to it, until cancelled.
 
-    ``folder`` keeps the name under which the house knows this node. Raises P2pfleetError.
+    ``folder`` stores the device's id. Raises P2pfleetError.
     """
     async with trio.open_nursery() as nursery:
 
@@ -216,19 +222,18 @@ def _device_id(file: Path) -> str:
             return name
 
 
-# ---- what is missing -----------------------------------------------------------------------------
+# ---- descriptions for the owner ------------------------------------------------------------------
 
 
 def unheard(config: NodeConfig) -> list[str]:
-    """A sentence for each preference that keeps the node paused for ever, since none of the sources
-    tells of what it needs."""
+    """Warn of each preference that keeps the node paused because no source has its sensor."""
     if any(isinstance(source, ReplaySource) for source in config.sources):
         return []
-    told = OWN_TELLS | MACHINE_TELLS
+    told = OWN_SENSORS | MACHINE_SENSORS
     for source in config.sources:
         told |= tells(source)
     missing = lacking(config.energy, told)
-    if not told & CAR_TELLS and any(set(names) & CAR_TELLS for _, names in missing):
+    if not told & CAR_SENSORS and any(set(names) & CAR_SENSORS for _, names in missing):
         return [
             "No [[telemetry]] section reports on a car, but the energy policy needs one, so the "
             "node stays paused. Add a section to node.toml; docs/volunteering/telemetry.md has an "
@@ -242,15 +247,17 @@ def unheard(config: NodeConfig) -> list[str]:
 
 
 def source_name(source: Any) -> str:
-    """What a source is, in a word or two."""
+    """Return a short name for a source's kind."""
     kind = source.__struct_config__.tag or "home-assistant device"
     profile = getattr(source, "profile", "")
     return f"{kind} {profile}".strip()
 
 
 def service_of(source: Any) -> tuple[str, str] | None:
-    """Where a source lies that is asked or told something over a network, and what that one learns
-    of this node; ``None`` for what stays within the machine."""
+    """Return the network address that a source contacts, and what that service learns.
+
+    The result is ``None`` for a source that stays on this machine.
+    """
     match source:
         case Discovery():
             figures = (
@@ -277,7 +284,7 @@ def service_of(source: Any) -> tuple[str, str] | None:
 
 
 def tells(source: Any) -> frozenset[str]:
-    """The sensors that a source may tell of."""
+    """Return the sensors that a source can report."""
     match source:
         case MqttSource():
             fields = profile_of(source).fields
@@ -285,7 +292,7 @@ def tells(source: Any) -> frozenset[str]:
         case HomeAssistantSource():
             return frozenset(entity.sensor for entity in source.entities)
         case MachineSource():
-            return MACHINE_TELLS | (BATTERY_TELLS if source.charge else frozenset())
+            return MACHINE_SENSORS | (BATTERY_SENSORS if source.charge else frozenset())
         case Discovery():
             return frozenset()
         case _:
@@ -293,6 +300,6 @@ def tells(source: Any) -> frozenset[str]:
 
 
 def _has_car(config: NodeConfig) -> bool:
-    """Whether the battery that is meant is a car's, of which another source tells."""
+    """Whether the policy's battery is a car's rather than this machine's."""
     names = frozenset[str]().union(*(tells(source) for source in config.sources))
     return "state_of_charge_pct" in names or config.energy.only_parked

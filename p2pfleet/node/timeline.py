@@ -92,7 +92,7 @@ class Timeline:
         self._executed = 0
 
     def view(self) -> dict[str, Any]:
-        """Return the current time and the spans, as JSON has them."""
+        """Return the current time and the spans, for JSON."""
         self._sample()
         return {"now_ms": self._clock.wall_ms(), "spans": msgspec.to_builtins(self._spans.items)}
 

@@ -32,8 +32,10 @@ SAVE_EVERY_S: Final = 60.0
 
 
 class FilterChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What the owner says at once. ``peer`` is whom ``allowed`` and ``share`` are about; without
-    them, and without a peer for everybody and everything, ``reset`` takes back what was said."""
+    """One change of the filter. ``allowed`` and ``share`` apply to the publisher ``peer``.
+
+    ``reset`` drops the overrides for ``peer``, or all overrides if there is no ``peer``.
+    """
 
     peer: str | None = None
     allowed: bool | None = None
@@ -45,18 +47,21 @@ class FilterChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class WorkFilter:
-    """``configured`` is what ``node.toml`` says; ``turns`` get the owner's weights."""
+    """Combines ``configured``, from ``node.toml``, with the owner's overrides.
 
-    def __init__(self, configured: Choice, folder: Path, turns: FairShare) -> None:
+    It also sets the publishers' weights in ``fair_share``, and saves their balances.
+    """
+
+    def __init__(self, configured: Choice, folder: Path, fair_share: FairShare) -> None:
         self._configured = configured
-        self._turns = turns
-        self._said = Said()
-        self._said_file = JsonFile(
+        self._fair_share = fair_share
+        self._overrides = Said()
+        self._overrides_file = JsonFile(
             folder / WORK_FILE,
             Said(),
             "Delete it to return to the [work] settings in node.toml.",
         )
-        self._turns_file: JsonFile[dict[str, Account]] = JsonFile(
+        self._balances_file: JsonFile[dict[str, Account]] = JsonFile(
             folder / TURNS_FILE,
             {},
             "Delete it; this only resets the publishers' fair-share balances.",
@@ -66,26 +71,29 @@ class WorkFilter:
         self._changing = trio.Lock()
 
     async def load(self) -> Choice:
-        """What holds from the start. Raises :class:`P2pfleetError` if a file is damaged."""
-        self._said = await trio.to_thread.run_sync(self._said_file.load)
-        self._saved = await trio.to_thread.run_sync(self._turns_file.load)
+        """Load the stored state and return the filter. Raises :class:`P2pfleetError` on damage."""
+        self._overrides = await trio.to_thread.run_sync(self._overrides_file.load)
+        self._saved = await trio.to_thread.run_sync(self._balances_file.load)
         try:
-            self._turns.restore({parse_peer(text): one for text, one in self._saved.items()})
-            choice = self._said.over(self._configured)
+            self._fair_share.restore({parse_peer(text): one for text, one in self._saved.items()})
+            choice = self._overrides.over(self._configured)
         except Malformed as error:
             raise P2pfleetError(
                 f"{WORK_FILE} or {TURNS_FILE} in the data folder is damaged: {error}.",
                 "Delete both to return to the [work] settings in node.toml.",
                 ExitCode.DAMAGED,
             ) from error
-        self._turns.weights = choice.weights
+        self._fair_share.weights = choice.weights
         return choice
 
     async def change(self, change: FilterChange, tell: Callable[[Event], Awaitable[None]]) -> None:
-        """Keep what the owner says, then live by it: ``tell`` takes it to the core, which gives
-        claims back that are not wanted any more. Raises :class:`P2pfleetError` for nonsense."""
+        """Save a change and pass it to the core, which releases the claims that it excludes.
+
+        Raises:
+            P2pfleetError: The change is invalid.
+        """
         async with self._changing:
-            await self._adopt(_with(self._said, _checked(change)), tell)
+            await self._adopt(_with(self._overrides, _checked(change)), tell)
 
     async def reconfigure(
         self, configured: Choice, keys: Collection[str], tell: Callable[[Event], Awaitable[None]]
@@ -98,25 +106,25 @@ class WorkFilter:
             }
             dropped["allowed"] = {
                 peer: allowed
-                for peer, allowed in self._said.allowed.items()
+                for peer, allowed in self._overrides.allowed.items()
                 if ("allow" if allowed else "deny") not in keys
             }
-            await self._adopt(msgspec.structs.replace(self._said, **dropped), tell)
+            await self._adopt(msgspec.structs.replace(self._overrides, **dropped), tell)
 
     @property
     def choice(self) -> Choice:
         """The filter in force."""
-        return self._said.over(self._configured)
+        return self._overrides.over(self._configured)
 
-    async def _adopt(self, said: Said, tell: Callable[[Event], Awaitable[None]]) -> None:
-        choice = said.over(self._configured)
-        await trio.to_thread.run_sync(self._said_file.save, said)
-        self._said = said
-        self._turns.weights = choice.weights
+    async def _adopt(self, overrides: Said, tell: Callable[[Event], Awaitable[None]]) -> None:
+        choice = overrides.over(self._configured)
+        await trio.to_thread.run_sync(self._overrides_file.save, overrides)
+        self._overrides = overrides
+        self._fair_share.weights = choice.weights
         await tell(ChoiceMade(choice))
 
     async def run(self) -> None:
-        """Write down now and then how publishers stand, until cancelled; and once more then."""
+        """Save the fair-share balances periodically until cancelled, and once more at the end."""
         try:
             while True:
                 await trio.sleep(SAVE_EVERY_S)
@@ -126,20 +134,20 @@ class WorkFilter:
                 await self._save()
 
     async def _save(self) -> None:
-        accounts = {peer_text(peer): one for peer, one in self._turns.accounts.items()}
+        accounts = {peer_text(peer): one for peer, one in self._fair_share.accounts.items()}
         if accounts == self._saved:
             return
         try:
-            await trio.to_thread.run_sync(self._turns_file.save, accounts)
+            await trio.to_thread.run_sync(self._balances_file.save, accounts)
             self._saved = accounts
         except P2pfleetError as error:
             log.warning("cannot save the publishers' fair-share balances: %s", error)
 
-    # ---- what a person sees ------------------------------------------------------------------
+    # ---- the owner's view ---------------------------------------------------------------------
 
     def view(self, node: Node) -> dict[str, Any]:
-        """Publishers and jobs, with whether this node works for them, and why not."""
-        choice, accounts = node.consent.choice, self._turns.accounts
+        """List publishers and jobs, with whether this node works for them and why not."""
+        choice, accounts = node.consent.choice, self._fair_share.accounts
         jobs = [job for job in node.jobs.values() if not job.own]
         known = {*choice.allow, *choice.deny, *choice.weights, *accounts}
         known |= {job.manifest.publisher for job in jobs}
@@ -182,8 +190,8 @@ def _checked(change: FilterChange) -> FilterChange:
     return change
 
 
-def _with(said: Said, change: FilterChange) -> Said:
-    allowed, shares = dict(said.allowed), dict(said.shares)
+def _with(overrides: Said, change: FilterChange) -> Said:
+    allowed, shares = dict(overrides.allowed), dict(overrides.shares)
     if change.reset and change.peer is None:
         return Said()
     if change.peer is not None:
@@ -204,4 +212,4 @@ def _with(said: Said, change: FilterChange) -> Said:
         for name in ("strangers", "subjects", "not_subjects")
         if (value := getattr(change, name)) is not None
     }
-    return msgspec.structs.replace(said, allowed=allowed, shares=shares, **fresh)
+    return msgspec.structs.replace(overrides, allowed=allowed, shares=shares, **fresh)

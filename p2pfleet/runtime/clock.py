@@ -26,7 +26,7 @@ SET_BY_MS: Final = 1_000
 
 
 class SystemClock:
-    """Monotonic time goes on while the machine sleeps: leases end when others see them end."""
+    """The real clock. Monotonic time includes suspend, so leases expire when peers see them do."""
 
     def monotonic_ms(self) -> int:
         if not hasattr(time, "clock_gettime_ns"):  # Windows
@@ -39,9 +39,9 @@ class SystemClock:
 
 
 def local_clock(clock: Clock) -> LocalClock:
-    """This moment by both clocks, with what this machine knows of its time zone."""
+    """Read both clocks and the time zone for the energy policy."""
     wall_ms = clock.wall_ms()
-    offset_s, changes_ms, next_offset_s = _zone(wall_ms // _HOUR_MS, _zone_file())
+    offset_s, changes_ms, next_offset_s = _zone(wall_ms // _HOUR_MS, _zone_name())
     if changes_ms is not None and changes_ms <= wall_ms:
         offset_s, changes_ms = next_offset_s, None
     now = Millis(clock.monotonic_ms())
@@ -50,8 +50,11 @@ def local_clock(clock: Clock) -> LocalClock:
 
 @lru_cache(maxsize=4)
 def _zone(hour: int, zone: str) -> tuple[int, int | None, int]:
-    """The offset of local time (s) in an hour since 1970, when it changes within nine days (UTC, to
-    the minute), and the offset from then on."""
+    """Return the UTC offset in an hour since 1970, its next change, and the offset after that.
+
+    Offsets are in seconds. The change is in UTC milliseconds, exact to the minute, or ``None`` if
+    there is none within nine days. ``zone`` only keys the cache.
+    """
     first = hour * 3600
     offset_s = time.localtime(first).tm_gmtoff
     for ahead in range(1, _LOOK_AHEAD_HOURS):
@@ -64,17 +67,18 @@ def _zone(hour: int, zone: str) -> tuple[int, int | None, int]:
     return offset_s, None, 0
 
 
-def _zone_file() -> str:
-    """Names the zone, so that a changed one is noticed."""
+def _zone_name() -> str:
+    """Identify the time zone, so that a change invalidates the cache of :func:`_zone`."""
     return f"{time.tzname} {os.environ.get('TZ', '')}"
 
 
 async def watch_clock(node: Node, clock: Clock, tell: Callable[[Event], Awaitable[None]]) -> None:
-    """Tell the core when the wall clock was set, and the owner when it is wrong; for ever."""
+    """Report jumps of the wall clock to the core, and log a skew against peers, until cancelled."""
     told = ""
     while True:
         await trio.sleep(LOOK_EVERY_S)
-        # On a crowded machine seconds may pass between the two, and until the core hears of it.
+        # On a busy machine seconds may pass between the readings, so bracket the wall clock, and
+        # send an offset, which a delay does not change.
         before, wall_ms, after = clock.monotonic_ms(), clock.wall_ms(), clock.monotonic_ms()
         offset_ms = wall_ms - before
         if abs(offset_ms - node.wall_offset) > SET_BY_MS and after - before < SET_BY_MS // 10:

@@ -21,11 +21,11 @@ LOOK_EVERY_S: Final = 3.0
 
 
 class DiskWatch:
-    """Whether the disk takes what the node writes; ``reason`` says why not, and is else empty.
+    """Tracks whether writes succeed. ``reason`` says why not, and is otherwise empty.
 
-    While it is ``waited_for``, somebody tries by himself and says when he is through. Else
-    ``probe`` writes something small and raises :class:`P2pfleetError` when it cannot; it blocks,
-    and is called in a thread.
+    After a failure, ``probe`` runs in a thread every ``every_s`` seconds. It writes something
+    small, and raises :class:`P2pfleetError` if it cannot. It is skipped while the driver sets
+    ``driver_retries``, because the driver is then retrying a transaction itself.
     """
 
     def __init__(
@@ -33,20 +33,20 @@ class DiskWatch:
     ) -> None:
         self.reason = ""
         self.every_s = every_s
-        self.waited_for = False
+        self.driver_retries = False
         self._probe = probe
         self._trouble = trio.Event()
         self._room = trio.Event()
 
     def report(self, error: DiskTrouble) -> None:
-        """Something could not be written."""
+        """Record a failed write."""
         if not self.reason:
             log.warning("paused: %s", error.reason)
         self.reason = error.reason
         self._trouble.set()
 
     async def room(self) -> None:
-        """Return when the disk takes something again; at once if nothing else is known."""
+        """Wait until the disk is writable; return at once if no failure is known."""
         if self.reason:
             await self._room.wait()
 
@@ -56,14 +56,14 @@ class DiskWatch:
         *,
         task_status: Any = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Tell the core of every trouble and of its end, until cancelled."""
+        """Tell the core when a failure begins and ends, until cancelled."""
         task_status.started()
         while True:
             await self._trouble.wait()
             await tell(DiskChanged(self.reason))
             while True:
                 await trio.sleep(self.every_s)
-                if self.waited_for:
+                if self.driver_retries:
                     continue
                 try:
                     await trio.to_thread.run_sync(self._probe)

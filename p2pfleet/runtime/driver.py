@@ -116,14 +116,14 @@ _SILENT = frozenset(
         Watch,
     }
 )
-"""Effects for whose sake nothing has to be on the disk yet."""
+"""Effects that reveal nothing to peers or the user, so pending writes may wait."""
 
 SpentBy = Callable[[JobId], Awaitable[tuple[int, bool]]]
-"""How much energy a job took here so far (microjoules), and whether all of it was measured."""
+"""Returns a job's microjoules on this node so far, and whether all were measured."""
 
 
 def together(events: Sequence[Event]) -> list[Event]:
-    """The same events in their order, neighbouring news of one job's units as one."""
+    """Merge consecutive events about one job's units into an ``EventBatch``, keeping the order."""
     found: list[Event] = []
     for job, run in groupby(events, _news_of):
         if job is None:
@@ -138,9 +138,11 @@ def _news_of(event: Event) -> JobId | None:
 
 
 class Driver:
-    """One node's loop. ``submit`` hands it events, ``publish`` jobs. Without ``spent`` publishers
-    are told nothing of the energy that their jobs took. ``on_units`` is called with the ledger
-    rows that the core emits, before they are durable."""
+    """The event loop of one node.
+
+    Without ``spent``, publishers get no reports of their jobs' energy use. ``on_units`` is called
+    with the unit rows that the core emits, before they are durable.
+    """
 
     def __init__(
         self,
@@ -176,29 +178,29 @@ class Driver:
         self._write_at: Millis | None = None
         self._changed = trio.Event()
 
-    # ---- in ----------------------------------------------------------------------------------
+    # ---- input --------------------------------------------------------------------------------
 
     async def submit(self, event: Event) -> None:
         """Queue an event; waits while too many are queued."""
-        await trio.lowlevel.checkpoint_if_cancelled()  # a job that is shut is answered no more
+        await trio.lowlevel.checkpoint_if_cancelled()  # drops the events of a job that was shut
         try:
-            # Without a pause, so that what is told in one go reaches the core in one go.
+            # Do not yield, so that events submitted together reach the core in one batch.
             self._send_events.send_nowait((event, None))
         except trio.WouldBlock:
             await self._send_events.send((event, None))
 
     async def carry_out(self, event: Event) -> None:
-        """Queue an event and wait until its writes are durable and its acts begun."""
+        """Queue an event, and wait until its writes are durable and its acts have started."""
         done = trio.Event()
         await self._send_events.send((event, done))
         await done.wait()
 
     async def durable(self) -> None:
-        """Return when everything that the core says by now is on disk as well."""
+        """Wait until the core's current state is on disk."""
         await self.carry_out(Tick())
 
     async def publish(self, manifest: Manifest) -> None:
-        """Sign a manifest and have the core take it in, durably (or refuse it)."""
+        """Sign a manifest, and wait until the core has stored or refused it."""
         await self.carry_out(self._sign(manifest))
 
     async def changed(self) -> None:
@@ -206,12 +208,12 @@ class Driver:
         await self._changed.wait()
 
     async def drained(self) -> None:
-        """Return when everything that was to be sent is with the network, or after a second."""
+        """Wait about a second at most for the outboxes to empty into the network."""
         for _ in range(DRAIN_STEPS):
             if not any(box.statistics().current_buffer_used for box in self._outboxes.values()):
                 break
             await trio.sleep(DRAIN_S)
-        await trio.sleep(5 * DRAIN_S)  # the network's own queues have no end that one could await
+        await trio.sleep(5 * DRAIN_S)  # the network's own queues cannot be awaited
 
     # ---- the loop ----------------------------------------------------------------------------
 
@@ -238,7 +240,7 @@ class Driver:
                 self._changed = trio.Event()
 
     async def _write(self, effects: Sequence[Effect], awaited: bool) -> None:
-        """Make the writes among ``effects`` durable, and those before them, unless all can wait."""
+        """Queue the writes among ``effects``, and commit the queue unless all of it can wait."""
         self._unwritten += cast("list[Write]", [each for each in effects if type(each) in _WRITES])
         if not self._unwritten:
             return
@@ -249,26 +251,26 @@ class Driver:
             self._unwritten, self._write_at = [], None
 
     async def _make_durable(self, writes: Sequence[Write]) -> None:
-        """Apply one transaction, however long the disk does not take it.
+        """Apply one transaction, retrying for as long as the disk fails.
 
-        Nothing that follows from it is done before, and nobody waits for this node meanwhile: it
-        leaves the network, as if its cable had been pulled.
+        No dependent effect is carried out before. Meanwhile the node leaves the network, so that no
+        peer waits for it.
         """
-        stands_still = False
+        stalled = False
         while True:
             try:
                 await trio.to_thread.run_sync(self._store.apply, writes)
             except DiskTrouble as error:
                 self._disk.report(error)
-                if not stands_still:
-                    stands_still = self._disk.waited_for = True
+                if not stalled:
+                    stalled = self._disk.driver_retries = True
                     self._executor.act(SetPaused(True))
                     self._network.hold_off(True)
                 await trio.sleep(self._disk.every_s)
             else:
                 break
-        if stands_still:
-            self._disk.waited_for = False
+        if stalled:
+            self._disk.driver_retries = False
             self._network.hold_off(False)
             self._executor.act(SetPaused(self.node.still))
 
@@ -284,7 +286,7 @@ class Driver:
                 batch.append(self._events.receive_nowait())
             except trio.WouldBlock:
                 break
-        # Nothing has changed the node meanwhile, and with many jobs it takes a while to find.
+        # The deadline above still holds, and is slow to compute with many jobs.
         if deadline is not None and deadline <= self._now():
             batch.append((Tick(), None))
         return batch
@@ -293,7 +295,7 @@ class Driver:
         return Millis(self._clock.monotonic_ms())
 
     def _step(self, event: Event) -> list[Effect]:
-        """Let the core take one event; what it wants signed comes back to it at once."""
+        """Pass one event to the core, and feed the bodies that it asks to sign straight back."""
         now = self._now()
         if self._recorder is not None:
             self._recorder.before(self.node)
@@ -313,13 +315,13 @@ class Driver:
     def _sign(self, body: SignedBody) -> Event:
         return signed_event(self._signer.peer, self._signer.signed(body))
 
-    # ---- out ---------------------------------------------------------------------------------
+    # ---- effects ------------------------------------------------------------------------------
 
     def _act(self, effect: Act, nursery: trio.Nursery) -> None:
-        """Begin one act. Nothing here waits: a slow peer or disk must not hold up the core."""
+        """Start one act without waiting: a slow peer or disk must not hold up the core."""
         match effect:
             case Execute() | CheckCommitments() | Fetch() | OpenJob() | Withdraw() | ShutJob():
-                self._executor.act(effect)  # first: some of them come once a unit
+                self._executor.act(effect)  # matched first, as some come once per unit
             case (
                 MakeCommitments() | SetPaused() | Compare() | Challenge() | Unlock() | CheckItems()
             ):
@@ -372,7 +374,7 @@ class Driver:
             outbox = self._outboxes.get(peer)
             if outbox is None:
                 if peer not in self.node.membership.connected:
-                    continue  # it went meanwhile: nobody would close what is opened for it now
+                    continue  # it has disconnected, so nothing would close a new outbox
                 outbox, inbox = trio.open_memory_channel[bytes](OUTBOX_MAX)
                 self._outboxes[peer] = outbox
                 self._nursery.start_soon(self._deliver, peer, inbox)
@@ -382,11 +384,11 @@ class Driver:
                     raise trio.WouldBlock
                 outbox.send_nowait(data)
                 self._outbox_bytes[peer] = waiting
-                self.traffic.says(kind, len(data))
+                self.traffic.count_sent(kind, len(data))
             except trio.WouldBlock:
                 log.debug("dropped a message to %s: it does not keep up", peer.hex()[:8])
             except trio.BrokenResourceError:
-                pass  # the node is closing: whoever would have sent it is cancelled already
+                pass  # the node is closing, and the sender task is cancelled
 
     def _give_keys(self, effect: GiveKeys, nursery: trio.Nursery) -> None:
         job, peer, units = effect.job, effect.peer, effect.units
@@ -419,7 +421,7 @@ class Driver:
             outbox.close()
 
     async def _deliver(self, peer: PeerId, inbox: trio.MemoryReceiveChannel[bytes]) -> None:
-        """Send what waits for one peer, in order; what a lost connection swallows is pulled."""
+        """Send one peer's outbox in order. The peer later pulls what a lost connection drops."""
         async with inbox:
             async for data in inbox:
                 if peer in self._outbox_bytes:
@@ -430,14 +432,14 @@ class Driver:
                     log.debug("%s is gone: %s", peer.hex()[:8], error)
 
     async def _from_disk(self, act: Callable[[Any], Awaitable[None]], effect: Act) -> None:
-        """What the disk does not give now is asked for again."""
+        """Run an act that reads the store. A failed read is only logged: it is requested again."""
         try:
             await act(effect)
         except P2pfleetError as error:
             log.warning("not answered: %s", error)
 
     async def _prove(self, effect: Prove) -> None:
-        """Put a stored frame beside the one at hand; the core judges what the two prove."""
+        """Pass the core a stored frame and one that conflicts with it, as a possible proof."""
         stored = await trio.to_thread.run_sync(
             self._store.frame_range,
             effect.job,
@@ -458,7 +460,7 @@ class Driver:
             await self.submit(ProofReceived(self._signer.peer, first, second))
 
     async def _publish_record(self, sealed: Sealed) -> None:
-        """Put a jobs record into the DHT; it is put again now and then, so once may fail."""
+        """Put a jobs record into the DHT. It is republished, so one failure is harmless."""
         key = jobs_key(sealed.signer)
         if not await self._network.put_record(key, encode(sealed)):
             log.debug("the record %s could not be stored anywhere", key)

@@ -101,7 +101,7 @@ INLINE_EVENTS, INLINE_BYTES = 8, 16 * 1024
 """A smaller batch takes under a millisecond, which is less than two thread switches cost."""
 
 Interpreted = Event | tuple[PeerId, Verdict]
-_TALK = (
+_CONTROL = (
     PublisherLeaving,
     DelegateAnswered,
     ExcludedReceived,
@@ -140,14 +140,17 @@ _BODIES = (
 def announcement_validator(
     terms: NetworkTerms, clock: Clock, belongs: Callable[[PeerId], bool] = lambda _: True
 ) -> Validator:
-    """Judges gossip before it is handed on: manifests and closures of this network, signed by
-    keys that fit it, of peers that belong to it, within what a publisher may announce."""
+    """Return the check that gossip must pass before it is forwarded.
+
+    It accepts manifests and closures of this network whose publisher solves the key puzzle,
+    ``belongs`` to the network, and is within its rate limit.
+    """
     budget = PublishBudget(clock)
 
     def judge(publisher: PeerId, announcement: bytes, verdict: Verdict) -> Verdict:
         if not isinstance(verdict, Accept):
             return verdict
-        # Who hands it on may have heard more of who belongs here than this node.
+        # Ignore, not reject: the forwarder may know a newer member list.
         if not belongs(publisher):
             return Ignore("the publisher is not known to belong to this closed network")
         if not budget.allows(publisher, announcement):
@@ -185,9 +188,9 @@ def _fault(reason: str, error: Malformed) -> Reject:
 def interpret(
     event: NetworkEvent, network: NetworkId, newer: dict[PeerId, bool] | None = None
 ) -> Interpreted:
-    """What one network event means to the core, or the verdict on it. Never raises.
+    """Convert a network event to a core event, or to a verdict on its sender. Never raises.
 
-    ``newer`` are the peers that said they speak a newer minor version, kept from call to call.
+    ``newer`` records, across calls, which peers speak a newer minor version.
     """
     newer = {} if newer is None else newer
     match event:
@@ -240,16 +243,16 @@ async def receive(
     clock: Clock,
     traffic: Traffic | None = None,
 ) -> None:
-    """Turn the network's events into the core's, for ever.
+    """Pass the network's events to the core, until cancelled.
 
-    The core answers what it is told, so a peer's talk has a budget; what goes beyond is passed over
-    and the peer charged for it. Summaries come again. Signed bodies may not, so those beyond their
-    budget are only charged for: the network reads the peer more slowly then.
+    The core replies to messages, so each peer has a rate limit. Excess control messages are
+    dropped, since summaries are repeated. Excess signed bodies may not be, so they are delivered.
+    Both are reported against the peer, which makes the network read from it more slowly.
     """
     events = network.events
     newer: dict[PeerId, bool] = {}
     behind = False
-    talk, bodies = MessageBudget(clock), MessageBudget(clock, BODIES_A_SECOND, BODIES_AT_ONCE)
+    control, bodies = MessageBudget(clock), MessageBudget(clock, BODIES_A_SECOND, BODIES_AT_ONCE)
     while True:
         batch = [await events.receive()]
         while len(batch) < BATCH:
@@ -260,19 +263,19 @@ async def receive(
         sizes = [len(event.data) for event in batch if isinstance(event, Received | Announced)]
         if traffic is not None:
             for size in sizes:
-                traffic.hears(size)
+                traffic.count_received(size)
         if len(batch) <= INLINE_EVENTS and sum(sizes) <= INLINE_BYTES:
             results = _interpret_all(batch, id_, newer)
         else:
             results = await trio.to_thread.run_sync(_interpret_all, batch, id_, newer)
         for result in results:
             if isinstance(result, VersionsDiffer) and result.oldest > PROTOCOL_VERSION:
-                if not behind:  # once is enough; the status goes on saying it
+                if not behind:  # log once; the status keeps showing it
                     log.warning("%s", upgrade_sentence(result.oldest, 1))
                 behind = True
             if isinstance(result, tuple):
                 network.report(*result)
-            elif isinstance(result, _TALK) and not talk.allows(result.peer):
+            elif isinstance(result, _CONTROL) and not control.allows(result.peer):
                 network.report(result.peer, Ignore("it exceeds the rate limit for messages"))
             else:
                 if isinstance(result, _BODIES) and not bodies.allows(result.source):

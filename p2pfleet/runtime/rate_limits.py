@@ -10,26 +10,26 @@ from p2pfleet.core.rules.token_bucket import TokenBucket
 from p2pfleet.ports.clock import Clock
 
 ANNOUNCED_AN_HOUR = 1_024
-"""How many different manifests and closures of one publisher are handed on within an hour."""
+"""The distinct manifests and closures of one publisher that are forwarded per hour."""
 ANNOUNCED_A_MINUTE = 32
-"""The same within a minute. What is announced is handed on by everybody to everybody, so that a
-crowd of jobs is dear; those that come later are told by summaries."""
+"""The same per minute, since gossip reaches every node. Summaries spread the excess later."""
 HOUR_MS = 3_600_000
 MINUTE_MS = 60_000
 PUBLISHERS_MAX = 4_096
 TALK_A_SECOND = 100
 TALK_AT_ONCE = 2_000
-"""Summaries, greetings and requests that one peer may send."""
+"""Rate and burst of one peer's control messages: summaries, greetings and requests."""
 BODIES_A_SECOND = 500
 BODIES_AT_ONCE = 5_000
-"""Signed bodies, known ones as well: a node writes a hundred frames a second at most, and hands on
-256 a second of those that somebody lacks."""
+"""Rate and burst of one peer's signed bodies, including duplicates.
+
+Per second, a node writes at most 100 frames and forwards 256 that the receiver lacks.
+"""
 TALKERS_MAX = 1_024
 
 
 class PublishBudget:
-    """How many different announcements each publisher made lately. What is announced again counts
-    once, so that a publisher may go on repeating what is open."""
+    """Limits each publisher's distinct announcements; repeating one, as for open jobs, is free."""
 
     def __init__(
         self, clock: Clock, most: int = ANNOUNCED_AN_HOUR, a_minute: int = ANNOUNCED_A_MINUTE

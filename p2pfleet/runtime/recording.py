@@ -55,7 +55,7 @@ _step_decoder = msgspec.msgpack.Decoder(RecordedStep)
 
 
 class Recorder:
-    """Writes the ring ``current`` and ``previous`` in a folder."""
+    """Writes the segments ``current`` and ``previous`` in a folder."""
 
     def __init__(self, folder: Path, segment_bytes: int = SEGMENT_BYTES) -> None:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -66,7 +66,7 @@ class Recorder:
         self._failed = False
 
     def before(self, node: Node) -> None:
-        """Call before the core handles an event: a new segment starts with the state as it is."""
+        """Call before the core handles an event, so that a new segment can start with its state."""
         if self._failed or (self._file is not None and self._size < self._limit):
             return
         try:
@@ -84,7 +84,7 @@ class Recorder:
         self._write(_encoder.encode(node))
 
     def after(self, now: Millis, event: Event, effects: list[Effect]) -> None:
-        """Write one step down."""
+        """Append one step."""
         if self._failed:
             return
         try:
@@ -93,7 +93,7 @@ class Recorder:
             self._give_up(error)
 
     def _give_up(self, error: OSError) -> None:
-        """A recording is worth less than the node: a full disk ends it, not the work."""
+        """End the recording, so that a full disk does not stop the node."""
         log.warning("the recording ends here: %s", error.strerror or error)
         self._failed = True
         with suppress(OSError):
@@ -112,15 +112,17 @@ class Recorder:
 
 
 def segments(folder: Path) -> list[Path]:
-    """The segments of a recording, the older first."""
+    """Return the segments of a recording, oldest first."""
     return [path for name in ("previous", "current") if (path := folder / name).exists()]
 
 
 def replay(segment: Path) -> Iterator[tuple[int, RecordedStep, list[Effect]]]:
-    """Run a segment through a fresh core: (number, the recorded step, the effects now).
+    """Replay a segment, yielding each step's number, the recorded step and the new effects.
 
-    A recording cut off by a crash ends at its last whole step. Raises :class:`P2pfleetError` if
-    the file is not a recording of this version.
+    A recording cut off by a crash ends at its last whole step.
+
+    Raises:
+        P2pfleetError: The file is damaged, or not a recording of this version.
     """
     with segment.open("rb") as file:
         head = _read(file)
@@ -156,7 +158,7 @@ def _read(file: BinaryIO) -> bytes | None:
 
 
 def differences(folder: Path) -> list[str]:
-    """What a replay of a whole recording does otherwise; empty if nothing."""
+    """Replay a whole recording, and describe each step whose effects differ."""
     found = []
     for segment in segments(folder):
         for number, step, effects in replay(segment):

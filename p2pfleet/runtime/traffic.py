@@ -9,8 +9,7 @@ from p2pfleet.core.wire.messages import Deliver, Message
 
 
 def kind_of(message: Message, me: PeerId) -> str:
-    """The name of a message on the wire; of one that delivers, what it delivers, and whether that
-    is another's ("frame", "frame handed on")."""
+    """Name a message by its wire tag, or a ``Deliver`` by its body: "frame", "frame handed on"."""
     if isinstance(message, Deliver):
         tag = message.sealed.body[2:40].partition(b"/1/")[2]
         kind = next((name for name in _BODIES if tag.startswith(name.encode())), "deliver")
@@ -22,9 +21,9 @@ _BODIES = ("frame", "manifest", "peer", "receipt", "closure", "jobs", "snapshot"
 
 
 class Traffic(msgspec.Struct):
-    """Messages and their bytes since the start, before libp2p packs them; without blobs.
+    """Counts messages and bytes since the start, excluding blobs and libp2p's overhead.
 
-    ``kinds`` is how many of those sent were of each kind.
+    ``kinds`` counts the sent messages by :func:`kind_of`.
     """
 
     sent: int = 0
@@ -34,17 +33,17 @@ class Traffic(msgspec.Struct):
     kinds: dict[str, int] = {}
 
     @property
-    def octets(self) -> int:
-        """All bytes, both ways."""
+    def total_bytes(self) -> int:
+        """The bytes sent and received."""
         return self.sent_bytes + self.received_bytes
 
-    def says(self, kind: str, octets: int) -> None:
-        """A message was handed to the network for one peer."""
+    def count_sent(self, kind: str, size: int) -> None:
+        """Count a message queued for one peer."""
         self.kinds[kind] = self.kinds.get(kind, 0) + 1
         self.sent += 1
-        self.sent_bytes += octets
+        self.sent_bytes += size
 
-    def hears(self, octets: int) -> None:
-        """A message or an announcement came."""
+    def count_received(self, size: int) -> None:
+        """Count a received message or announcement."""
         self.received += 1
-        self.received_bytes += octets
+        self.received_bytes += size

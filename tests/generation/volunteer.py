@@ -27,7 +27,7 @@ honest_child = JobPipeline.child
 def child(pipeline, new=False):
     if pipeline.manifest.name != "quantised-copy":
         return honest_child(pipeline, new)
-    return pipeline._tools.children.child(
+    return pipeline._context.children.child(
         pipeline._job, lambda: decoder(bits=8), pipeline.manifest.limits, options=pipeline.options
     )
 

@@ -159,7 +159,7 @@ async def test_an_output_waits_until_the_disk_takes_it(tmp_path: Path) -> None:
         told.append(event)
 
     async with (
-        bench(packs, disk=disk, twist=lambda output: output * 2) as one,
+        bench(packs, disk=disk, falsify=lambda output: output * 2) as one,
         trio.open_nursery() as nursery,
     ):
         await nursery.start(disk.run, tell)

@@ -24,7 +24,7 @@ CLIENTS_MAX = 32
 
 @asynccontextmanager
 async def serve_control(data_dir: Path, methods: Mapping[str, Method]) -> AsyncIterator[None]:
-    """Answer on the socket in ``data_dir`` while the block runs; the caller holds its lock."""
+    """Serve the socket in ``data_dir`` during the block. The caller must hold the folder's lock."""
     place = data_dir / SOCKET_NAME
     with suppress(FileNotFoundError):
         place.unlink()

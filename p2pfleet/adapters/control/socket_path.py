@@ -14,7 +14,7 @@ _SUN_PATH_MAX = 100
 
 @contextmanager
 def socket_path(data_dir: Path) -> Iterator[str]:
-    """A path to bind or connect to.
+    """Yield the path to bind or connect to.
 
     The kernel takes at most 107 bytes; a longer path goes through a descriptor of the folder.
     """

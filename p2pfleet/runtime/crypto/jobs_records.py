@@ -16,7 +16,7 @@ MAX_RECORD_BYTES = MAX_FRAME_BYTES + 256
 
 
 def opened_record(data: bytes) -> VerifiedJobsRecord:
-    """The record in a value of the DHT. Raises :class:`Malformed`."""
+    """Decode and verify a DHT value as a jobs record. Raises :class:`Malformed`."""
     if len(data) > MAX_RECORD_BYTES:
         raise Malformed("the value is too long")
     verified = open_bytes(data)
@@ -26,14 +26,14 @@ def opened_record(data: bytes) -> VerifiedJobsRecord:
 
 
 class JobsRecords:
-    """The rule of the DHT's values (the port ``RecordRule``) in a network of these ``terms``."""
+    """The port ``RecordRule`` for jobs records, in a network with these ``terms``."""
 
     def __init__(self, terms: NetworkTerms, clock: Clock) -> None:
         self._terms = terms
         self._clock = clock
 
     def validate(self, key: str, data: bytes) -> None:
-        """Raises :class:`Malformed` for what must not be stored under ``key``."""
+        """Raise :class:`Malformed` if ``data`` must not be stored under ``key``."""
         record = opened_record(data).record
         if jobs_key(record.publisher) != key:
             raise Malformed("the value is stored under another publisher's key")
@@ -42,5 +42,5 @@ class JobsRecords:
             raise Malformed(verdict.reason)
 
     def select(self, key: str, values: Sequence[bytes]) -> int:
-        """Which of several valid values of ``key`` stays. Raises :class:`Malformed`."""
+        """Return the index of the newest of several valid values. Raises :class:`Malformed`."""
         return newest([opened_record(data).record for data in values])

@@ -45,9 +45,10 @@ _PREFIX = "p2pfleet-invitation-1:"
 
 
 def opened_pages(network: NetworkFile) -> list[VerifiedMembers]:
-    """The file's list of members, verified, page by page.
+    """Verify and return the pages of a network file's member list.
 
-    Raises :class:`P2pfleetError` if the network's owner did not sign it.
+    Raises:
+        P2pfleetError: The network's owner did not sign a page.
     """
     owner = network.parameters.owner
     found = []
@@ -71,17 +72,18 @@ def opened_pages(network: NetworkFile) -> list[VerifiedMembers]:
 
 
 def listed(network: NetworkFile) -> dict[PeerId, MemberEntry]:
-    """Every key of the file's list. Raises as :func:`opened_pages`."""
+    """Return the entries of the file's member list by peer. Raises as :func:`opened_pages`."""
     return {entry.peer: entry for page in opened_pages(network) for entry in page.members.entries}
 
 
 def with_entries(
     network: NetworkFile, signer: Signer, changes: Sequence[MemberEntry], now_ms: int
 ) -> NetworkFile:
-    """The file with these entries in its list, signed by ``signer``.
+    """Return the network file with ``changes`` applied to its member list and signed.
 
-    Raises :class:`P2pfleetError` if that is not the owner, the network is not closed, the file's
-    list is not signed by its owner, or there is no room.
+    Raises:
+        P2pfleetError: ``signer`` is not the owner, the network is open, the owner did not sign the
+            existing list, or the list is full.
     """
     check_owner(network, signer)
     pages = {page.members.page: page.members for page in opened_pages(network)}
@@ -104,7 +106,7 @@ def with_entries(
 
 
 def merged_pages(known: NetworkFile, network: NetworkFile) -> NetworkFile:
-    """``network`` with what ``known``, a file of the same network, has of a newer list."""
+    """Return ``network`` with the newer of each member page in it and in ``known``."""
     pages = {page.page: page for page in known.pages}
     for page in network.pages:
         older = pages.get(page.page)
@@ -154,7 +156,7 @@ def check_owner(network: NetworkFile, signer: Signer) -> None:
 
 
 class _InvitationText(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What an invitation's text holds: the network's file, the invitation, and its secret."""
+    """The content of an invitation's text: the network file, the invitation and its secret key."""
 
     parameters: NetworkParameters
     bootstrap: Annotated[tuple[Annotated[str, Meta(max_length=200)], ...], Meta(max_length=256)]
@@ -165,7 +167,7 @@ class _InvitationText(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
 
 
 class OpenedInvitation(msgspec.Struct, frozen=True):
-    """An invitation that its owner signed: to which network, and the secret that proves it."""
+    """A verified invitation, with its network and the seed of its secret key."""
 
     network: NetworkFile
     invitation: Invitation
@@ -183,10 +185,10 @@ def write_invitation(
     life_ms: int,
     now_ms: int,
 ) -> tuple[Invitation, str]:
-    """An invitation to ``network``, and its text; ``seed`` are 32 random bytes.
+    """Create an invitation and its text from ``seed``, which is 32 random bytes.
 
-    Raises :class:`P2pfleetError` if ``signer`` does not own the network, or the terms are
-    impossible.
+    Raises:
+        P2pfleetError: ``signer`` does not own the network, or an argument is out of range.
     """
     check_owner(network, signer)
     if not 0 < life_ms <= INVITATION_LIFE_MS or not 1 <= uses <= INVITATION_USES_MAX:
@@ -214,7 +216,7 @@ def write_invitation(
 
 
 def read_invitation(text: str) -> OpenedInvitation:
-    """What an invitation says, its signatures checked. Raises :class:`P2pfleetError`."""
+    """Parse an invitation's text and verify its signatures. Raises :class:`P2pfleetError`."""
     try:
         return _opened_invitation("".join(text.split()))
     except (Malformed, ValueError, binascii.Error) as error:
@@ -259,13 +261,13 @@ def _pages(found: _InvitationText) -> tuple[SignedPage, ...]:
 
 
 def use_invitation(opened: OpenedInvitation, peer: PeerId) -> Sealed:
-    """The word of the invitation's key that it is for ``peer``."""
+    """Sign, with the invitation's key, an admission that binds it to ``peer``."""
     signer = Signer(opened.seed)
     return signer.seal(Admission(opened.network.id, signer.peer, peer, opened.sealed))
 
 
 def read_admission(data: bytes) -> VerifiedAdmission:
-    """An admission as it is kept in a data folder. Raises :class:`Malformed`."""
+    """Decode and verify a data folder's admission file. Raises :class:`Malformed`."""
     verified = open_sealed(decode(data, Sealed, MAX_FRAME_BYTES))
     if not isinstance(verified, VerifiedAdmission):
         raise Malformed("it is not an admission")
@@ -273,7 +275,7 @@ def read_admission(data: bytes) -> VerifiedAdmission:
 
 
 def member_rows(entries: Iterable[MemberEntry]) -> list[dict[str, Any]]:
-    """Entries as JSON has them."""
+    """Convert member entries for JSON."""
     return [
         {"peer": peer_text(one.peer), "name": one.name, "admitted": one.admitted} for one in entries
     ]

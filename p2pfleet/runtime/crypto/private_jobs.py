@@ -26,9 +26,9 @@ from p2pfleet.core.model.ids import JobId, PeerId
 KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 24
 AROUND_BYTES: Final = NONCE_BYTES + 16
-"""What encryption adds to the padded data: the nonce before it, the tag behind it."""
+"""What encryption adds to the padded data: a leading nonce and a trailing tag."""
 
-_PLACE: Final = b"p2pfleet-private-1:"
+_CONTEXT: Final = b"p2pfleet-private-1:"
 _UNIT: Final = b"p2pfleet-private-unit-1:"
 _CIPHER: Final = b"p2pfleet-private-cipher-1:"
 _PURPOSES: Final = {
@@ -41,33 +41,36 @@ Purpose = Literal["input", "output", "draft"]
 
 
 class UnitCipher:
-    """What the key of one unit opens. ``salt`` is that of the job's manifest."""
+    """Encrypts and decrypts one unit's data. ``salt`` comes from the job's manifest."""
 
     def __init__(self, key: bytes, salt: bytes, unit: int) -> None:
         assert len(key) == KEY_BYTES
         self.key = key
-        self._place = _PLACE + salt + unit.to_bytes(8, "big")
+        self._context = _CONTEXT + salt + unit.to_bytes(8, "big")
 
     @property
     def output_key(self) -> bytes:
-        """Opens the unit's output, and tells nothing of its input: 32 bytes."""
+        """The 32-byte key that decrypts the unit's output but not its input."""
         return self._key("output")
 
     def _key(self, purpose: Purpose) -> bytes:
         return hmac.digest(self.key, _PURPOSES[purpose], "sha256")
 
     def seal(self, purpose: Purpose, data: bytes) -> bytes:
-        """The encrypted input or output; the same for the same data."""
-        return _seal(self._key(purpose), self._place, data)
+        """Encrypt ``data`` deterministically."""
+        return _seal(self._key(purpose), self._context, data)
 
     def open(self, purpose: Purpose, sealed: bytes) -> bytes:
-        """What :meth:`seal` was given. Raises :class:`Malformed` for anything that it did not make
-        with this key for this purpose."""
-        return _open(self._key(purpose), self._place, sealed)
+        """Decrypt the result of :meth:`seal`.
+
+        Raises:
+            Malformed: ``sealed`` was not made with this key for this purpose.
+        """
+        return _open(self._key(purpose), self._context, sealed)
 
 
 class JobCipher:
-    """The keys of all units of one job, for its publisher."""
+    """Derives the keys of all units from a job's secret."""
 
     def __init__(self, secret: bytes, salt: bytes) -> None:
         assert len(secret) == KEY_BYTES
@@ -75,13 +78,16 @@ class JobCipher:
         self._salt = salt
 
     def unit(self, number: int) -> UnitCipher:
-        """The lock of one unit."""
+        """Return the cipher of one unit."""
         key = hmac.digest(self._secret, _UNIT + number.to_bytes(8, "big"), "sha256")
         return UnitCipher(key, self._salt, number)
 
     def boxed(self, units: Sequence[int], recipient: bytes) -> bytes:
-        """The keys of ``units``, one after the other, in a box that only the owner of the X25519
-        key ``recipient`` can open. Raises :class:`Malformed` if that is no key."""
+        """Encrypt the concatenated keys of ``units`` to the X25519 key ``recipient``.
+
+        Raises:
+            Malformed: ``recipient`` is not a valid key.
+        """
         keys = b"".join(self.unit(number).key for number in units)
         try:
             return SealedBox(PublicKey(recipient)).encrypt(keys)
@@ -90,15 +96,17 @@ class JobCipher:
 
 
 class KeyBox:
-    """Receives keys. Its own key is drawn for each run of the node and kept nowhere, so that what
-    was sent to it cannot be opened later, whoever recorded it and whatever disk is read."""
+    """Receives unit keys under an X25519 key that exists only in this process's memory.
+
+    That gives forward secrecy: recorded traffic cannot be decrypted later from any disk.
+    """
 
     def __init__(self) -> None:
         self._key = PrivateKey.generate()
         self.public = bytes(self._key.public_key)
 
     def keys(self, box: bytes, count: int) -> list[bytes]:
-        """The ``count`` keys in a box. Raises :class:`Malformed`."""
+        """Decrypt a box that holds ``count`` keys. Raises :class:`Malformed`."""
         try:
             joined = SealedBox(self._key).decrypt(box)
         except (CryptoError, ValueError) as error:
@@ -109,8 +117,11 @@ class KeyBox:
 
 
 def entrusting(job: JobId, secret: bytes, delegate: PeerId) -> bytes:
-    """A job's secret in a box that the delegate can open whenever it has its identity. Raises
-    :class:`Malformed` if no box can be made for that peer."""
+    """Encrypt a job's secret to the identity key of its delegate.
+
+    Raises:
+        Malformed: ``delegate`` is not a valid key.
+    """
     try:
         key = VerifyKey(delegate).to_curve25519_public_key()
         return SealedBox(key).encrypt(job + secret)
@@ -119,10 +130,10 @@ def entrusting(job: JobId, secret: bytes, delegate: PeerId) -> bytes:
 
 
 def entrusted(job: JobId, box: bytes, key: PrivateKey) -> bytes:
-    """The secret in such a box. Raises :class:`Malformed`.
+    """Decrypt the secret in a box from :func:`entrusting`. Raises :class:`Malformed`.
 
-    The box names its job: else who got hold of one could hand it in as that of a job of its own,
-    and be given the other's keys.
+    The box names its job. Otherwise a peer could present a captured box as that of its own job, and
+    be given the other job's keys.
     """
     try:
         content = SealedBox(key).decrypt(box)
@@ -134,17 +145,17 @@ def entrusted(job: JobId, box: bytes, key: PrivateKey) -> bytes:
 
 
 def sealed_output(output_key: bytes, salt: bytes, unit: int, output: bytes) -> bytes:
-    """The bytes that were voted for, from a unit's output and the key of it: for verifiers."""
-    return _seal(output_key, _PLACE + salt + unit.to_bytes(8, "big"), output)
+    """Encrypt an output with its output key, so that a verifier can check the voted digest."""
+    return _seal(output_key, _CONTEXT + salt + unit.to_bytes(8, "big"), output)
 
 
 def sealed_length(length: int) -> int:
-    """How many bytes ``length`` bytes of data take when they are encrypted."""
+    """Return the encrypted size of ``length`` bytes."""
     return padded_length(length + 1) + AROUND_BYTES
 
 
 def padded_length(length: int) -> int:
-    """The length that data of ``length`` bytes are padded to: at most an eighth more.
+    """Return the padded size of ``length`` bytes, which is at most an eighth larger.
 
     The scheme is Padme (Nikitin et al., "Reducing Metadata Leakage from Encrypted Files and
     Communication with PURBs", 2019): only the leading bits of a length stay.
@@ -155,31 +166,31 @@ def padded_length(length: int) -> int:
     return -(-length >> cleared) << cleared
 
 
-def _seal(key: bytes, place: bytes, data: bytes) -> bytes:
+def _seal(key: bytes, context: bytes, data: bytes) -> bytes:
     padded = (data + b"\x80").ljust(padded_length(len(data) + 1), b"\0")
-    nonce = _nonce(key, place, padded)
+    nonce = _nonce(key, context, padded)
     cipher = hmac.digest(key, _CIPHER, "sha256")
-    return nonce + crypto_aead_xchacha20poly1305_ietf_encrypt(padded, place, nonce, cipher)
+    return nonce + crypto_aead_xchacha20poly1305_ietf_encrypt(padded, context, nonce, cipher)
 
 
-def _open(key: bytes, place: bytes, sealed: bytes) -> bytes:
+def _open(key: bytes, context: bytes, sealed: bytes) -> bytes:
     nonce, rest = sealed[:NONCE_BYTES], sealed[NONCE_BYTES:]
     cipher = hmac.digest(key, _CIPHER, "sha256")
     try:
-        padded = crypto_aead_xchacha20poly1305_ietf_decrypt(rest, place, nonce, cipher)
+        padded = crypto_aead_xchacha20poly1305_ietf_decrypt(rest, context, nonce, cipher)
     except (CryptoError, ValueError, TypeError) as error:
         raise Malformed("it was not encrypted with this unit's key") from error
     data = padded.rstrip(b"\0")
     if not data.endswith(b"\x80") or len(padded) != padded_length(len(data)):
         raise Malformed("it is not padded as it has to be")
-    # Else one key's holder could write one answer in many ways, or find bytes that open to other
-    # data under another key.
-    if not hmac.compare_digest(nonce, _nonce(key, place, padded)):
+    # Without this check, a key's holder could encrypt one answer in many ways, or craft bytes that
+    # decrypt to other data under another key.
+    if not hmac.compare_digest(nonce, _nonce(key, context, padded)):
         raise Malformed("its nonce does not belong to what it holds")
     return data[:-1]
 
 
-def _nonce(key: bytes, place: bytes, padded: bytes) -> bytes:
-    mac = hmac.new(key, place, "sha256")
+def _nonce(key: bytes, context: bytes, padded: bytes) -> bytes:
+    mac = hmac.new(key, context, "sha256")
     mac.update(padded)
     return mac.digest()[:NONCE_BYTES]

@@ -14,9 +14,10 @@ from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 
 
 def opened_requirement(network: NetworkFile) -> VerifiedRequirement:
-    """The file's requirement, verified. Raises :class:`P2pfleetError` if its owner did not sign it.
+    """Verify and return the requirement of a network file that has one, and an owner.
 
-    The file must have one, and an owner.
+    Raises:
+        P2pfleetError: The owner did not sign it.
     """
     asked, owner = network.requirement, network.parameters.owner
     assert asked is not None
@@ -38,10 +39,11 @@ def opened_requirement(network: NetworkFile) -> VerifiedRequirement:
 def with_requirement(
     network: NetworkFile, signer: Signer, onnxruntime: str, now_ms: int
 ) -> NetworkFile:
-    """The file with a newer requirement, signed by ``signer``.
+    """Return the network file with a new requirement, signed by ``signer``.
 
-    Raises :class:`P2pfleetError` if that is not the network's owner, the version is none, or the
-    file's requirement is not signed by its owner.
+    Raises:
+        P2pfleetError: ``signer`` is not the owner, the version is invalid, or the owner did not
+            sign the existing requirement.
     """
     owner = network.parameters.owner
     if owner != signer.peer:
@@ -53,7 +55,7 @@ def with_requirement(
         )
     before = -1
     if network.requirement is not None:
-        # A sequence that somebody else put there could use up all that are left.
+        # Verify it first: a forged sequence number could exhaust the range.
         before = opened_requirement(network).requirement.sequence
     body = Requirement(network.id, signer.peer, max(before + 1, now_ms), now_ms, onnxruntime)
     try:

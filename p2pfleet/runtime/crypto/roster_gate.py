@@ -20,7 +20,7 @@ from p2pfleet.runtime.crypto.signing import open_sealed
 
 log = logging.getLogger(__name__)
 
-# What is shown in a handshake: an acceptance holds an admission, which holds an invitation.
+# A proof is at most an acceptance, which holds an admission, which holds an invitation.
 MAX_PROOF_BYTES = 4096
 Shown = AdmissionShown | AcceptanceReceived
 _WAITING_MAX = 64
@@ -28,14 +28,14 @@ _PROVISIONAL_MS = 30_000
 
 
 class RosterGate:
-    """The port ``MemberGate`` on the core's roster.
+    """Implements the port ``MemberGate`` with the core's roster.
 
-    Who shows a good proof is let in at once, provisionally, and the core is told: only it decides
-    for good, and signs.
+    A peer with a valid proof is admitted provisionally, and the proof is queued in ``shown``. Only
+    the core admits it permanently and signs an acceptance.
     """
 
     def __init__(self, clock: Clock, admission: VerifiedAdmission | None = None) -> None:
-        """``admission``: what this node's own invitation says, if it came by one."""
+        """``admission`` is this node's own, if it joined with an invitation."""
         self._clock = clock
         self._admission = admission
         self._provisional: OrderedDict[PeerId, int] = OrderedDict()
@@ -43,7 +43,7 @@ class RosterGate:
         self.node: Node | None = None
 
     def admits(self, peer: PeerId) -> bool:
-        """Whether this node talks to ``peer``."""
+        """Whether ``peer`` may connect, as a known or provisional member."""
         if self.node is None:
             return False
         if self.node.roster.knows(peer):
@@ -52,7 +52,7 @@ class RosterGate:
         return until is not None and self._clock.monotonic_ms() < until
 
     def proves(self, peer: PeerId, proof: bytes) -> bool:
-        """Whether ``peer`` is to be admitted for what its handshake brought. Never raises."""
+        """Check the proof in a handshake, and admit ``peer`` if it is valid. Never raises."""
         node = self.node
         if node is None or not 0 < len(proof) <= MAX_PROOF_BYTES:
             return False
@@ -79,7 +79,7 @@ class RosterGate:
         try:
             self._send.send_nowait(event)
         except (trio.WouldBlock, trio.BrokenResourceError):
-            return False  # it comes again
+            return False  # the peer will reconnect
         self._provisional[peer] = self._clock.monotonic_ms() + _PROVISIONAL_MS
         self._provisional.move_to_end(peer)
         while len(self._provisional) > _WAITING_MAX:
@@ -87,11 +87,11 @@ class RosterGate:
         return True
 
     def decided(self, peer: PeerId) -> None:
-        """The core has taken the proof in: from now on its word counts."""
+        """End a provisional admission, once the core has handled the proof."""
         self._provisional.pop(peer, None)
 
     def proof(self) -> bytes:
-        """The acceptance of this node, or the admission that will bring one; else nothing."""
+        """Return this node's acceptance, or else the admission that will earn one, or nothing."""
         if self.node is None:
             return b""
         mine = self.node.roster.named.get(self.node.me)
@@ -103,5 +103,5 @@ class RosterGate:
 
 
 def shown_by(event: Shown) -> PeerId:
-    """Whose handshake it was."""
+    """Return the peer whose handshake carried the proof."""
     return event.peer if isinstance(event, AdmissionShown) else event.source

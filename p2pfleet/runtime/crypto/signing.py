@@ -25,7 +25,7 @@ RESULTS_PREFIX = b"p2pfleet-results-1:"
 
 
 class Signer:
-    """The node's own key."""
+    """Signs and derives secrets with the node's identity key."""
 
     def __init__(self, seed: bytes) -> None:
         """``seed``: the 32 bytes of the identity file."""
@@ -33,7 +33,7 @@ class Signer:
         self.peer = PeerId(bytes(self._key.verify_key))
 
     def seal(self, body: SignedBody) -> Sealed:
-        """Sign a body; its canonical bytes are what travels from now on."""
+        """Sign a body's canonical bytes, which peers then forward unchanged."""
         raw = encode(body)
         assert len(raw) <= MAX_FRAME_BYTES
         return Sealed(raw, self.peer, self._key.sign(SIGNATURE_PREFIX + raw).signature)
@@ -43,19 +43,22 @@ class Signer:
         return self._key.sign(RESULTS_PREFIX + job + sha256(report)).signature
 
     def job_secret(self, salt: bytes) -> bytes:
-        """The secret of this node's own private job whose manifest has this ``salt``: 32 bytes.
+        """Derive the 32-byte secret of the private own job whose manifest has this ``salt``.
 
-        Made from the identity, so that it is kept where that is kept and nowhere else.
+        It depends only on the identity and the salt, so it is never stored.
         """
         return hmac.digest(bytes(self._key), JOB_SECRET + salt, "sha256")
 
     def entrusted(self, job: JobId, box: bytes) -> bytes:
-        """The secret of another's private job, whose delegate this node is: 32 bytes. Raises
-        :class:`Malformed` if :func:`entrusting` did not make the box for this node and job."""
+        """Decrypt the 32-byte secret of a private job for which this node is the delegate.
+
+        Raises:
+            Malformed: :func:`entrusting` did not make the box for this node and job.
+        """
         return entrusted(job, box, self._key.to_curve25519_private_key())
 
     def signed(self, body: SignedBody) -> Verified:
-        """The same, for the core: what one signed oneself need not be verified."""
+        """Sign a body, and return it as verified without checking the signature."""
         return as_verified(self.seal(body), body, _open_as)
 
 
@@ -81,8 +84,11 @@ def stored_manifest(sealed: Sealed) -> Manifest:
 
 
 def _open_as(sealed: Sealed, kind: Any) -> Verified:
-    """The same for a body of a known kind: what is nested in another is never of the other's own
-    kind, so that depth and signatures to check are bounded."""
+    """Verify a body of a known kind.
+
+    A nested body is never of its parent's kind, which bounds the depth and the number of signatures
+    to check.
+    """
     try:
         VerifyKey(sealed.signer).verify(SIGNATURE_PREFIX + sealed.body, sealed.signature)
     except (BadSignatureError, ValueError, TypeError) as error:
@@ -91,5 +97,5 @@ def _open_as(sealed: Sealed, kind: Any) -> Verified:
 
 
 def open_bytes(data: bytes) -> Verified:
-    """The same from the bytes of a :class:`Sealed` (a gossiped announcement)."""
+    """Decode and verify an encoded :class:`Sealed`, such as a gossiped announcement."""
     return open_sealed(decode(data, Sealed, MAX_MESSAGE_BYTES))

@@ -18,17 +18,19 @@ from p2pfleet.ports.bulk import Bulk
 
 AT_ONCE: Final = 512
 IN_MEMORY_BYTES: Final = 2**20
-"""Up to this size a blob arrives in memory; a larger one in a file, where it can be resumed."""
+"""Larger blobs are downloaded to a file, so that the transfer can be resumed."""
 
 T = TypeVar("T")
 Start = Callable[[JobId, Callable[[], Awaitable[None]], Callable[[str], Sequence[Event]]], object]
-"""Runs something for a job, until that is shut; with what to tell if it fails unforeseen."""
+"""Starts a task that ends with its job. The last argument makes the events for a crash."""
 
 
 class Batcher(Generic[T]):
-    """Hands what is added to ``work``, up to ``at_once`` at a time, in order; for each job and key
-    one such call is under way at a time. ``lost`` makes the event for what an unforeseen failure
-    leaves undone."""
+    """Passes added items to ``work`` in order, at most ``at_once`` per call.
+
+    One call runs at a time for each job and key. After an unexpected exception, ``lost`` makes the
+    event for each unfinished item.
+    """
 
     def __init__(
         self,
@@ -44,34 +46,34 @@ class Batcher(Generic[T]):
         self._waiting: dict[tuple[JobId, Hashable], deque[T]] = {}
 
     def add(self, job: JobId, item: T, key: Hashable = None) -> None:
-        """Have ``item`` done soon; returns at once."""
+        """Queue ``item`` without waiting."""
         waiting = self._waiting.get((job, key))
         if waiting is not None:
             waiting.append(item)
             return
         queue = self._waiting[job, key] = deque([item])
-        under_way: list[T] = []
+        in_flight: list[T] = []
 
         async def run() -> None:
             try:
                 while queue:
-                    under_way[:] = [queue.popleft() for _ in range(min(self._at_once, len(queue)))]
-                    await self._work(job, under_way)
-                    under_way.clear()
+                    in_flight[:] = [queue.popleft() for _ in range(min(self._at_once, len(queue)))]
+                    await self._work(job, in_flight)
+                    in_flight.clear()
             finally:
                 if self._waiting.get((job, key)) is queue:
                     del self._waiting[job, key]
 
-        self._start(job, run, lambda why: [self._lost(each, why) for each in (*under_way, *queue)])
+        self._start(job, run, lambda why: [self._lost(each, why) for each in (*in_flight, *queue)])
 
     def forget(self, job: JobId) -> None:
-        """The job is shut, and with it what was under way."""
+        """Drop the queues of a job that was shut."""
         for key in [key for key in self._waiting if key[0] == job]:
             del self._waiting[key]
 
 
 class MemoryBlob:
-    """A blob while it arrives: the port ``PartialBlob``, in memory."""
+    """An in-memory implementation of the port ``PartialBlob``."""
 
     def __init__(self, ref: BlobRef) -> None:
         self.ref = ref
@@ -80,31 +82,31 @@ class MemoryBlob:
 
     @property
     def data(self) -> bytes:
-        """What is here. The blocks are joined once, not with every one that arrives."""
+        """The bytes received so far. Blocks are joined on access, not on every write."""
         if len(self._blocks) != 1:
             self._blocks = [b"".join(self._blocks)]
         return self._blocks[0]
 
     @property
     def present(self) -> int:
-        """Bytes that are here."""
+        """The number of bytes received."""
         return self._present
 
     def write(self, data: bytes) -> None:
-        """Append."""
+        """Append ``data``."""
         assert self._present + len(data) <= self.ref.length
         self._blocks.append(data)
         self._present += len(data)
 
     def pieces(self) -> None:
-        """It grows from the front, and nobody else gets it."""
+        """Return no piece map: the blob fills from the front and is never served."""
 
     def restart(self) -> None:
-        """Throw away what is here."""
+        """Discard the bytes received."""
         self._blocks, self._present = [], 0
 
     def finish(self) -> bool:
-        """Check the hash; begin anew if it is wrong."""
+        """Return whether the hash matches; discard the bytes if not."""
         if hashlib.sha256(self.data).digest() == self.ref.sha256:
             return True
         self.restart()
@@ -114,12 +116,12 @@ class MemoryBlob:
 async def fetch_together(
     bulk: Bulk, refs: Sequence[BlobRef], source: PeerId
 ) -> list[tuple[BlobRef, bytes]]:
-    """What ``source`` gives of these ranges, hashes checked, with as few questions as can be.
+    """Fetch the ranges that ``source`` has in as few requests as possible, checking each hash.
 
-    A question that brings nothing is the last one: the source may be gone.
+    Stops after a request that returns nothing, since the source may be gone.
     """
     found: list[tuple[BlobRef, bytes]] = []
-    for asked in _questions(refs):
+    for asked in _requests(refs):
         answers = await bulk.fetch_several(asked, source)
         if not any(answers):
             break
@@ -128,25 +130,29 @@ async def fetch_together(
 
 
 async def fetch_into_memory(bulk: Bulk, ref: BlobRef, sources: Sequence[PeerId]) -> bytes:
-    """A range from the first who has it, its hash checked. Raises :class:`BlobNotFound`."""
+    """Fetch and verify a range from the first source that has it.
+
+    Raises:
+        BlobNotFound: No source delivered it.
+    """
     blob = MemoryBlob(ref)
     await bulk.fetch(blob, sources)
     return blob.data
 
 
-def _questions(refs: Sequence[BlobRef]) -> list[list[BlobRef]]:
-    """Small ranges as many as one answer holds, the others as many as may be asked ahead."""
-    questions: list[list[BlobRef]] = []
+def _requests(refs: Sequence[BlobRef]) -> list[list[BlobRef]]:
+    """Group ranges into requests: small ones by reply size, others by the pipelining depth."""
+    requests: list[list[BlobRef]] = []
     room = 0
     larger: list[BlobRef] = []
     for ref in refs:
         if ref.length > SMALL_RANGE_BYTES:
             larger.append(ref)
             continue
-        if not questions or ref.length > room or len(questions[-1]) == RANGES_MAX:
-            questions.append([])
+        if not requests or ref.length > room or len(requests[-1]) == RANGES_MAX:
+            requests.append([])
             room = RANGES_BYTES
-        questions[-1].append(ref)
+        requests[-1].append(ref)
         room -= ref.length
     starts = range(0, len(larger), REQUESTS_AHEAD)
-    return questions + [larger[at : at + REQUESTS_AHEAD] for at in starts]
+    return requests + [larger[at : at + REQUESTS_AHEAD] for at in starts]

@@ -33,7 +33,7 @@ WITHHELD: Final = "details are withheld, because the job is private"
 WALL_TRIES: Final = 3
 """How often an item exceeds the wall limit alone in a new child before its publisher fails it."""
 
-_OF_THE_FIRST: Final = ("model", "input", "output")
+_BLAMES_FIRST_ITEM: Final = ("model", "input", "output")
 _MAYBE_OF_EARLIER_ITEMS: Final = ("memory", "crash")
 
 
@@ -120,7 +120,7 @@ async def _spread(
 
 
 class _Run:
-    """Works through ``bundles``. With ``room``, items fail once the batch would exceed it."""
+    """Runs ``bundles`` in order. With ``room``, items fail once the output would exceed it."""
 
     def __init__(
         self, bundles: Sequence[bytes], limits: Limits, room: int | None, own: bool
@@ -137,7 +137,7 @@ class _Run:
         self._asked = 0  # the items of the call in progress
 
     def extend(self, part: _Run) -> None:
-        """Take over the next items from a run that had the whole room to itself."""
+        """Append the items of ``part``, which ran with the whole output limit to itself."""
         self.cpu_us += part.cpu_us
         self.wall_ms += part.wall_ms
         if len(self.items) < len(self._bundles):
@@ -152,7 +152,7 @@ class _Run:
             start, self._asked = len(self.items), 0
             try:
                 async with lend(new) as child:
-                    await self._turn(child)
+                    await self._run_in(child)
             except ExecutionFault as fault:
                 if not self._asked or fault.kind in self._fatal:
                     raise
@@ -160,7 +160,7 @@ class _Run:
             else:
                 new = False
 
-    async def _turn(self, child: SandboxJob) -> None:
+    async def _run_in(self, child: SandboxJob) -> None:
         """Hold the child, and so a slot, for about as long as one item may take."""
         until_us = self.cpu_us + 1000 * self._limits.cpu_ms
         while (start := len(self.items)) < len(self._bundles) and self.cpu_us < until_us:
@@ -176,7 +176,7 @@ class _Run:
 
     def _blame(self, fault: ExecutionFault, unused: bool) -> bool:
         """Fail the next item if ``fault`` is its own; return whether to go on in a new child."""
-        if self._asked > 1 and fault.kind not in _OF_THE_FIRST:
+        if self._asked > 1 and fault.kind not in _BLAMES_FIRST_ITEM:
             self._alone_until = len(self.items) + self._asked
             return True
         if fault.kind in _MAYBE_OF_EARLIER_ITEMS and not unused:

@@ -19,10 +19,10 @@ from p2pfleet.core.wire.batches import decode_batch
 from p2pfleet.core.wire.tensors import ITEM_BYTES, Tensor, decode_bundle
 
 NEAR: Final = 100
-"""So many times the tolerance, and a difference may still be the processor's and not a lie."""
+"""Up to this multiple of the tolerance, a difference may be due to the processor, not a lie."""
 
 NEAR_MOST: Final = Allowance(10**10, 2 * 10**8)
-"""But never more than 1e-2 and a fifth of the largest element: that is another answer."""
+"""The cap on *near*: 1e-2 absolute, and a fifth of the largest element."""
 
 QUANTISED_ERROR: Final = 0.6
 """Relative L2 error up to which a quantised model's output is near. All zeros have an error of 1.
@@ -36,7 +36,7 @@ QUANTISED_SHARE: Final = 0.25
 VERDICTS: Final = ("same", "near", "incomplete", "different")
 
 _CHUNK: Final = 2**16
-"""Elements that are compared at a time: some hundred kilobytes, however large a tensor is."""
+"""Elements compared per step, which bounds temporary arrays to a few hundred kilobytes each."""
 
 Array = np.ndarray[Any, Any]
 
@@ -52,10 +52,10 @@ class Sameness(NamedTuple):
 
 
 class Distance(NamedTuple):
-    """How far an output lies from the reference, over the elements that are finite in both.
+    """The distance of an output from a reference, over the elements that are finite in both.
 
-    ``diff`` is the largest difference, rounded to the nearest double (infinite if it is larger
-    than any), ``ref`` the largest magnitude in the reference; both 0 where nothing is finite.
+    ``diff`` is the largest difference, rounded to the nearest double (infinite on overflow).
+    ``ref`` is the largest magnitude in the reference. Both are 0 if no element is finite.
     """
 
     diff: float
@@ -66,32 +66,31 @@ SAME: Final = Sameness(True)
 
 
 def same_answer(candidate: bytes, own: bytes, comparison: Exact | Tolerance) -> Sameness:
-    """Compare the bundle ``candidate``, from anyone, with ``own``, which this node computed.
+    """Compare the untrusted bundle ``candidate`` with ``own``, which this node computed.
 
-    Never raises for what is in the bundles: what cannot be read is not the same. Takes the memory
-    of both bundles once more while it runs, and little besides.
+    A malformed bundle is not the same, and raises nothing. Needs about one extra copy of both
+    bundles in memory.
     """
     if isinstance(comparison, Exact):
         return SAME if candidate == own else Sameness(False, "the bytes differ")
-    return _held_together(candidate, own, comparison, 1)
+    return _within_tolerance(candidate, own, comparison, 1)
 
 
 def verdict(
     candidate: bytes, own: bytes, comparison: Exact | Tolerance, *, quantised: bool = False
 ) -> str:
-    """What ``Compared`` says of the bundle ``candidate`` beside ``own``: same, near or different.
+    """Judge the bundle ``candidate`` against ``own``: *same*, *near* or *different*.
 
-    *near* is not the same answer, but within :data:`NEAR` times what the job allows each output, or
-    what the defaults allow if that is more (for an exact job always), and never beyond
-    :data:`NEAR_MOST`. Whatever has to be equal (integers, truths, the places of NaNs and
-    infinities, names and shapes) is not loosened by it. For a ``quantised`` model an output is also
-    near within :data:`QUANTISED_ERROR` or :data:`QUANTISED_SHARE`. As :func:`same_answer`, never
-    raises for what is in the bundles.
+    *near* means within :data:`NEAR` times the job's tolerance, or times the default tolerance if
+    that is larger or the job is exact, and never beyond :data:`NEAR_MOST`. Integers, booleans, the
+    positions of NaNs and infinities, names and shapes must still be equal. For a ``quantised``
+    model, an output is also near within :data:`QUANTISED_ERROR` or :data:`QUANTISED_SHARE`. A
+    malformed bundle is different, and raises nothing.
     """
     if same_answer(candidate, own, comparison):
         return "same"
     tolerance = Tolerance() if isinstance(comparison, Exact) else comparison
-    return "near" if _held_together(candidate, own, tolerance, NEAR, quantised) else "different"
+    return "near" if _within_tolerance(candidate, own, tolerance, NEAR, quantised) else "different"
 
 
 def batch_verdict(
@@ -122,7 +121,7 @@ def worst(*verdicts: str) -> str:
     return max(verdicts, key=VERDICTS.index)
 
 
-def _held_together(
+def _within_tolerance(
     candidate: bytes, own: bytes, tolerance: Tolerance, times: int, quantised: bool = False
 ) -> Sameness:
     """Whether the bundles lie within ``times`` the tolerance."""
@@ -144,17 +143,17 @@ def _held_together(
 
 
 def distance(reference: Tensor, other: Tensor) -> Distance | None:
-    """How far ``other`` lies from ``reference``; ``None`` if NaNs or infinities do not match.
+    """Measure how far ``other`` is from ``reference``; ``None`` if NaNs or infinities differ.
 
-    Both have one floating dtype and one shape. A NaN matches any NaN at its place, an infinity one
-    of its sign.
+    Both must have the same floating dtype and shape. A NaN matches any NaN at its position, and an
+    infinity matches one of the same sign.
     """
     assert (reference.dtype, reference.shape) == (other.dtype, other.shape)
     assert reference.dtype in FLOATS
     one, two = flat(reference), flat(other)
     largest = Distance(0.0, 0.0)
     for start in range(0, one.size, _CHUNK):
-        # In float64, where single and half precision have room for any difference.
+        # float64 holds any difference of two single or half precision values.
         a = one[start : start + _CHUNK].astype(np.float64)
         b = two[start : start + _CHUNK].astype(np.float64)
         finite = np.isfinite(a)
@@ -173,14 +172,15 @@ def distance(reference: Tensor, other: Tensor) -> Distance | None:
 
 
 def suggested(own: bytes) -> Tolerance:
-    """The tolerance for a job of which ``own`` is one unit's well-formed result.
+    """Choose a job's tolerance from ``own``, one output that the publisher computed at submit.
 
-    The defaults, but for float64 outputs that hold nothing finer than single precision: a model
-    that computes so and hands out doubles differs between CPUs by what single precision differs.
-    Whole numbers say nothing about it, and zeros neither. For the publisher, at submit: a
-    volunteer must not ask the values for the rule that judges them.
+    The defaults apply, except that a float64 output with only single-precision values gets the
+    float32 tolerance: such a model differs between CPUs as single precision does. Whole numbers
+    alone are no evidence of that. Volunteers must not call this, since a result must not choose the
+    rule that judges it.
 
-    Raises :class:`Malformed` if it is no bundle.
+    Raises:
+        Malformed: ``own`` is not a bundle.
     """
     single = DEFAULTS["float32"]
     names = [
@@ -204,15 +204,15 @@ def _is_single(values: Array) -> bool:
 
 
 def flat(tensor: Tensor) -> Array:
-    """The elements of ``tensor`` in C order, without a copy and without its shape.
+    """Return a one-dimensional view of ``tensor`` in C order.
 
-    Without, because shapes that hold nothing may still be too large for NumPy.
+    The shape is dropped because even that of an empty tensor can be too large for NumPy.
     """
     return np.frombuffer(tensor.data, np.dtype(tensor.dtype).newbyteorder("<"))
 
 
 def changed(one: Tensor, two: Tensor) -> int:
-    """How many elements of two tensors of one dtype and shape differ in value."""
+    """Count the elements that differ between two tensors of the same dtype and shape."""
     item, step = ITEM_BYTES[one.dtype], _CHUNK
     a, b = flat(one), flat(two)
     return sum(
@@ -255,7 +255,7 @@ def _within_l2(theirs: Tensor, ours: Tensor, *, scale: float = 1.0, zero: float 
 
 
 def _difference(theirs: Tensor, ours: Tensor, tolerance: Tolerance, times: int) -> str:
-    """What is wrong with the candidate's ``theirs``; empty if it is the same answer."""
+    """Say how the candidate's tensor ``theirs`` differs; empty if it is the same answer."""
     if theirs.name != ours.name:
         return f"the candidate has {theirs.name!r} in its place"
     if theirs.dtype != ours.dtype:
@@ -270,7 +270,7 @@ def _difference(theirs: Tensor, ours: Tensor, tolerance: Tolerance, times: int) 
     found = distance(theirs, ours)
     if found is None:
         return "NaNs or infinities are at different positions"
-    if times > 1:  # what processors differ by does not shrink with what the job allows
+    if times > 1:  # a strict job does not make processors agree more closely
         least = DEFAULTS[ours.dtype]
         rule = Allowance(
             min(NEAR_MOST.absolute, times * max(rule.absolute, least.absolute)),

@@ -1,4 +1,4 @@
-"""Hand drafts to the child, and take them from its outputs."""
+"""Attach drafts to the inputs of a generation job, and extract them from its outputs."""
 
 from __future__ import annotations
 
@@ -33,24 +33,24 @@ class Drafts:
         """Forget a unit that is no longer in progress."""
         self._given.pop(unit, None)
 
-    def attach(self, unit: int, inputs: bytes, lock: UnitCipher | None) -> bytes:
+    def attach(self, unit: int, inputs: bytes, cipher: UnitCipher | None) -> bytes:
         """Return a unit's input with its draft, if it has one that can be read."""
         draft = self._given.get(unit, b"")
-        if draft and lock is not None:
+        if draft and cipher is not None:
             try:
-                draft = lock.open("draft", draft)
+                draft = cipher.open("draft", draft)
             except Malformed:
                 return inputs
         return with_draft(inputs, draft, self.gap_ppm)
 
-    def extract(self, output: bytes, stored: bytes, lock: UnitCipher | None) -> bytes:
+    def extract(self, output: bytes, stored: bytes, cipher: UnitCipher | None) -> bytes:
         """Return the draft to offer for ``output``, which is ``stored`` when it is encrypted."""
         tokens = draft_of(output)
         if self._own:
             self._executed[digest_of(stored)] = tokens
             return b""
         tokens = tokens[: DRAFT_TOKENS_MAX * TOKEN_BYTES]
-        return tokens if lock is None else lock.seal("draft", tokens)
+        return tokens if cipher is None else cipher.seal("draft", tokens)
 
     def executed(self, digest: Digest) -> bytes | None:
         """Return the tokens of an output that the publisher computed itself."""

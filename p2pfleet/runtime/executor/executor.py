@@ -71,7 +71,7 @@ from p2pfleet.runtime.executor.inputs import Inputs, packs_known
 from p2pfleet.runtime.executor.item_checks import ItemChecker, check_items, unable
 from p2pfleet.runtime.executor.output_writer import OutputWriter, Submit, keep_together
 from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs, ReadOutputs, unchecked
-from p2pfleet.runtime.executor.pipeline import GONE, JobPipeline, PipelineContext, Twist
+from p2pfleet.runtime.executor.pipeline import GONE, Falsify, JobPipeline, PipelineContext
 from p2pfleet.runtime.executor.storage_challenges import UNASKED, StorageChallenges
 from p2pfleet.runtime.executor.ties import judge_tie
 from p2pfleet.runtime.executor.unit_keys import SecretOf, UnitCiphers, may_read, own_lock
@@ -82,9 +82,9 @@ log = logging.getLogger(__name__)
 
 FETCHES_AT_ONCE = 8
 NOT_CHOSEN = "the job is private, and its publisher chose other volunteers"
-MIDDLING_AT_ONCE = 16
+MEDIUM_AT_ONCE = 16
 
-Order = (
+ExecutorEffect = (
     OpenJob
     | Execute
     | Withdraw
@@ -102,15 +102,18 @@ ManifestOf = Callable[[JobId], Manifest | None]
 
 
 class Executor:
-    """Runs units of all jobs in at most ``slots`` children at once, and besides them units of jobs
-    that ``me`` published, in up to ``own_cores`` children that share ``own_memory_bytes``.
+    """Runs other publishers' units in at most ``slots`` children, and own units in further ones.
 
-    ``sandbox`` is for strangers' models, ``own`` for those of this node's own jobs, of which
-    ``secret_of`` makes the secret from the manifest's salt, if they are private. ``carry_out``
-    is ``submit`` that waits until the core has taken the event in. ``manifest_of`` looks up a job
-    that may not be open here; it may block, and is called in threads. Strangers' units take
-    ``turns``. ``declared_outputs`` and ``is_quantised`` are asked about own models only.
-    Another publisher's job is refused unless ``accepts`` has all the needs that its table declares.
+    Args:
+        sandbox: Runs other publishers' models.
+        own: Runs the models of jobs that ``me`` published, in up to ``own_cores`` children that
+            share ``own_memory_bytes``.
+        carry_out: Like ``submit``, but waits until the core has handled the event.
+        manifest_of: Looks up a job that need not be open here. It may block, and runs in a thread.
+        secret_of: Derives the secret of a private own job from its manifest's salt.
+        declared_outputs: Parses a model. Like ``is_quantised``, it sees own models only.
+        fair_share: Orders the units of different publishers.
+        accepts: Another publisher's job is refused unless this has every need in its table.
     """
 
     def __init__(
@@ -131,11 +134,11 @@ class Executor:
         own_cores: int = 1,
         own_memory_bytes: int = 0,
         cpu_percent: int = 100,
-        twist: Twist | None = None,
+        falsify: Falsify | None = None,
         slow_s: float = 0.0,
         disk: DiskWatch | None = None,
         metering: Metering | None = None,
-        turns: FairShare | None = None,
+        fair_share: FairShare | None = None,
         is_quantised: Callable[[bytes], bool] | None = None,
         accepts: tuple[str, ...] = DEFAULT_ACCEPTS,
     ) -> None:
@@ -149,16 +152,17 @@ class Executor:
         self._secret_of = secret_of
         self.key_box = KeyBox()
         self._governor = Governor(cpu_percent)
-        self._children = WorkerPool(sandbox, slots, self._governor, turns)
-        # The owner's limits are on work for others; an own job would never settle under a pause.
+        self._children = WorkerPool(sandbox, slots, self._governor, fair_share)
+        # The owner's limits apply only to work for others: an own job must settle during a pause
+        # too.
         self._own_governor = Governor()
         self._own_children = WorkerPool(own, own_cores, self._own_governor, None, own_memory_bytes)
-        self._kept = Outputs(packs, bulk, me, network, declared_outputs, is_quantised)
-        self._samples = StorageChallenges(packs, bulk)
+        self._outputs = Outputs(packs, bulk, me, network, declared_outputs, is_quantised)
+        self._challenges = StorageChallenges(packs, bulk)
         self._fetches = trio.CapacityLimiter(FETCHES_AT_ONCE)
         self._fetches_small = Batcher(self._start, self._fetch_together, not_fetched)
-        self._fetches_middling = Batcher(
-            self._start, self._fetch_together, not_fetched, MIDDLING_AT_ONCE
+        self._fetches_medium = Batcher(
+            self._start, self._fetch_together, not_fetched, MEDIUM_AT_ONCE
         )
         self._checks: Batcher[CheckCommitments] = Batcher(
             self._start, self._check, lambda each, why: unchecked(each)
@@ -174,7 +178,7 @@ class Executor:
         self._writer = OutputWriter(
             packs, self._pipelines.keys(), submit, carry_out, self._unpin, self._disk
         )
-        self._tools = PipelineContext(
+        self._context = PipelineContext(
             start=self._start,
             submit=submit,
             packs=packs,
@@ -182,12 +186,12 @@ class Executor:
             governor=self._governor,
             writer=self._writer,
             metering=metering,
-            twist=twist,
+            falsify=falsify,
             slow_s=slow_s,
         )
 
     async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until cancelled; ends every child."""
+        """Run until cancelled, then kill all children."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -201,27 +205,27 @@ class Executor:
 
     @property
     def cpu_percent(self) -> int:
-        """The share of the time in which children compute now."""
+        """The share of time in which children may compute."""
         return self._governor.percent
 
     @property
     def unwritten(self) -> int:
-        """Units that were run, whose outputs wait for others to be written with."""
+        """The number of outputs that wait to be stored together with later ones."""
         return sum(pipeline.unwritten for pipeline in self._pipelines.values())
 
     def set_share(self, percent: int) -> None:
         """Let children compute ``percent`` (1 to 100) of the time from now on."""
         self._governor.set_share(percent)
 
-    def is_untold(self, cid: Cid) -> bool:
-        """Whether this is an output that is kept already, but of which the core has yet to hear.
+    def is_unregistered(self, cid: Cid) -> bool:
+        """Whether ``cid`` is a stored output that the core has not registered yet.
 
-        Until then the core cannot say who may have it: nobody may.
+        Only the core knows who may read an output, so until then nobody may.
         """
-        return self._writer.is_untold(cid)
+        return self._writer.is_unregistered(cid)
 
-    def act(self, effect: Order) -> None:
-        """Begin one act; returns at once."""
+    def act(self, effect: ExecutorEffect) -> None:
+        """Start carrying out an effect, without waiting."""
         assert self._nursery is not None
         match effect:
             case Execute():
@@ -243,19 +247,19 @@ class Executor:
             case ShutJob(job=job, keep=keep):
                 self._shut(job, keep)
                 if keep and effect.unpin:
-                    self._nursery.start_soon(self._let_go, job, effect.unpin)
+                    self._nursery.start_soon(self._release_pins, job, effect.unpin)
             case SetPaused(paused=paused, kill=kill):
                 self._children.set_paused(paused)
                 if kill:
                     self._children.close()
             case Challenge(job=job):
-                ask = partial(self._samples.ask, effect)
+                ask = partial(self._challenges.ask, effect)
                 lost = ChallengeAnswered(job, effect.digest, effect.peer, UNASKED)
                 self._start(job, partial(self._answer, ask), lambda why: [lost])
             case MakeCommitments(job=job, items=items):
                 self._start(
                     job,
-                    partial(self._answer, partial(self._kept.commit, effect)),
+                    partial(self._answer, partial(self._outputs.commit, effect)),
                     lambda why: [
                         CommitmentsMade(job, bytes(SEED_BYTES), (), ()),
                         *(UnitUnavailable(job, item.unit, why) for item in items),
@@ -283,9 +287,9 @@ class Executor:
         work: Callable[[], Awaitable[None]],
         failed: Callable[[str], Sequence[Event]],
     ) -> None:
-        """Run ``work`` for a job, to be cancelled when the job is shut.
+        """Run ``work`` in a task that is cancelled when the job is shut.
 
-        ``failed`` makes the events that tell the core of a failure that nobody foresaw.
+        ``failed`` makes the events that report an unexpected exception to the core.
         """
         assert self._nursery is not None
         scope = trio.CancelScope()
@@ -330,7 +334,8 @@ class Executor:
             weights = [blob.ref for blob in options_of(units).weights]
             for ref in (model, *weights):
                 await self.fetch(effect.job, ref, effect.sources)
-            # A blob that was here already was not fetched by its length, which the core relies on.
+            # The core relies on the declared lengths, and no download checked those of cached
+            # blobs.
             for ref in (model, table, *weights):
                 place = await trio.to_thread.run_sync(self._packs.locate, ref.cid)
                 if place is not None and place[2] != ref.length:
@@ -348,37 +353,39 @@ class Executor:
             await self._submit(JobUnavailable(effect.job, why, final=True))
             return
         inputs = Inputs(effect.job, units, self._packs, self.fetch, self._bulk)
-        tools = self._tools
+        context = self._context
         if own:
-            tools = replace(
-                tools,
+            context = replace(
+                context,
                 children=self._own_children,
                 governor=self._own_governor,
-                twist=None,
+                falsify=None,
                 own=True,
             )
-        locks = None
+        ciphers = None
         if isinstance(units, PrivateTable):
-            locks = await self._locks(effect.job, manifest) if own else UnitCiphers(manifest, None)
-        pipeline = JobPipeline(effect.job, manifest, inputs, locks, tools)
+            ciphers = (
+                await self._ciphers(effect.job, manifest) if own else UnitCiphers(manifest, None)
+            )
+        pipeline = JobPipeline(effect.job, manifest, inputs, ciphers, context)
         self._pipelines[effect.job] = pipeline
         if own:
-            self._checkers[effect.job] = ItemChecker(pipeline, self._packs, self._kept)
+            self._checkers[effect.job] = ItemChecker(pipeline, self._packs, self._outputs)
         packs = await trio.to_thread.run_sync(packs_known, effect.job, manifest, units)
         await self._submit(packs)
         await self._submit(JobOpened(effect.job, pipeline.slots if own else 1))
 
     async def fetch(self, job: JobId, ref: BlobRef, sources: Sequence[PeerId]) -> None:
-        """Have a range durably here, pinned for the job. Raises BlobNotFound, P2pfleetError."""
+        """Download a range to disk and pin it for the job. Raises BlobNotFound, P2pfleetError."""
         try:
-            await self._have(job, ref, sources)
+            await self._download(job, ref, sources)
         except DiskTrouble as error:
             self._disk.report(error)
             raise
 
-    async def _have(self, job: JobId, ref: BlobRef, sources: Sequence[PeerId]) -> None:
+    async def _download(self, job: JobId, ref: BlobRef, sources: Sequence[PeerId]) -> None:
         own_cid = cid_from_sha256(ref.sha256)
-        # Pinned before it comes, so that it cannot be evicted between arriving and being used.
+        # Pin first, so that the blob cannot be evicted between its arrival and its use.
         await trio.to_thread.run_sync(self._packs.pin, bytes(job), [own_cid])
         if not await trio.to_thread.run_sync(self._packs.has, own_cid):
             async with self._fetches:
@@ -393,7 +400,7 @@ class Executor:
         elif ref.length <= SMALL_RANGE_BYTES:
             self._fetches_small.add(effect.job, effect, effect.sources[0])
         else:
-            self._fetches_middling.add(effect.job, effect, effect.sources[0])
+            self._fetches_medium.add(effect.job, effect, effect.sources[0])
 
     def _fetch_alone(self, effect: Fetch) -> None:
         fetch = partial(self._fetch, effect)
@@ -412,14 +419,16 @@ class Executor:
             await self._submit(BlobArrived(effect.job, effect.ref))
 
     async def _fetch_together(self, job: JobId, effects: Sequence[Fetch]) -> None:
-        """Have several outputs durably here, from the one whom all of them name first; what it has
-        not is fetched one by one, from the others too."""
+        """Download several blobs from their common first source, and store them together.
+
+        Those that it lacks are then fetched one by one, from all their sources.
+        """
         wanted = {effect.ref.cid: effect for effect in effects}
         source = effects[0].sources[0]
         try:
             here = await trio.to_thread.run_sync(self._packs.pin_present, bytes(job), list(wanted))
             lacking = [effect.ref for cid, effect in wanted.items() if cid not in here]
-            async with self._fetches:  # it is all in memory, from however many sources
+            async with self._fetches:  # bounds the memory, however many sources there are
                 found = await fetch_together(self._bulk, lacking, source)
                 if found:
                     blobs = {ref.cid: data for ref, data in found}
@@ -440,38 +449,38 @@ class Executor:
             else:
                 self._fetch_alone(effect)
 
-    # ---- kept outputs ------------------------------------------------------------------------
+    # ---- stored outputs -----------------------------------------------------------------------
 
     async def _answer(self, ask: Callable[[], Awaitable[list[Event]]]) -> None:
         for event in await ask():
             await self._submit(event)
 
     async def _check(self, job: JobId, effects: Sequence[CheckCommitments]) -> None:
-        for answer in await self._kept.check(effects):
+        for answer in await self._outputs.check(effects):
             await self._submit(answer)
 
     async def _compare(self, effect: Compare) -> None:
         verdict = UNAVAILABLE
         manifest = await self._manifest(effect.job)
         if manifest is not None and effect.candidate.length <= manifest.limits.output_bytes:
-            locks = await self._locks(effect.job, manifest)
-            lock = None if locks is None else locks.here(effect.unit)
-            if locks is None or lock is not None:
+            ciphers = await self._ciphers(effect.job, manifest)
+            cipher = None if ciphers is None else ciphers.here(effect.unit)
+            if ciphers is None or cipher is not None:
                 # A stranger's model is never parsed outside the sandbox.
                 model = manifest.model if manifest.publisher == self._me else None
                 pipeline = self._pipelines.get(effect.job)
                 batched = effect.batched or bool(pipeline is not None and pipeline.options.batch)
                 rule = manifest.comparison
-                verdict = await self._kept.compare(effect, rule, lock, model, batched)
+                verdict = await self._outputs.compare(effect, rule, cipher, model, batched)
                 if verdict == "different" and pipeline is not None:
                     verdict = await judge_tie(effect, pipeline, self._packs, self._bulk)
         await self._submit(compared(effect, verdict))
 
-    async def _locks(self, job: JobId, manifest: Manifest) -> UnitCiphers | None:
-        """The locks of a job, ``None`` if it is not private."""
+    async def _ciphers(self, job: JobId, manifest: Manifest) -> UnitCiphers | None:
+        """Return the ciphers of a job, or ``None`` if it is not private."""
         pipeline = self._pipelines.get(job)
         if pipeline is not None:
-            return pipeline.locks
+            return pipeline.ciphers
         if manifest.publisher != self._me:
             return None
         own = await trio.to_thread.run_sync(own_lock, self._packs, manifest, self._secret_of)
@@ -486,9 +495,9 @@ class Executor:
     # ---- units -------------------------------------------------------------------------------
 
     async def _unlock(self, effect: Unlock) -> None:
-        """Let units go on whose keys have come."""
+        """Pass the keys that have arrived to the units waiting for them."""
         pipeline = self._pipelines.get(effect.job)
-        if pipeline is None or pipeline.locks is None:
+        if pipeline is None or pipeline.ciphers is None:
             return
         try:
             keys = self.key_box.keys(effect.box, len(effect.units))
@@ -504,7 +513,7 @@ class Executor:
         scopes = self._scopes.pop(job, [])
         for scope in scopes:
             scope.cancel()
-        for batcher in (self._fetches_small, self._fetches_middling, self._checks):
+        for batcher in (self._fetches_small, self._fetches_medium, self._checks):
             batcher.forget(job)
         if job in self._pipelines:
             self._pipelines.pop(job).shut()
@@ -513,7 +522,7 @@ class Executor:
         for children in (self._children, self._own_children):
             if children.end(job, keep_warm=True):
                 assert self._nursery is not None
-                self._nursery.start_soon(self._cool, children, job)
+                self._nursery.start_soon(self._end_warm_children, children, job)
         if not keep:
             self._writer.leave(job)
         if not keep and scopes:
@@ -521,16 +530,16 @@ class Executor:
         elif not keep:
             self._unpin(job)
 
-    async def _cool(self, children: WorkerPool, job: JobId) -> None:
+    async def _end_warm_children(self, children: WorkerPool, job: JobId) -> None:
         await trio.sleep(KEEP_WARM_S)
         if job not in self._pipelines:
             children.end(job)
 
     def _unpin(self, job: JobId) -> None:
         assert self._nursery is not None
-        self._nursery.start_soon(self._let_go, job)
+        self._nursery.start_soon(self._release_pins, job)
 
-    async def _let_go(self, job: JobId, cids: Sequence[Cid] | None = None) -> None:
+    async def _release_pins(self, job: JobId, cids: Sequence[Cid] | None = None) -> None:
         while True:
             try:
                 await trio.to_thread.run_sync(self._packs.unpin, bytes(job), cids)
@@ -556,18 +565,18 @@ def log_unexpected(job: JobId, error: Exception, confidential: bool) -> str:
 
 
 def not_fetched(effect: Fetch, why: str) -> BlobFailed:
-    """The answer to an effect that failed."""
+    """Return the event for a failed ``Fetch``."""
     return BlobFailed(effect.job, effect.ref, why)
 
 
 def compared(effect: Compare, verdict: str) -> Compared:
-    """The answer to an effect."""
+    """Return the event that answers ``effect`` with ``verdict``."""
     digest = Digest(effect.candidate.sha256)
     return Compared(effect.job, effect.unit, digest, effect.own, verdict)
 
 
 def checked_table(raw: bytes, manifest: Manifest) -> UnitTable:
-    """The unit table, if it fits the manifest. Raises :class:`Malformed`."""
+    """Decode a unit table and check it against the manifest. Raises :class:`Malformed`."""
     table = decode_table(raw)
     fault = table_fault(table, manifest)
     if fault is not None:

@@ -24,105 +24,105 @@ _CLOCK_ERROR_S = 1e-6
 
 
 class Governor:
-    """Freezes and thaws the children that were put under it; :meth:`run` must be running."""
+    """Freezes and thaws the children registered with it. :meth:`run` must be running."""
 
     def __init__(self, percent: int = 100) -> None:
         self._children: dict[int, SandboxJob] = {}
         self._share = _share_of(percent)
         self._paused = False
         self._resting = False
-        self._standing = False  # what the children were told last
+        self._frozen = False  # the state last applied to the children
         self._allowance = self._full
-        self._settled_at: float | None = None
+        self._accrued_at: float | None = None
         self._changed = trio.Event()
 
     @property
     def percent(self) -> int:
-        """The share of the time in which children may compute."""
+        """The share of time in which children may compute."""
         return round(self._share * 100)
 
     @property
     def paused(self) -> bool:
-        """Whether everything stands still on the owner's order."""
+        """Whether all children are frozen by a pause."""
         return self._paused
 
     def set_share(self, percent: int) -> None:
-        """From now on, children compute ``percent`` (1 to 100) of the time; acts at once."""
+        """Let children compute ``percent`` (1 to 100) of the time, starting immediately."""
         share = _share_of(percent)
-        self._settle()
+        self._accrue()
         self._share = share
         self._allowance = min(self._allowance, self._full)
         self._govern()
 
     def set_paused(self, paused: bool) -> None:
-        """Freeze every child until further notice, or go on as the share allows; acts at once."""
-        self._settle()
+        """Freeze all children immediately, or let them continue as the share allows."""
+        self._accrue()
         self._paused = paused
         self._govern()
 
     def take(self, child: SandboxJob) -> None:
-        """Govern ``child``, which may be frozen or not, from now on."""
-        self._settle()
+        """Register ``child``, whether it is frozen or not."""
+        self._accrue()
         self._children[id(child)] = child
-        self._tell(child)
+        self._apply(child)
         self._govern()
 
     def drop(self, child: SandboxJob) -> None:
-        """Leave ``child`` alone, as it is; idempotent."""
-        self._settle()
+        """Unregister ``child`` without changing its state. Idempotent."""
+        self._accrue()
         self._children.pop(id(child), None)
         self._govern()
 
     async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
-        """Keep the share until cancelled; asleep while no child serves or the share is all."""
+        """Enforce the share until cancelled. Sleeps while no child is busy, or at 100 %."""
         task_status.started()
         while True:
             changed = self._changed
             with trio.move_on_after(self._seconds_left()):
                 await changed.wait()
-            self._settle()
+            self._accrue()
             self._govern()
 
     # ---- the allowance -----------------------------------------------------------------------
 
     @property
     def _full(self) -> float:
-        """What the working part of a period takes, and the rest of it gives back."""
+        """The maximum allowance: what one period's computing uses and its rest restores."""
         return PERIOD_S * self._share * (1 - self._share)
 
-    def _settle(self) -> None:
-        """Bring the allowance up to date, before anything changes."""
+    def _accrue(self) -> None:
+        """Update the allowance for the time that has passed. Call before every change."""
         now = trio.current_time()
-        elapsed = 0.0 if self._settled_at is None else now - self._settled_at
-        self._settled_at = now
-        if self._children and not self._standing:
+        elapsed = 0.0 if self._accrued_at is None else now - self._accrued_at
+        self._accrued_at = now
+        if self._children and not self._frozen:
             self._allowance = max(-_DEBT_MAX_S, self._allowance - (1 - self._share) * elapsed)
         else:
             self._allowance = min(self._full, self._allowance + self._share * elapsed)
 
     def _govern(self) -> None:
-        """Decide whether the children stand still; tell them and :meth:`run` if that is new."""
+        """Decide whether children are frozen, apply any change, and wake :meth:`run`."""
         if self._share == 1.0 or self._allowance >= self._full - _CLOCK_ERROR_S:
             self._resting = False
         elif self._allowance <= _CLOCK_ERROR_S:
             self._resting = True
-        standing = self._paused or self._resting
-        if standing != self._standing:
-            self._standing = standing
+        frozen = self._paused or self._resting
+        if frozen != self._frozen:
+            self._frozen = frozen
             for child in self._children.values():
-                self._tell(child)
-        if self._share < 1.0:  # else there is nothing to time
+                self._apply(child)
+        if self._share < 1.0:  # otherwise :meth:`run` has no timer to reset
             self._changed.set()
             self._changed = trio.Event()
 
-    def _tell(self, child: SandboxJob) -> None:
-        if self._standing:
+    def _apply(self, child: SandboxJob) -> None:
+        if self._frozen:
             child.freeze()
         else:
             child.thaw()
 
     def _seconds_left(self) -> float:
-        """Until the children's state has to change by itself."""
+        """Return the time until the allowance runs out or is full again."""
         if self._share == 1.0 or self._paused or not self._children:
             return math.inf
         if self._resting:

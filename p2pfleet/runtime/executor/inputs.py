@@ -33,8 +33,7 @@ Fetch = Callable[[JobId, BlobRef, Sequence[PeerId]], Awaitable[None]]
 
 
 def pack_sizes(table: UnitTable) -> dict[int, int]:
-    """How many bytes each pack of a table has, by its number: a pack is its members, one after the
-    other, so that its last unit ends it."""
+    """Return each pack's size by its number. A pack ends where its last unit ends."""
     sizes: dict[int, int] = {}
     for unit in table.units:
         sizes[unit.pack] = max(unit.offset + unit.length, sizes.get(unit.pack, 0))
@@ -42,10 +41,10 @@ def pack_sizes(table: UnitTable) -> dict[int, int]:
 
 
 def packs_known(job: JobId, manifest: Manifest, table: UnitTable) -> InputsKnown:
-    """What the core needs to know of a job's packs."""
+    """Return the event that gives the core each pack's size and shards. Call it in a thread."""
     terms = manifest.salt, manifest.units, manifest.shards
     concerned: dict[int, set[int]] = {}
-    for number, unit in enumerate(table.units):  # there may be very many: not on the main thread
+    for number, unit in enumerate(table.units):  # slow for a large table
         concerned.setdefault(unit.pack, set()).add(shard_of(*terms, number))
     named = {
         Digest(cid_sha256(table.packs[number])): (size, tuple(sorted(concerned[number])))
@@ -60,8 +59,10 @@ def packs_known(job: JobId, manifest: Manifest, table: UnitTable) -> InputsKnown
 
 
 class Inputs:
-    """Looks inputs up locally, or has them fetched; ``fetch`` brings a blob to the disk, and
-    without ``bulk`` all come that way."""
+    """Reads a job's inputs from the local packs, or downloads them.
+
+    ``fetch`` downloads a blob to disk. Without ``bulk``, every download goes through it.
+    """
 
     def __init__(
         self, job: JobId, table: UnitTable, packs: Packs, fetch: Fetch, bulk: Bulk | None = None
@@ -79,12 +80,16 @@ class Inputs:
         self._failed_at: dict[tuple[Cid, PeerId], float] = {}
 
     def length(self, number: int) -> int:
-        """Bytes of a unit's input."""
+        """Return the size of a unit's input in bytes."""
         return self._table.units[number].length
 
-    async def at_hand(self, numbers: Sequence[int], sources: Sequence[PeerId]) -> dict[int, bytes]:
-        """The bundles of those units that can be had together, their hashes checked: what is here,
-        and small ones from the first source. Raises P2pfleetError."""
+    async def fetch_cheap(
+        self, numbers: Sequence[int], sources: Sequence[PeerId]
+    ) -> dict[int, bytes]:
+        """Return the verified inputs that are cheap to get: local ones, and small remote ones.
+
+        The small ones are fetched together from the first source. Raises P2pfleetError.
+        """
         refs = {number: self._ref(number) for number in numbers}
         found = await trio.to_thread.run_sync(self._here, refs)
         lacking = {
@@ -98,13 +103,16 @@ class Inputs:
         return found
 
     async def fetch(self, number: int, sources: Sequence[PeerId]) -> bytes:
-        """The bundle of a unit that was not at hand, its hash checked.
+        """Download and verify an input that :meth:`fetch_cheap` did not return.
 
-        Raises BlobNotFound, P2pfleetError, KeyError if it is gone again, and :class:`Malformed` if
-        table and pack disagree.
+        Raises:
+            BlobNotFound: No source has it.
+            P2pfleetError: It cannot be stored.
+            KeyError: It was evicted before it was read.
+            Malformed: The table and the pack disagree.
         """
         ref = kept = self._ref(number)
-        # Who has the pack does not ask others: they would be blamed for the table's mistake.
+        # If the pack is here, the table is wrong. Peers would be blamed if they were asked.
         if self._whole(number) or await trio.to_thread.run_sync(self._packs.has, ref.cid):
             kept = self._pack(number)
         elif ref.length <= INPUT_IN_MEMORY_BYTES and self._bulk is not None:
@@ -123,7 +131,7 @@ class Inputs:
         raise Malformed(f"the input of unit {number} does not match the unit table")
 
     async def keep(self, number: int, sources: Sequence[PeerId]) -> None:
-        """Have the pack with a unit's input durably here, pinned for the job.
+        """Download the pack with a unit's input to disk, and pin it for the job.
 
         Raises:
             BlobNotFound: No source has it.

@@ -41,7 +41,7 @@ async def check_items(effect: CheckItems, checker: ItemChecker | None) -> list[E
 
 
 class ItemChecker:
-    """What the checks of one own job share."""
+    """The state shared by all checks of one own job."""
 
     def __init__(self, pipeline: JobPipeline, packs: Packs, outputs: Outputs) -> None:
         self.pipeline = pipeline
@@ -99,7 +99,7 @@ class _Check:
         self._checker = checker
         self._pipeline = pipeline = checker.pipeline
         self._count = len(pipeline.options.items_of(effect.unit))
-        self._lock = None if pipeline.locks is None else pipeline.locks.here(effect.unit)
+        self._cipher = None if pipeline.ciphers is None else pipeline.ciphers.here(effect.unit)
         self._found = "same"
 
     async def verdict(self) -> str:
@@ -127,8 +127,8 @@ class _Check:
             output = self._checker.packs.read(cid_from_sha256(self._effect.digest))
         except (KeyError, P2pfleetError):
             raise _Concluded("lost") from None
-        if self._lock is not None:
-            output = self._lock.open("output", output)
+        if self._cipher is not None:
+            output = self._cipher.open("output", output)
         return decode_batch(output, self._count) if self._pipeline.options.batch else [output]
 
     def _parse(self) -> list[int]:
@@ -143,7 +143,7 @@ class _Check:
         return sorted([*self.failed, *suspects]) if self._effect.failures else []
 
     async def _keep_input(self) -> None:
-        """A request for the input at the time of the draw would tell peers what was drawn."""
+        """Fetch the input before any draw, so that no request reveals which unit is audited."""
         try:
             await self._pipeline.inputs.keep(self._effect.unit, self._effect.sources)
         except (BlobNotFound, P2pfleetError) as error:

@@ -30,10 +30,10 @@ Submit = Callable[[Event], Awaitable[None]]
 
 
 def keep_together(packs: Packs, job: JobId, outputs: Mapping[Cid, bytes]) -> None:
-    """Keep outputs for a job, the small ones in one pack. Raises :class:`P2pfleetError`.
+    """Store a job's outputs, the small ones in one pack. Raises :class:`P2pfleetError`.
 
-    The pack ends in random bytes, so that nobody can ask for it by the name of the whole: not even
-    who guesses every output in it may learn from this node that the guess is right.
+    The pack ends in random bytes. Otherwise a peer could guess all its outputs, ask for the pack by
+    its hash, and so confirm the guess.
     """
     small = []
     for cid, output in outputs.items():
@@ -46,7 +46,7 @@ def keep_together(packs: Packs, job: JobId, outputs: Mapping[Cid, bytes]) -> Non
 
 
 class Finished(NamedTuple):
-    """A unit that was run: its output bundle, the milliseconds that it took, and its draft."""
+    """An executed unit with its output bundle, duration and draft."""
 
     unit: int
     output: bytes
@@ -55,11 +55,10 @@ class Finished(NamedTuple):
 
 
 class OutputWriter:
-    """Keeps the outputs of ``jobs`` in work, in the order in which they are handed in.
+    """Stores the outputs of the open ``jobs`` in order of arrival; waits while the disk fails.
 
-    ``carry_out`` is ``submit`` that waits until the core has taken the event in. ``unpin`` lets go
-    of the blobs of a job that was left while its outputs were being kept. While the ``disk`` takes
-    no more, outputs wait.
+    ``carry_out`` is like ``submit``, but waits until the core has handled the event. ``unpin``
+    releases the blobs of a job that this node left during a write.
     """
 
     def __init__(
@@ -77,41 +76,41 @@ class OutputWriter:
         self._submit = submit
         self._carry_out = carry_out
         self._unpin = unpin
-        self._untold: frozenset[Cid] = frozenset()
+        self._unregistered: frozenset[Cid] = frozenset()
         self._storing: JobId | None = None
         self._left = False
         self._send, self._receive = trio.open_memory_channel[tuple[JobId, Sequence[Finished]]](0)
 
-    async def hand_in(self, job: JobId, finished: Sequence[Finished]) -> None:
-        """Have outputs kept and the core told; waits while others are being kept."""
+    async def put(self, job: JobId, finished: Sequence[Finished]) -> None:
+        """Queue outputs to be stored and reported. Waits while a write is in progress."""
         await self._send.send((job, finished))
 
-    def is_untold(self, cid: Cid) -> bool:
-        """Whether this is an output of which the core has yet to hear."""
-        return cid in self._untold
+    def is_unregistered(self, cid: Cid) -> bool:
+        """Whether ``cid`` is an output that the core has not registered yet."""
+        return cid in self._unregistered
 
     def leave(self, job: JobId) -> None:
-        """Nothing of ``job`` is to stay, not even what is being kept for it right now."""
+        """Have a write in progress for ``job`` unpinned when it ends."""
         if job == self._storing:
             self._left = True
 
     async def run(self) -> None:
         """Run until cancelled."""
         async for job, ready in self._receive:
-            if job not in self._jobs:  # it is shut
+            if job not in self._jobs:  # the job was shut
                 continue
             self._storing, self._left = job, False
             try:
-                await self._tell(await self._answers(job, ready))
+                await self._report(await self._answers(job, ready))
             finally:
-                self._storing, self._untold = None, frozenset()
+                self._storing, self._unregistered = None, frozenset()
             if self._left and job not in self._jobs:
                 self._unpin(job)
 
     async def _answers(self, job: JobId, ready: Sequence[Finished]) -> list[Event]:
-        """Keep outputs, as soon as the disk takes them; what to tell of them."""
+        """Store outputs once the disk accepts them, and return the events that report them."""
         try:
-            digests = await self._stored(job, ready)
+            digests = await self._store_with_retry(job, ready)
         except P2pfleetError as error:
             log.warning("outputs cannot be stored: %s", error)
             why = str(error)
@@ -125,7 +124,7 @@ class OutputWriter:
             ]
         return [UnitUnavailable(job, item.unit, why[:300]) for item in ready]
 
-    async def _stored(self, job: JobId, ready: Sequence[Finished]) -> list[Digest]:
+    async def _store_with_retry(self, job: JobId, ready: Sequence[Finished]) -> list[Digest]:
         while True:
             try:
                 return await trio.to_thread.run_sync(self._store, job, ready)
@@ -133,16 +132,16 @@ class OutputWriter:
                 self._disk.report(error)
                 await self._disk.room()
 
-    async def _tell(self, events: Sequence[Event]) -> None:
+    async def _report(self, events: Sequence[Event]) -> None:
         for event in events[:-1]:
             await self._submit(event)
-        await self._carry_out(events[-1])  # when the core has taken in the last, it has all
+        await self._carry_out(events[-1])  # events are handled in order
 
     def _store(self, job: JobId, ready: Sequence[Finished]) -> list[Digest]:
-        """Keep what is not here yet; the digests of all."""
+        """Store the outputs that are new, and return the digests of all."""
         digests = [digest_of(item.output) for item in ready]
         cids = [cid_from_sha256(digest) for digest in digests]
-        self._untold = frozenset(cids)
+        self._unregistered = frozenset(cids)
         here = self._packs.pin_present(bytes(job), cids)
         fresh = {cid: item.output for item, cid in zip(ready, cids, strict=True) if cid not in here}
         if fresh:

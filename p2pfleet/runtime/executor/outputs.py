@@ -42,13 +42,13 @@ ReadOutputs = Callable[[bytes], Sequence[DeclaredOutput]]
 
 
 def unchecked(effect: CheckCommitments) -> CommitmentsChecked:
-    """The answer of who cannot read the output."""
+    """Return the answer to ``effect`` for an output that cannot be read."""
     lost = tuple((item.unit, item.attempt, item.peer) for item in effect.items)
     return CommitmentsChecked(effect.job, effect.digest, (), (), lost)
 
 
 class Outputs:
-    """What this node, ``me`` in ``network``, does with the outputs in ``packs``.
+    """Operations on the outputs in ``packs``, for the node ``me`` of ``network``.
 
     From the bytes of an own model, ``declared_outputs`` reads its outputs, and ``is_quantised``
     tells whether it gets the wider allowance for *near*.
@@ -78,8 +78,7 @@ class Outputs:
     # ---- commitments -------------------------------------------------------------------------
 
     async def commit(self, effect: MakeCommitments) -> list[Event]:
-        """The answers to an effect: commitments to what could be read (however little that is), and
-        what could not."""
+        """Commit to the readable outputs, even if there are none, and report the others."""
         return await trio.to_thread.run_sync(self._commit, effect, limiter=self.readers)
 
     def _commit(self, effect: MakeCommitments) -> list[Event]:
@@ -102,7 +101,7 @@ class Outputs:
         return [answer, *lost]
 
     async def check(self, effects: Sequence[CheckCommitments]) -> list[CommitmentsChecked]:
-        """The answer to each effect, also if the output is not here (any more)."""
+        """Answer each effect, including those whose output is missing."""
         return await trio.to_thread.run_sync(self._check_all, effects, limiter=self.readers)
 
     def _check_all(self, effects: Sequence[CheckCommitments]) -> list[CommitmentsChecked]:
@@ -131,19 +130,19 @@ class Outputs:
         self,
         effect: Compare,
         comparison: Exact | Tolerance,
-        lock: UnitCipher | None = None,
+        cipher: UnitCipher | None = None,
         model: Cid | None = None,
         batched: bool = False,
     ) -> str:
-        """Fetch the candidate, and what ``verdict`` says of it; or that it could not be had.
+        """Fetch the candidate and return the verdict on it, or ``UNAVAILABLE``.
 
-        ``lock`` opens the outputs of a private job's unit. ``model`` is given for an own job.
-        A source that only just does not stop sending is left in time, for nobody withdraws a
+        ``cipher`` decrypts the outputs of a private unit. ``model`` is given for an own job. The
+        download has a timeout, because a source could trickle bytes and the core never withdraws a
         comparison.
         """
         ref = effect.candidate
         async with self._comparing:
-            # Not among the blobs that this node serves: it is not ours to hand on.
+            # Keep it out of the packs: this node must not serve another's output.
             candidate = MemoryBlob(ref)
             try:
                 if not await trio.to_thread.run_sync(self._packs.has, cid_from_sha256(ref.sha256)):
@@ -153,7 +152,7 @@ class Outputs:
                     if deadline.cancelled_caught:
                         return UNAVAILABLE
                 judge = partial(self.verdict, comparison=comparison, model=model, batched=batched)
-                work = partial(self._compare, candidate, effect.own, lock, judge)
+                work = partial(self._compare, candidate, effect.own, cipher, judge)
                 return await trio.to_thread.run_sync(work, limiter=self.readers)
             except (BlobNotFound, P2pfleetError, KeyError) as error:
                 log.info("output %s is not compared: %s", ref.sha256.hex()[:16], error)
@@ -163,22 +162,22 @@ class Outputs:
         self,
         candidate: MemoryBlob,
         own: Digest,
-        lock: UnitCipher | None,
+        cipher: UnitCipher | None,
         judge: Callable[[bytes, bytes], str],
     ) -> str:
         mine = self._packs.read(cid_from_sha256(own))
         trio.from_thread.check_cancelled()
         theirs = candidate.data
         candidate.restart()
-        if not theirs:  # it was here already
+        if not theirs:  # it was in the packs, so nothing was downloaded
             theirs = self._packs.read(cid_from_sha256(candidate.ref.sha256))
         trio.from_thread.check_cancelled()
-        if lock is not None:
-            mine = lock.open("output", mine)
+        if cipher is not None:
+            mine = cipher.open("output", mine)
             try:
-                theirs = lock.open("output", theirs)
+                theirs = cipher.open("output", theirs)
             except Malformed:
-                return "different"  # whoever has the key can write only what opens
+                return "different"  # an honest holder of the key writes what decrypts
         return judge(theirs, mine)
 
     def verdict(
@@ -189,7 +188,7 @@ class Outputs:
         model: Cid | None,
         batched: bool,
     ) -> str:
-        """Compare two opened outputs. ``model`` is given for an own job. Blocks."""
+        """Compare two decrypted outputs. ``model`` is given for an own job. Blocks."""
         judge = batch_verdict if batched else verdict
         found = judge(theirs, mine, comparison)
         if found == "different" and model is not None and self._model_is_quantised(model):

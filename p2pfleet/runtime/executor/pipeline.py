@@ -48,13 +48,13 @@ DONE_BYTES: Final = 8 * 2**20
 LINGER_MS: Final = 2_000
 GONE: Final = "a stored blob of the job is gone; it will be fetched again"
 
-Twist = Callable[[bytes], bytes]
-"""What a testnet's liar does to an output bundle before it votes for it."""
+Falsify = Callable[[bytes], bytes]
+"""How a testnet's liar alters an output bundle before voting for it."""
 
 
 @dataclass(frozen=True)
 class PipelineContext:
-    """What the lanes of a executor share. ``twist`` and ``slow_s`` are for testnets."""
+    """What the pipelines of an executor share. ``falsify`` and ``slow_s`` are for testnets."""
 
     start: Start
     submit: Submit
@@ -63,15 +63,15 @@ class PipelineContext:
     governor: Governor
     writer: OutputWriter
     metering: Metering | None
-    twist: Twist | None
+    falsify: Falsify | None
     slow_s: float
     own: bool = False
 
 
 class _Step:
-    """Units that one task takes a step further; ``executing`` once a child has them.
+    """The units that one task fetches or runs; ``executing`` once a child has them.
 
-    ``units`` says of each whether it is still wanted should the child not get to it.
+    ``units`` maps each to whether it is queued again if the child does not reach it.
     """
 
     def __init__(self, units: Iterable[int]) -> None:
@@ -81,30 +81,30 @@ class _Step:
 
 
 class JobPipeline:
-    """Answers each unit that is added with one event, unless it is withdrawn or the lane shut."""
+    """Answers each added unit with one event, unless it is withdrawn or the job is shut."""
 
     def __init__(
         self,
         job: JobId,
         manifest: Manifest,
         inputs: Inputs,
-        locks: UnitCiphers | None,
-        tools: PipelineContext,
+        ciphers: UnitCiphers | None,
+        context: PipelineContext,
     ) -> None:
         self.manifest = manifest
         self.inputs = inputs
         self.options = inputs.options
-        self.locks = locks
-        self.confidential = locks is not None and not tools.own
+        self.ciphers = ciphers
+        self.confidential = ciphers is not None and not context.own
         """Whether error texts, which may quote an input, must stay out of events and logs."""
-        self.slots = tools.children.slots_for(manifest.limits)
-        self._ramp = Ramp(self.slots) if tools.own else None
+        self.slots = context.children.slots_for(manifest.limits)
+        self._ramp = Ramp(self.slots) if context.own else None
         gap_ppm = 0 if self.options.decoding is None else self.options.decoding.gap_ppm
-        self.drafts = Drafts(gap_ppm, tools.own) if gap_ppm else None
+        self.drafts = Drafts(gap_ppm, context.own) if gap_ppm else None
         self._job = job
-        self._tools = tools
+        self._context = context
         self._wanted: dict[int, tuple[PeerId, ...]] = {}
-        self._ahead: dict[int, bytes] = {}  # from when an input is asked for; empty until it comes
+        self._ahead: dict[int, bytes] = {}  # prefetched inputs; empty while being fetched
         self._ahead_bytes = 0
         self._locked: set[int] = set()
         self._ready: dict[int, bool] = {}
@@ -124,31 +124,31 @@ class JobPipeline:
 
     @property
     def unwritten(self) -> int:
-        """How many outputs wait for others."""
+        """The number of outputs that wait to be stored together with later ones."""
         return len(self._done)
 
     def add(self, unit: int, sources: tuple[PeerId, ...], draft: bytes = b"") -> None:
-        """Have a unit run, unless it is under way."""
+        """Queue a unit, unless it is already in the pipeline."""
         if self.drafts is not None:
             self.drafts.put(unit, draft)
         if unit in self._steps:
             self._steps[unit].units[unit] = True
         elif unit not in self:
             self._wanted[unit] = sources
-            self._stir()
+            self._schedule()
 
     def unlock(self, unit: int, key: bytes) -> None:
-        """The key of a private job's unit has come."""
-        if self.locks is None or unit not in self:
+        """Accept the key of a private unit, and let the unit run."""
+        if self.ciphers is None or unit not in self:
             return
-        self.locks.put(unit, key)
+        self.ciphers.put(unit, key)
         if unit in self._locked:
             self._locked.remove(unit)
             self._ready[unit] = True
-            self._stir()
+            self._schedule()
 
     def withdraw(self, units: Iterable[int], kill: bool) -> None:
-        """Do not run these units; with ``kill`` not even if a child has them."""
+        """Drop these units. Those already in a child are stopped only with ``kill``."""
         for unit in units:
             step = self._steps.get(unit)
             if unit not in self:
@@ -159,10 +159,10 @@ class JobPipeline:
             self._forget(unit)
             if step is not None and (step.executing or not step.units):
                 step.scope.cancel()
-        self._stir()
+        self._schedule()
 
     def shut(self) -> None:
-        """Begin nothing more; the job's tasks are cancelled by whoever started them."""
+        """Start no more tasks. The executor cancels the running ones."""
         self._shut = True
 
     def _forget(self, unit: int) -> None:
@@ -174,8 +174,8 @@ class JobPipeline:
         self._ready.pop(unit, None)
         self._suspects.discard(unit)
         self._need_new_child.discard(unit)
-        if self.locks is not None:
-            self.locks.drop(unit)
+        if self.ciphers is not None:
+            self.ciphers.drop(unit)
         if self.drafts is not None:
             self.drafts.drop(unit)
 
@@ -184,22 +184,22 @@ class JobPipeline:
         if step is not None:
             del step.units[unit]
 
-    # ---- what goes next ----------------------------------------------------------------------
+    # ---- scheduling ---------------------------------------------------------------------------
 
-    def _stir(self) -> None:
-        """Move on in a moment: the core's other orders are being given right now."""
+    def _schedule(self) -> None:
+        """Advance in a new task, so that the effects of one core step are batched."""
         if not self._dirty:
             self._dirty = True
-            self._tools.start(self._job, self._move_soon, lambda why: [])
+            self._context.start(self._job, self._advance_scheduled, lambda why: [])
 
-    async def _move_soon(self) -> None:
+    async def _advance_scheduled(self) -> None:
         self._dirty = False
-        self._move()
+        self._advance()
 
-    def _move(self) -> None:
+    def _advance(self) -> None:
         if self._shut:
             return
-        # One more than there are slots: who has nobody waiting misses its turn.
+        # One call more than slots, because a publisher with no waiting call loses the next slot.
         calls = self.slots + 1
         while self._wanted and (self._ahead_bytes <= AHEAD_BYTES // 2 or len(self._ahead) < calls):
             self._fetch_next()
@@ -207,22 +207,22 @@ class JobPipeline:
             self._call_next()
         if self._done and self._due is None:
             self._due = trio.Event()
-            self._tools.start(self._job, partial(self._hand_in, self._due), lambda why: [])
+            self._context.start(self._job, partial(self._flush, self._due), lambda why: [])
         if self._due is not None and not self._lingers():
             self._due.set()
 
     def _begin(self, units: Iterable[int], work: Callable[[_Step], Awaitable[None]]) -> None:
-        """Have ``work`` done for some units; what it raises is the end of those still with it."""
+        """Run ``work`` in a task. An exception fails the units that are still in its step."""
         step = _Step(units)
         self._steps.update(dict.fromkeys(step.units, step))
 
         def ended(event: Callable[..., Event], *why: str) -> list[Event]:
-            # Forgotten first: the core may want a unit run again as soon as it hears of it.
+            # Forget the units first: the core may request them again as soon as it is told.
             lost = list(step.units)
             for unit in lost:
                 log.info("unit %d of job %s: %s", unit, self._job.hex()[:8], ": ".join(why))
                 self._forget(unit)
-            self._move()
+            self._advance()
             return [event(self._job, unit, *why) for unit in lost]
 
         async def run() -> None:
@@ -239,14 +239,14 @@ class JobPipeline:
             else:
                 events = []
                 self._put_back(step)
-                self._move()
+                self._advance()
             for event in events:
-                await self._tools.submit(event)
+                await self._context.submit(event)
 
-        self._tools.start(self._job, run, partial(ended, UnitUnavailable))
+        self._context.start(self._job, run, partial(ended, UnitUnavailable))
 
     def _put_back(self, step: _Step) -> None:
-        """What a call did not get to is next."""
+        """Return the units that a call did not reach to the front of the queue."""
         for unit in [unit for unit, wanted in step.units.items() if not wanted]:
             self._forget(unit)
         if step.units:
@@ -270,7 +270,7 @@ class JobPipeline:
         self._begin(units, partial(self._fetch, sources))
 
     async def _fetch(self, sources: Sequence[PeerId], step: _Step) -> None:
-        found = await self.inputs.at_hand(list(step.units), sources)
+        found = await self.inputs.fetch_cheap(list(step.units), sources)
         for unit in list(step.units):
             if unit in found:
                 self._arrived(unit, found[unit])
@@ -286,7 +286,7 @@ class JobPipeline:
     def _arrived(self, unit: int, data: bytes) -> None:
         self._leave_step(unit)
         self._ahead[unit] = data
-        if self.locks is None or self.locks.here(unit) is not None:
+        if self.ciphers is None or self.ciphers.here(unit) is not None:
             self._ready[unit] = True
         else:
             self._locked.add(unit)
@@ -295,7 +295,7 @@ class JobPipeline:
 
     def _call_next(self) -> None:
         most = 1
-        alone = self._suspects or self.locks is not None or self.options.batch
+        alone = self._suspects or self.ciphers is not None or self.options.batch
         if self._unit_ms is not None and not alone:
             most = max(1, min(CALL_UNITS, int(CALL_MS / self._unit_ms)))
         units = list(islice(self._ready, most))
@@ -313,17 +313,17 @@ class JobPipeline:
                 if not isinstance(fault, WarmChildFault):
                     raise
                 self._need_new_child.update(step.units)
-            self._suspects.update(step.units)  # whose fault it was shows when each runs alone
+            self._suspects.update(step.units)  # run each alone to find the culprit
         finally:
             self._calls -= 1
 
     async def _execute(self, step: _Step) -> None:
-        tools, manifest = self._tools, self.manifest
+        context, manifest = self._context, self.manifest
         first = next(iter(step.units))
-        lock = None if self.locks is None else self.locks.here(first)  # such units come alone
+        cipher = None if self.ciphers is None else self.ciphers.here(first)  # one unit per call
         opened = []
-        if lock is not None:
-            opened = [await trio.to_thread.run_sync(lock.open, "input", self._ahead[first])]
+        if cipher is not None:
+            opened = [await trio.to_thread.run_sync(cipher.open, "input", self._ahead[first])]
         if self.options.batch:
             units = [first]
             done = [await self._run_batch(step, first, opened[0] if opened else self._ahead[first])]
@@ -335,53 +335,53 @@ class JobPipeline:
                 bundles = opened or [self._ahead[u] for u in units]
                 if (drafts := self.drafts) is not None:
                     bundles = [
-                        drafts.attach(*each, lock) for each in zip(units, bundles, strict=True)
+                        drafts.attach(*each, cipher) for each in zip(units, bundles, strict=True)
                     ]
                 done = await self._metered(child, units, bundles)
-                if tools.slow_s:
-                    await trio.sleep(tools.slow_s * len(done))
-        slow_ms = round(1000 * tools.slow_s * len(self.options.items_of(first)))
-        percent = tools.governor.percent
+                if context.slow_s:
+                    await trio.sleep(context.slow_s * len(done))
+        slow_ms = round(1000 * context.slow_s * len(self.options.items_of(first)))
+        percent = context.governor.percent
         took_ms = done[0].wall_ms if len(done) == 1 else sum(e.cpu_us for e in done) / 1000
         self._unit_ms = max(took_ms / len(done) + slow_ms, CALL_MS / CALL_UNITS)
         for unit, execution in zip(units, done, strict=False):
-            output = plain = self._twisted(execution.outputs)
-            if lock is not None:
-                output = await trio.to_thread.run_sync(sealed_within, lock, output, manifest)
+            output = plain = self._falsified(execution.outputs)
+            if cipher is not None:
+                output = await trio.to_thread.run_sync(sealed_within, cipher, output, manifest)
             if unit in step.units:
                 self._forget(unit)
-                # How long a unit takes here decides how many are claimed at a time, and the time
-                # in which the owner's share had the child frozen is part of it.
+                # This duration decides how many units are claimed at once, so it includes the time
+                # for which the CPU share kept the child frozen.
                 wall_ms = execution.wall_ms * 100 // percent + slow_ms
-                draft = b"" if self.drafts is None else self.drafts.extract(plain, output, lock)
+                draft = b"" if self.drafts is None else self.drafts.extract(plain, output, cipher)
                 self._done.append(Finished(unit, output, wall_ms, draft))
                 self._done_bytes += len(output)
 
     def child(self, new: bool = False) -> AbstractAsyncContextManager[SandboxJob]:
         """Lend a child with the job's model; see :meth:`WorkerPool.child`."""
         manifest = self.manifest
-        return self._tools.children.child(
+        return self._context.children.child(
             self._job,
-            partial(self._tools.packs.read, manifest.model),
+            partial(self._context.packs.read, manifest.model),
             manifest.limits,
             manifest.publisher,
             new=new,
             options=self.options,
             # A private job's inputs must not stay in memory after it has ended.
-            shared=manifest.model if self.locks is None else None,
+            shared=manifest.model if self.ciphers is None else None,
             ramp=self._ramp,
         )
 
     async def input_of(self, unit: int, sources: Sequence[PeerId]) -> bytes:
         """Return a unit's input, decrypted if its key is here. Raises as :meth:`Inputs.fetch`."""
-        found = await self.inputs.at_hand([unit], sources)
+        found = await self.inputs.fetch_cheap([unit], sources)
         data = found.get(unit) or await self.inputs.fetch(unit, sources)
-        lock = None if self.locks is None else self.locks.here(unit)
-        return data if lock is None else await trio.to_thread.run_sync(lock.open, "input", data)
+        cipher = None if self.ciphers is None else self.ciphers.here(unit)
+        return data if cipher is None else await trio.to_thread.run_sync(cipher.open, "input", data)
 
     async def run_items(self, unit: int, bundles: Sequence[bytes]) -> list[Item]:
         """Run some items of a batch outside the queue, and meter them. Raises ExecutionFault."""
-        metering, cpu_us = self._tools.metering, None
+        metering, cpu_us = self._context.metering, None
         first = self.options.items_of(unit).start
         run = None if metering is None else metering.began(self._job, first)
         try:
@@ -392,8 +392,8 @@ class JobPipeline:
                 metering.ended(run, cpu_us)
 
     async def _run_batch(self, step: _Step, unit: int, batch: bytes) -> Execution:
-        metering, count = self._tools.metering, len(self.options.items_of(unit))
-        own_slots = self.slots if self._tools.own else 0
+        metering, count = self._context.metering, len(self.options.items_of(unit))
+        own_slots = self.slots if self._context.own else 0
         run: int | None = None
 
         @asynccontextmanager
@@ -404,8 +404,8 @@ class JobPipeline:
                 if metering is not None and run is None:
                     run = metering.began(self._job, self.options.items_of(unit).start)
                 yield child
-                if self._tools.slow_s:
-                    await trio.sleep(self._tools.slow_s * count / max(1, min(own_slots, count)))
+                if self._context.slow_s:
+                    await trio.sleep(self._context.slow_s * count / max(1, min(own_slots, count)))
 
         done = None
         try:
@@ -415,21 +415,21 @@ class JobPipeline:
             if metering is not None and run is not None:
                 metering.ended(run, None if done is None else done.cpu_us)
 
-    def _twisted(self, output: bytes) -> bytes:
-        twist = self._tools.twist
-        if twist is None:
+    def _falsified(self, output: bytes) -> bytes:
+        falsify = self._context.falsify
+        if falsify is None:
             return output
         if not self.options.batch:
-            return twist(output)
+            return falsify(output)
         return encode_batch(
-            item if isinstance(item, str) else twist(item) for item in decode_batch(output)
+            item if isinstance(item, str) else falsify(item) for item in decode_batch(output)
         )
 
     async def _metered(
         self, child: SandboxJob, units: Sequence[int], bundles: Sequence[bytes]
     ) -> list[Execution]:
-        """Run the first units, with what each uses on its account."""
-        metering = self._tools.metering
+        """Run a prefix of ``units`` in one call, and meter each of them."""
+        metering = self._context.metering
         if metering is None:
             return await child.execute_some(bundles)
         run = metering.began(self._job, units[0])
@@ -445,8 +445,11 @@ class JobPipeline:
     # ---- outputs -----------------------------------------------------------------------------
 
     def _lingers(self) -> bool:
-        """Whether outputs wait for more. Not beyond half of what was ordered: that is when the core
-        claims the next units, whose inputs then have time to come."""
+        """Whether finished outputs should wait for more.
+
+        They wait only until half of the requested units are done. The core then claims the next
+        ones, whose inputs have time to arrive.
+        """
         coming = len(self._wanted) + len(self._ahead) - len(self._locked)
         if not self._done or len(self._done) >= coming or self._done_bytes >= DONE_BYTES:
             return False
@@ -454,13 +457,13 @@ class JobPipeline:
 
     @property
     def _linger_ms(self) -> int:
-        """Others wait with their reveals for a window, and leave us a unit for a lease."""
+        """The longest wait: well within the reveal window of peers and this node's lease."""
         return min(LINGER_MS, self.manifest.trust.window_ms // 2, self.manifest.lease_ms // 4)
 
-    async def _hand_in(self, due: trio.Event) -> None:
+    async def _flush(self, due: trio.Event) -> None:
         with trio.move_on_after(self._linger_ms / 1000):
             await due.wait()
         done, self._done, self._done_bytes = self._done, [], 0
-        await self._tools.writer.hand_in(self._job, done)
+        await self._context.writer.put(self._job, done)
         self._due = None
-        self._move()
+        self._advance()

@@ -29,7 +29,7 @@ class Ramp:
         self._changed = trio.Event()
 
     @asynccontextmanager
-    async def turn(self) -> AsyncIterator[None]:
+    async def admit(self) -> AsyncIterator[None]:
         """Wait until one more call may run, in order of arrival."""
         async with self._queue:
             while self._running >= self._width:
@@ -42,7 +42,7 @@ class Ramp:
             self._changed.set()
 
     def ready(self, load_s: float, children: int) -> None:
-        """A call has its child, which took ``load_s`` to load; so many have the model."""
+        """Record that a call has its child, the load time, and how many children are loaded."""
         self._load_s = max(LEAST_LOAD_S, load_s)
         self._width = min(self._most, max(self._width, children))
         self._changed.set()
@@ -53,8 +53,8 @@ class Ramp:
             await self._changed.wait()
             return
         began = trio.current_time()
-        with trio.move_on_after(max(0.0, self._load_s - self._waited_s)) as patience:
+        with trio.move_on_after(max(0.0, self._load_s - self._waited_s)) as timeout:
             await self._changed.wait()
         self._waited_s += trio.current_time() - began
-        if patience.cancelled_caught:
+        if timeout.cancelled_caught:
             self._width, self._waited_s = min(self._most, 2 * self._width), 0.0

@@ -20,7 +20,7 @@ SMALL_BYTES: Final = 1024
 
 
 class Signature:
-    """What the outputs of one job look like.
+    """The expected names, dtypes and shapes of one job's outputs.
 
     Names, their order and dtypes are certain. A declared shape is not, because onnxruntime only
     warns about a wrong one: an item that breaks it is *suspect* until an execution here decides.

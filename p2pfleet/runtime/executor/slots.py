@@ -1,4 +1,4 @@
-"""Limit the number of units that run at once, serving publishers in turn."""
+"""Limit the number of units that run at once, sharing the slots fairly among publishers."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ class _Waiter:
     def __init__(self, job: JobId, size: Fraction | int) -> None:
         self.job = job
         self.size = size
-        self.called = trio.Event()
+        self.granted = trio.Event()
 
 
 class Slot:
-    """A slot that is taken; ``loaded`` tells how much of it went into loading the model."""
+    """An occupied slot."""
 
     def __init__(self, slots: Slots, run: Run) -> None:
         self._slots = slots
@@ -31,85 +31,89 @@ class Slot:
         self._since = slots.now_ms()
 
     def loaded(self) -> None:
-        """The model is ready now, and was not before."""
-        self._slots.turns.loaded(self._run.publisher, self.used_ms)
+        """Record the time used so far as the cost of loading the model."""
+        self._slots.fair_share.loaded(self._run.publisher, self.used_ms)
 
     @property
     def used_ms(self) -> float:
-        """For how long it has been taken, while children could compute."""
+        """The time for which the slot has been occupied, excluding pauses."""
         return self._slots.now_ms() - self._since
 
 
 class Slots:
-    """``turns`` decides whose unit is next; units of one publisher come in their order. ``warm``
-    tells the jobs whose model is loaded in a child that has nothing to do."""
+    """A semaphore whose next publisher ``fair_share`` picks; each publisher's units are FIFO.
 
-    def __init__(self, count: int, turns: FairShare, warm: Callable[[], Collection[JobId]]) -> None:
-        self.turns = turns
+    ``warm`` returns the jobs whose model is loaded in an idle child.
+    """
+
+    def __init__(
+        self, count: int, fair_share: FairShare, warm: Callable[[], Collection[JobId]]
+    ) -> None:
+        self.fair_share = fair_share
         self._warm = warm
         self._free: Fraction | int = count
         self._waiting: dict[PeerId, dict[_Waiter, bool]] = {}
-        self._stood_ms = 0.0
-        self._stands_since: float | None = None
+        self._paused_ms = 0.0
+        self._paused_since: float | None = None
 
     def now_ms(self) -> float:
-        """Time that stands still while all children do: nobody pays for a pause."""
-        at = trio.current_time() if self._stands_since is None else self._stands_since
-        return at * 1000 - self._stood_ms
+        """Read a clock that stops during pauses, so that no publisher is charged for them."""
+        at = trio.current_time() if self._paused_since is None else self._paused_since
+        return at * 1000 - self._paused_ms
 
     def set_paused(self, paused: bool) -> None:
-        """Children stand still from now on, or do so no more."""
-        if paused and self._stands_since is None:
-            self._stands_since = trio.current_time()
-        elif not paused and self._stands_since is not None:
-            self._stood_ms += (trio.current_time() - self._stands_since) * 1000
-            self._stands_since = None
+        """Stop or restart the clock."""
+        if paused and self._paused_since is None:
+            self._paused_since = trio.current_time()
+        elif not paused and self._paused_since is not None:
+            self._paused_ms += (trio.current_time() - self._paused_since) * 1000
+            self._paused_since = None
 
     @asynccontextmanager
     async def slot(
         self, publisher: PeerId, job: JobId, size: Fraction | int = 1
     ) -> AsyncIterator[Slot]:
-        """A slot for one unit, as soon as it is its turn. It counts as ``size`` slots."""
-        self.turns.enter(publisher)
+        """Wait for a slot for one unit, which counts as ``size`` slots."""
+        self.fair_share.enter(publisher)
         try:
-            await self._called(publisher, _Waiter(job, size))
-            run = self.turns.begin(publisher)
+            await self._acquire(publisher, _Waiter(job, size))
+            run = self.fair_share.begin(publisher)
             slot = Slot(self, run)
             try:
                 yield slot
             finally:
-                self.turns.end(run, slot.used_ms)
+                self.fair_share.end(run, slot.used_ms)
                 self._free += size
-                self._call()
+                self._grant()
         finally:
-            self.turns.leave(publisher)
+            self.fair_share.leave(publisher)
 
-    async def _called(self, publisher: PeerId, waiter: _Waiter) -> None:
+    async def _acquire(self, publisher: PeerId, waiter: _Waiter) -> None:
         self._waiting.setdefault(publisher, {})[waiter] = True
-        self._call()
+        self._grant()
         try:
-            await waiter.called.wait()
+            await waiter.granted.wait()
         except trio.Cancelled:
-            if waiter.called.is_set():
+            if waiter.granted.is_set():
                 self._free += waiter.size
             else:
-                self._take(publisher, waiter)
-            self._call()
+                self._dequeue(publisher, waiter)
+            self._grant()
             raise
 
-    def _call(self) -> None:
+    def _grant(self) -> None:
         while self._free and self._waiting:
             first = {peer: next(iter(theirs)) for peer, theirs in self._waiting.items()}
             warm = self._warm()
             ready = [peer for peer, waiter in first.items() if waiter.job in warm]
-            publisher = self.turns.next(first.keys(), ready)
+            publisher = self.fair_share.next(first.keys(), ready)
             if first[publisher].size > self._free:
                 return
-            self._take(publisher, first[publisher])
+            self._dequeue(publisher, first[publisher])
             self._free -= first[publisher].size
-            first[publisher].called.set()
+            first[publisher].granted.set()
 
-    def _take(self, publisher: PeerId, waiter: _Waiter) -> None:
+    def _dequeue(self, publisher: PeerId, waiter: _Waiter) -> None:
         theirs = self._waiting[publisher]
         del theirs[waiter]
         if not theirs:

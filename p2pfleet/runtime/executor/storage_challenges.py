@@ -30,15 +30,15 @@ AT_ONCE: Final = 2
 
 
 class _Sample(MemoryBlob):
-    """A piece as it comes: what it has to be is known here, and nobody is blamed by the network."""
+    """A piece that skips the hash check, so that the transport blames nobody for its bytes."""
 
     def finish(self) -> bool:
-        """Take it as it is."""
+        """Accept any bytes; the caller compares them with the local copy."""
         return True
 
 
 class StorageChallenges:
-    """Asks for pieces, a few at a time."""
+    """Runs at most ``AT_ONCE`` challenges at a time."""
 
     def __init__(self, packs: Packs, bulk: Bulk) -> None:
         self._packs = packs
@@ -46,7 +46,7 @@ class StorageChallenges:
         self._slots = trio.Semaphore(AT_ONCE)
 
     async def ask(self, effect: Challenge) -> list[Event]:
-        """The answer to an effect."""
+        """Run a challenge, and return the event with its verdict."""
         async with self._slots:
             verdict = await self._ask(effect)
         if verdict != GOOD:
@@ -59,7 +59,7 @@ class StorageChallenges:
         own = await trio.to_thread.run_sync(self._read, effect, offset, size)
         if own is None:
             return LOST
-        # Of another hash than the whole blob's, so that it is a piece of its own to everybody.
+        # A hash unlike the blob's makes the transport treat the range as a piece, not the blob.
         ref = BlobRef(cid_from_sha256(effect.digest), offset, size, bytes(32))
         sample = _Sample(ref)
         with trio.move_on_after(TIMEOUT_S):

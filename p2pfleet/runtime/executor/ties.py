@@ -29,7 +29,7 @@ async def judge_tie(effect: Compare, pipeline: JobPipeline, packs: Packs, bulk: 
     own = None if drafts is None else drafts.executed(effect.own)
     if drafts is None or own is None:
         return "different"
-    lock = None if pipeline.locks is None else pipeline.locks.here(effect.unit)
+    cipher = None if pipeline.ciphers is None else pipeline.ciphers.here(effect.unit)
     try:
         with trio.fail_after(TIMEOUT_S):
             if await trio.to_thread.run_sync(packs.has, ref.cid):
@@ -39,7 +39,7 @@ async def judge_tie(effect: Compare, pipeline: JobPipeline, packs: Packs, bulk: 
     except (BlobNotFound, P2pfleetError, KeyError, trio.TooSlowError):
         return UNAVAILABLE
     try:
-        candidate = candidate if lock is None else lock.open("output", candidate)
+        candidate = candidate if cipher is None else cipher.open("output", candidate)
         tokens = draft_of(candidate)
         if tokens in (b"", own):
             return "different"

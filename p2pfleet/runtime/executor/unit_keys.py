@@ -17,14 +17,14 @@ from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.crypto.private_jobs import JobCipher, UnitCipher
 
 SecretOf = Callable[[bytes], bytes]
-"""Makes the secret of a node's own private job from the salt in its manifest."""
+"""Derives the secret of a private own job from the salt in its manifest."""
 
 
 class UnitCiphers:
-    """Those of one job; ``own`` is there at its publisher.
+    """The unit ciphers of one private job. Its publisher passes ``own``, which derives them all.
 
-    Where answers are compared within a tolerance, keys are kept until the job is shut: who ran a
-    unit has to read the others' answers to it.
+    A job with a tolerance keeps keys until it is shut, because a volunteer must read the other
+    answers to a unit that it ran.
     """
 
     def __init__(self, manifest: Manifest, own: JobCipher | None) -> None:
@@ -34,27 +34,29 @@ class UnitCiphers:
         self._here: dict[int, UnitCipher] = {}
 
     def here(self, unit: int) -> UnitCipher | None:
-        """The lock of a unit, if its key is here."""
+        """Return a unit's cipher, or ``None`` if its key has not arrived."""
         return self._here.get(unit) if self._own is None else self._own.unit(unit)
 
     def put(self, unit: int, key: bytes) -> None:
-        """The key of a unit has come."""
+        """Store a unit's key."""
         self._here[unit] = UnitCipher(key, self._salt, unit)
 
     def drop(self, unit: int) -> None:
-        """Nobody runs the unit here any more."""
+        """Forget the key of a unit that has left the pipeline, unless comparisons need it."""
         if not self._keeps:
             self._here.pop(unit, None)
 
 
 def may_read(table: UnitTable, peer: PeerId) -> bool:
-    """Whether a peer may take part in a job: everybody, unless its publisher chose some."""
+    """Whether a peer may take part in a job: any may, unless the publisher chose some."""
     return not isinstance(table, PrivateTable) or not table.chosen or peer in table.chosen
 
 
 def own_lock(packs: BlobReader, manifest: Manifest, secret_of: SecretOf) -> JobCipher | None:
-    """The lock of a job of this node's own; ``None`` if it is not private by the first bytes of its
-    table, or that is not here. Blocks."""
+    """Return an own job's cipher; ``None`` if the job is not private or its table is missing.
+
+    Reads only the first bytes of the table. Blocks.
+    """
     located = packs.locate(manifest.table)
     if located is None:
         return None
@@ -66,16 +68,17 @@ def own_lock(packs: BlobReader, manifest: Manifest, secret_of: SecretOf) -> JobC
 
 
 def delegate_of(packs: Packs, manifest: Manifest) -> PeerId | None:
-    """Who gives out the keys of a private job, whose table is here, while its publisher is away.
-    Blocks."""
+    """Return the peer that gives out a private job's keys while its publisher is away.
+
+    The job's table must be in ``packs``. Blocks.
+    """
     table = decode_table(packs.read(manifest.table))
     return table.delegate if isinstance(table, PrivateTable) else None
 
 
-def sealed_within(lock: UnitCipher, output: bytes, manifest: Manifest) -> bytes:
-    """A unit's output, encrypted. Raises :class:`ExecutionFault` if that is more than the job
-    allows."""
-    sealed = lock.seal("output", output)
+def sealed_within(cipher: UnitCipher, output: bytes, manifest: Manifest) -> bytes:
+    """Encrypt an output. Raises :class:`ExecutionFault` if that exceeds the job's limit."""
+    sealed = cipher.seal("output", output)
     most = manifest.limits.output_bytes
     if len(sealed) > most:
         raise ExecutionFault(

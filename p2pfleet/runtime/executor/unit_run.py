@@ -36,8 +36,7 @@ from p2pfleet.runtime.executor.unit_keys import SecretOf
 from p2pfleet.runtime.views import sandbox_view
 
 UNIT_RUN = JobId(b"unit run")
-"""For whom blobs are pinned during a run. One name for all of them, so that what a killed node left
-pinned is let go after the next run."""
+"""The owner of the pins of all runs, so that the next run releases what a killed node pinned."""
 
 FIRST_VALUES = 8
 _FORMATS = {
@@ -46,7 +45,7 @@ _FORMATS = {
 }  # fmt: skip
 
 FetchBlob = Callable[[BlobRef], Awaitable[None]]
-"""Has a range durably here and keeps it here. Raises BlobNotFound, P2pfleetError."""
+"""Downloads a range to disk and pins it. Raises BlobNotFound, P2pfleetError."""
 
 
 async def run_unit(
@@ -62,24 +61,30 @@ async def run_unit(
     decided: Callable[[int], Awaitable[tuple[str, Digest | None]]],
     secret_of: SecretOf | None,
 ) -> dict[str, Any]:
-    """Run item ``number`` of ``job``; returns everything that is to be seen, for JSON.
+    """Run item ``number`` of ``job``, and return a JSON-compatible report.
 
-    ``consent`` says what the node may run, ``own`` whether it publishes the job; ``decided`` gives
-    a protocol unit's state, as far as it is known here, and the digest that was certified;
-    ``secret_of`` makes the secret of one's own private job. A unit that cannot
-    be run is no error: ``fault`` tells it, and ``volunteer`` what a volunteer would do about it
-    (it ``votes``, ``fails`` the unit, or ``releases`` it to others). Raises :class:`P2pfleetError`
-    when there is no such unit, a blob cannot be had, or the sandbox is too weak for the job.
+    A failed execution raises nothing: ``fault`` describes it, and ``volunteer`` says whether a
+    volunteer ``votes``, ``fails`` the unit or ``releases`` it to others.
+
+    Args:
+        consent: What the node may run.
+        own: Whether this node published the job.
+        decided: Returns a unit's locally known state and its certified digest.
+        secret_of: Derives the secret of a private own job.
+
+    Raises:
+        P2pfleetError: The item does not exist, a blob is unavailable, or the sandbox is too weak
+            for the job.
     """
     _check_may_run(consent, manifest, own)
-    model, data, lock, options = await _blobs(job, manifest, number, packs, fetch, secret_of)
+    model, data, cipher, options = await _blobs(job, manifest, number, packs, fetch, secret_of)
     state, certified = await decided(options.unit_of(number))
     if options.batch:
         if certified is not None:
             state, certified = await trio.to_thread.run_sync(
-                _certified_item, packs, certified, state, lock, options, number
+                _certified_item, packs, certified, state, cipher, options, number
             )
-        lock = None  # only whole batches are encrypted
+        cipher = None  # only whole batches are encrypted
     report: dict[str, Any] = {
         "job": job.hex(),
         "name": manifest.name,
@@ -118,7 +123,7 @@ async def run_unit(
         report["fault"] = {"kind": fault.kind, "reason": fault.reason}
         report["volunteer"] = "releases" if fault.kind in RELEASED_FAULTS else "fails"
         return report
-    voted = execution.outputs if lock is None else lock.seal("output", execution.outputs)
+    voted = execution.outputs if cipher is None else cipher.seal("output", execution.outputs)
     digest = digest_of(voted)
     report["outputs"] = await trio.to_thread.run_sync(_tensors, execution.outputs)
     report["output_bytes"] = len(voted)
@@ -131,13 +136,18 @@ async def run_unit(
 
 
 def _certified_item(
-    packs: Packs, batch: Digest, state: str, lock: UnitCipher | None, options: RunOptions, item: int
+    packs: Packs,
+    batch: Digest,
+    state: str,
+    cipher: UnitCipher | None,
+    options: RunOptions,
+    item: int,
 ) -> tuple[str, Digest | None]:
     """Return an item's state and digest by its batch's certified output, if that is here."""
     span = options.items_of(options.unit_of(item))
     try:
         data = packs.read(cid_from_sha256(batch))
-        items = decode_batch(data if lock is None else lock.open("output", data), len(span))
+        items = decode_batch(data if cipher is None else cipher.open("output", data), len(span))
     except (KeyError, Malformed):
         return state, None
     found = items[item - span.start]
@@ -147,7 +157,7 @@ def _certified_item(
 
 
 def _check_may_run(consent: Consent, manifest: Manifest, own: bool) -> None:
-    """What is too dangerous for a volunteer is so for a curious owner, too; one's own is not."""
+    """Apply a volunteer's safety rules to another publisher's job; own jobs are exempt."""
     if own:
         return
     requirement = consent.requirement
@@ -163,7 +173,7 @@ def _check_may_run(consent: Consent, manifest: Manifest, own: bool) -> None:
 
 
 def decided_unit(store: Store, job: JobId, number: int) -> tuple[str, Digest | None]:
-    """State and certified digest of a unit as the ledger has them. Blocks; call it in a thread."""
+    """Read a unit's state and certified digest from the store. Blocks."""
     for _, state, detail in store.units_among(job, [number]):
         if state == "failed" or not detail:
             return state, None
@@ -173,7 +183,7 @@ def decided_unit(store: Store, job: JobId, number: int) -> tuple[str, Digest | N
 
 
 def limits_view(asked: Limits, most: Limits) -> dict[str, dict[str, float]]:
-    """What the job asks for, what the owner grants, and what applies: MiB, seconds, MiB."""
+    """List each limit as the job asks for it, as the owner grants it, and as it applies."""
 
     def row(job: int, owner: int, unit: int) -> dict[str, float]:
         return {"job": job / unit, "owner": owner / unit, "applied": min(job, owner) / unit}
@@ -202,7 +212,7 @@ async def _blobs(
     fetch: FetchBlob,
     secret_of: SecretOf | None,
 ) -> tuple[bytes, bytes, UnitCipher | None, RunOptions]:
-    """The model, the item's input bundle, the lock of a private job's unit, and the options."""
+    """Fetch the model and the item's input; also return a private unit's cipher and the options."""
     table = BlobRef(manifest.table, 0, manifest.table_bytes, cid_sha256(manifest.table))
     model = BlobRef(manifest.model, 0, manifest.model_bytes, cid_sha256(manifest.model))
     what = "unit table"
@@ -217,7 +227,7 @@ async def _blobs(
                 f"The job has no unit {number}: they are numbered from 0 to {count - 1}.",
                 f"See `p2pfleet job show {job.hex()[:12]}`.",
             )
-        lock = None
+        cipher = None
         if isinstance(units, PrivateTable):
             if secret_of is None:
                 raise usage_error(
@@ -225,7 +235,7 @@ async def _blobs(
                     "at one.",
                     "A volunteer gets a unit's key only while it has a claim on the unit.",
                 )
-            lock = JobCipher(secret_of(manifest.salt), manifest.salt).unit(unit)
+            cipher = JobCipher(secret_of(manifest.salt), manifest.salt).unit(unit)
         what = "model"
         for ref in (model, *(blob.ref for blob in options.weights)):
             await fetch(ref)
@@ -233,12 +243,12 @@ async def _blobs(
         what = f"input of unit {number}"
         inputs = Inputs(job, units, packs, lambda _, ref, __: fetch(ref))
         found = await inputs.fetch(unit, ())
-        if lock is not None:
-            found = lock.open("input", found)
+        if cipher is not None:
+            found = cipher.open("input", found)
         if options.batch:
             span = options.items_of(unit)
             found = decode_inputs(found, len(span))[number - span.start]
-        return data, found, lock, options
+        return data, found, cipher, options
     except BlobNotFound as error:
         raise P2pfleetError(
             f"The {what} is not stored here and cannot be fetched: {error}.",
@@ -257,8 +267,10 @@ async def _blobs(
 
 
 def _tensors(bundle: bytes) -> list[dict[str, Any]]:
-    """What is in a bundle, with the first values of each tensor. A publisher's inputs may not even
-    be a bundle; then there is nothing to show, and the child says what is wrong with them."""
+    """Describe a bundle's tensors, with their first values.
+
+    A malformed input gives an empty list; the child then reports what is wrong with it.
+    """
     try:
         tensors = decode_bundle(bundle, len(bundle))
     except Malformed:
@@ -276,7 +288,7 @@ def _tensors(bundle: bytes) -> list[dict[str, Any]]:
 
 
 def _first_values(tensor: Tensor) -> list[Any]:
-    """Numbers, and in words those that JSON has no number for."""
+    """Return the first elements, with NaN and infinities as strings, which JSON needs."""
     size = ITEM_BYTES[tensor.dtype]
     count = min(FIRST_VALUES, len(tensor.data) // size)
     values = struct.unpack(f"<{count}{_FORMATS[tensor.dtype]}", tensor.data[: count * size])

@@ -54,10 +54,10 @@ class WarmChildFault(ExecutionFault):
 
 
 class WorkerPool:
-    """Lends children to units, publishers in ``turns``; ends those that nobody will want again.
+    """Lends children to calls in ``fair_share`` order, and kills those no longer needed.
 
-    With ``memory_bytes``, the memory limits of all children add up to no more, unless there is
-    only one.
+    With ``memory_bytes``, the memory limits of all children add up to no more, unless there is only
+    one.
     """
 
     def __init__(
@@ -65,14 +65,14 @@ class WorkerPool:
         sandbox: Sandbox,
         slots: int,
         governor: Governor,
-        turns: FairShare | None = None,
+        fair_share: FairShare | None = None,
         memory_bytes: int | None = None,
     ) -> None:
         self._memory_bytes = memory_bytes
         self._lent_bytes = 0
         self._sandbox = sandbox
         self._governor = governor
-        self._slots = Slots(max(1, slots), turns or FairShare(), self._warm)
+        self._slots = Slots(max(1, slots), fair_share or FairShare(), self._warm)
         self.slots = max(1, slots)
         self._idle: list[_Idle] = []
         self._ended: set[JobId] = set()
@@ -100,17 +100,20 @@ class WorkerPool:
         shared: Cid | None = None,
         ramp: Ramp | None = None,
     ) -> AsyncIterator[SandboxJob]:
-        """A child with the job's model loaded, for one call. Raises ExecutionFault.
+        """Lend a child with the job's model loaded, for one call. Raises ExecutionFault.
 
-        A child goes back to the pool only if the unit went well; every fault and every
-        cancellation ends it. With ``new``, the child has run nothing before. With ``shared``,
-        the model's name, it may come from, and go on to, another job of the publisher. With
-        ``ramp``, the call first waits for its turn there.
+        The child returns to the pool after a success or an ``input`` or ``output`` fault. Any other
+        fault or a cancellation kills it.
+
+        Args:
+            new: Lend a child that has run nothing yet.
+            shared: The model's id, if the publisher's other jobs may use the same child.
+            ramp: A further limit on the job's concurrent calls.
         """
         same = msgspec.structs.replace(options, batch=0, items=0)
         loaded = None if shared is None else Loaded(publisher, shared, limits, same)
         async with (
-            nullcontext() if ramp is None else ramp.turn(),
+            nullcontext() if ramp is None else ramp.admit(),
             self._room(publisher, job, limits) as slot,
         ):
             idle = self._take(job, loaded)
@@ -190,9 +193,9 @@ class WorkerPool:
         return None
 
     def set_paused(self, paused: bool) -> None:
-        """Freeze what runs and start nothing more, or let it go on.
+        """Freeze the running children and start no more, or resume.
 
-        Whoever shares the governor has to be told as well.
+        Any other pool that shares the governor must be paused too.
         """
         if paused != self._go.is_set():
             return
@@ -221,7 +224,7 @@ class WorkerPool:
         return job in self._ended
 
     def close(self) -> None:
-        """Kill everything."""
+        """Kill all children."""
         for _, child in self._busy.values():
             child.kill()
         for idle in self._idle:

@@ -62,11 +62,11 @@ LOCAL_TIME_S = 30.0
 """Seconds between decisions while the policy depends on local time, which can be changed."""
 RECENT = 64
 RESTART_S = 60.0
-"""How long a source that failed in a way that nobody foresaw is left alone."""
+"""Seconds before a source that raised an unexpected exception is restarted."""
 
 
-class Turn(msgspec.Struct, frozen=True):
-    """From ``utc_ms`` (by the policy's clock) on, this was decided."""
+class DecisionRecord(msgspec.Struct, frozen=True):
+    """A decision that holds from ``utc_ms`` on the policy's clock."""
 
     utc_ms: int
     action: Action
@@ -75,39 +75,44 @@ class Turn(msgspec.Struct, frozen=True):
 
 
 class Actuator(Protocol):
-    """What the controller moves itself: the executor."""
+    """The part of the executor that the controller drives directly, without the core."""
 
     def act(self, effect: SetPaused) -> None:
-        """Freeze, thaw or end children, at once."""
+        """Freeze, thaw or kill children immediately."""
         ...
 
     def set_share(self, percent: int) -> None:
-        """Let children compute so much of the time."""
+        """Let children compute ``percent`` of the time."""
         ...
 
 
 class Recording(Listener, Protocol):
-    """Writes down what is heard."""
+    """Records the readings of all sources."""
 
     async def run(self) -> None:
-        """Until cancelled; what is left is written then."""
+        """Write until cancelled, then flush."""
         ...
 
 
 class Reporting(Protocol):
-    """Something outside that can be lost."""
+    """An external connection whose health is shown to the owner."""
 
     @property
     def state(self) -> SourceState:
-        """How it is doing now."""
+        """The connection's current health."""
         ...
 
 
 class PowerController:
-    """``tell`` takes a changed permission to the core; ``units`` counts what is under way.
+    """Applies the energy policy to the readings of ``sources`` and the owner's orders.
 
-    ``clock`` is the policy's: ``rate`` times as fast as real time where a recorded day is replayed,
-    else the node's own. ``node_clock`` is that of the core. ``heard`` is told all that sources say.
+    Args:
+        clock: The policy's clock. In a replay it runs ``rate`` times as fast as real time.
+        tell: Passes a changed permission to the core.
+        units: Counts the units in progress.
+        book: Stores the owner's order and the energy used.
+        node_clock: The core's clock, if it is not ``clock``.
+        heard: Receives a copy of every reading.
     """
 
     def __init__(
@@ -130,7 +135,7 @@ class PowerController:
         self.decision = Decision("run", 100, Reason("free"), True)
         self.order = Order()
         self._sources = list(sources)
-        self._ears = [_SensorListener(self, heard) for _ in sources]
+        self._listeners = [_SensorListener(self, heard) for _ in sources]
         self._recording = heard
         self._clock = clock
         self._node_clock = node_clock or clock
@@ -145,20 +150,22 @@ class PowerController:
         self._share_pct = 100
         self._saved = Kept()
         self._saved_at: int | None = None
-        self.recent: deque[Turn] = deque(maxlen=RECENT)
+        self.recent: deque[DecisionRecord] = deque(maxlen=RECENT)
         self._dirty = trio.Event()
         self.decided = trio.Event()
         self.house: Reporting | None = None
-        self._listeners: trio.Nursery | None = None
+        self._nursery: trio.Nursery | None = None
 
     @property
     def sources(self) -> list[SourceState]:
-        """How each source is doing, and the one to whom the node itself is told."""
+        """The state of each source, followed by that of the Home Assistant device, if any."""
         situation, verdicts = self._judged()
         lacking = verdicts if self.decision.reason.code in ("stale", "unheard") else ()
         found = [
-            source_report(source.state, ear.reports, ear.told, situation, verdicts, lacking)
-            for source, ear in zip(self._sources, self._ears, strict=True)
+            source_report(
+                source.state, listener.reports, listener.prices, situation, verdicts, lacking
+            )
+            for source, listener in zip(self._sources, self._listeners, strict=True)
         ]
         return found if self.house is None else [*found, self.house.state]
 
@@ -186,10 +193,10 @@ class PowerController:
 
     def _plan(self, clock: LocalClock) -> Plan | None:
         weekly = next_departure(self._departures, clock, PLAN_LAPSES_MS)
-        return first_trip(weekly, *(ear.plan_told for ear in self._ears))
+        return first_trip(weekly, *(listener.trip for listener in self._listeners))
 
     def heard_s(self) -> dict[str, float]:
-        """Each sensor that has said something, and how many seconds ago that was confirmed last."""
+        """Return the seconds since each reporting sensor was last confirmed."""
         readings = Readings(self.sensors, 0, self.now())
         silent = {name: readings.silent_ms((name,)) for name in KINDS}
         return {name: each / 1000 for name, each in silent.items() if each is not None}
@@ -215,7 +222,7 @@ class PowerController:
         return found
 
     def circumstances(self) -> Circumstances:
-        """Where energy comes from now, as far as it is known."""
+        """Return what is known about the current source of energy."""
         return circumstances(
             self.sensors,
             self._tariff(),
@@ -226,33 +233,35 @@ class PowerController:
         )
 
     def _tariff(self) -> Tariff:
-        """Prices of the first source that tells any, and carbon of the first that tells that."""
-        tariffs = [ear.told for ear in self._ears]
+        """Merge tariffs: prices and carbon each come from the first source that has them."""
+        tariffs = [listener.prices for listener in self._listeners]
         price = next((tariff.price for tariff in tariffs if tariff.price), ())
         carbon = next((tariff.carbon for tariff in tariffs if tariff.carbon), ())
         return Tariff(price, carbon)
 
-    # ---- in ----------------------------------------------------------------------------------
+    # ---- input --------------------------------------------------------------------------------
 
-    def others_tell(self, ear: _SensorListener, source: Source) -> bool:
-        """Whether anybody but the source behind ``ear`` tells of the car, or of the house."""
-        return any(other.of(source) for other in self._ears if other is not ear)
+    def others_report(self, listener: _SensorListener, source: Source) -> bool:
+        """Whether any other listener has readings of ``source``, such as the car."""
+        return any(other.of(source) for other in self._listeners if other is not listener)
 
-    def stir(self) -> None:
-        """Something has changed: decide anew, soon."""
+    def mark_dirty(self) -> None:
+        """Schedule a new decision."""
         self._dirty.set()
 
     def now(self) -> Millis:
-        """By the policy's clock."""
+        """Read the policy's monotonic clock."""
         return Millis(self._clock.monotonic_ms())
 
     async def take_order(self, kind: str, for_ms: int | None = None) -> Decision:
-        """What a person says: ``auto``, ``pause`` or ``finish``, for so long or until further
-        notice. When this returns it is on disk and obeyed; returns what is decided now."""
+        """Apply and save the owner's order, and return the new decision.
+
+        ``kind`` is ``auto``, ``pause`` or ``finish``. It holds for ``for_ms``, or until the next.
+        """
         until_ms = None if for_ms is None else self._clock.wall_ms() + for_ms
         self.order = msgspec.convert({"kind": kind, "until_ms": until_ms}, Order)
         await self._decide()
-        self.stir()  # the loop waits for a deadline that may be an earlier one now
+        self.mark_dirty()  # the loop's next deadline may be earlier now
         await self._save()
         return self.decision
 
@@ -260,21 +269,21 @@ class PowerController:
         self, preferences: Preferences, departures: Sequence[Departure], added: Sequence[Telemetry]
     ) -> None:
         """Obey new preferences from now on, and start the sources that they need in addition."""
-        assert self._listeners is not None, "the controller runs"
+        assert self._nursery is not None, "the controller runs"
         self.preferences, self._departures = preferences, tuple(departures)
         for source in added:
             self._sources.append(source)
-            self._ears.append(_SensorListener(self, self._recording))
-            self._listeners.start_soon(_listen, source, self._ears[-1])
-        # The dwell damps sensors. The owner's own change takes effect at once.
+            self._listeners.append(_SensorListener(self, self._recording))
+            self._nursery.start_soon(_listen, source, self._listeners[-1])
+        # The dwell time only damps sensors: the owner's own change takes effect at once.
         self._energy.recent, self._energy.action, self._share_pct = [], None, 0
         await self._decide()
-        self.stir()
+        self.mark_dirty()
 
     # ---- the loop ----------------------------------------------------------------------------
 
     async def load(self) -> None:
-        """Remember the order and the use of before. Raises :class:`P2pfleetError`."""
+        """Restore the owner's order and the energy used. Raises :class:`P2pfleetError`."""
         kept = await trio.to_thread.run_sync(self._book.load)
         self.order, self._energy, self._saved = kept.order, Energy(used=kept.used), kept
         self._saved_at = self.now()
@@ -283,9 +292,9 @@ class PowerController:
         """Decide, and listen to all sources, until cancelled."""
         await self._decide()
         async with trio.open_nursery() as nursery:
-            self._listeners = nursery
-            for source, ear in zip(self._sources, self._ears, strict=True):
-                nursery.start_soon(_listen, source, ear)
+            self._nursery = nursery
+            for source, listener in zip(self._sources, self._listeners, strict=True):
+                nursery.start_soon(_listen, source, listener)
             if self._recording is not None:
                 nursery.start_soon(self._recording.run)
             task_status.started()
@@ -303,7 +312,7 @@ class PowerController:
         seconds = math.inf
         if deadline is not None:
             seconds = max(0, deadline - self.now()) / 1000 / self._rate
-        if self.decision.reason.code == "finishing":  # what runs ends without a word to us
+        if self.decision.reason.code == "finishing":  # nothing signals the end of a unit
             seconds = min(seconds, FINISHING_S)
         if self.preferences.windows or self._departures:
             seconds = min(seconds, LOCAL_TIME_S)
@@ -336,12 +345,12 @@ class PowerController:
         await self._obey(permission(self.decision, ends_at), self.decision.share_pct)
 
     def _note(self, utc_ms: int) -> None:
-        """Remember what was decided, if it is anything new."""
+        """Append the decision to ``recent`` if it differs from the last."""
         made = self.decision
         new = made.action, made.share_pct, made.reason.code
         last = self.recent[-1] if self.recent else None
         if last is None or (last.action, last.share_pct, last.code) != new:
-            self.recent.append(Turn(utc_ms, *new))
+            self.recent.append(DecisionRecord(utc_ms, *new))
 
     async def _obey(self, allowed: Permission, share_pct: int) -> None:
         before = self._permission
@@ -367,18 +376,17 @@ class PowerController:
 
 
 class _SensorListener:
-    """What one source says goes through one of these. ``reports`` has its last word on each
-    sensor."""
+    """Receives the readings of one source. ``reports`` holds the last for each sensor."""
 
     def __init__(self, controller: PowerController, heard: Listener | None) -> None:
         self._controller = controller
         self._heard = heard
         self.reports: dict[str, Report] = {}
-        self.told = Tariff()
-        self.plan_told: Plan | None = None
+        self.prices = Tariff()
+        self.trip: Plan | None = None
 
     def say(self, name: str, value: float | bool | None, *, fresh: bool = True) -> None:
-        """One sensor."""
+        """Record a sensor's value."""
         controller = self._controller
         before, now = controller.sensors, controller.now()
         last = self.reports.get(name)
@@ -391,14 +399,17 @@ class _SensorListener:
         self.reports[name] = Report(value, now if fresh else None)
         controller.sensors = (hear if fresh else recall)(before, name, value, now)
         if controller.sensors is not before:
-            controller.stir()
+            controller.mark_dirty()
         if self._heard is not None:
             self._heard.say(name, value, fresh=fresh)
 
     def alive(self, source: Source) -> None:
-        """A sign of life. It holds for what this source said: where another one tells of the same
-        car or house, that one may be lost, and what it had said has to grow stale."""
-        if self._controller.others_tell(self, source):
+        """Handle a heartbeat, which confirms this source's readings.
+
+        If another source reports on the same car or house, it may be lost, so its readings must
+        still go stale.
+        """
+        if self._controller.others_report(self, source):
             for name, value in self.of(source).items():
                 self.say(name, value)
             return
@@ -409,12 +420,12 @@ class _SensorListener:
             controller.sensors = msgspec.structs.replace(controller.sensors, car_alive_at=now)
         elif source == "house":
             controller.sensors = msgspec.structs.replace(controller.sensors, house_alive_at=now)
-        controller.stir()
+        controller.mark_dirty()
         if self._heard is not None:
             self._heard.alive(source)
 
     def of(self, source: Source) -> dict[str, float | bool]:
-        """What it knows of the car, the house or the machine."""
+        """Return this source's values for the car, the house or the machine."""
         return {
             name: report.value
             for name, report in self.reports.items()
@@ -422,33 +433,35 @@ class _SensorListener:
         }
 
     def tariff(self, tariff: Tariff) -> None:
-        """Prices to come."""
-        self.told = tariff
-        self._controller.stir()
+        """Record future prices and carbon intensities."""
+        self.prices = tariff
+        self._controller.mark_dirty()
         if self._heard is not None:
             self._heard.tariff(tariff)
 
     def plan(self, plan: Plan | None) -> None:
-        """The next trip."""
-        self.plan_told = plan
-        self._controller.stir()
+        """Record the next trip."""
+        self.trip = plan
+        self._controller.mark_dirty()
         if self._heard is not None:
             self._heard.plan(plan)
 
 
-async def _listen(source: Telemetry, ear: _SensorListener) -> None:
-    """A source that fails falls silent, and what it had said grows stale: the node pauses until the
-    source, begun anew, speaks again."""
+async def _listen(source: Telemetry, listener: _SensorListener) -> None:
+    """Run a source, and restart it after a failure.
+
+    Meanwhile its readings go stale, which pauses a node that depends on them.
+    """
     while True:
         try:
-            await source.run(ear)
+            await source.run(listener)
         except Exception:
             log.exception("unexpected error in the telemetry source %s", source.state.name)
         await trio.sleep(RESTART_S)
 
 
 def _same(one: Permission, other: Permission) -> bool:
-    """Whether nothing has changed that the core has to hear of: that time passes is not news."""
+    """Whether two permissions are equal, ignoring a drift of under a second in ``ends_at``."""
     if (one.ends_at is None) != (other.ends_at is None):
         return False
     near = one.ends_at is None or other.ends_at is None or abs(one.ends_at - other.ends_at) < 1_000

@@ -37,19 +37,16 @@ WAITING_MAX: Final = 8192
 FORGET_EVERY: Final = 50_000
 
 Around = Callable[[], Circumstances]
-"""How things stand now; cheap, called in the main thread."""
+"""Returns the current source of energy. It must be cheap: the main thread calls it."""
 
 
 def local_day(wall_ms: int) -> int:
-    """The date on this machine's calendar, as days since 1970."""
+    """Return the local date as days since 1970."""
     return (wall_ms // 1000 + time.localtime(wall_ms // 1000).tm_gmtoff) // 86_400
 
 
 class Metering:
-    """Who uses energy, and where it is written down; :meth:`run` must be running.
-
-    ``around`` tells how things stand.
-    """
+    """Attributes metered energy to units and stores it. :meth:`run` must be running."""
 
     def __init__(
         self,
@@ -68,83 +65,91 @@ class Metering:
         self._around = around
         self._disk = disk or DiskWatch()
         self._accounts = Accounts()
-        self._looking = trio.Lock()
+        self._sampling = trio.Lock()
         self._changed = trio.Event()
         self._waiting: dict[tuple[int, str, str, JobId | None, int | None], Entry] = {}
-        self._looked_at = 0.0
+        self._sampled_at = 0.0
         self._day: int | None = None
         self._added = 0
         self._total_uj = 0
         self._own_w = 0.0
         self._failed = False
 
-    # ---- what units tell ---------------------------------------------------------------------
+    # ---- input from the executor --------------------------------------------------------------
 
     def began(self, job: JobId, unit: int) -> int:
-        """A unit begins to compute; returns what to name this run by. Cheap, never raises."""
+        """Record that a unit starts computing, and return the run's id. Cheap; never raises."""
         if not self._accounts.busy:
             self._changed.set()
         return self._accounts.began(job, unit, self._now())
 
     def ended(self, run: int, cpu_us: int | None) -> None:
-        """A run has ended: with an output after ``cpu_us`` of processor time, or without."""
+        """Record the end of a run. ``cpu_us`` is ``None`` if it gave no output."""
         self._accounts.ended(run, cpu_us, self._now())
         if self._accounts.full:
             self._changed.set()
 
     @property
     def meter(self) -> MeterState:
-        """By which method was metered last."""
+        """The meter's state, with the method of its last sample."""
         return self._meter.state
 
-    # ---- what the policy asks ----------------------------------------------------------------
+    # ---- output to the energy policy ----------------------------------------------------------
 
     @property
     def own_power_w(self) -> float:
-        """What this node drew between the last two looks, with what it kept awake."""
+        """This node's power between the last two samples, including what it kept awake."""
         return self._own_w
 
     @property
     def own_energy_kwh(self) -> float | None:
-        """What this node has used since it started, with what it kept awake; ``None`` while it
-        cannot be metered, for a count that stands still would never reach the owner's cap."""
+        """This node's energy since its start, including what it kept awake.
+
+        It is ``None`` while metering fails, because a frozen total would never reach the owner's
+        cap.
+        """
         return None if self._failed else self._total_uj / UJ_A_KWH
 
-    # ---- looking -----------------------------------------------------------------------------
+    # ---- sampling -----------------------------------------------------------------------------
 
     async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
-        """Meter until cancelled, and once more then."""
-        self._looked_at = trio.current_time()
+        """Sample until cancelled, and once more at the end."""
+        self._sampled_at = trio.current_time()
         task_status.started()
         try:
             while True:
                 every_s = self._config.tick_s if self._accounts.busy else IDLE_S
-                with trio.move_on_at(self._looked_at + every_s):
+                with trio.move_on_at(self._sampled_at + every_s):
                     await self._changed.wait()
                 self._changed = trio.Event()
-                due = trio.current_time() >= self._looked_at + self._config.tick_s
+                due = trio.current_time() >= self._sampled_at + self._config.tick_s
                 if due or self._accounts.full:
-                    await self.look(must=self._accounts.full)
+                    await self.sample(must=self._accounts.full)
         finally:
             with trio.move_on_after(STOP_S, shield=True):
-                await self.look(must=True)
+                await self.sample(must=True)
 
-    async def look(self, *, must: bool = False) -> None:
-        """Bill what was used since the last look, durably; with an external meter perhaps later,
-        unless it ``must``. Logs what goes wrong, raises nothing."""
-        async with self._looking:
-            await self._look(must)
+    async def sample(self, *, must: bool = False) -> None:
+        """Take a sample and store the energy used since the last. Errors are logged, not raised.
+
+        Without ``must``, an external meter may defer the sample until its next step.
+        """
+        async with self._sampling:
+            await self._sample(must)
 
     async def spent(self, job: JobId) -> tuple[int, bool]:
-        """How much energy the units of a job took so far (microjoules), and whether all of it was
-        measured. Raises :class:`P2pfleetError` when the ledger cannot be read."""
-        await self.look(must=True)
+        """Return a job's microjoules so far, and whether all of them were measured.
+
+        Raises:
+            P2pfleetError: The ledger cannot be read.
+        """
+        await self.sample(must=True)
         rows = await trio.to_thread.run_sync(self._ledger.jobs, 0, job)
         measured = all(row.method in MEASURED for row in rows)
         return sum(row.amount.energy_uj for row in rows), measured
 
-    async def _look(self, must: bool) -> None:
-        self._looked_at = trio.current_time()
+    async def _sample(self, must: bool) -> None:
+        self._sampled_at = trio.current_time()
         counted = False
         try:
             interval = await trio.to_thread.run_sync(lambda: self._meter.take(must=must))
@@ -169,7 +174,7 @@ class Metering:
         used_uj = 0
         for entry in entries:
             used_uj += entry.amount.energy_uj
-            # While the disk takes nothing the units' own rows are given up, but no energy.
+            # If the disk fails for long, merge the per-unit rows; the totals stay right.
             unit = entry.unit if len(self._waiting) < WAITING_MAX else None
             key = day, entry.kind, entry.method, entry.job, unit
             known = self._waiting.get(key)

@@ -95,7 +95,7 @@ class Garage:
             self.publish(MARK, "x", False)  # the broker keeps the order of one client's messages
             await self.marked.wait()
             self.telemetry._hearing.present()  # the broker answers its pings
-            self.controller.stir()
+            self.controller.mark_dirty()
             await self.controller.decided.wait()
             codes.add(self.code)
         return codes

@@ -184,7 +184,7 @@ async def test_a_pause_does_not_hold_up_the_audits_of_own_jobs(packs: FilePacks)
 
 @guarded()
 async def test_a_liar_does_not_lie_to_itself(packs: FilePacks) -> None:
-    async with bench(packs, twist=lambda output: output[::-1]) as there:
+    async with bench(packs, falsify=lambda output: output[::-1]) as there:
         await there.open(job_of(packs, b"abc", publisher=ME), OWN_JOB)
         await there.open(job_of(packs, b"abc"))
         there.act(Execute(OWN_JOB, 0, ()))
@@ -210,16 +210,16 @@ async def test_an_output_is_nobodys_until_the_core_has_taken_it_in(packs: FilePa
 
         there.carry_out = slow
         await there.open(job_of(packs, INPUT))
-        assert not there.executor.is_untold(cid)
+        assert not there.executor.is_unregistered(cid)
         there.act(Execute(JOB, 0, ()))
         await taking.wait()
         assert packs.has(cid)
-        assert there.executor.is_untold(cid)
-        assert not there.executor.is_untold(cid_of(b"something else"))
+        assert there.executor.is_unregistered(cid)
+        assert not there.executor.is_unregistered(cid_of(b"something else"))
         taken.set()
         await there.next(UnitExecuted)
         await trio.testing.wait_all_tasks_blocked()
-        assert not there.executor.is_untold(cid)
+        assert not there.executor.is_unregistered(cid)
 
 
 @guarded()
@@ -235,7 +235,7 @@ async def test_nobody_can_name_the_file_in_which_outputs_lie(
         return add_pack(members, owner)
 
     monkeypatch.setattr(packs, "add_pack", noted)
-    async with bench(packs, twist=_doubled) as there:
+    async with bench(packs, falsify=_doubled) as there:
         await there.open(job_of(packs, *inputs))
         for unit in range(3):
             there.act(Execute(JOB, unit, ()))
@@ -269,7 +269,7 @@ async def test_an_output_that_cannot_be_kept_is_the_units_bad_luck(
     def broken(members: object, owner: bytes) -> object:
         raise failure
 
-    async with bench(packs, twist=_doubled) as there:
+    async with bench(packs, falsify=_doubled) as there:
         await there.open(job_of(packs, INPUT))
         with monkeypatch.context() as patch:
             patch.setattr(packs, "add_pack", broken)
@@ -278,6 +278,6 @@ async def test_an_output_that_cannot_be_kept_is_the_units_bad_luck(
         assert (event.job, event.unit) == (JOB, 0)
         assert str(failure.args[0])[:8] in event.reason
         await trio.testing.wait_all_tasks_blocked()
-        assert not there.executor.is_untold(cid_of(INPUT * 2))
+        assert not there.executor.is_unregistered(cid_of(INPUT * 2))
         there.act(Execute(JOB, 0, ()))
         await there.next(UnitExecuted)

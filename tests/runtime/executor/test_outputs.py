@@ -365,7 +365,7 @@ async def test_only_a_few_threads_read_at_a_time(
 
     def watched(cid: Cid) -> bytes:
         nonlocal busiest
-        busiest = max(busiest, there.executor._kept.readers.borrowed_tokens)
+        busiest = max(busiest, there.executor._outputs.readers.borrowed_tokens)
         return OWN
 
     monkeypatch.setattr(packs, "read_each", partial(map, watched))

@@ -53,7 +53,7 @@ def test_nobody_pays_for_the_time_in_which_children_stand_still() -> None:
             await trio.sleep(8 * 3600)
             slots.set_paused(False)
             await trio.sleep(1)
-        assert slots.turns.accounts[PAULA].used_ms == pytest.approx(2_000)
+        assert slots.fair_share.accounts[PAULA].used_ms == pytest.approx(2_000)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
@@ -78,7 +78,7 @@ def test_whoever_gives_up_waiting_takes_no_slot_with_it() -> None:
                 await serve(3)
         await serve(4)
         assert served == [2, 4]
-        assert not slots.turns._here
+        assert not slots.fair_share._here
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 

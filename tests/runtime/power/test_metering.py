@@ -151,11 +151,11 @@ def test_what_the_disk_does_not_take_is_kept_until_it_does(world: World) -> None
     async def play(world: World) -> None:
         world.ledger.failure = DiskTrouble("full", "free some", "full")
         world.metering.ended(world.metering.began(JOB, 1), 500_000)
-        await world.metering.look()
-        await world.metering.look()
+        await world.metering.sample()
+        await world.metering.sample()
         assert world.ledger.lines == []
         world.ledger.failure = None
-        await world.metering.look()
+        await world.metering.sample()
         assert (world.ledger.units(), world.ledger.joules()) == (1, 30.0)
 
     played(play, world)
@@ -167,9 +167,9 @@ def test_of_too_much_that_waits_the_detail_is_given_up_and_no_energy(world: Worl
         count = WAITING_MAX + 100
         for unit in range(count):
             world.metering.ended(world.metering.began(JOB, unit), 1)
-        await world.metering.look()
+        await world.metering.sample()
         world.ledger.failure = None
-        await world.metering.look()
+        await world.metering.sample()
         assert (world.ledger.units(), world.ledger.joules()) == (count, 20.0)
         assert len(world.ledger.lines) <= WAITING_MAX + 2
 
@@ -180,12 +180,12 @@ def test_of_too_much_that_waits_the_detail_is_given_up_and_no_energy(world: Worl
 def test_what_fails_stops_nothing(world: World, where: str) -> None:
     async def play(world: World) -> None:
         getattr(world, where).failure = ValueError("nobody foresaw this")
-        await world.metering.look()
+        await world.metering.sample()
         getattr(world, where).failure = P2pfleetError("no", "try")
-        await world.metering.look()
+        await world.metering.sample()
         getattr(world, where).failure = None
         before = len(world.ledger.lines)
-        await world.metering.look()
+        await world.metering.sample()
         assert len(world.ledger.lines) > before
 
     played(play, world)
@@ -193,14 +193,14 @@ def test_what_fails_stops_nothing(world: World, where: str) -> None:
 
 def test_while_nothing_can_be_metered_nobody_is_told_that_nothing_is_used(world: World) -> None:
     async def play(world: World) -> None:
-        await world.metering.look()
+        await world.metering.sample()
         assert world.metering.own_energy_kwh == pytest.approx(10 / 3.6e6)
         world.meter.failure = ValueError("nobody foresaw this")
-        await world.metering.look()
+        await world.metering.sample()
         assert world.metering.own_energy_kwh is None
         world.meter.failure = None
         world.ledger.failure = ValueError("nor this, but what was used is known")
-        await world.metering.look()
+        await world.metering.sample()
         assert world.metering.own_energy_kwh == pytest.approx(20 / 3.6e6)
 
     played(play, world)
@@ -211,7 +211,7 @@ def test_two_who_look_at_once_write_everything_once(world: World) -> None:
         world.metering.ended(world.metering.began(JOB, 1), 500_000)
         async with trio.open_nursery() as nursery:
             for _ in range(3):
-                nursery.start_soon(world.metering.look)
+                nursery.start_soon(world.metering.sample)
         assert (world.ledger.units(), world.ledger.joules()) == (1, 30.0)
 
     played(play, world)
@@ -219,10 +219,10 @@ def test_two_who_look_at_once_write_everything_once(world: World) -> None:
 
 def test_a_new_day_is_another_row_and_a_reason_to_forget(world: World) -> None:
     async def play(world: World) -> None:
-        await world.metering.look()
+        await world.metering.sample()
         world.wall_ms += DAY_MS // 2
-        await world.metering.look()
-        await world.metering.look()
+        await world.metering.sample()
+        await world.metering.sample()
         assert [day for day, _ in world.ledger.lines] == [20_000, 20_001, 20_001]
         assert world.ledger.forgotten == [20_000, 20_001]
 
@@ -242,8 +242,8 @@ def test_a_day_is_one_of_the_calendar_on_the_wall(utc: None) -> None:
 def test_the_policy_is_told_what_the_node_draws(world: World) -> None:
     async def play(world: World) -> None:
         assert (world.metering.own_power_w, world.metering.own_energy_kwh) == (0.0, 0.0)
-        await world.metering.look()
-        await world.metering.look()
+        await world.metering.sample()
+        await world.metering.sample()
         assert world.metering.own_power_w == 2.0
         assert world.metering.own_energy_kwh == pytest.approx(20 / 3.6e6)
 
@@ -279,7 +279,7 @@ def test_units_are_on_account_from_their_start_to_their_end(world: World, packs:
             found.act(Withdraw(JOB, (2,), kill=True))
             await trio.testing.wait_all_tasks_blocked()
         assert not world.metering._accounts._running
-        await world.metering.look()
+        await world.metering.sample()
         units = {entry.unit: entry.amount.units for _, entry in world.ledger.lines if entry.job}
         assert units == {0: 1, 2: 0}
 
