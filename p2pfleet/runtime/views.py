@@ -301,6 +301,7 @@ def sandbox_view(report: SandboxReport) -> dict[str, Any]:
         "grade": report.capability.grade,
         "reason": report.reason,
         "advice": report.advice,
+        "backend": report.backend.describe(),
         "numeric_class": report.capability.numeric_class.hex(),
         "onnxruntime": report.capability.onnxruntime,
         "properties": [

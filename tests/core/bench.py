@@ -40,7 +40,7 @@ from tests.core.samples import (
     unseal,
 )
 
-COIN = sha256(b"the coin of these tests")
+SAMPLING_SECRET = sha256(b"the coin of these tests")  # tests depend on the draws from this value
 
 
 class Bench:
@@ -69,7 +69,7 @@ class Bench:
         self.synced = self.screens = True
         self.seeds = 0
         self.incarnation = incarnation
-        self.tell(ev.Started(incarnation, WALL_MS, "test", (), COIN))
+        self.tell(ev.Started(incarnation, WALL_MS, "test", (), SAMPLING_SECRET))
         for event in restore or []:
             self.tell(event)
         self.tell(ev.RestoreFinished())

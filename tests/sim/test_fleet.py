@@ -179,10 +179,10 @@ def test_a_seed_gives_the_same_numbers_whatever_the_chunk() -> None:
     assert not same(large, fleet_week(assumptions, 30_000, 8))
 
 
-def test_a_thousand_vehicles_take_less_than_three_seconds() -> None:
+def test_a_thousand_vehicles_take_less_than_three_seconds(latency) -> None:
     began = time.process_time()
     week = fleet_week(load_fleet(PATH), 1_000, 0)
-    assert time.process_time() - began < 3
+    latency(time.process_time() - began, 3)
     assert week.sums.vehicles == 1_000
 
 

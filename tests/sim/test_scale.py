@@ -38,7 +38,7 @@ def test_a_unit_costs_the_same_in_a_network_four_times_as_large() -> None:
     assert legend()
 
 
-def test_couriers_deliver_every_result_without_a_visit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_aggregators_deliver_every_result_without_a_visit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shards, "VISITS", 0)
     monkeypatch.setattr(scale_module, "NEIGHBOURS", 6)
     (cost,) = scale((64,), 1, lambda text: None, units_a_node=1, end_ms=60_000)

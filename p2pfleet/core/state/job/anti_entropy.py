@@ -14,6 +14,7 @@ from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules.shards import reporters
 from p2pfleet.core.state.job.frames import REPLY_FRAMES_MAX, FrameLog
+from p2pfleet.core.state.job.participants import Participants
 from p2pfleet.core.state.job.shards import Shards
 from p2pfleet.core.state.publisher.publisher import Publisher
 from p2pfleet.core.state.voting.settlement import Settlement
@@ -23,12 +24,12 @@ from p2pfleet.core.wire.verified import VerifiedFrame
 SUMMARY_MS = 2_500
 DONE_SUMMARY_MS = 10_000
 VISITED_SUMMARY_MS = 5_000
-ASK_ANOTHER_MS = 2_000  # by then whoever was asked first has answered
+ASK_ANOTHER_MS = 2_000  # by then the first peer has answered
 ASK_BACK_MS = 600  # the other side answers every half second
-COMPLETE_EVERY = 4  # questions; in the others those who are here are left out
+COMPLETE_EVERY = 4  # requests; the others leave out connected authors
 BACKOFF_MAX = 16
-REPEATED_FREE = 16  # beside half of what is new: votes are handed on in a ring
-SHARDS_A_TURN = 8
+REPEATED_FREE = 16  # plus half of the new frames, since votes are forwarded in a ring
+SHARDS_A_ROUND = 8
 HELD_TOLD = 64
 
 
@@ -36,37 +37,39 @@ class JobView(Protocol):
     """The part of a ``Job`` that :class:`FrameSync` reads."""
 
     settlement: Settlement
-    shards: Shards
     logs: dict[int, FrameLog]
-    participants: dict[PeerId, bool]
+    participants: Participants
     publisher: Publisher | None
 
     @property
     def manifest(self) -> Manifest: ...
+    @property
+    def shards(self) -> Shards: ...
     def log(self, shard: int) -> FrameLog: ...
     def takes(self, shard: int) -> bool: ...
-    def mates(self, shard: int, here: Sequence[PeerId]) -> tuple[PeerId, ...]: ...
     def summary(
         self, shard: int, whole: bool = ..., direct: tuple[PeerId, ...] = ...
     ) -> FramesSummary: ...
 
 
 class FrameSync(msgspec.Struct):
-    """When somebody was last told and asked, and what came of it.
+    """The schedule of a job's summaries.
 
-    ``due_at`` is the next :meth:`in_turn`, the ``turn``-th; not before ``turn_at``, but for what
-    ``more`` has: by shard, who has more than one answer held. ``told_at`` is by peer and shard;
-    ``asked_at``, when somebody was last asked for all that is lacking, ``questions`` so far, and
-    ``passed``, how many frames have come since then from others than their authors, are by shard.
-    In ``untold`` ones the publisher does not know of this node yet.
-
-    ``fresh`` and ``repeated`` are how many frames came since the last turn that were new, and that
-    were not; turns come ``patience`` times as rarely.
+    Attributes:
+        due_at: When to call :meth:`periodic`. Before ``round_at`` that only asks those in ``more``.
+        cursor: The number of the next round, which picks the peers to ask.
+        told_at: By peer and shard, when :meth:`tell` last sent a summary.
+        asked_at: By shard, the last request for all missing frames; ``questions`` counts them.
+        passed: By shard, the frames since then that came from others than their authors.
+        more: By shard, a peer whose answer was full, so that it has more.
+        untold: The shards that the publisher does not know yet that this node serves.
+        fresh: The new frames since the last round; ``repeated`` counts the others.
+        patience: The back-off factor of all pauses.
     """
 
     due_at: Millis | None = None
-    turn: int = 0
-    turn_at: Millis = Millis(0)
+    cursor: int = 0
+    round_at: Millis = Millis(0)
     told_at: dict[tuple[PeerId, int], Millis] = {}
     asked_at: dict[int, Millis] = {}
     questions: dict[int, int] = {}
@@ -78,8 +81,10 @@ class FrameSync(msgspec.Struct):
     patience: int = 1
 
     def introduce(self, job: JobView, peers: tuple[PeerId, ...], now: Millis) -> list[Effect]:
-        """Tell peers that are new here which shards this node serves. The publisher waits to be
-        told what a peer has; and it is told of all that is kept here."""
+        """Send new peers a summary of each served shard, and the publisher one of each kept one.
+
+        The publisher of several shards waits for the peers' summaries instead.
+        """
         if not peers or (job.publisher is not None and job.manifest.shards > 1):
             return []
         effects: list[Effect] = []
@@ -95,8 +100,7 @@ class FrameSync(msgspec.Struct):
     def arrive(
         self, job: JobView, shard: int, here: tuple[PeerId, ...], now: Millis
     ) -> list[Effect]:
-        """Begin to serve a shard: ask those who do for what they wrote, and one of them for the
-        rest, which all of them have. The publisher hears of it soon."""
+        """Ask each member of a newly served shard for its own frames, and one for all the rest."""
         self.untold[shard] = True
         mates = [peer for peer in here if peer in job.shards.members.get(shard, {})]
         first = reporters(job.manifest.salt, shard, mates)[:1]
@@ -106,44 +110,46 @@ class FrameSync(msgspec.Struct):
         self.asked_at.pop(shard, None)
         return self._ask(job, shard, peers, now)
 
-    def in_turn(self, job: JobView, here: Sequence[PeerId], now: Millis) -> list[Effect]:
-        """Now and then, tell one of the others of each shard what is here, in turn, so that nothing
-        stays lost; the publisher tells one of each shard that somebody here has."""
+    def periodic(self, job: JobView, here: Sequence[PeerId], now: Millis) -> list[Effect]:
+        """Send one peer of each served shard a summary, in rotation, so no frame stays lost.
+
+        The publisher of several shards rotates through those that a connected peer has.
+        """
         effects = self._ask_for_more(job, here, now)
-        if self.turn_at > now:
-            self.due_at = self.turn_at
+        if self.round_at > now:
+            self.due_at = self.round_at
             return effects
-        turn, self.turn = self.turn, self.turn + 1
+        cursor, self.cursor = self.cursor, self.cursor + 1
         if job.publisher is not None and job.manifest.shards > 1:
-            self.due_at = self.turn_at = Millis(now + VISITED_SUMMARY_MS)
+            self.due_at = self.round_at = Millis(now + VISITED_SUMMARY_MS)
             near = sorted({*job.shards.members, *job.shards.holders})
-            count = min(SHARDS_A_TURN, len(near))
+            count = min(SHARDS_A_ROUND, len(near))
             for step in range(count):
-                shard = near[(turn * count + step) % len(near)]
+                shard = near[(cursor * count + step) % len(near)]
                 group = job.shards.having(shard)
-                whom = sorted(group)[turn % len(group)]
+                whom = sorted(group)[cursor % len(group)]
                 if whom in here:
                     effects.extend(self._ask_for_all(job, shard, whom, now))
             return effects
         open_ones = [shard for shard in job.shards.served if job.settlement.undecided(shard)]
         self._adjust_backoff()
         pause = (SUMMARY_MS if open_ones else DONE_SUMMARY_MS) * self.patience
-        self.due_at = self.turn_at = Millis(now + pause)
+        self.due_at = self.round_at = Millis(now + pause)
         publisher = job.manifest.publisher
         if publisher in here:
             for shard in [one for one in self.untold if one in job.shards.served]:
                 effects.append(Send((publisher,), job.summary(shard, whole=False)))
             self.untold.clear()
         for shard in job.shards.served:
-            others = job.mates(shard, here)
+            others = job.participants.mates(shard, here)
             if others:
-                effects.extend(self._ask_for_all(job, shard, others[turn % len(others)], now))
+                effects.extend(self._ask_for_all(job, shard, others[cursor % len(others)], now))
         return effects
 
     def tell(
         self, job: JobView, peer: PeerId, shard: int, now: Millis, whole: bool = True
     ) -> list[Effect]:
-        """Tell a peer what is here of a shard, unless that was done a moment ago."""
+        """Send a peer the summary of a shard, unless it has just had one."""
         pause = ASK_BACK_MS * self.patience
         if now - self.told_at.get((peer, shard), -pause) < pause:
             return []
@@ -155,9 +161,9 @@ class FrameSync(msgspec.Struct):
     def ask_back(
         self, job: JobView, source: PeerId, frame: VerifiedFrame, now: Millis
     ) -> list[Effect]:
-        """Something of the frame's author was lost on the way: ask whoever sent it, at once.
+        """Ask the sender at once if a frame reveals a gap in its author's sequence.
 
-        Claims and votes that come seconds late cost everybody executions.
+        Claims and votes that arrive seconds late cost everybody executions.
         """
         shard = frame.frame.shard
         ahead = job.log(shard).ahead
@@ -166,15 +172,14 @@ class FrameSync(msgspec.Struct):
         return self.tell(job, source, shard, now, whole=False)
 
     def heard(self, new: bool) -> None:
-        """A frame came from somebody; whether it was new here."""
+        """Count a received frame as new or repeated."""
         if new:
             self.fresh += 1
         else:
             self.repeated += 1
 
     def passed_on(self, source: PeerId, shard: int, now: Millis) -> None:
-        """A frame came from somebody who did not write it: after a whole answer of such, the same
-        one has more, and is asked again as soon as it answers."""
+        """Count a relayed frame; after a full answer, ask its source again as soon as it may."""
         count = self.passed[shard] = self.passed.get(shard, 0) + 1
         if count == REPLY_FRAMES_MAX:
             self.more[shard] = source
@@ -182,18 +187,20 @@ class FrameSync(msgspec.Struct):
             self.due_at = soon if self.due_at is None else min(self.due_at, soon)
 
     def behind(self, shard: int) -> bool:
-        """Whether whoever was asked last has more frames of a shard than it has sent."""
+        """Whether the last answer for a shard was full, so that more frames are missing."""
         return self.passed.get(shard, 0) >= REPLY_FRAMES_MAX
 
     def left(self, peer: PeerId) -> None:
-        """``peer`` is not here any more."""
+        """Forget a peer that has disconnected."""
         self.told_at = {key: at for key, at in self.told_at.items() if key[0] != peer}
 
     def _ask(
         self, job: JobView, shard: int, peers: tuple[PeerId, ...], now: Millis
     ) -> list[Effect]:
-        """Tell peers what is here of a shard; one of them that has its frames is asked for all that
-        are lacking, unless another was a moment ago: all would send the same."""
+        """Send peers a summary, and ask at most one of them for all missing frames.
+
+        All would send the same frames, so none is asked if another just was.
+        """
         effects: list[Effect] = []
         pause = ASK_ANOTHER_MS * self.patience
         if now - self.asked_at.get(shard, -pause) >= pause:
@@ -207,15 +214,18 @@ class FrameSync(msgspec.Struct):
         return effects
 
     def _ask_for_all(self, job: JobView, shard: int, peer: PeerId, now: Millis) -> list[Effect]:
-        """But for what those who are here wrote: they send it themselves, and what seems to be
-        lacking of it is on its way. Some may be lost: now and then the question is complete."""
+        """Ask a peer for all missing frames, usually except those of connected authors.
+
+        These send their own frames, so theirs are probably in flight. Every ``COMPLETE_EVERY``-th
+        request includes them, in case they were lost.
+        """
         self.asked_at[shard] = now
         self.passed.pop(shard, None)
         number = self.questions[shard] = self.questions.get(shard, 0) + 1
         direct: tuple[PeerId, ...] = ()
         if number % COMPLETE_EVERY:
             one = job.manifest.shards == 1
-            near = job.participants if one else job.shards.members.get(shard, {})
+            near = job.participants.peers if one else job.shards.members.get(shard, {})
             direct = tuple(sorted([other for other in near if other != peer]))[:DIRECT_MAX]
         return [Send((peer,), job.summary(shard, True, direct))]
 
@@ -228,8 +238,10 @@ class FrameSync(msgspec.Struct):
         return effects
 
     def _adjust_backoff(self) -> None:
-        """Ask more rarely while most of what comes is here already: where messages take long, what
-        seems to be lacking is on its way, and whoever asks for it again makes them take longer."""
+        """Back off while most arriving frames are duplicates.
+
+        On slow links the missing frames are in flight, and asking again delays them further.
+        """
         if self.repeated > REPEATED_FREE + self.fresh // 2:
             self.patience = min(2 * self.patience, BACKOFF_MAX)
         elif self.patience > 1:

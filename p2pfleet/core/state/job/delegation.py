@@ -19,17 +19,21 @@ ASK_MS = 2_000
 REFUSED_MS = 10_000  # its owner may allow the publisher meanwhile
 LIST_PATIENCE_MS = 15_000
 DELEGATED_MAX = 16
-"""Of how many open jobs one node gives out keys."""
+"""For how many open jobs one node acts as the delegate."""
 
 
 class Delegation(msgspec.Struct):
-    """``peer`` is the delegate; ``None`` while nobody is known to be.
+    """The state of a delegation, at the delegate or at the publisher.
 
-    At the delegate the job's secret lies in ``box``, and ``readers`` are those it gave keys, in
-    that order. At the publisher ``handed`` says that the delegate has the secret, or had it, and
-    ``answer`` what it said last since it came; ``rows`` of its readers are known, and when it is
-    ``listed``, all. Until ``over_at`` a job that is done waits for them. ``here``: it can be asked,
-    at ``ask_at`` the next time.
+    Attributes:
+        peer: The delegate; ``None`` while none is known.
+        box: At the delegate, the job's encrypted secret.
+        readers: At the delegate, the peers that it gave keys, in order.
+        handed: At the publisher, whether the delegate has ever received the secret.
+        answer: The delegate's last answer since it connected.
+        rows: How many of its readers the publisher knows; all of them once ``listed``.
+        here: Whether the delegate is connected. It is asked again at ``ask_at``.
+        over_at: Until when a finished job waits for the list of readers.
     """
 
     peer: PeerId | None = None
@@ -48,7 +52,7 @@ class Delegation(msgspec.Struct):
     def hand_over(
         self, job: JobId, salt: bytes, present: Callable[[PeerId], bool], now: Millis
     ) -> list[Effect]:
-        """Give the delegate the secret, and ask for its readers, until all is said."""
+        """Send the secret and ask for the readers, until the delegate has listed them all."""
         self.here = self.peer is not None and present(self.peer)
         if self.peer is None or not self.here or self._settled or now < self.ask_at:
             return []
@@ -57,14 +61,13 @@ class Delegation(msgspec.Struct):
 
     @property
     def _settled(self) -> bool:
-        """Whether nothing is to be asked any more, as long as the delegate stays."""
+        """Whether nothing more needs asking while the delegate stays connected."""
         return self.answer == "kept" and self.listed
 
     def answered(
         self, told: Entrusted, given: dict[int, dict[PeerId, bool]], terms: Manifest, now: Millis
     ) -> list[Effect]:
-        """What the delegate says; its readers come to those that the publisher has ``given``
-        keys."""
+        """Apply the delegate's answer, and add its readers to the publisher's ``given``."""
         self.answer = told.answer
         if told.answer != "kept":
             self.listed = not self.handed  # it gave no keys, or has lost its list
@@ -75,7 +78,7 @@ class Delegation(msgspec.Struct):
             self.handed = True
             effects.append(SaveDelegation(told.job, b"", listed=False))
         if told.first != self.rows:
-            return effects  # it comes twice, or is an answer to an earlier question
+            return effects  # a duplicate, or the answer to an earlier request
         fresh: list[KeyGiven] = []
         for unit, peer in ((each.unit, each.peer) for each in told.readers):
             readers = given.setdefault(unit, {}) if unit < terms.units else {peer: True}
@@ -91,13 +94,13 @@ class Delegation(msgspec.Struct):
         return effects
 
     def left(self, peer: PeerId) -> None:
-        """Somebody went: if it was the delegate, it may give out keys that nobody hears of."""
+        """Start over if the delegate has disconnected, since it may issue further keys."""
         if peer == self.peer:
             self.here, self.answer, self.rows, self.listed = False, "", 0, False
             self.ask_at = Millis(0)
 
     def awaited(self, now: Millis) -> bool:
-        """Whether a job that is done should stay open for the delegate's readers."""
+        """Whether a finished job should stay open for the delegate's list of readers."""
         if not self.handed or self.listed:
             return False
         if self.over_at is None:
@@ -105,11 +108,11 @@ class Delegation(msgspec.Struct):
         return now < self.over_at
 
     def over(self, job: JobId) -> list[Effect]:
-        """The job has ended: remember whether all readers are known."""
+        """Store that all readers are known, if that is so when the job ends."""
         return [SaveDelegation(job, b"", listed=True)] if self.listed else []
 
     def deadline(self) -> Millis | None:
-        """When the publisher has to look again."""
+        """Return when the publisher needs a tick."""
         times = [self.over_at] if self.over_at is not None and not self.listed else []
         if self.here and not self._settled:
             times.append(self.ask_at)
@@ -118,12 +121,12 @@ class Delegation(msgspec.Struct):
     # ---- the delegate's side -----------------------------------------------------------------
 
     def restore(self, box: bytes, rows: tuple[KeyGiven, ...]) -> None:
-        """What was known before a restart: at the publisher ``box`` is empty."""
+        """Restore the stored delegation; at the publisher ``box`` is empty."""
         self.box, self.handed = box, not box
         if box:
             self.readers = [Reader(row.unit, row.peer) for row in rows]
 
     def told(self, job: JobId, first: int) -> Entrusted:
-        """The answer to a publisher that knows the ``first`` readers."""
+        """Return the answer for a publisher that knows the ``first`` readers."""
         page = tuple(self.readers[first : first + READERS_MAX])
         return Entrusted(job, "kept", first, len(self.readers), page)

@@ -20,7 +20,7 @@ LIVES_FREE = 768
 LIVES_FEW = 8
 REPLY_FRAMES_MAX = 128
 DELIVERY_FRAMES_MAX = 768
-"""The answer to a publisher whose couriers are connected only for a moment."""
+"""The answer to a publisher whose aggregators are connected only for a moment."""
 LEASE_ENTRIES_MAX = 128
 CROWD_ENTRIES = 65_536
 CROWD_A_UNIT = 128
@@ -31,10 +31,12 @@ MARK_BYTES = 8
 
 
 class FrameLog(msgspec.Struct):
-    """Positions by (author, incarnation): all below ``next`` is here, and some ahead of it.
+    """The stored frames by (author, incarnation): all below ``next``, and those in ``ahead``.
 
-    ``marks`` are the first bytes of the frames' hashes, by number; ``written`` is what all authors
-    count together. ``cursor`` is the last (author, incarnation) of an answer that was cut short.
+    Attributes:
+        entries: The weighted number of entries by author; ``written`` is their sum.
+        marks: The first bytes of each frame's hash, by sequence number.
+        cursor: The last (author, incarnation) of an answer that was cut short.
     """
 
     job: JobId
@@ -61,13 +63,12 @@ class FrameLog(msgspec.Struct):
         connected: bool = False,
         publisher: bool = False,
     ) -> str | None:
-        """Why a frame is not taken, or ``None``: then it is counted as here.
+        """Add a frame to the log; return the reason if it is refused.
 
-        What one author can make a node keep is bounded: a claim, a release, commitments, votes
-        and endorsements in some attempts a unit, and renewals of claims for the ``leases`` that the
-        job has lasted so far; blobs that it keeps come out of the same. When all together have
-        written more than honest authors do, those go on who have written little.
-        Not ``bounded`` are the node's own frames, and those that it took before a restart.
+        An author's entries, Keep entries included, are limited to what the ``units`` can need
+        (claims, releases, and a few attempts each), plus renewals for the ``leases`` that the job
+        has lasted. Once all authors together exceed what honest ones write, only those that have
+        written little go on. Own frames and restored ones are not ``bounded``.
 
         One peer can relay frames of any number of keys, but connections are scarce. So the limits
         that all authors share do not shut out a ``connected`` author or the ``publisher``.
@@ -114,8 +115,10 @@ class FrameLog(msgspec.Struct):
         return None
 
     def _begins_too_often(self, author: PeerId, publisher: bool) -> bool:
-        """Whether the room that is left is for others: an incarnation costs nothing, so one key
-        alone would keep all out who come later."""
+        """Whether an author has too many incarnations for a nearly full log.
+
+        Incarnations cost nothing, so one key could otherwise shut out all later authors.
+        """
         if len(self.next) < LIVES_FREE:
             return False
         lives = sum([other == author for other, _ in self.next])
@@ -136,12 +139,11 @@ class FrameLog(msgspec.Struct):
         without: Collection[PeerId] = (),
         most: int = REPLY_FRAMES_MAX,
     ) -> list[SendFrames]:
-        """What ``peer`` lacks of what is here (of ``only`` one author, or ``without`` some):
-        ``most`` frames at a time.
+        """Send ``most`` frames that ``peer`` lacks, of ``only`` one author or ``without`` some.
 
-        Its own frames not excepted: whose store was put back from a backup has lost some of them.
-        After a full answer the next one starts at the following author: frames that the asker
-        refuses would otherwise fill every answer.
+        The peer's own frames are included, since a restored backup loses some. After a full answer
+        the next one starts at the following author: frames that the asker refuses would otherwise
+        fill every answer.
         """
         have = {(item.author, item.incarnation): item.next_sequence for item in theirs}
         replies: list[SendFrames] = []

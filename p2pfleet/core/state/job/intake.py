@@ -60,12 +60,16 @@ def apply(
     own: bool = False,
     past: bool = False,
 ) -> Outcome:
-    """Take a frame's entries in; a claim runs from ``now``, its first sight.
+    """Apply a frame's entries. A claim's lease starts ``now``, when the frame is first seen.
 
-    Claims in a frame that a later one of its author overtook do not run at all. Without
-    ``decide`` (while frames are restored) nothing follows yet. ``corner`` says whether too many
-    of a unit's other claimants are of one subnet; what it refuses is ignored. ``own`` are
-    frames of this node; those that it had lost and that others gave back are ``past``.
+    Claims are ignored if a later frame of the same author has already arrived.
+
+    Args:
+        decide: False while frames are restored: the changed units are only marked.
+        corner: Whether a unit has too many claimants from the author's subnet; if so, the author's
+            claim or commitment is ignored.
+        own: Whether this node wrote the frame.
+        past: Whether it is an own frame that this node had lost and a peer sent back.
     """
     outcome = Outcome()
     author = frame.author
@@ -93,7 +97,7 @@ def apply(
     for index, entry in enumerate(frame.frame.entries):
         # Not by patterns, see rules.admission.
         if type(entry) is Claim:
-            if not overtaken and not past:  # else its release may have been here already
+            if not overtaken and not past:  # else its release may have arrived already
                 _claimed(settlement, author, entry.units, now, corner)
         elif type(entry) is Commit:
             if own:
@@ -248,8 +252,7 @@ def _committed(
         if corner is not None and _full(settlement, number, author, now, corner):
             continue
         mine = unit.commits.get(author)
-        # A second commitment in one attempt is nobody's fault (a crash may do that), and the
-        # first one stays.
+        # A crash can cause a second commitment in one attempt. It is no fault; the first counts.
         if mine and (len(mine) >= ATTEMPTS_A_PEER or item.attempt in map(_ATTEMPT, mine)):
             continue
         counts_from = _AT_ONCE
@@ -269,8 +272,10 @@ def _committed(
 def _heard_first(
     settlement: Settlement, author: PeerId, place: EntryPosition, entry: Commit
 ) -> None:
-    """Of this node's own commitments in one attempt the others count the one that they heard
-    first: the earlier one, also if this node had lost it and has made another since."""
+    """Replace an own commitment by an earlier one of the same attempt, which had been lost.
+
+    Peers count the commitment that they heard first, so this node must do the same.
+    """
     for item in entry.items:
         unit = settlement.unit(item.unit)
         mine = unit.commits.get(author, ())
@@ -304,7 +309,7 @@ def _revealed(
     known = settlement.commits.get((entry.commit, entry.index))
     if known is None:
         named = settlement.heard.get(entry.commit)
-        if named is not None:  # what it names there is no commitment
+        if named is not None:  # the named entry is no commitment
             if named.author == author:
                 outcome.faults.append(PeerFault(author, named.place))
             return
@@ -333,8 +338,8 @@ def _revealed(
         mine = unit.votes.get(author)
         earlier = unit.vote(author, item.attempt) if mine else None
         if earlier is not None:
-            same_life = earlier.place.incarnation == place.incarnation
-            if earlier.digest != item.digest and same_life:
+            same_incarnation = earlier.place.incarnation == place.incarnation
+            if earlier.digest != item.digest and same_incarnation:
                 outcome.faults.append(PeerFault(author, earlier.place))
             continue
         if committed is None:
@@ -355,7 +360,7 @@ def _revealed(
         )
         unit.votes[author] = tuple(sorted((*mine, vote), key=_ATTEMPT)) if mine else (vote,)
         settlement.owed[author].pop((item.unit, item.attempt), None)
-        # Only what counts as a vote ends an attempt: else one peer alone could use all of them.
+        # Only a counted vote ends an attempt; otherwise one peer could use up all attempts.
         if item.attempt not in unit.revealed:
             unit.revealed += (item.attempt,)
         while unit.attempt in unit.revealed and unit.attempt < ATTEMPT_MAX:
@@ -370,7 +375,7 @@ def _revealed(
 def _no_commitment(
     settlement: Settlement, frame: FrameHash, author: PeerId, outcome: Outcome
 ) -> None:
-    """A frame is here: what its author still reveals of it is no commitment."""
+    """Report as faults the pending reveals that name a non-Commit entry of an arrived frame."""
     waiting = settlement.pending[author]
     for key in [key for key in waiting if key[0] == frame]:
         outcome.faults.append(PeerFault(author, waiting.pop(key)[0]))
@@ -391,8 +396,8 @@ def _endorsed(
     mine = unit.endorsed.setdefault(author, [])
     earlier = next((each for each in mine if each.attempt == entry.attempt), None)
     if earlier is not None:
-        same_life = earlier.place.incarnation == place.incarnation
-        if earlier.digest != entry.digest and same_life:
+        same_incarnation = earlier.place.incarnation == place.incarnation
+        if earlier.digest != entry.digest and same_incarnation:
             outcome.faults.append(PeerFault(author, earlier.place))
     elif len(mine) < ATTEMPTS_A_PEER:
         mine.append(Endorsement(entry.attempt, entry.digest, entry.own, ref, place))

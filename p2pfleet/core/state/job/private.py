@@ -37,12 +37,16 @@ NO_READERS = "as many peers as may read it have its key, and too few of them gav
 
 
 class Private(msgspec.Struct):
-    """``chosen``: who gets keys at all (empty: anybody; ``None``: that is not known yet).
+    """The keys that a volunteer waits for, and those that the publisher or delegate has issued.
 
-    ``asked`` are a volunteer's claimed units without a key: when to ask again, and since when it
-    waits; ``unlocked`` those with one. ``keeper`` is who can be asked: the publisher, else its
-    delegate, else nobody. ``given`` says by unit who was given its key; ``unanswered`` by
-    peer the units whose keys it has without having answered, ``answered`` how many it did answer.
+    Attributes:
+        chosen: The peers that may get keys. Empty: anybody; ``None``: not known yet.
+        asked: Claimed units without a key: when to ask again, and since when they wait.
+        unlocked: Claimed units whose key has arrived.
+        keeper: Whom to ask: the publisher, else its delegate, else nobody.
+        given: By unit, the peers that received its key.
+        unanswered: By peer, the units whose keys it has received without answering yet.
+        answered: By peer, how many such units it has answered.
     """
 
     chosen: dict[PeerId, bool] | None = None
@@ -55,14 +59,14 @@ class Private(msgspec.Struct):
     delegation: Delegation = msgspec.field(default_factory=Delegation)
 
     def opened(self, chosen: tuple[PeerId, ...], delegate: PeerId | None, own: bool) -> None:
-        """The job's table is here. Where it is opened anew, all keys that were here are gone."""
+        """Note what the unit table says. A volunteer that opens the job again has lost its keys."""
         self.chosen = dict.fromkeys(chosen, True)
         self.delegation.peer = delegate
         if not own:
             self.asked, self.unlocked = {}, {}
 
     def who_has_keys(self, publisher: PeerId, present: Callable[[PeerId], bool]) -> PeerId | None:
-        """Whom to ask for keys now, if anybody: who has the secret itself asks itself."""
+        """Return whom to ask for keys now, if anybody. A delegate with the secret asks itself."""
         delegate = self.delegation.peer
         if present(publisher):
             return publisher
@@ -75,19 +79,19 @@ class Private(msgspec.Struct):
     def claimed(
         self, settlement: Settlement, entries: Sequence[Entry], held: Iterable[int], now: Millis
     ) -> list[Effect]:
-        """Claims of our own have just been sent: ask for the keys, right behind them."""
+        """Request the keys for own claims, right after the frame that holds them."""
         claimed = {unit for entry in entries if type(entry) is Claim for unit in entry.units}
         fresh = [unit for unit in held if unit in claimed and unit not in self.unlocked]
         return self._ask(settlement, sorted(fresh), now)
 
     def begun(self, effects: Iterable[Effect]) -> None:
-        """Whatever is executed from now on needs its key once more: the last one is forgotten."""
+        """Note that units which are executed again need their keys again."""
         for effect in effects:
             if isinstance(effect, Execute):
                 self.unlocked.pop(effect.unit, None)
 
     def ask(self, settlement: Settlement, held: Iterable[int], now: Millis) -> list[Effect]:
-        """Ask again where no answer came: the request may have been lost, or have come too soon."""
+        """Repeat unanswered requests: they may have been lost, or have arrived too early."""
         mine = dict.fromkeys(held, True)
         self.unlocked = {unit: True for unit in self.unlocked if unit in mine}
         later = (Millis(now + ASK_AGAIN_MS), now)
@@ -107,8 +111,8 @@ class Private(msgspec.Struct):
             for start in range(0, len(units), KEYS_MAX)
         ]
 
-    def in_vain(self, held: Container[int], now: Millis) -> list[int]:
-        """Claimed units that others may have: no key is going to come for them soon."""
+    def keyless(self, held: Container[int], now: Millis) -> list[int]:
+        """Return the held units to release, because no key will come for them soon."""
         return [
             unit
             for unit, (_, since) in self.asked.items()
@@ -116,19 +120,19 @@ class Private(msgspec.Struct):
         ]
 
     def received(self, settlement: Settlement, units: tuple[int, ...], box: bytes) -> list[Effect]:
-        """Keys have come: units that wait for one can go on."""
+        """Unlock the units that wait for keys which have arrived."""
         waiting = [unit for unit in units if self.asked.pop(unit, None) is not None]
         self.unlocked.update((unit, True) for unit in waiting)
         return [Unlock(settlement.job, units, box)] if waiting else []
 
     def deadline(self) -> Millis | None:
-        """When to ask again."""
+        """Return when to ask again."""
         return min((at for at, _ in self.asked.values()), default=None)
 
     # ---- the publisher's side, and its delegate's --------------------------------------------
 
     def restore(self, rows: tuple[KeyGiven, ...]) -> None:
-        """Who was given keys before a restart."""
+        """Restore the list of the peers that received keys."""
         for row in rows:
             self.given.setdefault(row.unit, {})[row.peer] = True
             self.unanswered.setdefault(row.peer, {})[row.unit] = True
@@ -142,11 +146,11 @@ class Private(msgspec.Struct):
         now: Millis,
         counts: Counts,
     ) -> list[Effect]:
-        """Give ``peer`` the keys of those of ``units`` that it is to run now, if it ``counts``.
+        """Give ``peer`` the keys of those ``units`` on which its claim counts.
 
-        Each unit's key goes to a bounded number of peers; a unit that this leaves without readers
-        the publisher runs itself. Each peer gets a bounded number of keys ahead of its answers, so
-        that it cannot use up the readers of every unit by claiming and releasing.
+        Each unit's key goes to a bounded number of peers; if they do not decide it, the publisher
+        runs it itself. Each peer gets a bounded number of keys ahead of its answers, so that it
+        cannot use up the readers of every unit by claiming and releasing.
         """
         secret = self.delegation.box
         most = READERS_A_REPLICA * settlement.manifest.stop.replicas_max
@@ -179,8 +183,11 @@ class Private(msgspec.Struct):
         return [*saved, GiveKeys(job, peer, recipient, tuple(may), salt, secret)]
 
     def _room(self, settlement: Settlement, peer: PeerId, most: int, now: Millis) -> int:
-        """Return how many more keys a peer may get. A unit that others decided no longer counts
-        against it, unless all ``most`` readers of that unit were used up."""
+        """Return how many more keys a peer may get.
+
+        A unit that others decided no longer counts against it, unless all ``most`` readers of that
+        unit were used up.
+        """
         theirs = self.unanswered.get(peer, {})
         for number in list(theirs):
             unit = settlement.units.get(number)

@@ -37,14 +37,16 @@ OVERDUE_PERIODS = 2
 KEPT_KNOWN = 8
 CALL_MORE_MS = 60_000
 UNIT_MS = 10_000
-HANDS_STALE_MS = 30_000
+REPORT_STALE_MS = 30_000
 ANSWER_MS = 5_000
 SETTLE_IN_MS = 10_000
 CAUGHT_UP_MS = 1_000
+CATCH_UP_MS = 60_000
+CATCH_UP_MAX_MS = 120_000
 
 
 class Heard(msgspec.Struct, frozen=True, array_like=True):
-    """How many volunteers serve a shard, how many of its units are undecided, and when."""
+    """A report on a shard: its volunteers, its undecided units, and the report's time."""
 
     members: int
     open: int
@@ -52,12 +54,14 @@ class Heard(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ShardContext(msgspec.Struct, frozen=True):
-    """What a look around needs to know of this node's own work.
+    """What the choice of shards needs to know of this node's own work.
 
-    ``need`` is how many volunteers a unit wants at first; ``undecided`` how many units of a shard
-    are open by the frames that are here; ``free`` whether nothing of a shard is claimed or owed any
-    more; ``idle`` whether there was nothing to do when this node last looked for units;
-    ``unit_ms`` how long it takes for one.
+    Attributes:
+        need: How many volunteers a unit needs at first.
+        undecided: Returns how many units of a shard are undecided, by the frames here.
+        free: Whether this node has no claim and no unrevealed answer in a shard.
+        idle: Whether the last scan for units found nothing.
+        unit_ms: How long a unit takes here.
     """
 
     need: int
@@ -68,19 +72,23 @@ class ShardContext(msgspec.Struct, frozen=True):
 
 
 class Shards(msgspec.Struct):
-    """``home`` and ``helped`` are the shards that this node serves, ``since`` is when it began to,
-    and ``met`` when it had found somebody there;
-    ``known`` are those of which it has frames. In the home that it is ``leaving``, because that is
-    too full, it begins nothing any more.
+    """This node serves its ``home`` shard and at most one ``helped`` shard.
 
-    ``members`` and ``holders`` are by shard who of those that are here serves it, or keeps its
-    frames; ``heard`` is what others tell. ``starving`` says since when a shard has too few members,
-    ``spare_since`` since when there is nothing left to do at home, ``recalled`` when the publisher
-    last wanted something of one that was done. ``doubted`` is the shard that this node entered
-    to check what it had heard of it, with that hearsay; ``misled`` says that it was false.
-    ``doubts`` counts the checks in a row that found nothing. ``reported_open`` is what was heard
-    of a shard that this node has joined, until it has caught up with that. ``delivered_at`` is when
-    the last new frame of a shard came. ``asked`` peers owe an answer to a ShardsSummary.
+    Attributes:
+        leaving: The home while this node finishes its work there before it moves.
+        since: When it began to serve a shard; ``met`` is when it found another member there.
+        known: The shards that it has served, or of which it has frames.
+        members: By shard, the connected peers that serve it; ``serves`` is the inverse.
+        holders: By shard, those that only keep its frames; ``holds`` is the inverse.
+        heard: The latest report on each shard.
+        starving: Since when a shard has too few members.
+        recalled: When the publisher last wanted more of a finished or abandoned shard.
+        doubted: The shard that this node entered to verify a report, with that report.
+        misled: Whether that report was false. ``doubts`` counts checks in a row that found no lie.
+        reported_open: The reported open units of a joined shard, until this node has caught up.
+        spare_since: Since when nothing is left to do at home.
+        delivered_at: When the last new frame of a shard arrived.
+        asked: Peers that owe an answer to a ShardsSummary.
     """
 
     me: PeerId
@@ -114,13 +122,13 @@ class Shards(msgspec.Struct):
     visit_at: Millis = Millis(0)
     visits: int = 0
     delivered_at: dict[int, Millis] = {}
-    turn: int = 0
+    cursor: int = 0
     told_at: dict[PeerId, Millis] = {}
     asked: dict[PeerId, bool] = {}
 
     @classmethod
     def create(cls, me: PeerId, manifest: Manifest, now: Millis) -> Shards:
-        """Of a job that this node has just heard of."""
+        """Return the state for a job that this node has just learned of."""
         dwell_ms = max(DWELL_MS, manifest.lease_ms)
         return cls(me, manifest.salt, manifest.shards, manifest.trust.crowd, now, dwell_ms)
 
@@ -137,7 +145,7 @@ class Shards(msgspec.Struct):
         return (home,) if helped is None else (home, helped)
 
     def joined(self, peer: PeerId, shard: int) -> bool:
-        """``peer`` serves a shard; whether that is news."""
+        """Note that ``peer`` serves a shard; return whether that is new."""
         mates = self.members.setdefault(shard, {})
         if peer in mates or len(mates) >= MEMBERS_MAX:
             return False
@@ -147,7 +155,7 @@ class Shards(msgspec.Struct):
         return True
 
     def left(self, peer: PeerId, shard: int) -> bool:
-        """``peer`` serves a shard no more, but keeps its frames; whether that is news."""
+        """Note that ``peer`` only keeps the frames of a shard; return whether that is new."""
         self._drop(self.members, self.serves, peer, shard)
         keepers = self.holders.setdefault(shard, {})
         if peer in keepers or len(keepers) >= MEMBERS_MAX:
@@ -157,7 +165,7 @@ class Shards(msgspec.Struct):
         return True
 
     def gone(self, peer: PeerId) -> None:
-        """``peer`` is not here any more."""
+        """Forget a peer that has disconnected."""
         self.told_at.pop(peer, None)
         self.asked.pop(peer, None)
         for groups, of in ((self.members, self.serves), (self.holders, self.holds)):
@@ -194,17 +202,17 @@ class Shards(msgspec.Struct):
             del of[peer]
 
     def having(self, shard: int) -> dict[PeerId, bool]:
-        """Who of those that are here has frames of a shard."""
+        """Return the connected peers that have frames of a shard."""
         return {**self.members.get(shard, {}), **self.holders.get(shard, {})}
 
-    def speaks(self, shard: int) -> bool:
-        """Whether this node is one of those that tell others of a shard."""
+    def reports_on(self, shard: int) -> bool:
+        """Whether this node is one of a shard's reporters."""
         return self.me in rule.reporters(self.salt, shard, [self.me, *self.having(shard)])
 
-    # ---- hearsay -----------------------------------------------------------------------------
+    # ---- reports -----------------------------------------------------------------------------
 
     def hear(self, rows: tuple[ShardRow, ...], now: Millis) -> None:
-        """Somebody tells of shards: the latest word on each stays."""
+        """Take in reports on other shards, keeping the latest of each."""
         for row in rows:
             if row.shard >= self.count or row.shard in self.served:
                 continue
@@ -216,15 +224,15 @@ class Shards(msgspec.Struct):
     def tell(
         self, job: JobId, undecided: Callable[[int], int], need: int, now: Millis
     ) -> ShardsSummary | None:
-        """What to tell the next peer: of own shards, of starving ones, of the others in turn."""
+        """Return the next summary: served shards, starving ones, then the others in rotation."""
         for shard in self.known:
-            if shard in self.served:  # who has just come does not know yet who else is there
+            if shard in self.served:  # a newcomer does not know the members yet
                 knows = now - self.since.get(shard, now) >= SETTLE_IN_MS
                 knows = knows and shard not in self.reported_open
             else:
                 knows = undecided(shard) == 0
-            if knows and self.speaks(shard):
-                self._speak(shard, undecided(shard), now)
+            if knows and self.reports_on(shard):
+                self._report(shard, undecided(shard), now)
         fresh = [
             shard
             for shard, heard in self.heard.items()
@@ -237,8 +245,8 @@ class Shards(msgspec.Struct):
         starve = [shard for shard in starve if self.heard[shard].open][: SHARD_ROWS_MAX // 2]
         rest = sorted({*fresh} - {*first, *starve})
         room = SHARD_ROWS_MAX - len(first) - len(starve)
-        start = self.turn % max(1, len(rest))
-        self.turn += room
+        start = self.cursor % max(1, len(rest))
+        self.cursor += room
         picked = sorted({*first, *starve, *(rest[start:] + rest[:start])[:room]})
         rows = []
         for shard in picked:
@@ -247,7 +255,7 @@ class Shards(msgspec.Struct):
             rows.append(ShardRow(shard, min(heard.members, 65_535), heard.open, age_s))
         return ShardsSummary(job, tuple(rows))
 
-    def _speak(self, shard: int, undecided: int, now: Millis) -> None:
+    def _report(self, shard: int, undecided: int, now: Millis) -> None:
         mates = len(self.members.get(shard, ())) + (shard in self.served)
         self.heard[shard] = Heard(mates, undecided, now)
 
@@ -256,15 +264,17 @@ class Shards(msgspec.Struct):
     def wants(
         self, job: JobId, undecided: Callable[[int], int], publisher: PeerId, call: bool = False
     ) -> list[PeerTarget]:
-        """As a volunteer: mates in the shards that it serves, and to be found for those that are
-        done and of which it is a record keeper; and a place for the publisher, which it dials if
-        it has to ``call``."""
+        """Return a volunteer's peer targets.
+
+        It looks for members of the served shards, advertises itself for the finished shards that it
+        reports on, and reserves a connection for the publisher, which it dials to ``call``.
+        """
         found = [
             PeerTarget(rule.meeting_key(job, shard), rule.MATES_MAX, True, self._here(shard))
             for shard in self.served
         ]
         done = [shard for shard in self.known if shard not in self.served and not undecided(shard)]
-        kept = [shard for shard in done if self.speaks(shard)]
+        kept = [shard for shard in done if self.reports_on(shard)]
         whom = (publisher,) if call else ()
         found.extend(
             PeerTarget(rule.meeting_key(job, shard), 0, provide=True)
@@ -280,16 +290,17 @@ class Shards(msgspec.Struct):
         now: Millis,
         lacking: Mapping[int, Sequence[PeerId]],
     ) -> list[PeerTarget]:
-        """As the publisher: a few members of a few shards that are not final, in turn, and first
-        of those of which nobody is here; and a few of those that have what it is ``lacking``.
+        """Return the publisher's peer targets: a few members each of a few unfinished shards.
 
-        Where there are couriers, it visits only the shards whose deliveries are overdue.
+        Shards rotate, and those without a connected member go first. Peers that have outputs which
+        the publisher is ``lacking`` are dialled too. In a job with aggregators, it visits only the
+        shards whose deliveries are overdue.
         """
         overdue_ms = self.overdue_ms
         if now >= self.visit_at:
             self.visit_at = Millis(now + VISIT_MS)
-            turn = [(self.visits + step) % self.count for step in range(self.count)]
-            left = [shard for shard in turn if not final(shard)]
+            rotated = [(self.visits + step) % self.count for step in range(self.count)]
+            left = [shard for shard in rotated if not final(shard)]
             if overdue_ms:
                 since = now - overdue_ms
                 left = [
@@ -318,11 +329,11 @@ class Shards(msgspec.Struct):
 
     @property
     def overdue_ms(self) -> int:
-        """How long the publisher waits for a courier; 0 if the job has none."""
+        """How long the publisher waits for an aggregator; 0 if the job has none."""
         return OVERDUE_PERIODS * rule.delivery_ms(self.count)
 
-    def couriers(self, shard: int, current: Callable[[PeerId], bool]) -> list[PeerId]:
-        """Return the members of a served shard with the lowest ranks: the first is its courier."""
+    def aggregators(self, shard: int, current: Callable[[PeerId], bool]) -> list[PeerId]:
+        """Return the lowest-ranked members of a served shard; the first is its aggregator."""
         if not rule.delivery_ms(self.count) or shard not in self.served:
             return []
         members = filter(current, self.members.get(shard, ()))
@@ -334,19 +345,18 @@ class Shards(msgspec.Struct):
     # ---- where to work -----------------------------------------------------------------------
 
     def recall(self, shard: int, now: Millis) -> None:
-        """The publisher wants something of a shard, done or not."""
+        """Note that the publisher wants more of a shard, finished or not."""
         self.recalled[shard] = now
         self.look_at = now
 
     def look(self, around: ShardContext, now: Millis) -> tuple[list[int], list[int]]:
-        """Look where this node is needed; returns the shards that it serves now and did not
-        before, and those that it leaves."""
+        """Choose the shards to serve; return those that this node joins, and those it leaves."""
         self.look_at = Millis(now + LOOK_MS)
         if not self.order:
             self.order = rule.preference(self.salt, self.count, self.me)
         before = self.served
         self.leaving = None
-        self._check_hearsay(around)
+        self._check_report(around)
         believes_reports = not self.misled
         over = self.home is not None and self._over(self.home, around, now)
         self.spare_since = (self.spare_since or now) if over else None
@@ -374,9 +384,11 @@ class Shards(msgspec.Struct):
             self.look_at = Millis(now + CAUGHT_UP_MS)
         return joined, left
 
-    def _check_hearsay(self, around: ShardContext) -> None:
-        """Note if this node has work in a shard that was said to have less of it, or far more
-        members. Each such finding lets it check the next shard without waiting."""
+    def _check_report(self, around: ShardContext) -> None:
+        """Note if the doubted shard has more work, or far fewer members, than was reported.
+
+        Each such finding lets this node check the next shard without waiting.
+        """
         if self.doubted is None:
             return
         shard, heard = self.doubted
@@ -387,13 +399,29 @@ class Shards(msgspec.Struct):
             self.doubted, self.misled, self.doubts = None, True, 0
 
     def settled_in(self, shard: int, now: Millis) -> bool:
-        """Whether this node has been in a shard for long enough to know what others do there: who
-        begins at once does what has been done already."""
+        """Whether this node has served a shard long enough not to repeat the others' work."""
         if self.count == 1 or now - self.since.get(shard, now) >= SETTLE_IN_MS:
             return True
         if not self.members.get(shard):
             return False
         return now - self.met.setdefault(shard, now) >= CAUGHT_UP_MS
+
+    def lacks_reported(self, shard: int, undecided: Callable[[int], int], now: Millis) -> bool:
+        """Whether units are undecided here that were reported as decided before this node joined.
+
+        Their frames may be slow, or the report false. So the wait ends a minute after the last
+        new frame, and at once for a node that has just found such a report to be false.
+        """
+        reported = self.reported_open.get(shard)
+        if reported is None:
+            return False
+        since = self.since[shard]
+        quiet_ms = now - max(since, self.delivered_at.get(shard, since))
+        waits = quiet_ms < CATCH_UP_MS and now - since < CATCH_UP_MAX_MS
+        if waits and undecided(shard) > reported:
+            return True
+        del self.reported_open[shard]
+        return False
 
     def _over(self, shard: int, around: ShardContext, now: Millis) -> bool:
         """Whether there is nothing left to do in a shard."""
@@ -415,22 +443,25 @@ class Shards(msgspec.Struct):
         heard = None if shard in self.served else self.heard.get(shard)
         return heard is not None and not heard.open
 
-    def _lacks_hands(self, shard: int, around: ShardContext, now: Millis) -> bool:
-        """Whether those who serve a shard have work for more than a minute. Who was at home
-        elsewhere has to get all its frames; it looks at unknown ones now and then only."""
+    def _needs_helpers(self, shard: int, around: ShardContext, now: Millis) -> bool:
+        """Whether this node should move to a shard.
+
+        Moving means fetching all its frames, so a node whose home is finished moves only if it is
+        called to a shard whose members have more than a minute of work.
+        """
         if self.home is None or shard in self.recalled or not self._done(self.home, around, now):
             return True
         heard = self.heard.get(shard)
-        if heard is None or now - heard.at > HANDS_STALE_MS:
+        if heard is None or now - heard.at > REPORT_STALE_MS:
             return False
         lacking = rule.lacking(heard.open, around.need, around.unit_ms, heard.members)
         if not lacking or self.spare_since is None:
             return False
-        steps = (now - self.spare_since) // CALL_MORE_MS  # not all who are done at once
+        steps = (now - self.spare_since) // CALL_MORE_MS  # idle nodes must not all come at once
         return rule.called(self.salt, shard, self.me, lacking, self._everybody(), steps)
 
     def _everybody(self) -> int:
-        """How many volunteers the job has, as far as is known."""
+        """Estimate the number of the job's volunteers."""
         return max(self.crowd, sum(heard.members for heard in self.heard.values()))
 
     def _next(self, around: ShardContext, now: Millis) -> int | None:
@@ -439,7 +470,7 @@ class Shards(msgspec.Struct):
         for shard in self.order:
             if shard == self.home:
                 continue
-            if self._done(shard, around, now) or not self._lacks_hands(shard, around, now):
+            if self._done(shard, around, now) or not self._needs_helpers(shard, around, now):
                 if doubtful is None and shard not in self.known:
                     doubtful = shard
                 continue
@@ -452,7 +483,7 @@ class Shards(msgspec.Struct):
             return self._doubt(doubtful)
         if self.home is None:
             return self.order[0] if full is None else full
-        # That all are done is what others say: see for yourself, now and then, and not all at once.
+        # Reports say that all shards are finished. Verify one now and then, at staggered times.
         if doubtful is None or not self._done(self.home, around, now):
             return None
         if self.doubt_at is None:
@@ -469,19 +500,18 @@ class Shards(msgspec.Struct):
         return shard
 
     def _members(self, shard: int, now: Millis) -> int | None:
-        """How many volunteers serve a shard, as far as is known."""
+        """Estimate how many volunteers serve a shard; ``None`` if that is unknown."""
         if shard in self.served:
             return 1 + len(self.members.get(shard, ()))
         heard = self.heard.get(shard)
         if heard is not None and now - heard.at < STALE_MS:
             return max(heard.members, len(self.members.get(shard, ())))
         if self.members.get(shard):
-            return None  # whom one knows by chance are not all; a few who are all will say so
+            return None  # a chance sample; a shard that is really short reports it
         return 0 if now - self.began >= UNHEARD_MS else None
 
     def _starving(self, around: ShardContext, now: Millis) -> dict[int, int]:
-        """Shards that have starved for a while and to which this node is called: how many members
-        each has, this node not counted."""
+        """Return the starving shards to which this node is called, with their other members."""
         found: dict[int, int] = {}
         everybody = self._everybody()
         for shard in range(self.count):
@@ -501,8 +531,7 @@ class Shards(msgspec.Struct):
         return found
 
     def _dispensable(self, shard: int, need: int) -> bool:
-        """Whether a shard has enough members without this node: those of the lowest ranks stay, so
-        that not all of its helpers leave at once."""
+        """Whether a shard has enough members of lower ranks, so not all helpers leave at once."""
         mine = rule.rank(self.salt, shard, self.me)
         mates = self.members.get(shard, ())
         return sum(rule.rank(self.salt, shard, mate) < mine for mate in mates) >= need

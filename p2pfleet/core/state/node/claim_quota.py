@@ -19,9 +19,9 @@ LOOK_MS = 500
 
 
 class ClaimQuota(msgspec.Struct):
-    """Looked at twice a second at most: it only sizes claims, the cores are shared exactly.
+    """Each job's share of the cores. It only sizes claims, so ``LOOK_MS`` is fresh enough.
 
-    Jobs in ``waiting`` claim nothing, as their publisher wants another one done first.
+    Jobs in ``waiting`` claim nothing, because another job of their publisher has a higher priority.
     """
 
     by_job: dict[JobId, float] = {}
@@ -36,9 +36,7 @@ class ClaimQuota(msgspec.Struct):
         now: Millis,
         wall_ms: int,
     ) -> float:
-        """The part of the cores that a job gets while all others that have work want theirs: at
-        most 1; 0 only while another one of its publisher goes first. ``wall_ms`` is ``now`` by the
-        wall clock."""
+        """Return a job's share of the cores if all jobs with work take theirs; 0 while it waits."""
         if len(jobs) == 1:
             return 1.0
         if now >= self.look_at:
@@ -81,13 +79,12 @@ def _works(job: Job, wall_ms: int) -> bool:
 
 
 def _wants_cores(job: Job) -> bool:
-    """Whether a job that works takes all cores: while its last units run, others may begin."""
+    """Whether a working job fills all cores. While its last units run, others may begin."""
     volunteer = job.volunteer
     assert volunteer is not None
     return _may_claim(volunteer) or len(volunteer.held) >= volunteer.slots
 
 
 def _may_claim(volunteer: Volunteer) -> bool:
-    """Whether there may be something to claim: not if there was nothing a moment ago. While it is
-    being looked for, which is when this is asked, no rescan lies ahead."""
+    """Whether the last scan found units, and no pause before the next one is pending."""
     return not volunteer.idle and volunteer.rescan_at is None

@@ -20,13 +20,15 @@ NO_LIMITS = Limits(memory_bytes=2**40, cpu_ms=24 * 3600 * 1000, output_bytes=2**
 
 
 class Consent(msgspec.Struct):
-    """Fixed for a run of the node, but for what may change at any time: ``choice``, which is whose
-    work its owner wants, and the requirement.
+    """What this node agrees to run. Only ``choice`` and ``requirement`` change while it runs.
 
-    ``most`` are the owner's limits for one unit: a job that asks for more is left to others,
-    because a unit that failed for this owner's sake would look like the job's fault. ``trusted``
-    are the publishers whom the owner named; ``owner`` is the network's, if it has one.
-    ``accepts`` are the needs of a job that this node meets.
+    Attributes:
+        most: The owner's limits for one unit. A job that asks for more is left to others, because a
+            unit that failed at these limits would look like the job's fault.
+        trusted: The publishers that the owner trusts.
+        owner: The network's owner, if it has one.
+        choice: The owner's work filter.
+        accepts: The job needs that this node meets.
     """
 
     capability: Capability
@@ -38,7 +40,7 @@ class Consent(msgspec.Struct):
     accepts: tuple[str, ...] = DEFAULT_ACCEPTS
 
     def take(self, requirement: VerifiedRequirement, network: NetworkId) -> Verdict:
-        """Let a requirement apply from now on, unless it is refused."""
+        """Judge a requirement of the network's owner, and adopt it if it is accepted."""
         known = self.requirement
         verdict = judge_requirement(
             requirement.requirement,
@@ -51,7 +53,7 @@ class Consent(msgspec.Struct):
         return verdict
 
     def tell(self, peers: tuple[PeerId, ...]) -> list[Send]:
-        """Pass on to ``peers`` what the network's owner asks for, if it is known."""
+        """Send ``peers`` the requirement of the network's owner, if one is known."""
         if self.requirement is None or not peers:
             return []
         return [Send(peers, Deliver(self.requirement.sealed))]
@@ -62,11 +64,11 @@ class Consent(msgspec.Struct):
         return self.choice.weights
 
     def strangers(self) -> str:
-        """Why no strangers' work is run; empty if it is."""
+        """Return why no jobs of untrusted publishers run here; empty if they do."""
         return self._refused(trusted=False)
 
     def to(self, manifest: Manifest) -> str:
-        """Why the job is not run here; empty if it is."""
+        """Return why a job does not run here; empty if it may."""
         publisher = manifest.publisher
         trusted = publisher in self.trusted
         return (
@@ -82,7 +84,7 @@ class Consent(msgspec.Struct):
         return not self._refused(publisher in self.trusted)
 
     def names(self, publisher: PeerId) -> bool:
-        """Whether the owner allowed this publisher by name: only then it is served beyond units."""
+        """Whether the owner allowed a publisher by name, which gives it more than executions."""
         named = publisher in self.trusted or publisher in self.choice.allow
         return named and publisher not in self.choice.deny
 

@@ -35,9 +35,14 @@ TOLD = 8
 
 
 class Directory(msgspec.Struct):
-    """``records`` are the newest of each publisher; ``sign_at`` is when the own one is due,
-    ``put_at`` when each is put into the DHT again. ``named`` are jobs that this node's own records
-    name, ``wanted`` says that its person wants any of its own."""
+    """The newest jobs record of each publisher.
+
+    Attributes:
+        named: The jobs that this node's own records list, with their expiry.
+        wanted: Whether the user has asked to recover all own jobs.
+        sign_at: When to sign the own record.
+        put_at: When to put each record into the DHT again.
+    """
 
     me: PeerId
     records: dict[PeerId, VerifiedJobsRecord] = {}
@@ -47,11 +52,11 @@ class Directory(msgspec.Struct):
     put_at: dict[PeerId, Millis] = {}
 
     def wants(self, job: JobId) -> bool:
-        """Whether a job of this node's own that others bring is to be taken up."""
+        """Whether to recover an own job whose manifest a peer has sent."""
         return self.wanted or job in self.named
 
     def changed(self, now: Millis) -> None:
-        """A job of this node's own begins, or ends."""
+        """Schedule a new own record, because the own jobs or the clock have changed."""
         if self.sign_at is None:
             self.sign_at = Millis(now + SIGN_MS)
 
@@ -59,9 +64,9 @@ class Directory(msgspec.Struct):
         self, terms: NetworkTerms, own: Iterable[tuple[JobId, Manifest]], ended: Iterable[JobId],
         now: Millis, wall_ms: int,
     ) -> list[Effect]:  # fmt: skip
-        """Say anew which jobs are open, if it is time to and they are others than before.
+        """Sign the own record if it is due and the open jobs have changed.
 
-        Jobs of an earlier record that are unknown here (the folder is a new one) stay in it.
+        Jobs of an earlier record that are unknown here, as in a new data folder, stay in it.
         """
         if self.sign_at is None or self.sign_at > now:
             return []
@@ -90,7 +95,7 @@ class Directory(msgspec.Struct):
         self, source: PeerId, verified: VerifiedJobsRecord, terms: NetworkTerms,
         here: tuple[PeerId, ...], open_here: bool, now: Millis, wall_ms: int,
     ) -> list[Effect]:  # fmt: skip
-        """A publisher's record; ``open_here``: a job of its is open at this node."""
+        """Judge and store a record; ``open_here`` says that its publisher has a job open here."""
         record, own = verified.record, source == self.me
         verdict = judge_jobs_record(record, terms, wall_ms)
         if (
@@ -106,7 +111,7 @@ class Directory(msgspec.Struct):
             fresh = {row.job: row.expires_ms for row in record.jobs if row.job not in self.named}
             self.named.update(fresh)
             if fresh:
-                self.changed(now)  # it may be older than the one here, and name others
+                self.changed(now)  # even an older record may list further jobs
         before = self.records.get(record.publisher)
         if before is not None and newest((before.record, record)) == 0:
             return []
@@ -122,14 +127,14 @@ class Directory(msgspec.Struct):
         return effects
 
     def restored(self, verified: VerifiedJobsRecord) -> None:
-        """A record from the store."""
+        """Take in a record from the store."""
         record = verified.record
         self.records[record.publisher] = verified
         if record.publisher == self.me:
             self.named.update((row.job, row.expires_ms) for row in record.jobs)
 
     def greet(self, peer: PeerId) -> list[Effect]:
-        """What to tell a peer that said hello: its own record, ours, and some others."""
+        """Send a new peer its own record, this node's, and a few others."""
         first = [one for one in (peer, self.me) if one in self.records]
         others = [one for one in list(self.records)[-TOLD:] if one not in first]
         return [Send((peer,), Deliver(self.records[one].sealed)) for one in (*first, *others)]
@@ -138,8 +143,11 @@ class Directory(msgspec.Struct):
         self, here: Callable[[PeerId], bool], keeps: Callable[[PeerId], bool],
         open_of: Callable[[PeerId], bool], now: Millis, wall_ms: int,
     ) -> list[Effect]:  # fmt: skip
-        """Put records again: the own one, and those of publishers that are away whose blobs this
-        node ``keeps``; forget those of whom no job is open any more."""
+        """Republish the records that are due, and drop expired ones and those without an open job.
+
+        Another's record is republished only while that publisher is away and this node ``keeps``
+        blobs for it.
+        """
         effects: list[Effect] = []
         for publisher in list(self.records):
             record = self.records[publisher].record
@@ -157,7 +165,7 @@ class Directory(msgspec.Struct):
         return effects
 
     def deadline(self) -> Millis | None:
-        """When something of it is due next."""
+        """Return when the next record is to be signed or republished."""
         put_at = min(self.put_at.values()) if self.put_at else None
         if self.sign_at is None or put_at is None:
             return put_at if self.sign_at is None else self.sign_at

@@ -17,17 +17,21 @@ TOMBSTONES_MAX = 65_536
 
 def worked_for(job: Job) -> bool:
     """Return whether a job is this node's own, or this node has signed frames of it."""
-    me = job.custody.table.me
-    return job.own or bool(job.sequences) or any(me in log.entries for log in job.logs.values())
+    me = job.shards.me
+    return (
+        job.own or bool(job.outbox.sequences) or any(me in log.entries for log in job.logs.values())
+    )
 
 
 class JobRegistry(msgspec.Struct):
-    """``open`` in the order of first sight; ``ended`` in the order of their end.
+    """The ``open`` jobs in the order of first sight, and the ``ended`` in that of their end.
 
-    ``tombstones`` (when the job expires, wall-clock milliseconds) keep an ended job from starting
-    again when somebody who has not heard of its end announces it. ``unworked`` are the tombstones
-    of jobs that this node did nothing for, oldest first: anybody can make these in bulk.
-    ``lost_worked`` says that another tombstone was evicted, so that its job may start again.
+    Attributes:
+        tombstones: The expiry (wall clock) of ended jobs. They keep a job from starting again when
+            a peer that missed its end announces it.
+        unworked: The tombstones of jobs that this node did nothing for, oldest first. Anybody can
+            create these in bulk.
+        lost_worked: Whether another tombstone was evicted, so that its job may start again.
     """
 
     open: dict[JobId, Job] = {}
@@ -66,7 +70,7 @@ class JobRegistry(msgspec.Struct):
         return min(reversed(among), key=lambda job: (worked_for(job), job.joined), default=None)
 
     def forget(self, job: JobId) -> None:
-        """As if the job had never been heard of: it may come again."""
+        """Drop an ended job and its tombstone, so that it may start again."""
         self.ended.pop(job, None)
         self.tombstones.pop(job, None)
         self.unworked.pop(job, None)

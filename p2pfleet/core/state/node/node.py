@@ -34,12 +34,12 @@ from p2pfleet.core.state.node.handlers import (
     directory,
     frames,
     jobs,
-    offers,
     peers,
     private,
+    requests,
     restart,
+    shards,
     trust,
-    turns,
     units,
 )
 from p2pfleet.core.state.node.handlers.advance import advance
@@ -57,7 +57,7 @@ from p2pfleet.core.wire.messages import Proof
 from p2pfleet.core.wire.verified import VerifiedSnapshot
 
 WATCH_MS = 1_000
-ATTEND_MS = 5_000
+TARGETS_MS = 5_000
 WANTS_MAX = 64
 
 
@@ -77,7 +77,7 @@ class Node(NodeState):
         custody_bytes: int = CUSTODY_BYTES,
         model_bytes: int = MODEL_BYTES,
     ) -> Node:
-        """A node that knows nothing yet; without ``terms`` the network asks for nothing.
+        """Return a node without peers or jobs; without ``terms`` the network has no conditions.
 
         ``vouched`` are peers that the configuration names (:class:`Roster`).
         """
@@ -102,21 +102,23 @@ class Node(NodeState):
     # ---- in ----------------------------------------------------------------------------------
 
     def handle(self, event: Event, now: Millis) -> list[Effect]:
-        """Take one event in; returns what has to be done, in order."""
+        """Apply one event, and return the effects in the order in which they must be performed."""
         verdict = stranger(event, self.roster, self.me) if self.roster.closed else None
         if verdict is None:
             effects = _HANDLERS[type(event)](self, event, now)
         else:
             effects = [Report(*verdict)]
         if self.restored:
-            if self.pace.free_at() <= now:  # then for all jobs, lest the first take every turn
+            if (
+                self.pace.free_at() <= now
+            ):  # then flush all jobs, or the first would starve the others
                 for job in self.book.open.values():
-                    if job.flush_at is not None and job.flush_at <= now:
+                    if (at := job.outbox.flush_at) is not None and at <= now:
                         effects.extend(job.flush(self.me, self.incarnation))
             if now >= self.watch_at:
                 effects.extend(self._watch(now))
-            if self.attend_at <= now:
-                effects.extend(self._attend(now))
+            if self.targets_at <= now:
+                effects.extend(self._update_targets(now))
         return effects
 
     # ---- this machine ------------------------------------------------------------------------
@@ -124,7 +126,7 @@ class Node(NodeState):
     def _started(self, event: ev.Started, now: Millis) -> list[Effect]:
         self.incarnation = event.incarnation
         self.sampling_secret = event.sampling_secret
-        self.turn = int.from_bytes(event.sampling_secret[:4], "big")
+        self.cursor = int.from_bytes(event.sampling_secret[:4], "big")
         self.wall_offset = event.wall_ms - now
         self.skew.set_at = now
         self.software = event.software
@@ -151,8 +153,8 @@ class Node(NodeState):
             for job in self.jobs.values():
                 if job.volunteer is not None:
                     job.volunteer.rescan_at = None
-            return self._stood(before, now)
-        # Whatever is under way ends first: somebody may be waiting for the machine.
+            return self._pause_changed(before, now)
+        # Kill the executions first: somebody may be waiting for the machine.
         effects: list[Effect] = [SetPaused(True, kill=True), *self._give_back(now)]
         for job in self.jobs.values():
             effects.extend(job.flush(self.me, self.incarnation))
@@ -166,13 +168,13 @@ class Node(NodeState):
         return effects
 
     def _hindered(self, event: ev.DiskChanged, now: Millis) -> list[Effect]:
-        """The disk is in trouble, for nobody knows how long: others may have our units at once."""
+        """Pause during disk trouble, and release all claims, since it may last long."""
         before, self.hindered = self.still, event.reason
         effects = self._give_back(now) if event.reason else []
-        return effects + self._stood(before, now)
+        return effects + self._pause_changed(before, now)
 
     def _give_back(self, now: Millis) -> list[Effect]:
-        """Every claim, with whatever was done for it."""
+        """Release every claim and stop its execution."""
         effects: list[Effect] = []
         for job in self.jobs.values():
             if job.volunteer is None or not job.volunteer.held:
@@ -182,7 +184,7 @@ class Node(NodeState):
             effects.append(Withdraw(job.id, units, kill=True))
         return effects
 
-    def _stood(self, before: bool, now: Millis) -> list[Effect]:
+    def _pause_changed(self, before: bool, now: Millis) -> list[Effect]:
         effects: list[Effect] = [] if self.still == before else [SetPaused(self.still)]
         for job in self.jobs.values():
             effects.extend(advance(self, job, now))
@@ -191,24 +193,23 @@ class Node(NodeState):
     # ---- asked from outside ------------------------------------------------------------------
 
     def kept(self, job: Job, now: Millis) -> dict[Digest, int]:
-        """Of the inputs of a job, how many keepers each has; empty while they are unknown."""
+        """Count the keepers of each input of a job; empty while the inputs are unknown."""
         return job.custody.table.kept(custody_context(job, self.round_context(job), now))
 
     def kept_outputs(self, job: Job, now: Millis) -> tuple[int, int]:
-        """How many different outputs of a job are certified, and how many have their copies."""
+        """Count a job's distinct certified outputs, and those that have all their copies."""
         return job.custody.table.kept_outputs(custody_context(job, self.round_context(job), now))
 
     def may_fetch(self, peer: PeerId, cid: Cid) -> bool:
-        """Whether a peer may have a blob: an output only if it ran the unit itself, or publishes
-        the job, until the unit is final."""
+        """Whether a peer may fetch a blob; outputs are restricted (:meth:`Job.holds_back`)."""
         try:
             digest = Digest(cid_sha256(cid))
         except Malformed:
-            return self.restored  # nothing here has such a name
+            return self.restored  # no blob here has such a name
         return self.restored and not any(job.holds_back(peer, digest) for job in self.jobs.values())
 
     def snapshot_for(self, model_class: str) -> VerifiedSnapshot | None:
-        """The newest trust snapshot of this node's own for a class of models."""
+        """Return this node's newest trust snapshot for a class of models."""
         return self.snapshots.get(model_class)
 
     # ---- time --------------------------------------------------------------------------------
@@ -231,17 +232,17 @@ class Node(NodeState):
                 if not greeted:  # one of the two hellos may have been lost
                     effects.extend(self.membership.hello(peer))
             if here:
-                self.turn += 1
-                picked = (here[self.turn % len(here)],)
+                self.cursor += 1
+                picked = (here[self.cursor % len(here)],)
                 effects.extend(self.consent.tell(picked))  # the first one may have been lost
                 if self.roster.closed:
                     effects.append(Send(picked, self.roster.summary()))
                 effects.append(Send(picked, self.repair.known_jobs(self.book)))
                 for job in self.jobs.values():
-                    effects.extend(job.tell_shards(picked[0], now))
+                    effects.extend(shards.tell(job, picked[0], now))
                 effects.extend(self.ledger.remind(picked[0]))
-                if self.proofs:  # in turn as well: each of them may have been lost
-                    effects.append(Send(picked, self._proof_in_turn(len(here))))
+                if self.proofs:  # in rotation, since any of them may have been lost
+                    effects.append(Send(picked, self._next_proof(len(here))))
         effects.extend(directory.due(self, now))
         announce = self.announce_at is not None and self.announce_at <= now
         if announce:
@@ -253,59 +254,46 @@ class Node(NodeState):
             if job.publisher is not None and announce:
                 self.announce_later(now)
                 effects.append(Gossip(job.sealed.sealed))
-            if job.joined and job.asking.due_at is not None and job.asking.due_at <= now:
+            if job.joined and job.frame_sync.due_at is not None and job.frame_sync.due_at <= now:
                 wants: tuple[int, ...] = ()
                 if job.publisher is not None:
                     counting = counts(job, self.standing)
-                    wants = job.publisher.wants(job.settlement, job.asking.turn, now, counting)
-                effects.extend(job.want(wants, here))
-                effects.extend(job.asking.in_turn(job, here, now))
-            if job.courier.calls(now) != job.courier.calling:
-                self.attend_at = now
+                    wants = job.publisher.wants(
+                        job.settlement, job.frame_sync.cursor, now, counting
+                    )
+                effects.extend(job.participants.want(job.settlement, wants, here))
+                effects.extend(job.frame_sync.periodic(job, here, now))
+            if job.aggregator.calls(now) != job.aggregator.calling:
+                self.targets_at = now
             if job.relay.tell_at is not None and job.relay.tell_at <= now:
                 effects.extend(job.relay.tell(job.id, job.logs, self.membership.current))
             if job.joined and job.shards.look_at is not None and job.shards.look_at <= now:
-                effects.extend(self._look(job, now))
+                effects.extend(shards.look(self, job, now))
             effects.extend(advance(self, job, now))
         return effects
 
-    def _look(self, job: Job, now: Millis) -> list[Effect]:
-        """See which shards of a job this node serves, and tell those who are concerned."""
-        if job.volunteer is None or not job.volunteer.open or job.manifest.shards == 1:
-            return []
-        joined, left = job.look(now)
-        if joined or left:
-            self.attend_at = now
-        here = self.membership.present()
-        effects: list[Effect] = []
-        for shard in left:
-            mates = job.mates(shard, here)
-            if mates:
-                effects.append(Send(mates, job.summary(shard)))
-        for shard in joined:
-            effects.extend(job.asking.arrive(job, shard, here, now))
-        return [*effects, *(advance(self, job, now) if joined or left else [])]
-
-    def _proof_in_turn(self, peers: int) -> Proof:
-        """Another one after each round of the peers, so that everybody hears of all."""
+    def _next_proof(self, peers: int) -> Proof:
+        """Return another proof after each rotation of the peers, so that all get all."""
         known = list(self.proofs)
-        return self.proofs[known[self.turn // peers % len(known)]]
+        return self.proofs[known[self.cursor // peers % len(known)]]
 
-    def _attend(self, now: Millis) -> list[Effect]:
-        """With whom to be connected from now on; looked at on the way, like :meth:`_watch`."""
-        self.attend_at = Millis(now + ATTEND_MS)
+    def _update_targets(self, now: Millis) -> list[Effect]:
+        """Tell the network which peers to connect to, if that has changed."""
+        self.targets_at = Millis(now + TARGETS_MS)
         here = self.membership.here
         ranked = sorted(self.jobs.values(), key=lambda job: (not job.own, not worked_for(job)))
-        wants = tuple(want for job in ranked for want in job.attend(here, now))
+        wants = tuple(want for job in ranked for want in shards.peer_targets(job, here, now))
         wants = wants[:WANTS_MAX]
-        if wants == self.attending:
+        if wants == self.peer_targets:
             return []
-        self.attending = wants
+        self.peer_targets = wants
         return [SetPeerTargets(wants)]
 
     def _watch(self, now: Millis) -> list[Effect]:
-        """Who is to be watched closely from now on; looked at on the way, and needs no tick: while
-        a job is open something happens every few seconds."""
+        """Tell the network which peers hold claims, so that it notices their failure quickly.
+
+        This and :meth:`_update_targets` need no tick: an open job has an event every few seconds.
+        """
         self.watch_at = Millis(now + WATCH_MS)
         found = {
             peer
@@ -321,10 +309,10 @@ class Node(NodeState):
         return [Watch(peers)]
 
     def deadline(self) -> Millis | None:
-        """When the next ``Tick`` is due at the latest; ``None``: never."""
-        flushes = [job.flush_at for job in self.jobs.values() if job.flush_at is not None]
+        """Return when the next ``Tick`` is due at the latest; ``None`` if none is needed."""
+        flushes = [at for job in self.jobs.values() if (at := job.outbox.flush_at) is not None]
         flush_at = max(min(flushes), self.pace.free_at()) if flushes else None
-        if self.stopping:  # nothing is begun any more, but what has been written still leaves
+        if self.stopping:  # only the queued entries still have to leave
             return flush_at
         times = [
             flush_at,
@@ -338,13 +326,13 @@ class Node(NodeState):
         paused = self.still
         for job in self.book.open.values():
             times.extend(job.deadlines(paused))
-            if job.volunteer is not None and job.volunteer.held:
+            if job.volunteer is not None and job.volunteer.leases.held:
                 times.append(self._deadline_at(job))
             times.append(self._expires_at(job))
         return min([at for at in times if at is not None], default=None)
 
 
-_OWN: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
+_HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.AddressesChanged: Node._addresses_changed,
     ev.ClockSet: Node._clock_set,
     ev.DiskChanged: Node._hindered,
@@ -352,23 +340,66 @@ _OWN: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.Started: Node._started,
     ev.StopRequested: Node._stop,
     ev.Tick: Node._tick,
+    ev.JobOpened: blobs.on_opened,
+    ev.JobUnavailable: blobs.on_unavailable,
+    ev.InputsKnown: blobs.on_inputs_known,
+    ev.PublisherLeaving: blobs.on_leaving,
+    ev.RingersKnown: blobs.on_ringers_known,
+    ev.BoundRequested: blobs.on_bound_requested,
+    ev.ChallengeAnswered: blobs.on_challenge_answered,
+    ev.BlobFailed: blobs.on_blob_failed,
+    ev.MembersReceived: closed.on_members,
+    ev.AdmissionShown: closed.on_shown,
+    ev.AcceptanceReceived: closed.on_acceptance,
+    ev.RosterSummaryReceived: closed.on_roster_summary,
+    ev.ChoiceMade: consent.on_chosen,
+    ev.RequirementReceived: consent.on_requirement,
+    ev.JobsRecordReceived: directory.on_jobs_record,
+    ev.JobsWanted: directory.on_jobs_wanted,
+    ev.FrameReceived: frames.on_frame,
+    ev.ManifestReceived: jobs.on_manifest,
+    ev.PeerRefused: jobs.on_refused,
+    ev.WantedReceived: jobs.on_wanted,
+    ev.ExcludedReceived: jobs.on_excluded,
+    ev.CancelRequested: jobs.on_cancel,
+    ev.RemovalRequested: jobs.on_remove,
+    ev.ClosureReceived: jobs.on_closure,
+    ev.PeerConnected: peers.on_connected,
+    ev.PeerDisconnected: peers.on_disconnected,
+    ev.HelloReceived: peers.on_hello,
+    ev.RecordReceived: peers.on_record,
+    ev.RecordSigned: peers.on_record_signed,
+    ev.VersionsDiffer: peers.on_versions_differ,
+    ev.KeysRequested: private.on_requested,
+    ev.KeysReceived: private.on_received,
+    ev.SecretReceived: private.on_entrusted,
+    ev.DelegateAnswered: private.on_answered,
+    ev.JobsSummaryReceived: requests.on_jobs_summary,
+    ev.FramesSummaryReceived: requests.on_frames_summary,
+    ev.SyncRequested: requests.on_sync,
+    ev.SyncAnswered: requests.on_synced,
+    ev.FollowRequested: requests.on_follow,
+    ev.OffersWanted: requests.on_offers_wanted,
+    ev.OfferRequested: requests.on_offer_wanted,
+    ev.OfferReceived: requests.on_offer,
+    ev.RecordsRestored: restart.on_records_restored,
+    ev.ProofRestored: restart.on_proof_restored,
+    ev.JobRestored: restart.on_job_restored,
+    ev.FrameRestored: restart.on_frame_restored,
+    ev.RestoreFinished: restart.on_restore_finished,
+    ev.ShardsSummaryReceived: shards.on_shards_summary,
+    ev.SnapshotReceived: trust.on_snapshot,
+    ev.ProofReceived: trust.on_proof,
+    ev.ReceiptReceived: trust.on_receipt,
+    ev.SpentReceived: trust.on_spent,
+    ev.EventBatch: units.on_news,
+    ev.BlobArrived: units.on_news,
+    ev.CommitmentsChecked: units.on_news,
+    ev.UnitExecuted: units.on_news,
+    ev.UnitFaulted: units.on_not_executed,
+    ev.UnitUnavailable: units.on_not_executed,
+    ev.CommitmentsMade: units.on_commitments_made,
+    ev.Compared: units.on_compared,
+    ev.ItemsChecked: units.on_items_checked,
 }
-_TABLES = (
-    _OWN,
-    blobs.HANDLERS,
-    closed.HANDLERS,
-    consent.HANDLERS,
-    directory.HANDLERS,
-    frames.HANDLERS,
-    jobs.HANDLERS,
-    offers.HANDLERS,
-    peers.HANDLERS,
-    private.HANDLERS,
-    restart.HANDLERS,
-    trust.HANDLERS,
-    turns.HANDLERS,
-    units.HANDLERS,
-)
-_HANDLERS = {kind: handler for table in _TABLES for kind, handler in table.items()}
 assert set(_HANDLERS) == set(get_args(Event)), "every event has its handler"
-assert len(_HANDLERS) == sum(len(table) for table in _TABLES), "and only one"

@@ -22,11 +22,14 @@ PUBLISHERS_MAX = 1_024
 
 
 class OpenQueue(msgspec.Struct):
-    """All by publisher: jobs that are ``begun``, and ``queued`` in the order in which they come;
-    ``failures``: how many failed one after the other; ``until``: when the next may be begun.
+    """The openings of jobs, by publisher.
 
-    By job: ``active_at`` is when this node last opened it or wrote a frame of it; before
-    ``rest_until`` it displaces no other job's model."""
+    Attributes:
+        begun: The jobs that are being opened; ``queued`` ones wait in the order of arrival.
+        failures: Consecutive failures, after which no opening begins before ``until``.
+        active_at: By job, when this node last opened it or wrote a frame of it.
+        rest_until: By job, until when it may not displace another job's model.
+    """
 
     begun: dict[PeerId, dict[JobId, bool]] = {}
     queued: dict[PeerId, dict[JobId, bool]] = {}
@@ -38,8 +41,7 @@ class OpenQueue(msgspec.Struct):
     def wait(
         self, publisher: PeerId, job: JobId, now: Millis, wanted: Callable[[JobId], bool]
     ) -> bool:
-        """Whether a job is not to be begun now; if so it keeps its place in the queue, which those
-        lose who are not ``wanted`` any more."""
+        """Queue a job and return whether it must wait; drop leading jobs no longer ``wanted``."""
         queued = self.queued.setdefault(publisher, {})
         queued[job] = True
         while (first := next(iter(queued))) != job and not wanted(first):
@@ -50,12 +52,12 @@ class OpenQueue(msgspec.Struct):
         return job not in islice(queued, room)
 
     def begin(self, publisher: PeerId, job: JobId) -> None:
-        """A job is being opened."""
+        """Note that a job is being opened."""
         self.end(publisher, job)
         self.begun.setdefault(publisher, {})[job] = True
 
     def end(self, publisher: PeerId, job: JobId) -> None:
-        """It is being opened no more, whatever came of it, and does not wait. Idempotent."""
+        """Remove a job from the queue and from the openings in progress. Idempotent."""
         for jobs in (self.begun, self.queued):
             theirs = jobs.get(publisher)
             if theirs is not None:
@@ -64,9 +66,9 @@ class OpenQueue(msgspec.Struct):
                     del jobs[publisher]
 
     def fail(self, publisher: PeerId, now: Millis) -> None:
-        """Nobody had what a job needs."""
+        """Back off after a job of a publisher could not be opened."""
         if now < self.until.get(publisher, now):
-            return  # it was begun before the last one failed: that counts once
+            return  # concurrent failures count once
         times = self.failures.pop(publisher, 0) + 1
         self.failures[publisher] = times
         self.until[publisher] = Millis(now + backoff(PAUSE_MS, PAUSE_MAX_MS, times - 1))
@@ -74,12 +76,12 @@ class OpenQueue(msgspec.Struct):
             self.forgive(next(iter(self.failures)))
 
     def forgive(self, publisher: PeerId) -> None:
-        """One could be had, or the publisher is here now."""
+        """Reset a publisher's back-off."""
         self.failures.pop(publisher, None)
         self.until.pop(publisher, None)
 
     def passed(self, now: Millis) -> None:
-        """Forget the waiting that is over."""
+        """Drop the back-offs that have ended."""
         if self.until:
             self.until = {who: until for who, until in self.until.items() if until > now}
 

@@ -27,17 +27,16 @@ _FOLLOW = b"follow"
 
 
 class Repair(msgspec.Struct):
-    """When each peer was last answered, by subject: a job's id with the last bits of a shard's
-    number, or nothing for the list of jobs."""
+    """When each peer was last answered on a subject: a job's shard, or the list of jobs."""
 
     answered: dict[tuple[PeerId, bytes], Millis] = {}
 
     def forget(self, peer: PeerId) -> None:
-        """The peer is gone."""
+        """Forget a peer that has disconnected."""
         self.answered = {key: at for key, at in self.answered.items() if key[0] != peer}
 
     def forget_job(self, job: JobId) -> None:
-        """The job has ended."""
+        """Forget a job that has ended."""
         self.answered = {key: at for key, at in self.answered.items() if key[1][: len(job)] != job}
 
     def _due(self, peer: PeerId, subject: bytes, now: Millis) -> bool:
@@ -49,7 +48,7 @@ class Repair(msgspec.Struct):
 
     @staticmethod
     def known_jobs(book: JobRegistry) -> JobsSummary:
-        """Open jobs, and the last that ended; who still has an older one open is told anyway."""
+        """List the open jobs and the last ended ones; older closures are sent on request."""
         return JobsSummary(
             tuple(sorted(book.open)[:JOBS_MAX]), tuple(sorted(list(book.ended)[-ENDED_TOLD:]))
         )
@@ -62,7 +61,7 @@ class Repair(msgspec.Struct):
         theirs_closed: tuple[JobId, ...],
         now: Millis,
     ) -> list[Effect]:
-        """Manifests that the peer lacks, and the ends of jobs that it thinks open."""
+        """Send the manifests that a peer lacks, and the closures of jobs that it thinks open."""
         if not self._due(peer, _JOBS, now):
             return []
         known = {*theirs_open, *theirs_closed}
@@ -80,7 +79,7 @@ class Repair(msgspec.Struct):
     def answer_follow(
         self, job: Job, peer: PeerId, request: Follow, authors: Collection[PeerId], now: Millis
     ) -> list[Effect]:
-        """The frames of ``authors`` that were here before the peer began to follow them."""
+        """Send the frames of ``authors`` that arrived before the peer began to follow them."""
         if not authors or not self._due(peer, job.id + _FOLLOW, now):
             return []
         log = job.logs[request.shard]
@@ -100,9 +99,12 @@ class Repair(msgspec.Struct):
         only: PeerId | None = None,
         without: Collection[PeerId] = (),
     ) -> list[Effect]:
-        """Frames of a shard that the peer lacks (of ``only`` one author, or ``without`` some), and
-        a newer trust snapshot; what we have of it, if the peer is new there; the job's end; or that
-        we lack the job itself."""
+        """Answer a peer's summary of a shard.
+
+        Send the frames that it lacks (of ``only`` one author, or ``without`` some), a newer trust
+        snapshot, and this node's summary if the peer is new in the shard. For an ended job send the
+        closure, and for an unknown one the list of known jobs.
+        """
         job = book.open.get(job_id)
         if job is not None and shard >= job.manifest.shards:
             return [Report(peer, Reject("the summary names a shard that the job does not have"))]
@@ -111,12 +113,16 @@ class Repair(msgspec.Struct):
             return []
         if job is not None:
             effects: list[Effect] = []
-            news = job.join(peer, shard) if serving else job.kept_by(peer, shard)
+            news = (
+                job.participants.join(peer, shard)
+                if serving
+                else job.participants.kept_by(peer, shard)
+            )
             if news and job.joined and (job.takes(shard) or shard in job.logs):
-                effects.extend(job.asking.tell(job, peer, shard, now, whole=False))
+                effects.extend(job.frame_sync.tell(job, peer, shard, now, whole=False))
             if job.snapshot is not None and job.snapshot.snapshot.number > snapshot:
                 effects.append(Send((peer,), Deliver(job.snapshot.sealed)))
-            if shard not in job.logs or not serving:  # who has left a shard wants no more of it
+            if shard not in job.logs or not serving:  # a peer that has left wants no frames
                 return effects
             delivery = peer == job.manifest.publisher and job.shards.overdue_ms
             most = DELIVERY_FRAMES_MAX if delivery else REPLY_FRAMES_MAX

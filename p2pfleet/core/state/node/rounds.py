@@ -7,6 +7,7 @@ the job's next frame and return effects.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import msgspec
 
@@ -20,16 +21,26 @@ from p2pfleet.core.state.job.private import PATIENCE_MS
 from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.state.publisher.context import Context
 from p2pfleet.core.state.replication.replicas import CustodyContext
+from p2pfleet.core.state.volunteer.assignments import ExpectedWorkers
 from p2pfleet.core.state.volunteer.selection import ClaimContext
 from p2pfleet.core.state.voting import decision, drafts
 from p2pfleet.core.state.voting.settlement import Counts, Outcome
 
 ROUNDS_MAX = 64
 LAST_WORD_MS = 2_000
+OPENING_MS = 5_000
+"""For so long after the first sight of a job, connected volunteers are expected to join it."""
 
 
 class RoundContext(msgspec.Struct):
-    """What a round needs to know of the rest of the node."""
+    """The node's view during one round of a job.
+
+    Attributes:
+        willing: The connected volunteers; ``volunteers`` counts those that share this node's work.
+        room: Whether the custody quota allows so many more bytes.
+        deadline_at: The job's deadline by the monotonic clock.
+        current: Whether a peer is connected and answers syncs.
+    """
 
     standing: ReputationTable
     present: Callable[[PeerId], bool]
@@ -40,13 +51,13 @@ class RoundContext(msgspec.Struct):
     permission: Permission = FREE
     willing: tuple[PeerId, ...] = ()
     room: Callable[[int], bool] = lambda length: True
-    portion: Callable[[Millis], float] = lambda now: 1.0
+    cpu_share: Callable[[Millis], float] = lambda now: 1.0
     deadline_at: Millis | None = None
     current: Callable[[PeerId], bool] = lambda peer: False
 
 
 def counts(job: Job, standing: ReputationTable) -> Callable[[PeerId], bool]:
-    """Whose votes and claims this node counts in a job."""
+    """Return a test of whether this node counts a peer's votes and claims in a job."""
     private, model_class = job.private, job.manifest.trust.model_class
     excluded, proved = job.settlement.excluded, standing.proved
 
@@ -61,18 +72,19 @@ def counts(job: Job, standing: ReputationTable) -> Callable[[PeerId], bool]:
 
 
 def rows(job: Job, outcome: Outcome) -> list[Effect]:
-    """The ledger rows of an outcome, to be written down."""
+    """Return the effect that stores the ledger rows of an outcome, if it has any."""
     return [SaveUnits(job.id, tuple(outcome.rows))] if outcome.rows else []
 
 
 def publisher_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
-    """Fetch what is certified, judge it, settle it."""
+    """Fetch certified outputs, judge them and settle them."""
     publisher, settlement = job.publisher, job.settlement
     assert publisher is not None
     judge, context = publisher.judge, _context(job, around, now)
     counting = context.counts
     effects = rows(job, decision.due(settlement, now, counting))
-    judge.stalls.look(settlement, now, counting, publisher.lost_units, job.deserted)
+    deserted = partial(job.participants.deserted, settlement)
+    judge.stalls.look(settlement, now, counting, publisher.lost_units, deserted)
     effects.extend(rows(job, _ended_early(job, around, now, counting)))
     for _ in range(ROUNDS_MAX):
         touched = sorted(settlement.touched)
@@ -84,21 +96,21 @@ def publisher_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         entries, comparisons = judge.conclude(settlement, context)
         job.write(entries, now)
         effects.extend(comparisons)
-        effects.extend(_move(job, around, now))
+        effects.extend(_update_reputations(job, around, now))
         if not settlement.touched:
             effects.extend(drafts.attach(settlement, judge.advance(settlement, context), counting))
-            effects.extend(_move(job, around, now))
+            effects.extend(_update_reputations(job, around, now))
         if not settlement.touched:
             break
     effects.extend(judge.settling.save(settlement))
-    settlement.dirty.clear()  # a volunteer's concern
+    settlement.dirty.clear()  # only volunteers read it
     if publisher.complete(settlement):
         job.write(judge.ringers.open(), now)
     if job.private is not None:
         salt, delegation = job.manifest.salt, job.private.delegation
         effects.extend(delegation.hand_over(job.id, salt, around.present, now))
     if not job.custody.idle(now):
-        effects.extend(keep_round(job, around, now))
+        effects.extend(custody_round(job, around, now))
     keepers, relayed = job.custody.table.sources, job.relay.routes.get(0, ())
     return effects + publisher.advance(settlement, now, around.present, keepers, relayed)
 
@@ -108,7 +120,7 @@ def last_lot(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
     assert job.publisher is not None
     judge = job.publisher.judge
     effects = judge.settle_lot(job.settlement, _context(job, around, now), last=True)
-    return [*effects, *_move(job, around, now), *judge.settling.save(job.settlement)]
+    return [*effects, *_update_reputations(job, around, now), *judge.settling.save(job.settlement)]
 
 
 def _context(job: Job, around: RoundContext, now: Millis) -> Context:
@@ -125,18 +137,18 @@ def _context(job: Job, around: RoundContext, now: Millis) -> Context:
 
 
 def _ended_early(job: Job, around: RoundContext, now: Millis, counting: Counts) -> Outcome:
-    """Units that get no answer any more, since the deadline has passed or the budget is used up."""
+    """Fail the units that get no more answers, because of the deadline or the budget."""
     publisher = job.publisher
     assert publisher is not None
     deadline_at = around.deadline_at
-    if deadline_at is not None:  # it takes a while to hear the last answers, and from all shards
+    if deadline_at is not None:  # allow for the last answers of all shards to arrive
         deadline_at = Millis(deadline_at + max(LAST_WORD_MS, publisher.reach_ms))
     outcome = publisher.ending.advance(
         job.settlement,
         now,
         counting,
         deadline_at=deadline_at,
-        company=job.volunteers() > 0,
+        company=job.participants.volunteers() > 0,
         busy=publisher.judge.tries,
         lost=publisher.lost_units,
         auditing=publisher.judge.busy,
@@ -148,7 +160,7 @@ def _ended_early(job: Job, around: RoundContext, now: Millis, counting: Counts) 
 
 
 def custody_context(job: Job, around: RoundContext, now: Millis) -> CustodyContext:
-    """The others, as the custody of a job sees them."""
+    """Return the node's view for the replication of a job's blobs."""
     volunteer = job.volunteer
     return CustodyContext(
         settlement=job.settlement,
@@ -156,7 +168,7 @@ def custody_context(job: Job, around: RoundContext, now: Millis) -> CustodyConte
         volunteers=tuple(
             peer
             for peer in around.willing
-            if peer in job.participants and peer != job.manifest.publisher
+            if peer in job.participants.peers and peer != job.manifest.publisher
         ),
         present=around.present,
         counts=counts(job, around.standing),
@@ -168,15 +180,15 @@ def custody_context(job: Job, around: RoundContext, now: Millis) -> CustodyConte
     )
 
 
-def keep_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
-    """See to it that the job's blobs have their copies."""
+def custody_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
+    """Run a round of replication."""
     entries, effects = job.custody.advance(custody_context(job, around, now))
     job.write(entries, now)
     return effects
 
 
-def _move(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
-    """Move records, and exclude from the job whoever the moves expose."""
+def _update_reputations(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
+    """Apply the judge's reputation updates, and exclude the peers that they expose."""
     assert job.publisher is not None
     conduct, standing = job.publisher.judge.conduct, around.standing
     if not (conduct.updates or conduct.barred):
@@ -189,30 +201,50 @@ def _move(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
     effects: list[Effect] = [SaveReputationUpdates(job.id, tuple(moves))] if moves else []
     excluded = job.settlement.excluded
     if any(peer not in excluded for peer in exposed):
-        told = sorted(p for p in job.participants if around.present(p) and p not in excluded)
+        told = sorted(p for p in job.participants.peers if around.present(p) and p not in excluded)
         effects += rows(job, decision.exclude(job.settlement, exposed, now, counts(job, standing)))
-        effects += job.tell_excluded(told)
+        effects += job.participants.tell_excluded(job.settlement, told)
     return effects
 
 
-def _courier_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
-    """Collect the certified outputs of the shards whose courier this node is."""
-    courier, settlement = job.courier, job.settlement
+def _aggregator_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
+    """Collect the certified outputs of the shards whose aggregator this node is."""
+    aggregator, settlement = job.aggregator, job.settlement
     for number in settlement.touched:
         unit = settlement.units.get(number)
         if unit is not None and unit.state == "certified":
-            first = job.shards.couriers(settlement.shard(number), around.current)[:1]
+            first = job.shards.aggregators(settlement.shard(number), around.current)[:1]
             if first == [job.shards.me]:
-                courier.certified(settlement, (number,), now)
+                aggregator.certified(settlement, (number,), now)
     if around.present(job.manifest.publisher):
-        courier.connected(job.manifest.shards, now)
-    if not courier.uncollected:
+        aggregator.connected(job.manifest.shards, now)
+    if not aggregator.uncollected:
         return []
-    return courier.collect(job.custody, custody_context(job, around, now))
+    return aggregator.collect(job.custody, custody_context(job, around, now))
+
+
+def _expected_workers(job: Job, around: RoundContext, shard: int, now: Millis) -> ExpectedWorkers:
+    """Return the other volunteers that the units of a served shard are assigned to."""
+    assert job.volunteer is not None
+    terms = job.manifest
+    near = set(job.participants.peers if terms.shards == 1 else job.shards.members.get(shard, ()))
+    opening = terms.shards == 1 and now - job.first_seen < OPENING_MS
+    if opening:
+        near.update(around.willing)
+    far = set(job.relay.active(shard, Millis(now - terms.lease_ms))) - near
+    others = {job.volunteer.me, terms.publisher}
+    return ExpectedWorkers(
+        connected=tuple(
+            sorted(filter(around.current, near - {*others, *job.volunteer.assignments.silent}))
+        ),
+        relayed=tuple(sorted(far - others)),
+        complete=not opening or len((near | far) - others) + 1 >= terms.trust.crowd,
+        publisher=(terms.publisher,) if around.current(terms.publisher) else (),
+    )
 
 
 def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
-    """Commit, reveal, compare; give up what is not needed and take on what is."""
+    """Commit, reveal and compare; release needless claims and take new ones."""
     volunteer, settlement = job.volunteer, job.settlement
     assert volunteer is not None
     counting = counts(job, around.standing)
@@ -222,7 +254,7 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
     if settlement.touched:
         job.custody.certified(settlement, settlement.touched)
     if job.shards.overdue_ms:
-        effects.extend(_courier_round(job, around, now))
+        effects.extend(_aggregator_round(job, around, now))
     answers = volunteer.answers
     if settlement.touched or answers.compare_at:
         numbers = sorted({*settlement.touched, *answers.due(now)})
@@ -234,7 +266,7 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
     if volunteer.me in settlement.excluded:  # its answers would count for nothing
         permission = msgspec.structs.replace(permission, takes_units=False)
     if around.deadline_at is not None:
-        if volunteer.mean_ms is not None:  # else nobody would begin a job that ends soon
+        if volunteer.mean_ms is not None:  # else no node would begin a job that ends soon
             permission = until(permission, around.deadline_at)
         if now >= around.deadline_at:
             permission = msgspec.structs.replace(permission, takes_units=False)
@@ -246,13 +278,15 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         here = job.private.keeper is not None
         if not here:  # nobody else has the keys
             permission = msgspec.structs.replace(permission, takes_units=False)
-        in_vain = job.private.in_vain(volunteer.held, now)
-        if in_vain:
+        keyless = job.private.keyless(volunteer.held, now)
+        if keyless:
             volunteer.rescan_at = Millis(now + PATIENCE_MS) if here else None
-        given, withdrawn = volunteer.leases.give_back(settlement, in_vain)
+        given, withdrawn = volunteer.leases.give_back(settlement, keyless)
         job.write(given, now)
         effects.extend(withdrawn)
-    if volunteer.assignments.barriers and not any(map(job.unsent_claims, job.outbox)):
+    if volunteer.assignments.barriers and not any(
+        map(job.outbox.unsent_claims, job.outbox.entries)
+    ):
         effects.extend(volunteer.assignments.requests(job.id))
     context = ClaimContext(
         now=now,
@@ -262,12 +296,12 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         publisher_away=not job.publisher_is_there(around.present, now),
         sources=around.sources,
         volunteers=around.volunteers,
-        cpu_share=around.portion,
+        cpu_share=around.cpu_share,
         could_copy=lambda number: job.custody.barred(number, settlement),
         other_class=volunteer.classes.reserved(
             settlement, volunteer.me, now, counting, around.numeric_class, around.willing
         ),
-        expected=lambda shard: job.crew(shard, around.willing, around.current, now),
+        expected=lambda shard: _expected_workers(job, around, shard, now),
         has_frames=job.has_frames,
     )
     entries, more = volunteer.advance(settlement, context)
@@ -281,5 +315,5 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         job.private.begun(more)
         effects.extend(job.private.ask(settlement, volunteer.started(), now))
     if not job.custody.idle(now):
-        effects.extend(keep_round(job, around, now))
+        effects.extend(custody_round(job, around, now))
     return effects

@@ -4,25 +4,18 @@ from __future__ import annotations
 
 import msgspec
 
-from p2pfleet.core.effects import (
-    Effect,
-    PeerTarget,
-    Sign,
-)
+from p2pfleet.core.effects import Effect, PeerTarget, Send, Sign
 from p2pfleet.core.model.ids import JobId, Millis, NetworkId, PeerId
 from p2pfleet.core.model.permission import FREE, Permission
 from p2pfleet.core.state.job.job import Ended, Job
+from p2pfleet.core.state.job.outbox import SendPacer
 from p2pfleet.core.state.node.claim_quota import ClaimQuota
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.directory import Directory
 from p2pfleet.core.state.node.job_registry import JobRegistry
 from p2pfleet.core.state.node.open_queue import OpenQueue
 from p2pfleet.core.state.node.repair import Repair
-from p2pfleet.core.state.node.rounds import (
-    RoundContext,
-    last_lot,
-)
-from p2pfleet.core.state.node.send_pacing import SendPacer
+from p2pfleet.core.state.node.rounds import RoundContext, last_lot
 from p2pfleet.core.state.peers.clock_skew import ClockSkew
 from p2pfleet.core.state.peers.membership import Membership
 from p2pfleet.core.state.peers.publisher_liveness import SIGN_MS
@@ -30,7 +23,7 @@ from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.state.peers.roster import Roster
 from p2pfleet.core.state.publisher.credit import CreditAccounts
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
-from p2pfleet.core.wire.messages import PeerRecord, Proof
+from p2pfleet.core.wire.messages import Message, PeerRecord, Proof
 from p2pfleet.core.wire.verified import VerifiedSnapshot
 
 JOBS_SUMMARY_MS = 10_000
@@ -43,10 +36,15 @@ MODEL_BYTES = 5 * 2**30
 class NodeState(msgspec.Struct):
     """The state of one node: its peers, its open jobs, and what it remembers of ended ones.
 
-    ``slots`` is the number of units it runs at once (0: it does not volunteer), ``roles`` what it
-    announces, and ``consent`` decides whose work it runs. It stores at most ``custody_bytes`` for
-    others, and ``model_bytes`` of their models and tables. ``frames_grown`` is how much memory
-    frames have taken since the last check, which found the ``rationed`` jobs too large.
+    Attributes:
+        slots: How many units it runs at once; 0 if it does not volunteer.
+        standing: The peers' reputations; ``ledger`` holds their credit.
+        custody_bytes: The quota for blobs kept for others; ``model_bytes`` for their models.
+        frames_grown: The memory that frames have taken since the last check.
+        rationed: The jobs that this check found too large.
+        refused: Banned peers, with the end of each ban.
+        hindered: Why the disk takes no outputs; empty if it does.
+        cursor: Picks the next peer for the periodic summary.
     """
 
     me: PeerId
@@ -64,7 +62,7 @@ class NodeState(msgspec.Struct):
     skew: ClockSkew = msgspec.field(default_factory=ClockSkew)
     openings: OpenQueue = msgspec.field(default_factory=OpenQueue)
     pace: SendPacer = msgspec.field(default_factory=SendPacer)
-    portions: ClaimQuota = msgspec.field(default_factory=ClaimQuota)
+    quotas: ClaimQuota = msgspec.field(default_factory=ClaimQuota)
     custody_bytes: int = CUSTODY_BYTES
     model_bytes: int = MODEL_BYTES
     frames_grown: int = 0
@@ -87,11 +85,11 @@ class NodeState(msgspec.Struct):
     announce_at: Millis | None = None
     record_at: Millis | None = None
     record_for_all: bool = True
-    turn: int = 0
+    cursor: int = 0
     watched: tuple[PeerId, ...] = ()
     watch_at: Millis = Millis(0)
-    attending: tuple[PeerTarget, ...] = ()
-    attend_at: Millis = Millis(0)
+    peer_targets: tuple[PeerTarget, ...] = ()
+    targets_at: Millis = Millis(0)
 
     @property
     def jobs(self) -> dict[JobId, Job]:
@@ -105,17 +103,17 @@ class NodeState(msgspec.Struct):
 
     @property
     def still(self) -> bool:
-        """Whether nothing is executed: the owner wants it so, or the disk does not take outputs."""
+        """Whether execution is paused, by the owner's policy or by disk trouble."""
         return self.permission.action != "run" or bool(self.hindered)
 
     @property
     def under_way(self) -> int:
-        """How many units are claimed here, and not done yet."""
+        """The number of units that this node has claimed and not finished."""
         return sum(len(job.volunteer.held) for job in self.jobs.values() if job.volunteer)
 
     @property
     def kept_bytes(self) -> int:
-        """What this node keeps for others, or is fetching to keep."""
+        """The bytes that this node keeps or is fetching for custody."""
         return sum(job.custody.copies.used for job in self.jobs.values())
 
     def wall_ms(self, now: Millis) -> int:
@@ -123,8 +121,7 @@ class NodeState(msgspec.Struct):
         return now + self.wall_offset
 
     def agreed_ms(self, now: Millis) -> int:
-        """The wall clock at ``now``, or the peers' if this one is far ahead: for what is forgotten
-        when its time has passed."""
+        """Return the wall clock for expiry: the peers' time if this node's is far ahead."""
         return self.wall_ms(now) - self.skew.excess_ms
 
     @property
@@ -134,15 +131,15 @@ class NodeState(msgspec.Struct):
 
     @property
     def outside(self) -> str:
-        """Why nobody of a closed network talks to this node; empty for a member."""
+        """Why the members of a closed network refuse this node; empty for a member."""
         reason = self.roster.outside(self.me)
         if reason and self.clock_fault and self.me not in self.roster.entries:
             return "its admission cannot be completed until the clocks agree"
         return reason
 
     def sign_record(self, now: Millis, for_all: bool = True) -> Sign:
-        """Say anew what this node is: to all peers, or only to those that it is just meeting."""
-        # Milliseconds would tell one machine's clock from another's, and help nobody.
+        """Sign a new peer record, for all peers or only for those not yet greeted."""
+        # Milliseconds would fingerprint this machine's clock, and are of no use.
         wall = self.wall_ms(now) // 1000 * 1000
         own = self.membership.own  # a clock that was set back must not make it look outdated
         sequence = wall if own is None else max(wall, own.record.sequence + 1)
@@ -165,12 +162,27 @@ class NodeState(msgspec.Struct):
             )
         )
 
+    def broadcast(self, message: Message, *excepted: PeerId) -> list[Effect]:
+        """Send a message to the connected peers."""
+        peers = tuple(peer for peer in self.membership.present() if peer not in excepted)
+        return [Send(peers, message)] if peers else []
+
+    def outlive(self, incarnation: int) -> None:
+        """Write further frames in a later incarnation than one whose frames this node has lost.
+
+        Otherwise, if the clock was set back too, two frames of one incarnation could conflict.
+        """
+        if incarnation >= self.incarnation:
+            self.incarnation = incarnation + 1
+            for job in self.jobs.values():
+                job.outbox.sequences.clear()
+
     def announce_later(self, now: Millis) -> None:
-        """Own jobs were announced a moment ago, and are again in a while."""
+        """Schedule the next announcement of the own jobs."""
         self.announce_at = Millis(now + ANNOUNCE_MS)
 
     def tell_jobs_later(self, now: Millis) -> None:
-        """The next peer in turn is told in a while which jobs are known here."""
+        """Schedule the next periodic summary of the known jobs."""
         self.jobs_summary_at = Millis(now + JOBS_SUMMARY_MS)
 
     def consents(self, job: Job) -> bool:
@@ -190,7 +202,7 @@ class NodeState(msgspec.Struct):
         return self.membership.here(publisher) or self.consent.names(publisher)
 
     def sources(self, job: Job) -> tuple[PeerId, ...]:
-        """Who may have the job's blobs: its publisher, then its keepers, then all others here."""
+        """Return who may have a job's blobs: its publisher, its keepers, then all other peers."""
         publisher = job.manifest.publisher
         return job.custody.table.input_sources(self.membership.present_after(publisher), publisher)
 
@@ -214,12 +226,12 @@ class NodeState(msgspec.Struct):
             self.membership.here,
             self.membership.numeric_class,
             lambda: self.sources(job),
-            lambda: job.sharing(self.membership.volunteers(), self.me),
+            lambda: job.participants.sharing(self.membership.volunteers()),
             self.still,
             self.permission,
             self.membership.volunteers(),
             lambda length: self._has_room(job.manifest.publisher, length),
-            lambda now: self.portions.of(
+            lambda now: self.quotas.of(
                 job.id, self.jobs, self.consent.weights, now, self.agreed_ms(now)
             ),
             self._deadline_at(job),
@@ -227,7 +239,7 @@ class NodeState(msgspec.Struct):
         )
 
     def _deadline_at(self, job: Job) -> Millis | None:
-        """From when on nobody wants answers to a job any more, by the monotonic clock."""
+        """Return a job's deadline by the monotonic clock, if it has one."""
         deadline_ms = job.manifest.effort.deadline_ms
         return None if deadline_ms is None else self._reached_at(job, deadline_ms)
 

@@ -42,8 +42,7 @@ ABLE: tuple[Cause, ...] = ("working", "willing", "unknown")
 
 
 class Group(msgspec.Struct, frozen=True):
-    """The volunteers with one cause. If that is a limit, ``most`` is the highest among them, in
-    bytes or milliseconds."""
+    """The volunteers with one cause; for a limit, ``most`` is their highest, in bytes or ms."""
 
     cause: Cause
     peers: tuple[PeerId, ...]
@@ -92,7 +91,7 @@ def short_of_volunteers(node: NodeState, job: Job, now: Millis) -> bool:
     settlement = job.settlement
     if job.publisher is None or not (settlement.count("open") or settlement.count("contested")):
         return False
-    joined = sum(map(node.membership.here, job.participants))
+    joined = sum(map(node.membership.here, job.participants.peers))
     return joined < settlement.at_first or not settlement.running(now)
 
 
@@ -101,7 +100,9 @@ def job_survey(node: NodeState, job: Job, now: Millis) -> Survey | None:
     if not short_of_volunteers(node, job, now):
         return None
     chosen = () if job.private is None else job.private.chosen or ()
-    terms = JobNeeds(job.manifest, job.needs, chosen, job.settlement.excluded, job.participants)
+    terms = JobNeeds(
+        job.manifest, job.needs, chosen, job.settlement.excluded, job.participants.peers
+    )
     found = survey(node, terms, job.settlement.at_first, now)
     return found if len(found.peers("working")) < found.needed else None
 

@@ -19,9 +19,9 @@ from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.network import NetworkTerms
 from p2pfleet.core.rules import shards as rule
 from p2pfleet.core.rules.admission import judge_frame, judge_manifest
-from p2pfleet.core.state.job.job import CATCH_UP_MS
 from p2pfleet.core.state.job.shards import (
     CALL_MORE_MS,
+    CATCH_UP_MS,
     CAUGHT_UP_MS,
     DOUBT_MS,
     DWELL_MS,
@@ -419,10 +419,10 @@ def test_claims_of_two_shards_leave_in_two_frames() -> None:
     node = cluster["volunteer 0"].node
     assert node is not None
     job = node.jobs[job_id]
-    job.outbox.clear()
+    job.outbox.entries.clear()
     job.write([Release(tuple(range(20)))], Millis(0))
     for shard in (0, 1):
-        assert job.outbox[shard] == [Release(tuple(rule.units_of(SALT, 20, 2, shard)))]
+        assert job.outbox.entries[shard] == [Release(tuple(rule.units_of(SALT, 20, 2, shard)))]
 
 
 def test_everything_of_shards_survives_being_written_down() -> None:

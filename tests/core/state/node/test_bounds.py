@@ -7,7 +7,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Ignore
 from p2pfleet.core.model.ids import JobId, sha256
 from p2pfleet.core.rules import sortition
-from p2pfleet.core.state.job import job
+from p2pfleet.core.state.job import job, participants
 from p2pfleet.core.state.job.frames import AUTHORS_MAX, LIVES_FREE, FrameLog
 from p2pfleet.core.state.node import job_registry
 from p2pfleet.core.state.node.handlers import frames, jobs, trust
@@ -135,9 +135,9 @@ def test_a_few_publishers_cannot_fill_the_table_of_jobs_for_all_others(monkeypat
 
 def test_a_job_lists_so_many_participants() -> None:
     bench, known = working()
-    for number in range(job.PARTICIPANTS_MAX + 5):
+    for number in range(participants.PARTICIPANTS_MAX + 5):
         bench.node.jobs[known.job].join(peer(f"participant {number}"))
-    assert len(bench.node.jobs[known.job].participants) == job.PARTICIPANTS_MAX
+    assert len(bench.node.jobs[known.job].participants.peers) == participants.PARTICIPANTS_MAX
 
 
 def test_the_largest_job_is_left_when_frames_take_too_much_memory(monkeypatch) -> None:

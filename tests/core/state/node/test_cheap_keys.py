@@ -251,7 +251,7 @@ def test_flushing_a_tombstone_reuses_no_frame_number(monkeypatch) -> None:
         close(bench, job)
     (lost,) = (name for name, job in jobs.items() if not bench.node.book.knows(job))
     replay(bench, lost)
-    assert bench.node.jobs[jobs[lost]].sequences
+    assert bench.node.jobs[jobs[lost]].outbox.sequences
     assert_numbers_unique(bench)
 
 
@@ -276,7 +276,7 @@ def test_sharded_jobs_without_work_do_not_take_all_wanted_connections() -> None:
         bench.tell(ev.JobOpened(announce(bench, one, shards=2)))
     own = bench.publish(shards=2)
     bench.wait(5_100)
-    assert meeting_key(own, 0) in {want.key for want in bench.node.attending}
+    assert meeting_key(own, 0) in {want.key for want in bench.node.peer_targets}
 
 
 # ---- disks full of models --------------------------------------------------------------------
@@ -443,7 +443,7 @@ def test_only_connected_peers_are_participants() -> None:
         bench.meet(one)
         bench.tell(ev.FramesSummaryReceived(one, job.job, ()))
         bench.tell(ev.PeerDisconnected(one))
-    assert list(bench.node.jobs[job.job].participants) == [PAULA]
+    assert list(bench.node.jobs[job.job].participants.peers) == [PAULA]
 
 
 def test_visitors_do_not_evict_the_records_of_connected_peers(monkeypatch) -> None:

@@ -6,8 +6,7 @@ import pytest
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.state.job.job import FLUSH_MS
-from p2pfleet.core.state.node.send_pacing import BURST_MS, MESSAGE_MS
+from p2pfleet.core.state.job.outbox import BURST_MS, FLUSH_MS, MESSAGE_MS
 from p2pfleet.core.wire.messages import Deliver, Frame, Release
 from tests.core.bench import Bench, commits, execute, only, working
 from tests.core.samples import PAULA, manifest, peer, seal, unseal
@@ -46,7 +45,7 @@ def test_entries_wait_for_each_other_for_a_twentieth_of_a_unit(unit_ms, wait_ms)
     bench = volunteering(2)
     (job,) = bench.node.jobs.values()
     job.volunteer.mean_ms = unit_ms
-    job.volunteer.rescan_at, job.flush_at, job.outbox = bench.now + 10_000, None, {}
+    job.volunteer.rescan_at, job.outbox.flush_at, job.outbox.entries = bench.now + 10_000, None, {}
     job.write([Release((0,))], bench.now)
     assert frames(bench.wait(wait_ms - 1)) == []
     job.write([Release((1,))], bench.now)

@@ -7,7 +7,7 @@ import pytest
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.rules.claims import rank
-from p2pfleet.core.state.job.job import FLUSH_MAX_MS
+from p2pfleet.core.state.job.outbox import FLUSH_MAX_MS
 from p2pfleet.core.state.volunteer.assignments import (
     SYNC_MIN_MS,
     SYNC_UNANSWERED_MS,

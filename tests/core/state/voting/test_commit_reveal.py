@@ -38,7 +38,7 @@ def committed(units: int = 1, **how: Any) -> tuple[Bench, VerifiedManifest, ms.C
     """Alice has run unit 0 and committed to her answer."""
     bench, job = working(units=units, **how)
     execute(bench, job, 0)
-    told = bench.wait(bench.node.jobs[job.job].flush_at - bench.now)
+    told = bench.wait(bench.node.jobs[job.job].outbox.flush_at - bench.now)
     (entry,) = [e for e in entries(told) if isinstance(e, ms.Commit)]
     return bench, job, entry
 

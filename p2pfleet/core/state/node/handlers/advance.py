@@ -35,11 +35,11 @@ def advance(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     if volunteer is None:
         return []
     if not volunteer.open:
-        # What it had committed to before a restart it owes all the same.
+        # Commitments from before a restart must be revealed even so.
         counting = counts(job, node.standing)
         job.write(volunteer.answers.reveal(job.settlement, now, counting), now)
         begins = node.permission.takes_units and not node.still
-        # Who gives out its keys hears of claims on it, whatever the owner does meanwhile.
+        # A delegate must see the job's claims, so it opens the job even while paused.
         delegated = job.private is not None and bool(job.private.delegation.box)
         if not (begins or delegated) or (volunteer.open_at or 0) > now:
             return []
@@ -71,7 +71,7 @@ def close(node: NodeState, job: Job, completed: bool, now: Millis) -> list[Effec
 
 
 def sign_snapshot(node: NodeState, model_class: str, now: Millis) -> list[Effect]:
-    """Sign what this node knows of its volunteers, unless nothing has changed."""
+    """Sign a trust snapshot for a class of models, unless no record has changed."""
     known = node.snapshots.get(model_class)
     records = node.standing.snapshot(model_class)
     node.snapshot_at.pop(model_class, None)
@@ -83,7 +83,7 @@ def sign_snapshot(node: NodeState, model_class: str, now: Millis) -> list[Effect
 
 
 def snapshot_due(node: NodeState, job: Job, now: Millis) -> list[Effect]:
-    """While a job runs that weighs votes, new records come into force every few seconds."""
+    """Sign a new trust snapshot every few seconds while a job that weighs votes runs."""
     name = job.manifest.trust.model_class
     at = node.snapshot_at.get(name)
     if at is not None and at <= now:

@@ -8,7 +8,7 @@ from p2pfleet.core.model.ids import Digest, Millis
 from p2pfleet.core.model.job import PLAIN
 from p2pfleet.core.model.needs import DRAFTS
 from p2pfleet.core.state.job.private import Private
-from p2pfleet.core.state.node.handlers import Table, models
+from p2pfleet.core.state.node.handlers import models, shards
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.handlers.jobs import end
 from p2pfleet.core.state.node.state import NodeState
@@ -16,7 +16,7 @@ from p2pfleet.core.state.volunteer.volunteer import LISTEN_MS
 from p2pfleet.core.wire.messages import Leaving
 
 
-def _opened(node: NodeState, event: ev.JobOpened, now: Millis) -> list[Effect]:
+def on_opened(node: NodeState, event: ev.JobOpened, now: Millis) -> list[Effect]:
     job_id = event.job
     job = node.jobs.get(job_id)
     if job is not None and job.publisher is not None:
@@ -31,9 +31,9 @@ def _opened(node: NodeState, event: ev.JobOpened, now: Millis) -> list[Effect]:
     if not job.joined:
         return effects
     if job.manifest.shards > 1:
-        job.look(now)
-        node.attend_at = now
-    effects.extend(job.asking.introduce(job, node.membership.present(), now))
+        shards.choose(job, now)
+        node.targets_at = now
+    effects.extend(job.frame_sync.introduce(job, node.membership.present(), now))
     effects.extend(advance(node, job, now))
     node.openings.forgive(job.manifest.publisher)
     for other in list(node.jobs.values()):  # they may have waited for this one
@@ -42,7 +42,7 @@ def _opened(node: NodeState, event: ev.JobOpened, now: Millis) -> list[Effect]:
     return effects
 
 
-def _unavailable(node: NodeState, event: ev.JobUnavailable, now: Millis) -> list[Effect]:
+def on_unavailable(node: NodeState, event: ev.JobUnavailable, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is not None and job.publisher is not None:
         effects = job.publisher.judge.not_opened(job.settlement, event.reason)
@@ -59,7 +59,7 @@ def _unavailable(node: NodeState, event: ev.JobUnavailable, now: Millis) -> list
     return [models.unpin(job)]  # else what did arrive would stay pinned, outside every share
 
 
-def _inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list[Effect]:
+def on_inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None:
         return []
@@ -80,7 +80,7 @@ def _inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list[E
     return advance(node, job, now)
 
 
-def _leaving(node: NodeState, event: ev.PublisherLeaving, now: Millis) -> list[Effect]:
+def on_leaving(node: NodeState, event: ev.PublisherLeaving, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or event.peer != job.manifest.publisher:
         return []
@@ -91,14 +91,14 @@ def _leaving(node: NodeState, event: ev.PublisherLeaving, now: Millis) -> list[E
     return []
 
 
-def _ringers_known(node: NodeState, event: ev.RingersKnown, now: Millis) -> list[Effect]:
+def on_ringers_known(node: NodeState, event: ev.RingersKnown, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is not None and job.publisher is not None:
         job.publisher.judge.know(event.secret, event.ringers)
     return []
 
 
-def _bound_requested(node: NodeState, event: ev.BoundRequested, now: Millis) -> list[Effect]:
+def on_bound_requested(node: NodeState, event: ev.BoundRequested, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or job.publisher is None:
         return []
@@ -106,14 +106,16 @@ def _bound_requested(node: NodeState, event: ev.BoundRequested, now: Millis) -> 
     return advance(node, job, now)
 
 
-def _challenge_answered(node: NodeState, event: ev.ChallengeAnswered, now: Millis) -> list[Effect]:
+def on_challenge_answered(
+    node: NodeState, event: ev.ChallengeAnswered, now: Millis
+) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is not None:
         job.custody.challenged(event.digest, event.peer, event.verdict, now, job.own)
     return []
 
 
-def _blob_failed(node: NodeState, event: ev.BlobFailed, now: Millis) -> list[Effect]:
+def on_blob_failed(node: NodeState, event: ev.BlobFailed, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None:
         return []
@@ -121,15 +123,3 @@ def _blob_failed(node: NodeState, event: ev.BlobFailed, now: Millis) -> list[Eff
     if job.publisher is not None:
         job.publisher.failed(event.ref, now)
     return []
-
-
-HANDLERS: Table = {
-    ev.BlobFailed: _blob_failed,
-    ev.BoundRequested: _bound_requested,
-    ev.ChallengeAnswered: _challenge_answered,
-    ev.InputsKnown: _inputs_known,
-    ev.JobOpened: _opened,
-    ev.JobUnavailable: _unavailable,
-    ev.PublisherLeaving: _leaving,
-    ev.RingersKnown: _ringers_known,
-}

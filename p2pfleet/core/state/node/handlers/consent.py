@@ -6,13 +6,13 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Report, SaveRequirement
 from p2pfleet.core.errors import Accept
 from p2pfleet.core.model.ids import Millis
-from p2pfleet.core.state.node.handlers import Table
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.state import NodeState
+from p2pfleet.core.wire.messages import Deliver
 
 
 def look_again(node: NodeState, now: Millis) -> list[Effect]:
-    """What may be run here has changed: go on with some jobs, and leave others."""
+    """Continue or leave each job, because what this node may run has changed."""
     effects: list[Effect] = []
     for job in node.jobs.values():
         if node.consents(job):
@@ -23,14 +23,14 @@ def look_again(node: NodeState, now: Millis) -> list[Effect]:
     return effects
 
 
-def _chosen(node: NodeState, event: ev.ChoiceMade, now: Millis) -> list[Effect]:
-    """The owner wants other work done: claims on what he does not want are given back at once."""
+def on_chosen(node: NodeState, event: ev.ChoiceMade, now: Millis) -> list[Effect]:
+    """Apply a new work filter; claims in unwanted jobs are released at once."""
     node.consent.choice = event.choice
     return look_again(node, now)
 
 
-def _requirement(node: NodeState, event: ev.RequirementReceived, now: Millis) -> list[Effect]:
-    """The network's owner asks for something new: keep it, hand it on, live by it."""
+def on_requirement(node: NodeState, event: ev.RequirementReceived, now: Millis) -> list[Effect]:
+    """Store, forward and apply a new requirement of the network's owner."""
     own = event.source == node.me
     verdict = node.consent.take(event.requirement, node.network)
     if not isinstance(verdict, Accept):
@@ -38,12 +38,5 @@ def _requirement(node: NodeState, event: ev.RequirementReceived, now: Millis) ->
     effects: list[Effect] = [SaveRequirement(event.requirement.sealed)]
     if not own:
         effects.append(Report(event.source, verdict))
-    others = (peer for peer in node.membership.present() if peer != event.source)
-    effects.extend(node.consent.tell(tuple(others)))
+    effects += node.broadcast(Deliver(event.requirement.sealed), event.source)
     return effects + look_again(node, now)
-
-
-HANDLERS: Table = {
-    ev.ChoiceMade: _chosen,
-    ev.RequirementReceived: _requirement,
-}

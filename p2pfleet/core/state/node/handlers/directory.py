@@ -7,12 +7,11 @@ from functools import partial
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Millis, PeerId
-from p2pfleet.core.state.node.handlers import Table
 from p2pfleet.core.state.node.state import NodeState
 
 
-def _jobs_record(node: NodeState, event: ev.JobsRecordReceived, now: Millis) -> list[Effect]:
-    """A publisher's record of its jobs; this node's own may name some that are unknown here."""
+def on_jobs_record(node: NodeState, event: ev.JobsRecordReceived, now: Millis) -> list[Effect]:
+    """Take in a jobs record; if the own one lists unknown jobs, ask the peers for them."""
     publisher = event.record.record.publisher
     if not node.restored:
         node.directory.restored(event.record)
@@ -33,10 +32,9 @@ def _jobs_record(node: NodeState, event: ev.JobsRecordReceived, now: Millis) -> 
     return effects
 
 
-def _jobs_wanted(node: NodeState, event: ev.JobsWanted, now: Millis) -> list[Effect]:
+def on_jobs_wanted(node: NodeState, event: ev.JobsWanted, now: Millis) -> list[Effect]:
     node.directory.wanted = True
-    here = node.membership.present()
-    return [Send(here, node.repair.known_jobs(node.book))] if here else []
+    return node.broadcast(node.repair.known_jobs(node.book))
 
 
 def _open_of(node: NodeState, publisher: PeerId) -> bool:
@@ -49,7 +47,7 @@ def _keeps_for(node: NodeState, publisher: PeerId) -> bool:
 
 
 def due(node: NodeState, now: Millis) -> list[Effect]:
-    """Sign the own record anew and put records again, as far as it is time to."""
+    """Sign the own jobs record and republish records, where that is due."""
     own = [(job.id, job.manifest) for job in node.jobs.values() if job.own]
     wall_ms, terms = node.wall_ms(now), node.membership.terms
     effects = node.directory.sign(terms, own, node.book.tombstones, now, wall_ms)
@@ -57,9 +55,3 @@ def due(node: NodeState, now: Millis) -> list[Effect]:
     open_of = {job.manifest.publisher for job in node.jobs.values()}.__contains__
     agreed_ms = node.agreed_ms(now)
     return effects + node.directory.due(node.membership.here, keeps_for, open_of, now, agreed_ms)
-
-
-HANDLERS: Table = {
-    ev.JobsRecordReceived: _jobs_record,
-    ev.JobsWanted: _jobs_wanted,
-}

@@ -12,7 +12,6 @@ from p2pfleet.core.rules.admission import judge_frame, weight
 from p2pfleet.core.state.job import intake
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.job.relay import Route
-from p2pfleet.core.state.node.handlers import Table
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.handlers.jobs import end
 from p2pfleet.core.state.node.rounds import counts, rows
@@ -21,7 +20,7 @@ from p2pfleet.core.state.voting.settlement import Corner
 from p2pfleet.core.wire.messages import DIRECT_MAX, Deliver, Endorse, Keep, Reveal
 from p2pfleet.core.wire.verified import VerifiedFrame
 
-RETELL_ONE_IN = 4
+CROSS_CHECK_ONE_IN = 4
 UNIT_BYTES = 1_500
 ENTRY_BYTES = 400
 ROOM_BYTES = 2**30
@@ -31,7 +30,7 @@ RATION_TIMES_OWN = 4
 _VOTES = (Reveal, Endorse)
 
 
-def _frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effect]:
+def on_frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effect]:
     source, frame = event.source, event.frame
     job = node.book.open.get(frame.frame.job)
     told = source != node.me
@@ -43,17 +42,19 @@ def _frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effect
     body = frame.frame
     author, shard = body.author, body.shard
     own = author == node.me
-    if not own and not job.takes(shard):  # it was served a moment ago, or somebody is mistaken
+    if not own and not job.takes(shard):  # this node has just left the shard, or the sender errs
         return (
-            [] if shard not in job.logs else job.asking.tell(job, source, shard, now, whole=False)
+            []
+            if shard not in job.logs
+            else job.frame_sync.tell(job, source, shard, now, whole=False)
         )
-    before = 0 if job.own else room_taken(job)  # only the jobs of others are left for it
+    before = 0 if job.own else room_taken(job)  # only others' jobs count against the limit
     connected = node.membership.here(author)
     if job.id in node.rationed and not own and not _within_ration(node, job, frame, connected):
         return []
     taken = job.admit(frame, node.wall_ms(now), not own, connected) is None
     if told:
-        job.asking.heard(taken)
+        job.frame_sync.heard(taken)
     if not taken:
         if own or not job.log(shard).differs(frame):
             return []
@@ -62,28 +63,28 @@ def _frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effect
     effects: list[Effect] = [SaveFrame(job.id, frame.sealed)]
     if not told:
         node.openings.active_at[job.id] = now
-        others = job.mates(shard, node.membership.present())
+        others = job.participants.mates(shard, node.membership.present())
         if others:
             effects.append(Send(others, Deliver(frame.sealed)))
             node.pace.left(len(others), now)
     else:
         if connected:
-            job.join(author, shard if source == author else None)
+            job.participants.join(author, shard if source == author else None)
         job.settlement.leases.heard_of(author, now)
         job.shards.delivered_at[shard] = now
         if job.logs[shard].ahead:
-            effects.extend(job.asking.ask_back(job, source, frame, now))
-        effects.extend(_retell(node, job, frame))
+            effects.extend(job.frame_sync.ask_back(job, source, frame, now))
+        effects.extend(_cross_check(node, job, frame))
         if not own:
             effects.extend(_relay(node, job, source, frame, now))
         if source != author:
-            job.asking.passed_on(source, shard, now)
+            job.frame_sync.passed_on(source, shard, now)
     past = own and told
     if past:
-        outlive(node, frame)
+        node.outlive(frame.frame.incarnation)
     counting = counts(job, node.standing)
     outcome = intake.apply(
-        job.settlement, frame, now, counting, corner=_corner(node), own=own, past=past
+        job.settlement, frame, now, counting, corner=_subnet_limit(node), own=own, past=past
     )
     job.custody.applied(frame.frame)
     if job.publisher is not None:
@@ -117,18 +118,25 @@ def _frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effect
 
 
 def _unserved(node: NodeState, job: Job, author: PeerId) -> list[Effect]:
-    """Tell the volunteers of an author that this publisher dropped in an earlier job. Otherwise it
-    computes in vain, and they leave it its turns."""
-    known = author in job.unserved or author in job.settlement.excluded
+    """Announce an author that this publisher dropped in an earlier job as excluded.
+
+    Otherwise it computes in vain, and the others leave it the units that are assigned to it.
+    """
+    known = author in job.participants.unserved or author in job.settlement.excluded
     if known or node.standing.served(author, job.manifest.trust.model_class):
         return []
-    job.unserved[author] = True
-    return job.tell_excluded(job.others(node.membership.present()))
+    job.participants.unserved[author] = True
+    return job.participants.tell_excluded(
+        job.settlement, job.participants.others(node.membership.present())
+    )
 
 
 def _within_ration(node: NodeState, job: Job, frame: VerifiedFrame, connected: bool) -> bool:
-    """Return whether to take a frame while memory is short: only from the publisher, and from
-    connected authors that have not written far more than this node has."""
+    """Whether to take a frame while memory is short.
+
+    Only the publisher's are taken, and those of connected authors that have not written far more
+    than this node.
+    """
     if frame.author == job.manifest.publisher:
         return True
     entries = job.log(frame.frame.shard).entries
@@ -137,14 +145,13 @@ def _within_ration(node: NodeState, job: Job, frame: VerifiedFrame, connected: b
 
 
 def room_taken(job: Job) -> int:
-    """What the frames of a job take of this machine's memory, roughly, in bytes."""
+    """Estimate the bytes of memory that the frames of a job take."""
     written = sum([log.written for log in job.logs.values()])
     return UNIT_BYTES * len(job.settlement.units) + ENTRY_BYTES * written
 
 
 def make_room(node: NodeState, now: Millis) -> list[Effect]:
-    """Bound the memory for frames of others' jobs: a few megabytes of frames about a million units
-    are a gigabyte here, whoever wrote them.
+    """Bound the memory for others' jobs: a few MB of frames about a million units take a GB.
 
     From three quarters of the limit on, jobs of at least average size are rationed. Beyond the
     limit the node leaves the largest job of the publisher whose jobs take the most.
@@ -165,19 +172,7 @@ def make_room(node: NodeState, now: Millis) -> list[Effect]:
     return [*end(node, largest, "refused", None, now), *make_room(node, now)]
 
 
-def outlive(node: NodeState, frame: VerifiedFrame) -> None:
-    """An own frame that was lost here: whatever is written from now on is of a later life.
-
-    Else, where a clock was put back as well, two frames of one life could contradict each
-    other.
-    """
-    if frame.frame.incarnation >= node.incarnation:
-        node.incarnation = frame.frame.incarnation + 1
-        for job in node.jobs.values():
-            job.sequences.clear()
-
-
-def _corner(node: NodeState) -> Corner | None:
+def _subnet_limit(node: NodeState) -> Corner | None:
     return node.membership.corner if node.membership.terms.votes_a_subnet else None
 
 
@@ -192,32 +187,29 @@ def _relay(
     peers: Sequence[PeerId] = job.relay.following(shard, author)
     sparse = terms.shards == 1 and 2 * len(node.membership.present()) < terms.trust.crowd
     if sparse and frame.frame.sequence == 0 and len(job.logs[shard].next) <= DIRECT_MAX:
-        peers = job.mates(shard, node.membership.present())  # nobody follows a new author yet
+        peers = job.participants.mates(
+            shard, node.membership.present()
+        )  # nobody follows a new author yet
     others = tuple(sorted([peer for peer in peers if peer not in (source, author)]))
     return [Send(others, Deliver(frame.sealed))] if others else []
 
 
-def _retell(node: NodeState, job: Job, frame: VerifiedFrame) -> list[Effect]:
-    """Hand votes on to the next peer in a ring, now and then, by a private coin.
+def _cross_check(node: NodeState, job: Job, frame: VerifiedFrame) -> list[Effect]:
+    """Forward a secretly chosen sample of the frames with votes to the next peer in a ring.
 
-    Else an author that tells some peers one thing and others another is found out by nobody:
-    each has a frame of that number and asks for no more.
+    Otherwise an author that sends different frames to different peers goes undetected: each has a
+    frame of that number and asks for no other.
     """
     for entry in frame.frame.entries:
         if type(entry) in _VOTES:
             break
     else:
         return []
-    if sha256(node.sampling_secret + frame.hash)[0] % RETELL_ONE_IN:
+    if sha256(node.sampling_secret + frame.hash)[0] % CROSS_CHECK_ONE_IN:
         return []
-    mates = job.mates(frame.frame.shard, node.membership.present())
+    mates = job.participants.mates(frame.frame.shard, node.membership.present())
     others = [peer for peer in mates if peer != frame.author]
     if not others:
         return []
     following = next((peer for peer in others if peer > node.me), others[0])
     return [Send((following,), Deliver(frame.sealed))]
-
-
-HANDLERS: Table = {
-    ev.FrameReceived: _frame,
-}

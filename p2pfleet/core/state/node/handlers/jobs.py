@@ -13,7 +13,6 @@ from p2pfleet.core.effects import (
     Report,
     SaveJob,
     SaveRecords,
-    Send,
     ShutJob,
 )
 from p2pfleet.core.errors import Accept, Ignore, Reject
@@ -21,7 +20,7 @@ from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules import claims, custody, sortition
 from p2pfleet.core.rules.admission import judge_closure, judge_manifest
 from p2pfleet.core.state.job.job import REMOVED, Job
-from p2pfleet.core.state.node.handlers import Table
+from p2pfleet.core.state.node.handlers import shards
 from p2pfleet.core.state.node.handlers.advance import advance, close, sign_snapshot
 from p2pfleet.core.state.node.handlers.trust import weigh
 from p2pfleet.core.state.node.job_registry import worked_for
@@ -35,16 +34,16 @@ from p2pfleet.core.wire.verified import VerifiedManifest
 
 REFUSED_MAX = 1_024
 EXCLUDED_KEPT = 4_096
-# What is worked out once for each unit, blob and peer of a job.
-_WORKED_OUT = (sortition.eligible_after_ms, claims.rank, custody.rank)
+# Caches of hashes by unit, blob and peer of a job.
+_CACHES = (sortition.eligible_after_ms, claims.rank, custody.rank)
 
 
 def new_job(node: NodeState, sealed: VerifiedManifest, own: bool, now: Millis) -> Job:
-    """Begin to take part in a job, as its publisher or as one of its volunteers."""
+    """Register a job, as its publisher or as a possible volunteer."""
     job = Job.create(node.me, sealed, own, now, node.sampling_secret)
-    job.asking.turn = node.turn  # not all nodes ask the same one
+    job.frame_sync.cursor = node.cursor  # so that nodes ask different peers
     if own:
-        many = sealed.manifest.shards > 1  # not everybody will be connected with this node
+        many = sealed.manifest.shards > 1  # not all volunteers will be connected
         judge = Judge.create(node.sampling_secret, sealed.manifest)
         job.publisher = Publisher(judge, REACH_MS if many else 0)
         node.record_at = now if many else node.record_at
@@ -56,12 +55,12 @@ def new_job(node: NodeState, sealed: VerifiedManifest, own: bool, now: Millis) -
     return job
 
 
-def _manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> list[Effect]:
+def on_manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> list[Effect]:
     source, sealed = event.source, event.manifest
     own = source == node.me
     recalled = sealed.manifest.publisher == node.me and not own
     if recalled and not node.directory.wants(sealed.job):
-        # Its store has every job of its own; what others bring would be taken for a stranger's.
+        # The store has all own jobs; this one would be mistaken for another publisher's.
         return [Report(source, Ignore("a job of this node's own"))]
     if node.book.knows(sealed.job):
         return []
@@ -83,9 +82,7 @@ def _manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> list[
             node.ledger.forget((other.id,))
     if node.book.lost_worked:  # this may be such a job: continue in a new incarnation
         node.book.lost_worked = False
-        node.incarnation += 1
-        for known in node.jobs.values():
-            known.sequences.clear()
+        node.outlive(node.incarnation)
     if recalled:
         return [*room, *_recall(node, source, sealed, now)]
     job = new_job(node, sealed, own, now)
@@ -98,31 +95,29 @@ def _manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> list[
         if snapshot is not None and snapshot.hash == sealed.manifest.trust.snapshot:
             effects.extend(weigh(node, job, snapshot, now))
         node.announce_later(now)
-        here = node.membership.present()
-        if here:
-            effects.append(Send(tuple(here), Deliver(sealed.sealed)))
-            effects.extend(job.asking.introduce(job, here, now))
+        effects.extend(node.broadcast(Deliver(sealed.sealed)))
+        effects.extend(job.frame_sync.introduce(job, node.membership.present(), now))
     else:
         effects.append(Report(source, Accept()))
         if node.membership.here(source):
-            job.join(source)
+            job.participants.join(source)
     return effects + advance(node, job, now)
 
 
 def _recall(node: NodeState, source: PeerId, sealed: VerifiedManifest, now: Millis) -> list[Effect]:
-    """Take a job of this node's own up again that only others remember."""
+    """Resume an own job that only other peers remember."""
     job = new_job(node, sealed, own=True, now=now)
     job.settlement.since = Millis(now - max(0, node.wall_ms(now) - sealed.manifest.issued_ms))
     node.directory.changed(now)
     if node.membership.here(source):
-        job.join(source)
+        job.participants.join(source)
     effects: list[Effect] = [SaveJob(job.id, sealed.sealed, True), Report(source, Accept())]
-    effects.extend(job.asking.introduce(job, node.membership.present(), now))
+    effects.extend(job.frame_sync.introduce(job, node.membership.present(), now))
     return effects + advance(node, job, now)
 
 
-def _refused(node: NodeState, event: ev.PeerRefused, now: Millis) -> list[Effect]:
-    """Whom this node refuses it does nothing for: jobs of such a publisher end here."""
+def on_refused(node: NodeState, event: ev.PeerRefused, now: Millis) -> list[Effect]:
+    """Note or lift a ban, and end the jobs of a banned publisher."""
     peer, for_ms = event.peer, event.for_ms
     node.refused = {one: until for one, until in node.refused.items() if until > now}
     if for_ms <= 0 or peer == node.me:
@@ -138,13 +133,13 @@ def _refused(node: NodeState, event: ev.PeerRefused, now: Millis) -> list[Effect
     return effects
 
 
-def _wanted(node: NodeState, event: ev.WantedReceived, now: Millis) -> list[Effect]:
+def on_wanted(node: NodeState, event: ev.WantedReceived, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or job.volunteer is None:
         return []
     if event.peer != job.manifest.publisher:
         return [Report(event.peer, Reject("only its publisher says what a job wants"))]
-    wanted = job.recalled(event.units, now)
+    wanted = shards.recalled(job, event.units, now)
     reopened = rows(job, job.settlement.ask(wanted))
     if job.settlement.excluded:  # their votes may be all that certifies a unit here
         reopened += rows(
@@ -154,7 +149,7 @@ def _wanted(node: NodeState, event: ev.WantedReceived, now: Millis) -> list[Effe
     return [*reopened, *advance(node, job, now)]
 
 
-def _excluded(node: NodeState, event: ev.ExcludedReceived, now: Millis) -> list[Effect]:
+def on_excluded(node: NodeState, event: ev.ExcludedReceived, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None:
         return []
@@ -169,15 +164,15 @@ def _excluded(node: NodeState, event: ev.ExcludedReceived, now: Millis) -> list[
     return [*rows(job, outcome), *advance(node, job, now)]
 
 
-def _cancel(node: NodeState, event: ev.CancelRequested, now: Millis) -> list[Effect]:
+def on_cancel(node: NodeState, event: ev.CancelRequested, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or job.publisher is None:
         return []
     return close(node, job, completed=False, now=now)
 
 
-def _remove(node: NodeState, event: ev.RemovalRequested, now: Millis) -> list[Effect]:
-    """Its end is remembered: others may not have heard of it yet."""
+def on_remove(node: NodeState, event: ev.RemovalRequested, now: Millis) -> list[Effect]:
+    """Delete an ended own job, but keep its closure for peers that lack it."""
     ended = node.ended.get(event.job)
     if event.job in node.jobs or (ended is not None and not ended.own):
         return []
@@ -186,7 +181,7 @@ def _remove(node: NodeState, event: ev.RemovalRequested, now: Millis) -> list[Ef
     return [ForgetJob(event.job)]
 
 
-def _closure(node: NodeState, event: ev.ClosureReceived, now: Millis) -> list[Effect]:
+def on_closure(node: NodeState, event: ev.ClosureReceived, now: Millis) -> list[Effect]:
     closure = event.closure.closure
     own = event.source == node.me
     job = node.jobs.get(closure.job)
@@ -201,21 +196,19 @@ def _closure(node: NodeState, event: ev.ClosureReceived, now: Millis) -> list[Ef
         effects.extend(node.ledger.spent(job.id, job.manifest))
     if own:
         effects.append(Gossip(event.closure.sealed))
-        here = node.membership.present()
-        if here:
-            effects.append(Send(tuple(here), Deliver(event.closure.sealed)))
+        effects.extend(node.broadcast(Deliver(event.closure.sealed)))
     else:
         effects.append(Report(event.source, Accept()))
     return effects
 
 
 def end(node: NodeState, job: Job, state: str, closure: Sealed | None, now: Millis) -> list[Effect]:
-    """Stop work on a job; a stranger's is forgotten but for a tombstone."""
+    """Stop work on a job. Another publisher's job is deleted from the store."""
     effects = node.settle_last_lot(job, now)
     node.ledger.forget(node.book.end(job.ended(state, closure, now)))
     node.repair.forget_job(job.id)
     node.openings.end(job.manifest.publisher, job.id)
-    for known in _WORKED_OUT:  # else it stays until thousands of others have taken its place
+    for known in _CACHES:  # else its entries stay until thousands of others evict them
         known.cache_clear()
     if job.publisher is not None:
         judge, kinds = job.publisher.judge, node.standing.updates.get(job.id, {})
@@ -227,7 +220,7 @@ def end(node: NodeState, job: Job, state: str, closure: Sealed | None, now: Mill
             effects.extend(job.private.delegation.over(job.id))
         node.directory.changed(now)
         totals = node.standing.end(job.id)
-        # No job of the class may be left whose round would see to it.
+        # No job of this class may be left to clear the timer.
         node.snapshot_at.pop(job.manifest.trust.model_class, None)
         if totals:
             effects.append(SaveRecords(tuple(totals)))
@@ -235,14 +228,3 @@ def end(node: NodeState, job: Job, state: str, closure: Sealed | None, now: Mill
     else:
         effects.append(ForgetJob(job.id))
     return [*effects, ShutJob(job.id, keep=job.own)]
-
-
-HANDLERS: Table = {
-    ev.CancelRequested: _cancel,
-    ev.ClosureReceived: _closure,
-    ev.ExcludedReceived: _excluded,
-    ev.ManifestReceived: _manifest,
-    ev.PeerRefused: _refused,
-    ev.RemovalRequested: _remove,
-    ev.WantedReceived: _wanted,
-}

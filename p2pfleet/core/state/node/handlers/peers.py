@@ -7,7 +7,6 @@ from p2pfleet.core.effects import Effect, Leave, Report, Send
 from p2pfleet.core.errors import Accept, Ignore
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules.admission import judge_record
-from p2pfleet.core.state.node.handlers import Table
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.peers.clock_skew import FRESH_MS
@@ -18,8 +17,8 @@ from p2pfleet.core.wire.versions import goodbye
 PROOFS_TOLD = 8
 
 
-def _connected(node: NodeState, event: ev.PeerConnected, now: Millis) -> list[Effect]:
-    """Somebody is met: with a record that is fresh, so that it tells this machine's clock."""
+def on_connected(node: NodeState, event: ev.PeerConnected, now: Millis) -> list[Effect]:
+    """Greet a new peer with a fresh peer record, from which it can read this node's clock."""
     hello: list[Effect] = [*node.membership.connect(event.peer, event.address)]
     own = node.membership.own
     if own is None or node.wall_ms(now) - own.record.issued_ms <= FRESH_MS:
@@ -27,13 +26,13 @@ def _connected(node: NodeState, event: ev.PeerConnected, now: Millis) -> list[Ef
     return [node.sign_record(now, for_all=False)]
 
 
-def _disconnected(node: NodeState, event: ev.PeerDisconnected, now: Millis) -> list[Effect]:
+def on_disconnected(node: NodeState, event: ev.PeerDisconnected, now: Millis) -> list[Effect]:
     gone(node, event.peer, now)
     return []
 
 
 def gone(node: NodeState, peer: PeerId, now: Millis) -> None:
-    """A peer is not here any more; what it holds is waited for a while."""
+    """Forget a disconnected peer. Its leases last for a grace period."""
     node.membership.disconnect(peer)
     node.skew.left(peer)
     node.repair.forget(peer)
@@ -43,7 +42,7 @@ def gone(node: NodeState, peer: PeerId, now: Millis) -> None:
         known.settlement.leases.vanished(peer, Millis(now + GRACE_MS))
 
 
-def _hello(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect]:
+def on_hello(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect]:
     peer, record, peers = event.peer, event.record.record, node.membership
     ignored = peers.untimely.pop(peer, None)
     last = peers.records.get(peer) if ignored is None else ignored.record.record
@@ -78,7 +77,7 @@ def _greet(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect
     effects: list[Effect] = [*node.consent.tell((event.peer,))]
     if node.roster.closed:
         let_in = node.roster.named.get(event.peer)
-        if let_in is not None:  # it shows this wherever it goes from now on
+        if let_in is not None:  # it shows this acceptance to other members
             effects.append(Send((event.peer,), Deliver(let_in.sealed)))
         effects.append(Send((event.peer,), node.roster.summary()))
     for peer in list(node.proofs)[-PROOFS_TOLD:]:
@@ -88,7 +87,7 @@ def _greet(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect
     effects.extend(node.directory.greet(event.peer))
     for job in node.jobs.values():
         if job.joined:
-            effects.extend(job.asking.introduce(job, (event.peer,), now))
+            effects.extend(job.frame_sync.introduce(job, (event.peer,), now))
         if job.publisher is not None:
             job.publisher.peer_came(job.has_of(event.peer))
         elif job.volunteer is not None and job.volunteer.open_at is not None:
@@ -97,8 +96,8 @@ def _greet(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect
     return effects
 
 
-def _record(node: NodeState, event: ev.RecordReceived, now: Millis) -> list[Effect]:
-    """Somebody hands on what another says of itself: a publisher that is there, says so."""
+def on_record(node: NodeState, event: ev.RecordReceived, now: Millis) -> list[Effect]:
+    """Take in a forwarded peer record, which may show that a publisher is online."""
     verdict = judge_record(event.record.record, node.membership.terms, node.wall_ms(now))
     if not isinstance(verdict, Accept):
         return [Report(event.peer, verdict)]
@@ -108,7 +107,7 @@ def _record(node: NodeState, event: ev.RecordReceived, now: Millis) -> list[Effe
     return []
 
 
-def _record_signed(node: NodeState, event: ev.RecordSigned, now: Millis) -> list[Effect]:
+def on_record_signed(node: NodeState, event: ev.RecordSigned, now: Millis) -> list[Effect]:
     peers = node.membership
     peers.own = event.record
     told = [peer for peer, greeted in peers.connected.items() if node.record_for_all or not greeted]
@@ -121,51 +120,7 @@ def _record_signed(node: NodeState, event: ev.RecordSigned, now: Millis) -> list
     return effects
 
 
-def _versions_differ(node: NodeState, event: ev.VersionsDiffer, now: Millis) -> list[Effect]:
+def on_versions_differ(node: NodeState, event: ev.VersionsDiffer, now: Millis) -> list[Effect]:
     node.membership.differ(event.peer, event.oldest)
     bye = [] if event.told else [Send((event.peer,), goodbye(node.software))]
     return [*bye, Leave(event.peer)]
-
-
-def _jobs_summary(node: NodeState, event: ev.JobsSummaryReceived, now: Millis) -> list[Effect]:
-    if not node.membership.here(event.peer):
-        return []
-    return node.repair.answer_jobs(node.book, event.peer, event.open, event.closed, now)
-
-
-def _frames_summary(node: NodeState, event: ev.FramesSummaryReceived, now: Millis) -> list[Effect]:
-    if not node.membership.here(event.peer):
-        return []
-    return node.repair.answer_frames(
-        node.book,
-        event.peer,
-        event.job,
-        event.positions,
-        event.snapshot,
-        now,
-        event.shard,
-        event.serving,
-        None if event.whole else node.me,
-        frozenset(event.direct),
-    )
-
-
-def _shards_summary(node: NodeState, event: ev.ShardsSummaryReceived, now: Millis) -> list[Effect]:
-    job = node.jobs.get(event.job)
-    if job is None or not node.membership.here(event.peer):
-        return []
-    job.shards.hear(event.rows, now)
-    return job.tell_shards(event.peer, now, answer=True)
-
-
-HANDLERS: Table = {
-    ev.FramesSummaryReceived: _frames_summary,
-    ev.HelloReceived: _hello,
-    ev.JobsSummaryReceived: _jobs_summary,
-    ev.PeerConnected: _connected,
-    ev.PeerDisconnected: _disconnected,
-    ev.RecordReceived: _record,
-    ev.RecordSigned: _record_signed,
-    ev.ShardsSummaryReceived: _shards_summary,
-    ev.VersionsDiffer: _versions_differ,
-}

@@ -14,14 +14,13 @@ from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.state.job.delegation import DELEGATED_MAX
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.job.private import READERS_A_REPLICA
-from p2pfleet.core.state.node.handlers import Table
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.rounds import counts
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.wire.messages import Entrusted
 
 
-def _requested(node: NodeState, event: ev.KeysRequested, now: Millis) -> list[Effect]:
+def on_requested(node: NodeState, event: ev.KeysRequested, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or not (event.peer == node.me or node.membership.here(event.peer)):
         return []
@@ -30,7 +29,7 @@ def _requested(node: NodeState, event: ev.KeysRequested, now: Millis) -> list[Ef
     if job.private is None and job.custody.table.known:
         return []  # it is not private
     if job.private is None or job.private.chosen is None:
-        # Only others remembered the job, and its table is not here yet: it says who may have keys.
+        # A recovered job: fetch its table, which says who may have keys.
         return job.publisher.judge.executions.open_job(job.settlement, node.sources(job))
     counting = counts(job, node.standing)
     effects = job.private.give(
@@ -40,20 +39,20 @@ def _requested(node: NodeState, event: ev.KeysRequested, now: Millis) -> list[Ef
 
 
 def _delegated(node: NodeState, job: Job, event: ev.KeysRequested, now: Millis) -> list[Effect]:
-    """The same at the publisher's delegate, while the publisher is away."""
+    """Answer a key request as the delegate, while the publisher is away."""
     private = job.private
     if private is None or private.chosen is None or not private.delegation.box:
         return []
     publisher = job.manifest.publisher
     if not node.consent.names(publisher):
-        return []  # its owner has changed his mind
+        return []  # the owner no longer names this publisher
     if node.membership.here(publisher):
-        return []  # it asks for the list of readers, which must not grow meanwhile
+        return []  # the list of readers must not grow while the publisher reads it
     counting = counts(job, node.standing)
     return private.give(job.settlement, event.peer, event.recipient, event.units, now, counting)
 
 
-def _received(node: NodeState, event: ev.KeysReceived, now: Millis) -> list[Effect]:
+def on_received(node: NodeState, event: ev.KeysReceived, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or job.private is None or job.volunteer is None:
         return []
@@ -62,8 +61,8 @@ def _received(node: NodeState, event: ev.KeysReceived, now: Millis) -> list[Effe
     return job.private.received(job.settlement, event.units, event.box)
 
 
-def _entrusted(node: NodeState, event: ev.SecretReceived, now: Millis) -> list[Effect]:
-    """A publisher wants this node to give out the keys of its job while it is away."""
+def on_entrusted(node: NodeState, event: ev.SecretReceived, now: Millis) -> list[Effect]:
+    """Accept or refuse a job's secret as its delegate, and list the readers so far."""
     job = node.jobs.get(event.job)
     if job is None or job.own or not node.membership.here(event.peer):
         return []
@@ -75,7 +74,7 @@ def _entrusted(node: NodeState, event: ev.SecretReceived, now: Millis) -> list[E
         if answer is not None:
             return [Send((event.peer,), Entrusted(job.id, answer, 0, 0, ()))]
         if private is None or private.chosen is None:
-            return []  # the table, which names the delegate, is not here yet: it will ask again
+            return []  # the table names the delegate; the publisher will ask again
         if private.delegation.peer != node.me:
             return [Report(event.peer, Reject("the job's table names another delegate"))]
         private.delegation.box = event.box
@@ -84,7 +83,7 @@ def _entrusted(node: NodeState, event: ev.SecretReceived, now: Millis) -> list[E
 
 
 def _unwilling(node: NodeState, job: Job) -> Literal["stranger", "full", "unable"] | None:
-    """Why this node gives out no keys of a job, if it does not."""
+    """Return why this node refuses to be a job's delegate, if it does."""
     if not node.consent.names(job.manifest.publisher):
         return "stranger"
     if job.volunteer is None:
@@ -93,7 +92,7 @@ def _unwilling(node: NodeState, job: Job) -> Literal["stranger", "full", "unable
     return "full" if len(served) >= DELEGATED_MAX else None
 
 
-def _answered(node: NodeState, event: ev.DelegateAnswered, now: Millis) -> list[Effect]:
+def on_answered(node: NodeState, event: ev.DelegateAnswered, now: Millis) -> list[Effect]:
     told = event.answer
     job = node.jobs.get(told.job)
     if job is None or job.publisher is None or job.private is None:
@@ -105,11 +104,3 @@ def _answered(node: NodeState, event: ev.DelegateAnswered, now: Millis) -> list[
         return [Report(event.peer, Reject("it gave more keys than it may"))]
     effects = job.private.delegation.answered(told, job.private.given, terms, now)
     return effects + advance(node, job, now)
-
-
-HANDLERS: Table = {
-    ev.DelegateAnswered: _answered,
-    ev.KeysReceived: _received,
-    ev.KeysRequested: _requested,
-    ev.SecretReceived: _entrusted,
-}

@@ -8,9 +8,7 @@ from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.network import CLOCK_SKEW_MS
 from p2pfleet.core.state.job import intake
 from p2pfleet.core.state.job.private import Private
-from p2pfleet.core.state.node.handlers import Table
 from p2pfleet.core.state.node.handlers.advance import advance, sign_snapshot
-from p2pfleet.core.state.node.handlers.frames import outlive
 from p2pfleet.core.state.node.handlers.jobs import new_job
 from p2pfleet.core.state.node.handlers.trust import proved
 from p2pfleet.core.state.node.rounds import counts, rows
@@ -19,18 +17,18 @@ from p2pfleet.core.state.voting import decision
 from p2pfleet.core.state.voting.leases import HEARSAY_MS
 
 
-def _records_restored(node: NodeState, event: ev.RecordsRestored, now: Millis) -> list[Effect]:
+def on_records_restored(node: NodeState, event: ev.RecordsRestored, now: Millis) -> list[Effect]:
     for row in event.rows:
         node.standing.restore(row)
     return []
 
 
-def _proof_restored(node: NodeState, event: ev.ProofRestored, now: Millis) -> list[Effect]:
+def on_proof_restored(node: NodeState, event: ev.ProofRestored, now: Millis) -> list[Effect]:
     proved(node, event.first, event.second)
     return []
 
 
-def _job_restored(node: NodeState, event: ev.JobRestored, now: Millis) -> list[Effect]:
+def on_job_restored(node: NodeState, event: ev.JobRestored, now: Millis) -> list[Effect]:
     job = new_job(node, event.manifest, event.own, now)
     lasted = node.wall_ms(now) - event.manifest.manifest.issued_ms
     lasted -= 0 if event.own else CLOCK_SKEW_MS
@@ -63,14 +61,14 @@ def _job_restored(node: NodeState, event: ev.JobRestored, now: Millis) -> list[E
     return []
 
 
-def _frame_restored(node: NodeState, event: ev.FrameRestored, now: Millis) -> list[Effect]:
+def on_frame_restored(node: NodeState, event: ev.FrameRestored, now: Millis) -> list[Effect]:
     frame = event.frame
     job = node.jobs.get(frame.frame.job)
     if job is None or job.admit(frame, node.wall_ms(now), bounded=False) is not None:
         return []
     own = frame.author == node.me
     if own:
-        outlive(node, frame)
+        node.outlive(frame.frame.incarnation)
     intake.apply(job.settlement, frame, now, counts(job, node.standing), decide=False, own=own)
     job.custody.applied(frame.frame)
     if own and job.volunteer is not None:
@@ -78,7 +76,7 @@ def _frame_restored(node: NodeState, event: ev.FrameRestored, now: Millis) -> li
     return []
 
 
-def _restore_finished(node: NodeState, event: ev.RestoreFinished, now: Millis) -> list[Effect]:
+def on_restore_finished(node: NodeState, event: ev.RestoreFinished, now: Millis) -> list[Effect]:
     node.restored = True
     effects: list[Effect] = [node.sign_record(now)]
     node.tell_jobs_later(now)
@@ -86,7 +84,7 @@ def _restore_finished(node: NodeState, event: ev.RestoreFinished, now: Millis) -
         effects.extend(sign_snapshot(node, name, now))
     for job in node.jobs.values():
         counting = counts(job, node.standing)
-        for peer in job.settlement.leases.holding:  # who is still there will be met again
+        for peer in job.settlement.leases.holding:  # peers that are still online will reconnect
             if peer != node.me and peer not in node.membership.connected:
                 job.settlement.leases.vanished(peer, Millis(now + HEARSAY_MS))
         if job.volunteer is not None:
@@ -96,12 +94,3 @@ def _restore_finished(node: NodeState, event: ev.RestoreFinished, now: Millis) -
         effects.extend(rows(job, decision.restored(job.settlement, now, counting)))
         effects.extend(advance(node, job, now))
     return effects
-
-
-HANDLERS: Table = {
-    ev.FrameRestored: _frame_restored,
-    ev.JobRestored: _job_restored,
-    ev.ProofRestored: _proof_restored,
-    ev.RecordsRestored: _records_restored,
-    ev.RestoreFinished: _restore_finished,
-}

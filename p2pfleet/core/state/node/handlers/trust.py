@@ -3,14 +3,7 @@
 from __future__ import annotations
 
 from p2pfleet.core import events as ev
-from p2pfleet.core.effects import (
-    Effect,
-    Report,
-    SaveProof,
-    SaveSnapshot,
-    SaveSpent,
-    Send,
-)
+from p2pfleet.core.effects import Effect, Report, SaveProof, SaveSnapshot, SaveSpent, Send
 from p2pfleet.core.errors import Accept, Ignore, Proven, Reject
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import Confidence
@@ -19,7 +12,6 @@ from p2pfleet.core.rules.admission import judge_snapshot
 from p2pfleet.core.rules.evidence import fault
 from p2pfleet.core.rules.spending import judge_spent
 from p2pfleet.core.state.job.job import Job
-from p2pfleet.core.state.node.handlers import Table
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.rounds import counts, rows
 from p2pfleet.core.state.node.state import NodeState
@@ -33,8 +25,8 @@ STRANGERS_PROVED_MAX = 4_096
 STRANGERS_PROOF_BYTES = 8 * 1024
 
 
-def _snapshot(node: NodeState, event: ev.SnapshotReceived, now: Millis) -> list[Effect]:
-    """A trust snapshot, this node's own or that of a job's publisher."""
+def on_snapshot(node: NodeState, event: ev.SnapshotReceived, now: Millis) -> list[Effect]:
+    """Apply a trust snapshot, own or received, to the jobs that weigh votes."""
     source, snapshot = event.source, event.snapshot
     own = source == node.me
     verdict = judge_snapshot(snapshot.snapshot, node.membership.terms)
@@ -53,7 +45,7 @@ def weigh(node: NodeState, job: Job, snapshot: VerifiedSnapshot, now: Millis) ->
     if not job.weigh(snapshot):
         return []
     effects: list[Effect] = [SaveSnapshot(job.id, snapshot.sealed)]
-    others = job.others(node.membership.present())
+    others = job.participants.others(node.membership.present())
     if job.publisher is not None and others:
         effects.append(Send(others, Deliver(snapshot.sealed)))
     outcome = decision.weighed(job.settlement, now, counts(job, node.standing))
@@ -61,7 +53,7 @@ def weigh(node: NodeState, job: Job, snapshot: VerifiedSnapshot, now: Millis) ->
 
 
 def proved(node: NodeState, first: VerifiedFrame, second: VerifiedFrame) -> bool:
-    """Take a proof in; whether it says something new of its author."""
+    """Record a proof of a fault; return whether it is valid and new for its author."""
     why = fault(first, second)
     if not why or not node.standing.prove(first.author, why):
         return False
@@ -72,8 +64,10 @@ def proved(node: NodeState, first: VerifiedFrame, second: VerifiedFrame) -> bool
 
 
 def _costs_too_much(node: NodeState, first: VerifiedFrame, second: VerifiedFrame) -> bool:
-    """Whether a proof would fill the store for nothing: against keys made to be proved guilty,
-    that nobody here heard of and whose votes count nowhere."""
+    """Whether a proof against a key that is unknown here is too large, or one too many.
+
+    Anybody can make keys only to prove them guilty, and so fill the store.
+    """
     author = first.author
     if author in node.membership.records or any(
         author in log.entries for job in node.jobs.values() for log in job.logs.values()
@@ -83,8 +77,8 @@ def _costs_too_much(node: NodeState, first: VerifiedFrame, second: VerifiedFrame
     return size > STRANGERS_PROOF_BYTES or len(node.standing.proved) >= STRANGERS_PROVED_MAX
 
 
-def _proof(node: NodeState, event: ev.ProofReceived, now: Millis) -> list[Effect]:
-    """Two frames that prove a fault cost their author everything, here and elsewhere."""
+def on_proof(node: NodeState, event: ev.ProofReceived, now: Millis) -> list[Effect]:
+    """Store and forward a proof of a fault, ban its author, and decide its units again."""
     first, second = event.first, event.second
     own = event.source == node.me
     if not own and not fits(node.membership.terms, first.author):
@@ -102,11 +96,9 @@ def _proof(node: NodeState, event: ev.ProofReceived, now: Millis) -> list[Effect
     if not own:
         effects.append(Report(event.source, Accept()))
     if author != node.me:
-        # The frames may have come by others: it is their author who is parted from.
+        # The author is banned, not the peer that relayed the frames.
         effects.append(Report(author, Proven(f"a proof against it: {fault(first, second)}")))
-    others = tuple(p for p in node.membership.present() if p not in (event.source, author))
-    if others:
-        effects.append(Send(others, Proof(first.sealed, second.sealed)))
+    effects += node.broadcast(Proof(first.sealed, second.sealed), event.source, author)
     for job in list(node.jobs.values()):
         numbers = sorted(job.settlement.answered.get(author, {}))
         outcome = decision.again(job.settlement, numbers, now, counts(job, node.standing))
@@ -115,8 +107,8 @@ def _proof(node: NodeState, event: ev.ProofReceived, now: Millis) -> list[Effect
     return effects
 
 
-def _receipt(node: NodeState, event: ev.ReceiptReceived, now: Millis) -> list[Effect]:
-    """A receipt: signed here for somebody's work, or for the work of this node."""
+def on_receipt(node: NodeState, event: ev.ReceiptReceived, now: Millis) -> list[Effect]:
+    """Take in a receipt that this node has signed, or has received for its own work."""
     body = event.receipt.receipt
     if event.source == node.me:
         return node.ledger.issued(event.receipt, node.membership.here(body.peer))
@@ -129,8 +121,8 @@ def _receipt(node: NodeState, event: ev.ReceiptReceived, now: Millis) -> list[Ef
     return effects
 
 
-def _spent(node: NodeState, event: ev.SpentReceived, now: Millis) -> list[Effect]:
-    """What a job took, from one of its volunteers."""
+def on_spent(node: NodeState, event: ev.SpentReceived, now: Millis) -> list[Effect]:
+    """Store a volunteer's report of the energy that a job took."""
     known = node.jobs.get(event.job) or node.ended.get(event.job)
     manifest = None if known is None else known.manifest
     own = known is not None and known.own
@@ -139,11 +131,3 @@ def _spent(node: NodeState, event: ev.SpentReceived, now: Millis) -> list[Effect
     if not isinstance(verdict, Accept):
         return [told]
     return [SaveSpent(event.job, event.peer, event.step, event.measured), told]
-
-
-HANDLERS: Table = {
-    ev.ProofReceived: _proof,
-    ev.ReceiptReceived: _receipt,
-    ev.SnapshotReceived: _snapshot,
-    ev.SpentReceived: _spent,
-}

@@ -7,7 +7,6 @@ from p2pfleet.core.effects import Effect
 from p2pfleet.core.model.ids import Digest, Millis
 from p2pfleet.core.model.job import PLAIN
 from p2pfleet.core.state.job.job import Job
-from p2pfleet.core.state.node.handlers import Table
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.rounds import counts, rows
 from p2pfleet.core.state.node.state import NodeState
@@ -16,7 +15,7 @@ from p2pfleet.core.state.publisher.executions import UNAVAILABLE, Fault
 from p2pfleet.core.state.voting import decision, drafts
 
 
-def _several(node: NodeState, event: ev.EventBatch | ev.UnitNews, now: Millis) -> list[Effect]:
+def on_news(node: NodeState, event: ev.EventBatch | ev.UnitNews, now: Millis) -> list[Effect]:
     news = event.events if isinstance(event, ev.EventBatch) else (event,)
     job = node.jobs.get(event.job)
     if job is None or job.publisher is None:
@@ -53,10 +52,10 @@ def _arrived(job: Job, event: ev.BlobArrived) -> None:
         job.settlement.touched[number] = True
 
 
-def _not_executed(
+def on_not_executed(
     node: NodeState, event: ev.UnitFaulted | ev.UnitUnavailable, now: Millis
 ) -> list[Effect]:
-    """A unit failed in the sandbox, or did not get there."""
+    """Handle a unit that failed in the sandbox, or whose data was unavailable."""
     job, unit = node.jobs.get(event.job), event.unit
     if job is not None and job.publisher is not None:
         kind = event.kind if isinstance(event, ev.UnitFaulted) else UNAVAILABLE
@@ -72,7 +71,7 @@ def _not_executed(
     return advance(node, job, now)
 
 
-def _commitments_made(node: NodeState, event: ev.CommitmentsMade, now: Millis) -> list[Effect]:
+def on_commitments_made(node: NodeState, event: ev.CommitmentsMade, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or job.volunteer is None:
         return []
@@ -84,7 +83,7 @@ def _commitments_made(node: NodeState, event: ev.CommitmentsMade, now: Millis) -
 
 
 def _checked(node: NodeState, job: Job, event: ev.CommitmentsChecked, now: Millis) -> list[Effect]:
-    """Somebody's commitments were held against bytes that are here."""
+    """Apply the results of checking peers' commitments against bytes that are here."""
     if job.publisher is not None:
         job.publisher.judge.commitments_checked(job.settlement, event)
         if event.lost:
@@ -103,8 +102,8 @@ def _checked(node: NodeState, job: Job, event: ev.CommitmentsChecked, now: Milli
     return rows(job, decision.again(job.settlement, bad, now, counts(job, node.standing)))
 
 
-def _compared(node: NodeState, event: ev.Compared, now: Millis) -> list[Effect]:
-    """Another's output was compared with one that is here."""
+def on_compared(node: NodeState, event: ev.Compared, now: Millis) -> list[Effect]:
+    """Apply the verdict of comparing another peer's output with a local one."""
     job = node.jobs.get(event.job)
     if job is None:
         return []
@@ -121,7 +120,7 @@ def _compared(node: NodeState, event: ev.Compared, now: Millis) -> list[Effect]:
     return advance(node, job, now)
 
 
-def _items_checked(node: NodeState, event: ev.ItemsChecked, now: Millis) -> list[Effect]:
+def on_items_checked(node: NodeState, event: ev.ItemsChecked, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or job.publisher is None:
         return []
@@ -129,16 +128,3 @@ def _items_checked(node: NodeState, event: ev.ItemsChecked, now: Millis) -> list
         job.publisher.lost(event.digest, [event.unit], now)
     job.publisher.judge.items.finished.append(event)
     return advance(node, job, now)
-
-
-HANDLERS: Table = {
-    ev.BlobArrived: _several,
-    ev.CommitmentsChecked: _several,
-    ev.CommitmentsMade: _commitments_made,
-    ev.Compared: _compared,
-    ev.EventBatch: _several,
-    ev.ItemsChecked: _items_checked,
-    ev.UnitExecuted: _several,
-    ev.UnitFaulted: _not_executed,
-    ev.UnitUnavailable: _not_executed,
-}

@@ -1,7 +1,7 @@
 """Deliver a shard's results to the publisher in bulk (``protocol/shards.md``).
 
 A publisher cannot be connected to the voters of many shards. So the lowest-ranked member of each,
-its courier, takes the certified outputs into custody and calls the publisher in its time slot.
+its aggregator, takes the certified outputs into custody and calls the publisher in its time slot.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from p2pfleet.core.state.voting.settlement import Settlement
 TRIES_MAX = 4
 
 
-class Courier(msgspec.Struct):
-    """What this node has to deliver as a courier.
+class ShardAggregator(msgspec.Struct):
+    """What this node has to deliver as a shard aggregator.
 
     Attributes:
         uncollected: Certified units whose outputs have yet to be fetched.

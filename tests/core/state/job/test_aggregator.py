@@ -1,4 +1,4 @@
-"""Couriers deliver their shards' results, and the number of shards follows from the job."""
+"""Aggregators deliver their shards' results, and the number of shards follows from the job."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.rules import shards as rule
-from p2pfleet.core.state.job.courier import Courier
+from p2pfleet.core.state.job.aggregator import ShardAggregator
 from p2pfleet.core.state.job.shards import Shards
 from tests.core.bench import Bench, only
 from tests.core.samples import ALICE, BOB, PAULA, SAMPLE, manifest, peer, seal, unseal
@@ -47,15 +47,15 @@ def test_the_publisher_visits_only_shards_whose_deliveries_are_overdue():
     assert visited(15_000, {1: [ALICE], 3: [ALICE]}) == [0, 1, 2, 3]
 
 
-def test_a_courier_calls_in_its_slot_and_not_at_the_nodes_next_look_around():
+def test_an_aggregator_calls_in_its_slot_and_not_at_the_nodes_next_look_around():
     bench = Bench()
     bench.meet(BOB)
     sealed = unseal(seal(manifest(units=40, shards=4)))
     bench.tell(ev.ManifestReceived(BOB, sealed))
     bench.tell(ev.JobOpened(sealed.job))
     bench.wait(3_000)
-    bench.node.attend_at = bench.now + 5_000
-    bench.node.jobs[sealed.job].courier.call_at = bench.now + 1_234
+    bench.node.targets_at = bench.now + 5_000
+    bench.node.jobs[sealed.job].aggregator.call_at = bench.now + 1_234
 
     def calls(told):
         return any(
@@ -72,13 +72,13 @@ def test_a_courier_calls_in_its_slot_and_not_at_the_nodes_next_look_around():
 
 @pytest.mark.parametrize(("now", "call_at"), [(999, 1_000), (1_000, 6_000), (12_345, 16_000)])
 def test_outputs_that_are_uncollected_during_a_call_go_with_the_next_slot(now, call_at):
-    courier = Courier({0: True}, call_at=1_000)
-    courier.connected(4, now)
-    assert courier.call_at == call_at
+    aggregator = ShardAggregator({0: True}, call_at=1_000)
+    aggregator.connected(4, now)
+    assert aggregator.call_at == call_at
 
 
 @pytest.mark.parametrize("count", [3, 4])
-def test_voters_give_a_certified_output_to_the_couriers_only(count):
+def test_voters_give_a_certified_output_to_the_aggregators_only(count):
     cluster = fleet(1, 24, work_ms=1_000)
     job_id = cluster.publish("paula", units=200, shards=count)
     cluster.wait(6_000)
