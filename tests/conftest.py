@@ -51,12 +51,19 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
 QUICK = ("core", "properties", "spec", "adapters")
 SLOW = ("packaging", "e2e")
 # Parallel workers take the opposite order and begin with these files, so that they end together.
+# build/durations has the times of the last run.
 LONGEST = (
     "e2e/test_main_job.py",
+    "api/test_client.py",
     "e2e/test_documented_commands.py",
     "packaging/test_release.py",
     "e2e/jobs/test_hostile_models.py",
+    "e2e/network/test_testnet_run.py",
     "e2e/test_api.py",
+    "e2e/jobs/test_crashes.py",
+    "e2e/node/test_owner_limits.py",
+    "e2e/test_dashboard.py",
+    "e2e/node/test_replayed_day.py",
 )
 
 

@@ -20,7 +20,7 @@ RELEASE, BUILD, DEV = (
 
 def folder() -> Path:
     """Return the folder for these pins and this Python."""
-    pins = b"".join(path.read_bytes() for path in (RELEASE, BUILD, DEV))
+    pins = b"".join(path.read_bytes() for path in (RELEASE, BUILD, DEV, Path(__file__)))
     return CACHE / hashlib.sha256(pins + sys.version.encode()).hexdigest()[:16]
 
 
@@ -36,7 +36,8 @@ def fetch() -> None:
     versions.write_text("\n".join(re.findall(r"(?m)^\w[^\\\n]*", DEV.read_text())))
     for wanted in (
         ["--no-deps", "--require-hashes", "--no-build-isolation", "-r", RELEASE, "-r", BUILD],
-        ["-c", versions, "scikit-learn", "skl2onnx"],
+        # pip builds the two source packages with setuptools and wheel.
+        ["-c", versions, "scikit-learn", "skl2onnx", "wheel"],
     ):
         command = [sys.executable, "-m", "pip", "download", "--quiet", "--dest", partial, *wanted]
         done = subprocess.run(command, capture_output=True, text=True, check=False)

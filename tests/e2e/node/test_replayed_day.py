@@ -28,8 +28,7 @@ T0 = 1_773_100_800_000
 MINUTE = 60_000
 RATE = 600
 UNITS = 40
-LATE_MIN = 15
-"""A machine that is busy with other things is a second and a half late."""
+LATE_S = 1.5
 CAR = """
 [energy]
 based_on = "vehicle"
@@ -122,10 +121,11 @@ def decided(car: Volunteer) -> list[Turn]:
     return found
 
 
-def as_it_has_to_be(found: list[Turn], wanted: list[Turn]) -> None:
+def as_it_has_to_be(found: list[Turn], wanted: list[Turn], latency) -> None:
     assert [turn[1:] for turn in found] == [turn[1:] for turn in wanted]
     for turn, expected in zip(found[1:], wanted[1:], strict=True):
-        assert -1 <= turn.minute - expected.minute <= LATE_MIN, (turn, expected)
+        assert turn.minute - expected.minute >= -1, (turn, expected)
+        latency((turn.minute - expected.minute) * 60 / RATE, LATE_S)
 
 
 # ---- whether it obeys ----------------------------------------------------------------------------
@@ -170,7 +170,7 @@ def publish(net: SmallNetwork, folder: Path) -> str:
     return net.submit(STEADY / "steady.onnx", [inputs], split="0:1", quorum=1, lease_s=30)
 
 
-def live_through(folder: Path, day: Path, wanted: list[Turn]) -> dict[str, Any]:
+def live_through(folder: Path, day: Path, wanted: list[Turn], latency) -> dict[str, Any]:
     """A job after the other, while the car's day goes by; then everything has to hold."""
     with small_network(folder / "net") as net:
         home = net.volunteer(HOME)
@@ -191,7 +191,7 @@ def live_through(folder: Path, day: Path, wanted: list[Turn]) -> dict[str, Any]:
         wait_until("the recorded day is over", over, 400)
         found = decided(car)
         executed = car.status()["executed"]
-        as_it_has_to_be(found, wanted)
+        as_it_has_to_be(found, wanted, latency)
 
         # It computed where it was allowed to, and nowhere else.
         assert executed > 0
@@ -234,11 +234,13 @@ def _clock(minute: float) -> str:
     return f"{int(minute) // 60:02}:{int(minute) % 60:02}"
 
 
-def test_a_car_computes_in_its_allowed_hours_of_a_replayed_morning(tmp_path: Path) -> None:
-    live_through(tmp_path, part(tmp_path / "morning.jsonl", "02:00", "08:22"), turns(MORNING))
+def test_a_car_computes_in_its_allowed_hours_of_a_replayed_morning(tmp_path: Path, latency) -> None:
+    live_through(
+        tmp_path, part(tmp_path / "morning.jsonl", "02:00", "08:22"), turns(MORNING), latency
+    )
 
 
 @pytest.mark.long
-def test_a_car_computes_in_its_allowed_hours_of_a_replayed_day(tmp_path: Path) -> None:
-    found = live_through(tmp_path, DAY, turns(WHOLE))
+def test_a_car_computes_in_its_allowed_hours_of_a_replayed_day(tmp_path: Path, latency) -> None:
+    found = live_through(tmp_path, DAY, turns(WHOLE), latency)
     RESULTS.joinpath("replayed_day.json").write_text(json.dumps(found, indent=1) + "\n")
