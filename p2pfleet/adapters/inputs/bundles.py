@@ -32,13 +32,13 @@ Array = npt.NDArray[Any]
 
 # MessagePack counts the bytes of one value in 32 bits.
 MAX_TENSOR_BYTES = 2**32 - 1
-# As the type of a tensor's name has it.
+# The wire format's limit for a tensor's name.
 MAX_NAME_LENGTH = 256
 _NAMES_SHOWN = 8
 
 
 def describe(dtype: str, shape: Iterable[int | None]) -> str:
-    """A dtype and a shape for people: ``float32[?,3]``, ``?`` being a free axis."""
+    """Format a dtype and a shape as ``float32[?,3]``, where ``?`` is a dynamic axis."""
     return f"{dtype}[{','.join('?' if axis is None else str(axis) for axis in shape)}]"
 
 
@@ -145,9 +145,9 @@ def _extra_length_bytes(size: int) -> int:
 
 
 def arrays_from_bundle(bundle: bytes, limit: int) -> dict[str, Array]:
-    """The arrays of a canonical bundle of at most ``limit`` bytes, in its order, as own copies.
+    """Copy the arrays out of a canonical bundle of at most ``limit`` bytes, in its order.
 
-    Little-endian, C order, writable. Raises :class:`Malformed`.
+    They are little-endian, in C order and writable. Raises :class:`Malformed`.
     """
     return {tensor.name: _array(tensor) for tensor in decode_bundle(bundle, limit)}
 

@@ -23,12 +23,12 @@ from p2pfleet.adapters.inputs.reading import (
     StoredArray,
     check_shape,
     explained,
+    naming,
     open_regular,
     stored_array,
 )
 from p2pfleet.adapters.inputs.safetensors_file import looks_like_safetensors, open_safetensors
 from p2pfleet.adapters.inputs.tables.opening import ARROW_MAGIC, PARQUET_MAGIC, is_table
-from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import MAX_TENSORS
 from p2pfleet.ports.sandbox import ModelSignature
 
@@ -60,15 +60,10 @@ def open_input_file(path: Path, signature: ModelSignature) -> Iterator[dict[str,
     none, so the model must have one input. ``bundle_from_arrays`` checks types and shapes later.
     Every refusal, also inside the block, is raised as a :class:`P2pfleetError` that names the file.
     """
-    with open_regular(path) as stream, ExitStack() as opened:
-        try:
-            with explained():
-                arrays = _open(stream, os.fstat(stream.fileno()).st_size, signature, opened)
-            yield arrays
-        except Refused as refused:
-            raise P2pfleetError(f"{path} {refused.clause}.", refused.advice) from refused
-        except P2pfleetError as error:
-            raise P2pfleetError(f"{path}: {error.message}", error.advice, error.code) from error
+    with open_regular(path) as stream, ExitStack() as opened, naming(path):
+        with explained():
+            arrays = _open(stream, os.fstat(stream.fileno()).st_size, signature, opened)
+        yield arrays
 
 
 def _open(
@@ -146,7 +141,7 @@ def _check_member(member: zipfile.ZipInfo, name: str) -> None:
 
 
 def _open_array(stream: IO[bytes], size: int) -> StoredArray:
-    """The array of an npy file of ``size`` bytes."""
+    """Open the array of an npy file of ``size`` bytes."""
     version = npy.read_magic(stream)
     if version == (1, 0):
         shape, fortran, dtype = npy.read_array_header_1_0(stream)
@@ -163,11 +158,11 @@ def _open_array(stream: IO[bytes], size: int) -> StoredArray:
     present = size - stream.tell()
     if not fortran or len(shape) < 2:
         return stored_array(stream, dtype, shape, present)
-    return _turned(stored_array(stream, dtype, shape[::-1], present))
+    return _transposed(stored_array(stream, dtype, shape[::-1], present))
 
 
-def _turned(stored: StoredArray) -> StoredArray:
-    """The transposed array. Its rows lie scattered in the file, so that it is read at once."""
+def _transposed(stored: StoredArray) -> StoredArray:
+    """Transpose an array. Its rows are scattered in the file, so it is read at once."""
     whole: list[Array] = []
     done = 0
 

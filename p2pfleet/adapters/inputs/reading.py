@@ -44,15 +44,15 @@ _DAMAGE = (
 
 
 class Stream(Protocol):
-    """What a file, a part of one, and a member of an archive have in common."""
+    """A readable file, part of a file, or member of an archive."""
 
     def read(self, count: int, /) -> bytes:
-        """The next bytes, ``count`` at most; none at the end."""
+        """Return the next bytes, ``count`` at most; none at the end."""
         ...
 
 
 class Refused(Exception):
-    """The file is not taken: a clause that follows the file's name, and advice."""
+    """A file is refused. ``clause`` follows the file's name in the message."""
 
     def __init__(self, clause: str, advice: str = "") -> None:
         super().__init__(clause)
@@ -62,11 +62,10 @@ class Refused(Exception):
 
 @dataclass(frozen=True, slots=True)
 class StoredArray:
-    """An array that still lies in a file.
+    """An array in a file, which is read row by row along its first axis.
 
-    ``read`` gives the next so many of its rows, from the first to the last. A row is what lies at
-    one place of the first axis; an array without axes is one row. ``at_once``: the first call takes
-    the memory of the whole array.
+    ``read(count)`` returns the next rows; an array without axes is one row. With ``at_once``, the
+    first call takes the memory of the whole array.
     """
 
     dtype: str
@@ -76,11 +75,11 @@ class StoredArray:
 
     @property
     def rows(self) -> int:
-        """How many there are."""
+        """The number of rows."""
         return self.shape[0] if self.shape else 1
 
     def held_bytes(self, rows: int) -> int:
-        """The memory that it takes to read so many."""
+        """Return the memory that reading ``rows`` rows takes."""
         held = self.shape if self.at_once else (rows, *self.shape[1:])
         return prod(held) * ITEM_BYTES[self.dtype]
 
@@ -100,7 +99,7 @@ def in_memory(array: Array) -> StoredArray:
 def read_rows(
     arrays: Mapping[str, StoredArray], count: int | None, max_bytes: int
 ) -> dict[str, Array]:
-    """The next ``count`` rows of each of ``arrays``, or ``None``: all of all.
+    """Read the next ``count`` rows of each array, or with ``None`` the whole arrays.
 
     They may take ``max_bytes`` of memory together. Raises :class:`Refused`.
     """
@@ -122,7 +121,7 @@ def read_rows(
 
 @contextmanager
 def explained(part: str = "") -> Iterator[None]:
-    """Whatever reading a damaged file raises becomes :class:`Refused`, for this ``part`` of it."""
+    """Turn the errors of reading a damaged file into :class:`Refused`, naming its ``part``."""
     try:
         yield
     except Refused as refused:
@@ -142,8 +141,19 @@ def explained(part: str = "") -> Iterator[None]:
 
 
 @contextmanager
+def naming(path: Path) -> Iterator[None]:
+    """Raise each refusal in the block as a :class:`P2pfleetError` that names the file."""
+    try:
+        yield
+    except Refused as refused:
+        raise P2pfleetError(f"{path} {refused.clause}.", refused.advice) from refused
+    except P2pfleetError as error:
+        raise P2pfleetError(f"{path}: {error.message}", error.advice, error.code) from error
+
+
+@contextmanager
 def open_regular(path: Path) -> Iterator[BinaryIO]:
-    """Open an ordinary file for reading. Raises :class:`P2pfleetError` for whatever else it is."""
+    """Open a regular file for reading. Raises :class:`P2pfleetError` for any other kind."""
     try:
         # Without O_NONBLOCK a named pipe in a stranger's folder would hold us up for ever.
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | getattr(os, "O_NONBLOCK", 0))
@@ -185,8 +195,7 @@ def check_shape(dtype: str, shape: Sequence[int]) -> None:
 def stored_array(
     stream: Stream, dtype: np.dtype[Any], shape: tuple[int, ...], present: int
 ) -> StoredArray:
-    """The array whose elements, in C order, are the next ``present`` bytes of ``stream``, and the
-    last. Raises :class:`Refused` if its shape needs another number of bytes."""
+    """Wrap the ``present`` remaining bytes of ``stream``, in C order. Raises :class:`Refused`."""
     left = prod(shape) * dtype.itemsize
     if left != present:
         raise Refused(

@@ -43,15 +43,14 @@ class _Entry(msgspec.Struct, frozen=True):
 
 
 def looks_like_safetensors(start: bytes) -> bool:
-    """Whether the first 9 bytes of a file are a length that is none too large, and a brace."""
+    """Whether the first 9 bytes of a file are a length below 4 GiB and a brace."""
     return start[4:9] == b"\0\0\0\0{"
 
 
 def open_safetensors(
     stream: BinaryIO, size: int, check: Callable[[Collection[str]], None]
 ) -> dict[str, StoredArray]:
-    """The arrays of a file of ``size`` bytes, by name. ``check`` sees their names first. Raises
-    :class:`Refused`."""
+    """Open a file's arrays by name, once ``check`` accepts the names. Raises :class:`Refused`."""
     entries, start = _header(stream, size)
     check(entries)
     arrays = {}
@@ -75,15 +74,14 @@ class _Part:
         self._end = end
 
     def read(self, count: int, /) -> bytes:
-        """The next so many bytes, or as many as there are."""
+        """Return the next bytes, ``count`` at most."""
         data = os.pread(self._descriptor, min(count, self._end - self._position), self._position)
         self._position += len(data)
         return data
 
 
 def _header(stream: BinaryIO, size: int) -> tuple[dict[str, _Entry], int]:
-    """The tensors that a file tells of, and where their bytes begin, which have to lie one behind
-    the other and fill the file."""
+    """Return the tensors and the offset of their data, which must fill the file without gaps."""
     (length,) = _LENGTH.unpack(stream.read(_LENGTH.size))
     if length > MAX_HEADER_BYTES:
         raise Refused(f"has a header of {length} bytes; at most {MAX_HEADER_BYTES} are read")
@@ -109,9 +107,8 @@ def _header(stream: BinaryIO, size: int) -> tuple[dict[str, _Entry], int]:
 def write_safetensors(
     stream: IO[bytes], arrays: Mapping[str, tuple[str, tuple[int, ...], Iterable[bytes]]]
 ) -> None:
-    """Write arrays by name: each a dtype, a shape, and its elements (C order, little-endian) in
-    pieces, which are asked for one after the other."""
-    # The widest elements first, so that each lies where a processor likes to find it.
+    """Write arrays by name: a dtype, a shape, and little-endian pieces in C order for each."""
+    # The widest elements come first, so that every array is aligned.
     order = sorted(arrays, key=lambda name: -ITEM_BYTES[arrays[name][0]])
     entries, end = {}, 0
     for name in order:

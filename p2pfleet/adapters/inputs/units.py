@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
@@ -26,7 +25,7 @@ from p2pfleet.adapters.inputs.bundle_file import SUFFIX, read_bundles
 from p2pfleet.adapters.inputs.bundles import Array, BundleEncoder, bundle_from_arrays
 from p2pfleet.adapters.inputs.casting import ignore
 from p2pfleet.adapters.inputs.files import MAX_INPUT_BYTES, holds_table, open_input_file
-from p2pfleet.adapters.inputs.reading import StoredArray, in_memory, read_rows
+from p2pfleet.adapters.inputs.reading import StoredArray, in_memory, naming, read_rows
 from p2pfleet.adapters.inputs.row_index import RowIndexWriter, printable
 from p2pfleet.adapters.inputs.tables.grouping import Grouping
 from p2pfleet.core.errors import P2pfleetError, usage_error
@@ -54,7 +53,7 @@ class Split(msgspec.Struct, frozen=True):
 
 
 def parse_split(text: str) -> Split:
-    """The split written as ``AXIS[:SIZE]``. Raises :class:`P2pfleetError`."""
+    """Parse a split written as ``AXIS[:SIZE]``. Raises :class:`P2pfleetError`."""
     match = _SPLIT_TEXT.fullmatch(text)
     if match is None:
         raise _split_error(f"{text[:80]!r} is not a valid split.")
@@ -140,7 +139,7 @@ def _table_units(
     signature = grouping.signature
     for group in grouping.groups(path, unit):
         arrays = group.take_arrays(signature)
-        with _naming(path):
+        with naming(path):
             if grouping.size == 0:
                 stored = {name: in_memory(array) for name, array in arrays.items()}
                 for part, pieces in _pieces(stored, signature, split, grouping.max_bytes):
@@ -155,14 +154,6 @@ def _table_units(
                     )
             part = "" if group.whole and split is None else f"[{group.start}:{group.stop}]"
             yield part, bundle_from_arrays(arrays, signature)
-
-
-@contextmanager
-def _naming(path: Path) -> Iterator[None]:
-    try:
-        yield
-    except P2pfleetError as error:
-        raise P2pfleetError(f"{path}: {error.message}", error.advice, error.code) from error
 
 
 def _pieces(
@@ -188,7 +179,7 @@ def _pieces(
     to_cut = {spec.name: arrays[spec.name] for spec in cut}
     others = {name: array for name, array in arrays.items() if name not in to_cut}
     repeated = read_rows(others, None, max_bytes)
-    # Only rows lie in a file one behind the other; for another axis all of it has to be here.
+    # Only rows are contiguous in a file, so a split along another axis reads the whole array.
     piece_bytes = sum(array.held_bytes(split.size) for array in to_cut.values())
     pieces_read = max(1, min(_BLOCK_BYTES, max_bytes) // max(1, piece_bytes))
     step = length if split.axis else pieces_read * split.size

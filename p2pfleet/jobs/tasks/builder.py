@@ -69,7 +69,8 @@ class PreparedTask:
 class Encoder(Protocol):
     """Turns the values of rows into a model's inputs, as ``TextEncoder`` does.
 
-    ``window`` is the number of rows that are sorted by length together.
+    ``window`` is the number of rows that are sorted by length together, and ``notes`` are the
+    choices that were made for the user.
     """
 
     window: int
@@ -85,7 +86,7 @@ class Encoder(Protocol):
 
     def can_join(self, longest: Array, row: Array) -> bool:
         """Whether ``row`` may share a unit with ``longest``."""
-        ...
+        return True
 
     def batch(self, rows: Sequence[Array]) -> dict[str, Array]:
         """Return the model's inputs for ``rows``."""
@@ -93,7 +94,7 @@ class Encoder(Protocol):
 
     def warnings(self) -> list[str]:
         """Say what was lost in encoding."""
-        ...
+        return []
 
 
 class JobBuilder:

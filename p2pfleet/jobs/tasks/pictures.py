@@ -15,6 +15,7 @@ from PIL import Image, ImageOps, UnidentifiedImageError
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.models import ModelSource
 from p2pfleet.core.errors import usage_error
+from p2pfleet.jobs.tasks.builder import Encoder
 from p2pfleet.jobs.tasks.graph import Graph, Value
 from p2pfleet.jobs.tasks.picture_config import PictureConfig, read_picture_config
 from p2pfleet.jobs.tasks.sources import BadItem, check_item_file
@@ -30,12 +31,8 @@ THREADS = min(4, usable_cores())
 FORMATS = ("JPEG", "PNG", "WEBP", "AVIF", "TIFF", "GIF", "BMP", "PPM", "JPEG2000")
 
 
-class PictureEncoder:
-    """Turns pictures into the input of ``graph``, and prepends their normalisation to it.
-
-    Attributes:
-        notes: Choices that were made for the user.
-    """
+class PictureEncoder(Encoder):
+    """Turns pictures into the input of ``graph``, and prepends their normalisation to it."""
 
     def __init__(self, graph: Graph, source: ModelSource) -> None:
         self.notes: list[str] = []
@@ -91,17 +88,9 @@ class PictureEncoder:
         """Return how many pictures a unit may have."""
         return self._rows
 
-    def can_join(self, longest: Array, row: Array) -> bool:
-        """Any two pictures may share a unit."""
-        return True
-
     def batch(self, rows: Sequence[Array]) -> dict[str, Array]:
         """Return the model's input for ``rows``."""
         return {self._input: np.stack(rows)}
-
-    def warnings(self) -> list[str]:
-        """Pictures are never truncated, so there is nothing to say."""
-        return []
 
 
 def decode(item: object, mode: str = "RGB") -> Image.Image:

@@ -15,6 +15,7 @@ from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.models import ModelSource
 from p2pfleet.core.errors import usage_error
 from p2pfleet.extras import require
+from p2pfleet.jobs.tasks.builder import Encoder
 from p2pfleet.jobs.tasks.model_config import ADVICE, interpreting, read_json
 from p2pfleet.jobs.tasks.sources import BadItem, check_item_file
 
@@ -40,13 +41,12 @@ _POSITIONS_FROM_2 = ("roberta", "xlm-roberta", "camembert", "mpnet")
 _WORDPIECE = ("bert", "distilbert", "electra", "mobilebert")
 
 
-class TextEncoder:
+class TextEncoder(Encoder):
     """Turns texts into the inputs of ``graph``.
 
     Attributes:
         mask: The graph's attention mask input, if it has one.
         limit: The number of tokens to which texts are truncated.
-        notes: Choices that were made for the user.
     """
 
     window = 4096

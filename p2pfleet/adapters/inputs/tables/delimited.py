@@ -19,11 +19,10 @@ import pyarrow as pa
 from p2pfleet.adapters.inputs.tables import text
 from p2pfleet.adapters.inputs.tables.layout import ONE_COLUMN, Layout, find_layout, is_tabular
 from p2pfleet.adapters.inputs.tables.table import (
-    BATCH_BYTES,
-    BATCH_ROWS,
     Table,
     TableBatch,
     add_note,
+    text_batches,
     unique_names,
 )
 from p2pfleet.core.errors import usage_error
@@ -183,24 +182,11 @@ def _with_stray_quote(line: str, layout: Layout) -> list[str] | None:
 
 
 def _batches(rows: Iterable[_Row], schema: pa.Schema) -> Iterator[TableBatch]:
-    nulls: list[str | None] = [None] * len(schema)
-    held: list[list[str | None]] = []
-    lines: list[int] = []
-    errors: dict[int, str] = {}
-    size = 0
+    nulls = [None] * len(schema)
 
-    def batch() -> TableBatch:
-        columns = [pa.array(column, pa.string()) for column in zip(*held, strict=True)]
-        return TableBatch(pa.RecordBatch.from_arrays(columns, schema=schema), errors, lines)
+    def convert(held: list[list[str]]) -> pa.RecordBatch:
+        padded = ([*cells, *nulls[len(cells) :]] for cells in held)
+        columns = [pa.array(column, pa.string()) for column in zip(*padded, strict=True)]
+        return pa.RecordBatch.from_arrays(columns, schema=schema)
 
-    for line, characters, cells in rows:
-        if isinstance(cells, str):
-            errors[len(held)] = f"line {line} {cells}"
-        held.append(nulls if isinstance(cells, str) else [*cells, *nulls[len(cells) :]])
-        lines.append(line)
-        size += characters
-        if len(held) == BATCH_ROWS or size > BATCH_BYTES:
-            yield batch()
-            held, lines, errors, size = [], [], {}, 0
-    if held:
-        yield batch()
+    return text_batches(rows, [], convert)

@@ -17,13 +17,7 @@ import msgspec
 import pyarrow as pa
 
 from p2pfleet.adapters.inputs.tables import text
-from p2pfleet.adapters.inputs.tables.table import (
-    BATCH_BYTES,
-    BATCH_ROWS,
-    Table,
-    TableBatch,
-    unique_names,
-)
+from p2pfleet.adapters.inputs.tables.table import Table, TableBatch, text_batches, unique_names
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.wire.tensors import MAX_RANK
 
@@ -70,31 +64,16 @@ def open_json(path: Path, *, whole: bool) -> Table:
     ]
     schema = pa.schema(zip(names, types, strict=True))
 
-    def batch(rows: list[_Row]) -> TableBatch:
-        records = [{} if isinstance(record, str) else record for _, _, record in rows]
+    def convert(records: list[dict[str, Any]]) -> pa.RecordBatch:
         columns = [
             pa.array(_cells(records, key, kind), arrow)
             for (key, kind), arrow in zip(kinds.items(), schema.types, strict=True)
         ]
-        errors = {
-            place: f"line {line} {record}"
-            for place, (line, _, record) in enumerate(rows)
-            if isinstance(record, str)
-        }
-        lines = [line for line, _, _ in rows]
-        return TableBatch(pa.RecordBatch.from_arrays(columns, schema=schema), errors, lines)
+        return pa.RecordBatch.from_arrays(columns, schema=schema)
 
     def batches() -> Iterator[TableBatch]:
-        held: list[_Row] = []
-        size = 0
-        for row in _rows(path, whole, notes):
-            held.append(row)
-            size += row[1] + len(kinds)
-            if len(held) == BATCH_ROWS or size > BATCH_BYTES:
-                yield batch(held)
-                held, size = [], 0
-        if held:
-            yield batch(held)
+        rows = ((line, size + len(kinds), row) for line, size, row in _rows(path, whole, notes))
+        return text_batches(rows, {}, convert)
 
     return Table(path.name, "json", schema, batches, notes)
 

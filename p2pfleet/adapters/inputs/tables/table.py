@@ -5,7 +5,7 @@ from __future__ import annotations
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 from p2pfleet.core.errors import usage_error
 
@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 BATCH_ROWS = 4_096
 BATCH_BYTES = 2 * 2**20
 _NAMES_SHOWN = 12
+
+_Cells = TypeVar("_Cells")
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +81,32 @@ class Table:
             f"{self.name} has {'several columns like' if found else 'no column'} {asked[:80]!r}.",
             f"Choose from {listed(found or self.schema.names)}.",
         )
+
+
+def text_batches(
+    rows: Iterable[tuple[int, int, _Cells | str]],
+    blank: _Cells,
+    convert: Callable[[list[_Cells]], pa.RecordBatch],
+) -> Iterator[TableBatch]:
+    """Batch the rows of a text file. Each is its first line, its size, and its cells or fault.
+
+    ``convert`` gets the cells of a batch, with ``blank`` for each row that has a fault.
+    """
+    held: list[_Cells] = []
+    lines: list[int] = []
+    errors: dict[int, str] = {}
+    size = 0
+    for line, characters, cells in rows:
+        if isinstance(cells, str):
+            errors[len(held)] = f"line {line} {cells}"
+        held.append(blank if isinstance(cells, str) else cells)
+        lines.append(line)
+        size += characters
+        if len(held) == BATCH_ROWS or size > BATCH_BYTES:
+            yield TableBatch(convert(held), errors, lines)
+            held, lines, errors, size = [], [], {}, 0
+    if held:
+        yield TableBatch(convert(held), errors, lines)
 
 
 def listed(names: Sequence[str]) -> str:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from numbers import Real
 from typing import Any
 
 import numpy as np
 
-from p2pfleet.adapters.inputs.tables import Table
+from p2pfleet.adapters.inputs.tables.table import Table, add_note
 from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.decoding import TEMPERATURE_MAX, TOKENS_MAX
 from p2pfleet.jobs.tasks.generate.chat_template import Messages
@@ -65,7 +66,7 @@ class RequestReader:
     ) -> None:
         self.is_batch = False
         self._column, self._system, self._sampling = column, system, sampling
-        self._notes = notes
+        self._note = partial(add_note, notes)
         self._as_json = False
         self._ids: set[str] = set()
         self._first: dict[str, tuple[float, str]] = {}
@@ -178,10 +179,6 @@ class RequestReader:
         if self._system and messages[0]["role"] != "system":
             messages.insert(0, {"role": "system", "content": self._system})
         return messages
-
-    def _note(self, text: str) -> None:
-        if text not in self._notes:
-            self._notes.append(text)
 
 
 def check_decoding(name: str, value: Any, subject: str) -> None:
