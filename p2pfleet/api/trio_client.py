@@ -340,7 +340,8 @@ class TrioClient:
                 status.update(f"{task_files.count:,} items read; testing the first unit", now=True)
                 answer = await self._ask_files(
                     "submit", task_files.model, [task_files.inputs], {"resume": True, **terms},
-                    task_files.name, more={"rows": str(task_files.rows), **task_files.fields},
+                    task_files.name,
+                    more={"rows": str(task_files.rows), "decoding": task_files.decoding},
                 )  # fmt: skip
         finally:
             status.clear()

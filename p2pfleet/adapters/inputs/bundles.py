@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfleet.adapters.inputs.casting import cast, cast_note, ignore, misfit
-from p2pfleet.core.errors import Malformed, P2pfleetError
+from p2pfleet.core.errors import Malformed, P2pfleetError, option
 from p2pfleet.core.model.job import MAX_BLOB_BYTES
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.tensors import (
@@ -93,7 +93,7 @@ def bundle_from_arrays(
     if len(bundle) > MAX_BLOB_BYTES:
         raise P2pfleetError(
             f"one unit's inputs are {len(bundle)} bytes; at most {MAX_BLOB_BYTES} are allowed.",
-            "Split them into smaller units: --split AXIS:SIZE.",
+            f"Split them into smaller units: {option('split', 'AXIS:SIZE')}.",
         )
     return bundle
 
@@ -196,13 +196,13 @@ def _check_fit(dtype: np.dtype[Any], shape: tuple[int, ...], spec: TensorSpec) -
     if any(want is not None and want != have for want, have in axes):
         raise P2pfleetError(
             f"{fault}: the fixed axes differ.",
-            "Reshape it, or split a file of many samples with --split AXIS:SIZE.",
+            f"Reshape it, or split a file of many samples with {option('split', 'AXIS:SIZE')}.",
         )
     if len(shape) > MAX_RANK or prod(shape) * ITEM_BYTES[spec.dtype] > MAX_TENSOR_BYTES:
         raise P2pfleetError(
             f"input {name!r} is {comes}: a tensor has at most {MAX_RANK} axes and "
             f"{MAX_TENSOR_BYTES} bytes.",
-            "Split it into smaller units: --split AXIS:SIZE.",
+            f"Split it into smaller units: {option('split', 'AXIS:SIZE')}.",
         )
 
 

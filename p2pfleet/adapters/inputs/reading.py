@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfleet.adapters.inputs.bundles import Array
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, option
 from p2pfleet.core.wire.tensors import ITEM_BYTES, MAX_RANK
 
 _READ_BYTES = 2**20
@@ -109,7 +109,8 @@ def read_rows(
     if held > max_bytes:
         raise Refused(
             f"takes {held} bytes of memory; at most {max_bytes} are read at a time",
-            "Cut it into smaller units with --split 0:SIZE, or write several smaller files.",
+            f"Cut it into smaller units with {option('split', '0:SIZE')}, or write several smaller "
+            "files.",
         )
     found = {}
     for name, array in arrays.items():

@@ -28,7 +28,7 @@ from p2pfleet.adapters.inputs.files import MAX_INPUT_BYTES, holds_table, open_in
 from p2pfleet.adapters.inputs.reading import StoredArray, in_memory, naming, read_rows
 from p2pfleet.adapters.inputs.row_index import RowIndexWriter, printable
 from p2pfleet.adapters.inputs.tables.grouping import Grouping
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.model.job import MAX_UNITS
 from p2pfleet.core.wire.tensors import MAX_RANK
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
@@ -107,7 +107,8 @@ def units_from_files(
             if count > MAX_UNITS:
                 raise P2pfleetError(
                     f"{path}: the inputs give more than {MAX_UNITS} units, the limit for one job.",
-                    "Make larger pieces with --split AXIS:SIZE, or publish several jobs.",
+                    f"Make larger pieces with {option('split', 'AXIS:SIZE')}, or publish several "
+                    "jobs.",
                 )
             yield stem + part, bundle
 
@@ -173,7 +174,7 @@ def _pieces(
             return
         raise P2pfleetError(
             f"no input of the model has a dynamic axis {split.axis}, so it cannot be split.",
-            "Split along another axis, or leave --split out.",
+            f"Split along another axis, or leave {option('split')} out.",
         )
     length = _common_length(cut, arrays, split)
     to_cut = {spec.name: arrays[spec.name] for spec in cut}
@@ -209,7 +210,7 @@ def _is_cut(array: StoredArray, spec: TensorSpec, split: Split) -> bool:
         raise P2pfleetError(
             f"the model fixes axis {split.axis} of input {spec.name!r} at {fixed}, and the file "
             f"has {length} there: pieces of {split.size} do not fit.",
-            f"Split with --split {split.axis}:{fixed}.",
+            f"Split with {option('split', f'{split.axis}:{fixed}')}.",
         )
     if length % fixed:
         raise P2pfleetError(
@@ -242,5 +243,6 @@ def _common_length(cut: list[TensorSpec], arrays: dict[str, StoredArray], split:
 def _split_error(message: str) -> P2pfleetError:
     return usage_error(
         message,
-        "Write AXIS or AXIS:SIZE with whole numbers, as in --split 0:50 for units of 50 rows.",
+        f"Write AXIS or AXIS:SIZE with whole numbers, as in {option('split', '0:50')} for units of "
+        "50 rows.",
     )

@@ -1,4 +1,8 @@
-"""``embed``, ``classify`` and ``generate``: prepare a task here, then publish like ``submit``."""
+"""The commands of tasks: prepare the job here, then publish it like ``submit``.
+
+Tasks import numpy, so they are imported only when a command runs. A test compares the choices and
+defaults in the help with theirs.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +23,6 @@ from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.jobs.submit.keywords import with_files
 from p2pfleet.jobs.submit.request import SubmitRequest
-from p2pfleet.jobs.tasks import Task, prepare_task
-from p2pfleet.jobs.tasks.classify import Classify
-from p2pfleet.jobs.tasks.embed import POOLINGS, Embed
-from p2pfleet.jobs.tasks.generate import DEFAULT_ANSWER_TOKENS, Generate
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.scratch import scratch_folder
 
@@ -44,15 +44,15 @@ _max_tokens = click.option(
 
 
 def task_command(
-    task: type[Task], default: str, text: str, *options: Callable[[Any], Any]
+    kind: str, default: str, text: str, *options: Callable[[Any], Any]
 ) -> click.Command:
     """Build the command of a task, with the arguments and job options that all tasks have.
 
     Args:
-        task: The task's dataclass. Its kind is the command's name.
+        kind: The task's kind, which is the command's name.
         default: The end of the default output's name, such as ``"labels.csv"``.
         text: The command's help.
-        *options: A click option for each field of ``task``.
+        *options: A click option for each field of the task.
     """
 
     @click.option(
@@ -67,26 +67,29 @@ def task_command(
     def run(
         output: Output, /, place: DataDir, model: str, inputs: tuple[Path, ...], **given: Any
     ) -> int:
-        own = {name: given.pop(name) for name in inspect.signature(task).parameters}
-        return _run(output, place, task(**own), model, inputs, Path(default), given)
+        return _run(output, place, kind, model, inputs, Path(default), given)
 
     model = click.argument("model", metavar="MODEL")
     inputs = click.argument("inputs", type=click.Path(path_type=Path), nargs=-1, required=True)
     for option in reversed((model, inputs, *options)):
         option(run)
-    return click.command(task.kind, PublishingCommand, help=text, epilog=_EPILOG)(run)
+    return click.command(kind, PublishingCommand, help=text, epilog=_EPILOG)(run)
 
 
 def _run(
     output: Output,
     place: DataDir,
-    task: Task,
+    kind: str,
     model: str,
     inputs: tuple[Path, ...],
     default: Path,
     options: dict[str, Any],
 ) -> int:
-    """Publish ``task``. ``default`` is the end of the default output's name."""
+    """Publish a task. ``options`` are its own and those of the job."""
+    from p2pfleet.jobs.tasks import prepare_task, task_class
+
+    make = task_class(kind)
+    task = make(**{name: options.pop(name) for name in inspect.signature(make).parameters})
     to = options["to"]
     if to is not None and to.suffix.lower() in _OTHER_FORMATS and not to.is_dir():
         raise usage_error(
@@ -118,7 +121,7 @@ def _run(
         output.note(f"prepared {prepared.count:,} rows as {prepared.units:,} units")
         submission.tell(output, prepared.warnings, prepared.notes)
         submission.counts_tokens = prepared.decoding is not None
-        fields = {"rows": str(prepared.rows.absolute()), **prepared.fields}
+        fields = {"rows": str(prepared.rows.absolute()), "decoding": prepared.decoding}
         return with_files(request, prepared.model, [prepared.inputs], prepared.name, **fields)
 
     stem = inputs[0].absolute().stem if len(inputs) == 1 else ""
@@ -128,7 +131,7 @@ def _run(
 
 
 embed = task_command(
-    Embed,
+    "embed",
     "embeddings.parquet",
     """Compute a vector for each text in INPUTS.
 
@@ -146,14 +149,14 @@ embed = task_command(
         help="Scale vectors to unit length (default: as the model's configuration says).",
     ),
     click.option(
-        "--pooling", type=click.Choice(POOLINGS),
+        "--pooling", type=click.Choice(("mean", "cls", "max", "last")),
         help="How token vectors become one vector (default: as the model's configuration says).",
     ),
     click.option("--prefix", metavar="TEXT", default="", help="Put TEXT before every text."),
 )  # fmt: skip
 
 classify = task_command(
-    Classify,
+    "classify",
     "labels.csv",
     """Label each picture or text in INPUTS.
 
@@ -173,7 +176,7 @@ classify = task_command(
 )  # fmt: skip
 
 generate = task_command(
-    Generate,
+    "generate",
     "answers.jsonl",
     """Answer each prompt in INPUTS with a language model.
 
@@ -188,8 +191,7 @@ generate = task_command(
     _column,
     click.option(
         "--max-tokens", metavar="N", type=int,
-        help=f"The longest answer (default: a batch request's own limit, or "
-        f"{DEFAULT_ANSWER_TOKENS}).",
+        help="The longest answer (default: a batch request's own limit, or 256).",
     ),
     click.option(
         "--temperature", metavar="T", type=float,

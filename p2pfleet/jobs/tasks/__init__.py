@@ -7,6 +7,14 @@ Importing this package or a task loads no optional dependency.
 """
 
 from p2pfleet.jobs.tasks.builder import JobBuilder, PreparedTask
-from p2pfleet.jobs.tasks.task import Task, prepare_task, register, task_results
+from p2pfleet.jobs.tasks.task import Task, prepare_task, register, task_class, task_results
 
-__all__ = ["JobBuilder", "PreparedTask", "Task", "prepare_task", "register", "task_results"]
+__all__ = [
+    "JobBuilder",
+    "PreparedTask",
+    "Task",
+    "prepare_task",
+    "register",
+    "task_class",
+    "task_results",
+]

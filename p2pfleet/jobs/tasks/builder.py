@@ -8,8 +8,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-import msgspec
-
 from p2pfleet.adapters.inputs import Array, bundle_from_arrays
 from p2pfleet.adapters.inputs.bundle_file import SUFFIX, BundleWriter
 from p2pfleet.adapters.inputs.row_index import RowIndexWriter
@@ -59,11 +57,6 @@ class PreparedTask:
     failed: int = 0
     units: int = 0
     decoding: Decoding | None = None
-
-    @property
-    def fields(self) -> dict[str, Any]:
-        """The fields of the job's request that the task sets, besides its files."""
-        return {} if self.decoding is None else {"decoding": msgspec.to_builtins(self.decoding)}
 
 
 class Encoder(Protocol):

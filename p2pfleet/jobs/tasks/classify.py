@@ -17,7 +17,7 @@ import numpy as np
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.row_index import ResultColumns, TaskResults, printable
 from p2pfleet.adapters.models import ModelSource
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import option, usage_error
 from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.builder import Encoder, JobBuilder
 from p2pfleet.jobs.tasks.model_config import interpreting, read_json
@@ -48,9 +48,9 @@ class Classify(Task):
     max_tokens: int | None = None
 
     def __post_init__(self) -> None:
-        check_count("--top", self.top)
+        check_count("top", self.top)
         if self.max_tokens is not None:
-            check_count("--max-tokens", self.max_tokens)
+            check_count("max_tokens", self.max_tokens)
 
     def prepare(self, job: JobBuilder) -> None:
         """Compute probabilities in the graph, store the labels, and write batches."""
@@ -61,7 +61,9 @@ class Classify(Task):
             from p2pfleet.jobs.tasks.pictures import PictureEncoder
 
             if self.max_tokens is not None:
-                raise usage_error(f"{graph.name} takes pictures, not texts.", "Omit --max-tokens.")
+                raise usage_error(
+                    f"{graph.name} takes pictures, not texts.", f"Omit {option('max_tokens')}."
+                )
             encoder = PictureEncoder(graph, job.model)
         else:
             encoder = TextEncoder(graph, job.model, self.max_tokens)
@@ -69,7 +71,7 @@ class Classify(Task):
         if self.top > len(labels):
             job.notes.append(f"the model has only {len(labels)} labels")
         job.about.update(labels=labels, top=min(int(self.top), len(labels)))
-        job.write_batches(graph, encoder, job.read({"--column": self.column}, pictures=pictures))
+        job.write_batches(graph, encoder, job.read({"column": self.column}, pictures=pictures))
 
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:

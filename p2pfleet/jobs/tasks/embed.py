@@ -10,7 +10,7 @@ import numpy as np
 
 from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.adapters.models import ModelSource
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import option, usage_error
 from p2pfleet.jobs.tasks.builder import JobBuilder
 from p2pfleet.jobs.tasks.model_config import interpreting, read_json
 from p2pfleet.jobs.tasks.task import Task, check_count, register
@@ -55,20 +55,21 @@ class Embed(Task):
 
     def __post_init__(self) -> None:
         if self.max_tokens is not None:
-            check_count("--max-tokens", self.max_tokens)
+            check_count("max_tokens", self.max_tokens)
         if self.pooling is not None and self.pooling not in POOLINGS:
             raise usage_error(
-                f"--pooling cannot be {self.pooling!r}.", f"Choose one of {', '.join(POOLINGS)}."
+                f"{option('pooling')} cannot be {self.pooling!r}.",
+                f"Choose one of {', '.join(POOLINGS)}.",
             )
         if not isinstance(self.prefix, str):
-            raise usage_error(f"--prefix cannot be {self.prefix!r}.", "Give a string.")
+            raise usage_error(f"{option('prefix')} cannot be {self.prefix!r}.", "Give a string.")
 
     def prepare(self, job: JobBuilder) -> None:
         """Pool and normalise in the graph, and write batches of tokens."""
         graph = job.graph()
         texts = TextEncoder(graph, job.model, self.max_tokens, _prefix(self, job.model))
         _extend(graph, job.model, self, texts.mask, job.notes)
-        job.write_batches(graph, texts, job.read({"--column": self.column}))
+        job.write_batches(graph, texts, job.read({"column": self.column}))
 
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:
@@ -110,7 +111,7 @@ def _extend(
             notes.append(f"the model's output {pooled.name!r} may already be normalised")
     else:
         if tokens is None:
-            raise usage_error(f"{graph.name} does its own pooling.", "Omit --pooling.")
+            raise usage_error(f"{graph.name} does its own pooling.", f"Omit {option('pooling')}.")
         if unsupported:
             raise usage_error(
                 f"{graph.name} needs the module {unsupported[0]} (modules.json), which is not in "
@@ -167,7 +168,7 @@ def _modes(task: Embed, source: ModelSource, pooling: Any, notes: list[str]) -> 
     if not stated:
         notes.append(
             "the model does not state its pooling; using the mean of the tokens "
-            "(BGE models, for example, need --pooling cls)"
+            f"(BGE models, for example, need {option('pooling', 'cls')})"
         )
         return ["mean"]
     return [str(mode) for mode in (stated if isinstance(stated, list) else [stated])]
@@ -206,8 +207,8 @@ def _pool(graph: Graph, tokens: str, given: Value | None, modes: list[str]) -> l
             return mean(add("Mul", weights, mask))
         raise usage_error(
             f"the pooling {mode!r:.80} is not supported for {graph.name} (opset {graph.opset}).",
-            f"Choose another with --pooling, or export the model with opset {CUMSUM_OPSET} or "
-            "later.",
+            f"Choose another with {option('pooling')}, or export the model with opset "
+            f"{CUMSUM_OPSET} or later.",
         )
 
     return [pooled(mode) for mode in modes]

@@ -17,7 +17,7 @@ import numpy as np
 
 from p2pfleet.adapters.inputs.row_index import printable
 from p2pfleet.adapters.inputs.tables import Table, is_table, open_table
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import option, usage_error
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -72,7 +72,7 @@ def read_source(
 
     Args:
         source: As for ``prepare_task``. For several columns, a table or an iterable of tuples.
-        columns: For each option that selects a table's column, the name that the user gave. A
+        columns: The column that each option names, as in ``{"column": "abstract"}``. A
             single column may be ``None``, which takes the only plausible one.
         notes: Receives the choices that were made for the user.
         pictures: The values are pictures or their paths, not texts.
@@ -89,16 +89,18 @@ def read_source(
     if not (isinstance(source, Path) and source.is_dir()) and is_table(source):
         yield from _table(source, columns, notes, pictures, size, choose)
         return
-    for option, column in columns.items():
+    for word, column in columns.items():
         if column is not None:
-            raise usage_error(f"{option} applies only to a table.", "Omit it for files and lists.")
+            raise usage_error(
+                f"{option(word)} applies only to a table.", "Omit it for files and lists."
+            )
     if isinstance(source, Path):
         source = [source]
     if isinstance(source, list | tuple) and source and all(isinstance(p, Path) for p in source):
         if len(columns) > 1:
             raise usage_error(
                 f"this task reads {len(columns)} values for each row, but a file gives one.",
-                f"Give a table, and name its columns with {' and '.join(columns)}.",
+                f"Give a table, and name its columns with {' and '.join(map(option, columns))}.",
             )
         files = _files(source, PICTURE_SUFFIXES if pictures else TEXT_SUFFIXES, notes)
         while some := list(islice(files, size)):
@@ -275,10 +277,11 @@ def _table(
         notes.extend(table.notes)
 
 
-def _named_column(table: Table, option: str, asked: str | None, pictures: bool) -> str:
+def _named_column(table: Table, word: str, asked: str | None, pictures: bool) -> str:
     if asked is None:
         raise usage_error(
-            f"{option} is needed to read {table.name}; its columns are {_shown(table.schema)}.",
+            f"{option(word)} is needed to read {table.name}; its columns are "
+            f"{_shown(table.schema)}.",
             "Name a column with it.",
         )
     column = table.column(asked)
@@ -287,7 +290,7 @@ def _named_column(table: Table, option: str, asked: str | None, pictures: bool) 
         raise usage_error(
             f"the column {column!r} of {table.name} holds {kind}, not "
             f"{'pictures or their paths' if pictures else 'texts'}.",
-            f"Choose another with {option}.",
+            f"Choose another with {option(word)}.",
         )
     return column
 
@@ -319,7 +322,7 @@ def _can_hold(kind: pa.DataType, pictures: bool) -> bool:
     )
 
 
-def _only_column(table: str, sample: pa.RecordBatch, pictures: bool, option: str) -> str:
+def _only_column(table: str, sample: pa.RecordBatch, pictures: bool, word: str) -> str:
     """Return the only column that can hold items, or the only one whose values look like them."""
 
     def is_item(cell: object) -> bool:
@@ -341,6 +344,6 @@ def _only_column(table: str, sample: pa.RecordBatch, pictures: bool, option: str
         raise usage_error(
             f"cannot tell which column of {table} holds the {'pictures' if pictures else 'texts'}"
             f"; its columns are {_shown(sample.schema)}.",
-            f"Choose one with {option}.",
+            f"Choose one with {option(word)}.",
         )
     return names[0]

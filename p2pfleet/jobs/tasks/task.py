@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Protocol, TypeVar
 from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.adapters.models import resolve_model
 from p2pfleet.adapters.models.layout import NotOnnx
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.builder import JobBuilder, PreparedTask
 
@@ -44,18 +44,13 @@ _TASKS: dict[str, type[Task]] = {}
 
 
 def register(task: type[_T]) -> type[_T]:
-    """Register a task class under its kind, so that the results of its jobs can be read."""
+    """Register a task class under its kind, for its command and for reading its results."""
     _TASKS[task.kind] = task
     return task
 
 
-def task_results(about: Mapping[str, Any]) -> TaskResults:
-    """Return how to read the results of the task that a row index describes.
-
-    Raises:
-        P2pfleetError: The task is unknown, or what is stored of it cannot be loaded.
-    """
-    kind = about["kind"]
+def task_class(kind: str) -> type[Task]:
+    """Return the task ``kind``, importing its module. Raises :class:`P2pfleetError` if unknown."""
     if kind in (module.name for module in pkgutil.iter_modules([str(Path(__file__).parent)])):
         import_module(f"{__package__}.{kind}")
     if kind not in _TASKS:
@@ -63,7 +58,12 @@ def task_results(about: Mapping[str, Any]) -> TaskResults:
             f"the job has the task {kind!r:.80}, which this version of p2pfleet does not know.",
             "Use the version that published it, or save a results folder: --output DIR",
         )
-    return _TASKS[kind].results(about)
+    return _TASKS[kind]
+
+
+def task_results(about: Mapping[str, Any]) -> TaskResults:
+    """Return how to read the results of a row index's task. Raises :class:`P2pfleetError`."""
+    return task_class(about["kind"]).results(about)
 
 
 def prepare_task(
@@ -102,7 +102,7 @@ def prepare_task(
     return JobBuilder(found, source, folder, progress).build(task.kind, task.prepare)
 
 
-def check_count(option: str, value: object) -> None:
-    """Raise :class:`P2pfleetError` about ``option`` unless ``value`` is a positive integer."""
+def check_count(name: str, value: object) -> None:
+    """Raise :class:`P2pfleetError` unless the option ``name`` is a positive integer."""
     if isinstance(value, bool) or not isinstance(value, Integral) or int(value) < 1:
-        raise usage_error(f"{option} cannot be {value!r}.", "Give a whole number from 1 up.")
+        raise usage_error(f"{option(name)} cannot be {value!r}.", "Give a whole number from 1 up.")

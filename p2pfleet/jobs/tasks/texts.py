@@ -13,7 +13,7 @@ import numpy as np
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.models import ModelSource
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import option, usage_error
 from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.builder import Encoder
 from p2pfleet.jobs.tasks.model_config import ADVICE, interpreting, read_json
@@ -84,7 +84,8 @@ class TextEncoder(Encoder):
         if self.limit <= self._special:
             raise usage_error(
                 f"a limit of {self.limit} tokens leaves no room for text.",
-                f"Set --max-tokens to more than the model's {self._special} special tokens.",
+                f"Set {option('max_tokens')} to more than the model's {self._special} special "
+                "tokens.",
             )
         # The tokenizer does not say whether it truncated, so the first pass keeps one token more.
         self._probe, self._exact = (
@@ -104,7 +105,8 @@ class TextEncoder(Encoder):
         if asked is not None:
             if most is not None and asked > most:
                 raise usage_error(
-                    f"--max-tokens is {asked}, but the model takes at most {most} tokens.",
+                    f"{option('max_tokens')} is {asked}, but the model takes at most {most} "
+                    "tokens.",
                     f"Give {most} or less.",
                 )
             return int(asked), most
@@ -164,7 +166,7 @@ class TextEncoder(Encoder):
         texts = "1 text was" if self._truncated == 1 else f"{self._truncated:,} texts were"
         text = f"{texts} truncated to {self.limit:,} tokens."
         if self._most is not None and self._most > self.limit:
-            text += f" The model takes up to {self._most:,}: see --max-tokens."
+            text += f" The model takes up to {self._most:,}: see {option('max_tokens')}."
         elif self._length == self.limit:
             text += " The export fixes that length: export the model with a dynamic one."
         return [text]

@@ -9,13 +9,14 @@ from typing import Any
 
 import pytest
 
-from p2pfleet.cli.jobs import local_network, saving, tasks
+from p2pfleet.cli.jobs import local_network, saving
 from p2pfleet.cli.jobs.local_network import network_size
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.tasks import PreparedTask
 from p2pfleet.jobs.tasks.classify import Classify
-from p2pfleet.jobs.tasks.embed import Embed
+from p2pfleet.jobs.tasks.embed import POOLINGS, Embed
+from p2pfleet.jobs.tasks.generate import DEFAULT_ANSWER_TOKENS
 from p2pfleet.node.data_dir import join_network
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import ESTIMATE, JOB, KEPT, NETWORK, PEER, FakeNode, job
@@ -38,7 +39,7 @@ def prepared(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...
         model_file, units, rows = files
         return PreparedTask(model_file, units, rows, "mini", 3, (), (UNREADABLE,), 1, 1)
 
-    monkeypatch.setattr(tasks, "prepare_task", prepare)
+    monkeypatch.setattr("p2pfleet.jobs.tasks.prepare_task", prepare)
     Path("texts.csv").write_text("text\na\n")
     return calls
 
@@ -99,6 +100,11 @@ def test_a_task_is_an_ordinary_job_with_the_terms_given(
     assert document(result)["warnings"] == [UNREADABLE]
     assert f"job results {JOB[:12]} --output texts-embeddings-2.parquet\n" in result.stderr
     assert list((home / "client").iterdir()) == []
+
+
+def test_the_help_repeats_the_choices_and_defaults_of_the_tasks(invoke: Invoke) -> None:
+    assert f"--pooling [{'|'.join(POOLINGS)}]" in invoke("embed", "--help").stdout
+    assert f"or {DEFAULT_ANSWER_TOKENS})" in " ".join(invoke("generate", "--help").stdout.split())
 
 
 def test_a_dry_run_publishes_and_writes_nothing(

@@ -107,7 +107,7 @@ def test_unusable_sources_are_refused(model: Path, source: object, words: str) -
         run(Embed(), model, source)
 
 
-PAIR = {"--query": "Question", "--passage": "text"}
+PAIR = {"query": "Question", "passage": "text"}
 UNNAMED = dict.fromkeys(PAIR)
 
 
@@ -133,7 +133,7 @@ def test_an_iterable_gives_several_values_as_tuples() -> None:
 @pytest.mark.parametrize(
     ("source", "columns", "words"),
     [
-        (pa.table({"question": ["a b"]}), {**PAIR, "--passage": None}, "--passage is needed"),
+        (pa.table({"question": ["a b"]}), {**PAIR, "passage": None}, "--passage is needed"),
         (pa.table({"question": ["a b"]}), PAIR, "no column 'text'"),
         (pa.table({"question": ["a b"], "text": [1]}), PAIR, "int64.* another with --passage"),
         ([("x", "a")], PAIR, "--query applies only to a table"),

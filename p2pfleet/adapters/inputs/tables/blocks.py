@@ -18,7 +18,7 @@ from p2pfleet.adapters.inputs.tables.messages import Block, Numbers, Request
 from p2pfleet.adapters.inputs.tables.opening import open_table
 from p2pfleet.adapters.inputs.tables.spelling import readings
 from p2pfleet.adapters.inputs.tables.table import Table, TableBatch, listed
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.ports.sandbox import TensorSpec
 
 _Shape = tuple[int, ...]
@@ -164,7 +164,7 @@ def _check_type(table: Table, name: str) -> None:
         raise usage_error(
             f"{table.name}: column {name[:60]!r} has the type {str(kind)[:80]}.",
             "A model takes numbers or lists of numbers: convert the column, or choose others "
-            "with --columns.",
+            f"with {option('columns')}.",
         )
 
 
@@ -175,7 +175,7 @@ def _notes(table: Table, specs: Sequence[TensorSpec], choice: Choice, guessed: b
         if guessed and names != table.find(spec.name):
             notes.append(
                 f"input {spec.name!r} is read from the column{'s' * (len(names) > 1)} "
-                f"{listed(names)}; --columns chooses others or another order"
+                f"{listed(names)}; {option('columns')} chooses others or another order"
             )
         kinds = {cells.element_type(table.schema.field(name).type) for name in names}
         given = {

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import prod
@@ -15,7 +14,7 @@ from p2pfleet.adapters.inputs.tables.cells import element_type, is_numeric, is_t
 from p2pfleet.adapters.inputs.tables.columnar import UNNAMED_INDEX
 from p2pfleet.adapters.inputs.tables.spelling import is_number
 from p2pfleet.adapters.inputs.tables.table import Table, listed
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.ports.sandbox import TensorSpec
 
 Choice = dict[str, list[str]]
@@ -82,7 +81,7 @@ def choose_columns(
             raise usage_error(
                 f"{table.name} has no column for the model's input {listed(missing)}.",
                 f"It has {listed(table.schema.names)}. Rename them, or give one column for each "
-                f"of {listed(list(named))} with --columns A,B.",
+                f"of {listed(list(named))} with {option('columns', 'A,B')}.",
             )
         return named
     (spec,) = specs
@@ -99,10 +98,10 @@ def choose_columns(
     options = [[one for one in features if one.length is not None], features]
     if table.format in ("parquet", "arrow"):
         options.insert(1, [one for one in features if not one.is_text])
-    for option in options:
-        lists = sum(one.length is not None for one in option)
-        if _fits(option, spec) and (not lists or len(option) == 1 or _width(spec) is not None):
-            return {spec.name: [one.name for one in option]}
+    for columns in options:
+        lists = sum(one.length is not None for one in columns)
+        if _fits(columns, spec) and (not lists or len(columns) == 1 or _width(spec) is not None):
+            return {spec.name: [one.name for one in columns]}
     if len(named[spec.name]) == 1 and (not own or len(numeric) == 1):
         return named  # its rows say what is wrong
     raise _undecided(table, spec, numeric, features)
@@ -132,8 +131,8 @@ def _as_asked(
     wants = ", ".join(f"{spec.name!r} {describe(spec.dtype, spec.shape)}" for spec in specs[:8])
     count = len(specs) if len(specs) != 1 else _width(specs[0]) or "a list column"
     raise usage_error(
-        f"--columns selects {len(names)} of the columns of {table.name}, but the model takes "
-        f"{wants}.",
+        f"{option('columns')} selects {len(names)} of the columns of {table.name}, but the model "
+        f"takes {wants}.",
         f"Select {count}, in the model's order.",
     )
 
@@ -213,7 +212,7 @@ def _undecided(
         order: list[str] = table.schema.names
         adjacent = order[order.index(example[0]) :][: len(example)] == example
         text = f"{example[0]}:{example[-1]}" if adjacent and example[6:] else ",".join(example)
-        advice = f"Choose the columns in the model's order, as in --columns {shlex.quote(text)}."
+        advice = f"Choose the columns in the model's order, as in {option('columns', text)}."
     return usage_error(
         f"{table.name} has {len(names)} numeric column{'s' * (len(names) > 1)} "
         f"({listed(names)}{sizes}), but {wants}.",

@@ -13,7 +13,7 @@ from p2pfleet.adapters.inputs.bundles import Array
 from p2pfleet.adapters.inputs.row_index import RowIndexWriter
 from p2pfleet.adapters.inputs.tables.messages import Block, Request
 from p2pfleet.adapters.inputs.tables.process import blocks_from_process
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.ports.sandbox import ModelSignature
 
 DEFAULT_ROWS = 1_000
@@ -141,7 +141,7 @@ class Grouping:
         elif self.size is None:
             self.note(
                 f"a unit holds up to {DEFAULT_ROWS:,} rows or {DEFAULT_BYTES >> 20} MiB of the "
-                "table; --split 0:ROWS or --unit-seconds changes that"
+                f"table; {option('split', '0:ROWS')} or {option('unit_seconds')} changes that"
                 if not _fixed_batch(self.signature)
                 else f"a unit holds {limit} of the table's rows, the model's batch size"
             )
@@ -154,7 +154,8 @@ class Grouping:
         return P2pfleetError(
             f"{path} gives a unit of more than {self.max_bytes} bytes, the most that is read into "
             "memory at a time.",
-            "Cut it into smaller units with --split 0:SIZE, or write several smaller files.",
+            f"Cut it into smaller units with {option('split', '0:SIZE')}, or write several smaller "
+            "files.",
         )
 
 
@@ -183,4 +184,4 @@ def _record(
 
 
 def _refused(message: str) -> P2pfleetError:
-    return usage_error(message, "Correct the table, or choose with --columns.")
+    return usage_error(message, f"Correct the table, or choose with {option('columns')}.")

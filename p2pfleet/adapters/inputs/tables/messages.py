@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from p2pfleet.core.errors import ExitCode
+from p2pfleet.core.errors import ExitCode, uses_keywords
 from p2pfleet.ports.sandbox import TensorSpec
 
 
@@ -16,12 +16,14 @@ class Request(msgspec.Struct, frozen=True):
         columns: A list of columns, or the text of ``--columns``.
         axis: The axis along which units are split.
         carry: Send the columns that the model does not use.
+        keywords: Messages name options as keyword arguments; see ``for_caller``.
     """
 
     inputs: tuple[TensorSpec, ...]
     columns: str | tuple[str, ...] | None = None
     axis: int = 0
     carry: bool = False
+    keywords: bool = msgspec.field(default_factory=uses_keywords)
 
 
 class Numbers(msgspec.Struct, frozen=True, array_like=True):

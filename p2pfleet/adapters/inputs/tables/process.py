@@ -19,7 +19,7 @@ import msgspec
 from p2pfleet import extras
 from p2pfleet.adapters.inputs.row_index import printable
 from p2pfleet.adapters.inputs.tables.messages import Block, Refusal, Request
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, for_caller
 
 MEMORY_BYTES = 4 * 2**30
 
@@ -79,8 +79,9 @@ def serve() -> None:
     try:
         from p2pfleet.adapters.inputs.tables.blocks import read_blocks
 
-        for block in read_blocks(path, request):
-            _send(msgspec.structs.replace(block, notes=list(map(printable, block.notes))))
+        with for_caller(keywords=request.keywords):
+            for block in read_blocks(path, request):
+                _send(msgspec.structs.replace(block, notes=list(map(printable, block.notes))))
     except P2pfleetError as error:
         _send(Refusal(printable(error.message), printable(error.advice), error.code))
     except ImportError as error:

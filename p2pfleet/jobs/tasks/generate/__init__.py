@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from p2pfleet.adapters.inputs.row_index import TaskResults
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.wire.generation import prompt_bundle
 from p2pfleet.jobs.tasks.builder import JobBuilder, Place
@@ -59,9 +59,9 @@ class Generate(Task):
     def __post_init__(self) -> None:
         for name in RANGES:
             if (value := getattr(self, name)) is not None or name == "seed":
-                check_decoding(name, value, f"--{name.replace('_', '-')}")
+                check_decoding(name, value, option(name))
         if not isinstance(self.system, str):
-            raise usage_error(f"--system cannot be {self.system!r}.", "Give a string.")
+            raise usage_error(f"{option('system')} cannot be {self.system!r}.", "Give a string.")
 
     def prepare(self, job: JobBuilder) -> None:
         """Write one unit for each prompt, and set the job's decoding. The model stays as it is."""
@@ -69,9 +69,11 @@ class Generate(Task):
         sampling = {"temperature": self.temperature, "top_p": self.top_p}
         reader = RequestReader(self.column, self.system, sampling, job.notes)
         if self.system and encoder.template is None:
-            raise usage_error("--system needs a chat template.", "Put the text into each prompt.")
+            raise usage_error(
+                f"{option('system')} needs a chat template.", "Put the text into each prompt."
+            )
         longest = shortened = 0
-        for chunk in job.read({"--column": self.column}, choose=reader.column):
+        for chunk in job.read({"column": self.column}, choose=reader.column):
             job.about.update(model=job.model.name, batch_file=reader.is_batch)
             job.about.update(end_tokens=encoder.end_tokens, tokenizer=encoder.packed)
             requests = list(reader.read(chunk, job.count))
@@ -101,7 +103,10 @@ class Generate(Task):
             job.add_rows(replace(chunk, columns=columns), places)
         temperature, top_p = reader.sampling("temperature"), reader.sampling("top_p")
         if not temperature and (self.top_p is not None or self.seed):
-            job.notes.append("--top-p and --seed have no effect without a temperature above 0")
+            job.notes.append(
+                f"{option('top_p')} and {option('seed')} have no effect without a temperature "
+                "above 0"
+            )
         if escaped := encoder.escaped:
             job.notes.append(f"special tokens in {escaped:,} of the prompts are read as plain text")
         if shortened:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfleet.adapters.models import ModelSource
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.model_config import ADVICE, interpreting, read_json
 from p2pfleet.jobs.tasks.sources import BadItem
@@ -72,7 +72,7 @@ class ChatTemplate:
     def _unusable(self, reason: str) -> P2pfleetError:
         return usage_error(
             f"the chat template of {self._name} cannot be used: {_shown(reason).rstrip('.')}.",
-            "Use another model, or format the prompts yourself and give --raw.",
+            f"Use another model, or format the prompts yourself and give {option('raw', True)}.",
         )
 
 

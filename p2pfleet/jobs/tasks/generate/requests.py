@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from p2pfleet.adapters.inputs.tables.table import Table, add_note
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.decoding import TEMPERATURE_MAX, TOKENS_MAX
 from p2pfleet.jobs.tasks.generate.chat_template import Messages
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
@@ -155,16 +155,15 @@ class RequestReader:
         return Request(self._messages(body["messages"]), limit, seed)
 
     def _agree(self, key: str, value: float, stated: bool, where: str) -> None:
-        option = f"--{key.replace('_', '-')}"
         if (given := self._sampling[key]) is not None:
             if stated and value != given:
-                self._note(f"{option} replaces the value in the requests")
+                self._note(f"{option(key)} replaces the value in the requests")
             return
         first, named = self._first.setdefault(key, (value, where))
         if value != first:
             raise usage_error(
                 f"a job has one {key}, but {named} has {first:g} and {where} has {value:g}.",
-                f"Split the file, or give {option} to use one value for all.",
+                f"Split the file, or give {option(key)} to use one value for all.",
             )
 
     def _messages(self, item: object) -> Messages:
