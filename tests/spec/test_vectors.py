@@ -67,14 +67,10 @@ from p2pfleet.core.rules import (
 from p2pfleet.core.rules.consent import judge_requirement, version_at_least
 from p2pfleet.core.rules.effort import part_of
 from p2pfleet.core.rules.evidence import fault
-from p2pfleet.core.state.job.anti_entropy import FrameSync
 from p2pfleet.core.state.job.frames import FrameLog
 from p2pfleet.core.state.job.job import Job
-from p2pfleet.core.state.job.shards import Shards
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
-from p2pfleet.core.state.replication.custody import Custody
-from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.blobs import BlobMessage, BulkMessage
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import (
@@ -649,12 +645,8 @@ def test_a_trust_snapshot_is_judged_and_a_newer_one_weighs_votes(case: Case) -> 
     terms = network_terms(parameters(case["network"]))
     verdict = admission.judge_snapshot(found.snapshot, terms)
     assert kind_of(verdict) == case["verdict"].split()[0]
-    settlement = Settlement.create(manifest.job, manifest.manifest, NOW, judge=False)
-    settlement.snapshot_number = case["known"]
-    me = PeerId(bytes(32))
-    shards = Shards.create(me, manifest.manifest, NOW)
-    custody = Custody.create(me, bytes(32))
-    job = Job(manifest.job, manifest, False, settlement, shards, custody, FrameSync())
+    job = Job.create(PeerId(bytes(32)), manifest, False, NOW, bytes(32))
+    job.settlement.snapshot_number = case["known"]
     assert job.weigh(found) == case["weighs"]
 
 
