@@ -1,104 +1,112 @@
 """Write the files of a release that every later version must open.
 
-    PYTHONPATH=RELEASE_CHECKOUT python -P tests/compat/make_files.py tests/compat/data/0.1.0
+    PYTHONPATH=RELEASE_CHECKOUT python tests/compat/make_files.py tests/compat/data/0.2.0
 
-It starts two volunteers on loopback. All keys are made for this purpose and protect nothing.
-Never replace the files of an existing release: add a folder for each new one.
+It starts a few nodes on loopback. All keys are made for this purpose and protect nothing. The
+files of 0.1.0 were written by this script as commit 14400b0 has it. Never replace the files of an
+existing release: add a folder for each new one.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
-import subprocess
 import sys
 import tarfile
-import tempfile
 import time
 from pathlib import Path
 from typing import Any
 
-import numpy as np
+from json_fields import PASSPHRASE, Session, session, stay_on_loopback
 
-from p2pfleet import Client, Job
 from p2pfleet.resources import resource_path
+from tests.generation import tiny
+from tests.training.test_fit import learn
 
-PASSPHRASE = "a passphrase for tests"
-SETI = resource_path("testnet", "jobs", "seti")
-
-
-def command(*words: object) -> Any:
-    program = [sys.executable, "-P", "-m", "p2pfleet.cli.main", *map(str, words), "--json"]
-    return json.loads(subprocess.run(program, stdout=subprocess.PIPE, check=True).stdout)
-
-
-def noise(seed: int) -> dict[str, Any]:
-    """A small unit for the seti model, with one signal that starts in channel 1,160 + seed."""
-    power = np.ones((16, 2330), np.float32)
-    power[np.arange(16), 1160 + seed + np.arange(16)] = 9
-    scalars = {"median": 16, "deviation": 1, "threshold": 100}
-    return {"power": power, **{name: np.array(x, np.float32) for name, x in scalars.items()}}
+ROWS = "affine.onnx rows.csv --columns a,b --split 0:1"
+JOBS = {
+    "plain": "submit affine.onnx rows.npz --split 0:2",
+    "batched": f"submit {ROWS} --batch 4",
+    "private": f"submit {ROWS} --batch 5 --private",
+    "embed": "embed embedder texts.csv --column text",
+    "classify": "classify classifier texts.csv --column text --top 2",
+    "generate": "generate decoder texts.csv --column text --max-tokens 4",
+}
+"""The jobs of the open network. The third text is empty, which `generate` reports as an error."""
 
 
-def data_folder(work: Path, to: Path) -> dict[str, Any]:
-    """A publisher's folder with a finished job, and one whose quorum is out of reach."""
-    net, data = work / "net", work / "data"
-    command("testnet", "up", "--nodes", 2, "--dir", net)
-    try:
-        command(
-            "init", "--profile=publisher", "--network", net / "network.toml", "--data-dir", data
-        )
-        with Client(data_dir=data, patience_s=None, exact=True) as client:
-            finished = client.publish(Job(SETI / "seti.onnx", map(noise, range(3)), name="done"))
-            assert finished.wait(200).settled == 3
-            job = Job(SETI / "seti.onnx", map(noise, range(3, 5)), name="waiting", quorum=3)
-            unfinished = client.publish(job)
-    finally:
-        command("testnet", "down", "--dir", net)
-    # Tests must not dial the port of a volunteer that is gone, or see paths of this machine.
-    network = data / "network.toml"
-    network.write_text(re.sub(r'"/ip4/127[^"]*",?', "", network.read_text()))
-    for request in (data / "submitted").iterdir():
-        text = request.read_text().replace(str(SETI), "/example")
-        request.write_text(text.replace(str(work), "/example"))
+def finished_job(run: Session, name: str, line: str) -> dict[str, Any]:
+    """Run a job, and write its results in each form into ``written/NAME``."""
+    folder = f"written/{name}"
+    Path(folder).mkdir(parents=True)
+    job = run(f"{line} --output {folder}/results")["job"]["id"]
+    for form in ("jsonl", "csv", "npz", "parquet"):
+        run(f"job results {job} --output {folder}/rows.{form}")
+    if name != "closed":  # 0.2.0 rejects its own results from a closed network
+        run(f"job report {job} --html {folder}/report.html")
+    return {"id": job, "publisher": run("identity show")["peer"]}
 
+
+def open_network(run: Session) -> dict[str, Any]:
+    """Fill ``data`` with the finished ``JOBS``, and with one whose quorum is out of reach."""
+    with run.testnet(), run.running("run") as node:
+        jobs = {name: finished_job(run, name, line) for name, line in JOBS.items()}
+        unfinished = run(f"submit {ROWS} --batch 4 --quorum 3 --name waiting")["job"]["id"]
+    return {"publisher": node["peer"], "jobs": jobs, "unfinished": unfinished}
+
+
+def closed_network(run: Session, to: Path) -> dict[str, Any]:
+    """Publish from ``closed``, an invited member, to the network's owner."""
+    run("network create lab.toml --name lab --closed --data-dir owner")
+    run("network invite lab.toml --name guest --uses 2 --output invitation.txt --data-dir owner")
+    for name, file in {"network.toml": "lab.toml", "invitation.txt": "invitation.txt"}.items():
+        shutil.copyfile(file, to / name)
+    run("init --agree --network lab.toml --data-dir owner")
+    stay_on_loopback("owner")
+    with run.running("run --data-dir owner"):
+        address = run("status --data-dir owner")["addresses"][0]
+        os.environ["P2PFLEET_DATA_DIR"] = os.path.abspath("closed")
+        joined = run(f"network join invitation.txt --profile publisher --bootstrap {address}")
+        stay_on_loopback("closed")
+        with run.running("run"):
+            job = finished_job(run, "closed", f"submit {ROWS} --batch 4 --quorum 1")
+    run(f"identity export {to}/identity.export --passphrase-file passphrase")
+    return {"member": joined["peer"], "network": joined["network"], "job": job}
+
+
+def archive(file: Path, *folders: str) -> None:
     def keep(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
         member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
         return None if member.name.endswith(".log") else member
 
-    with tarfile.open(to / "data-folder.tar.xz", "w:xz") as archive:
-        archive.add(data, "data", filter=keep)
-    publisher = command("identity", "show", "--data-dir", data)["peer"]
-    return {"publisher": publisher, "finished": finished.id, "unfinished": unfinished.id}
-
-
-def membership(work: Path, to: Path) -> dict[str, Any]:
-    """A closed network, an invitation to it, and the exported identity of a member."""
-    owner, member, secret = work / "owner", work / "member", work / "passphrase"
-    network, invitation = to / "network.toml", to / "invitation.txt"
-    command("network", "create", network, "--name=lab", "--closed", "--data-dir", owner)
-    command(
-        "network", "invite", network, "--name=guest", "--uses=2", "--output", invitation,
-        "--data-dir", owner,
-    )  # fmt: skip
-    joined = command("network", "join", invitation, "--data-dir", member)
-    secret.touch(0o600)
-    secret.write_text(PASSPHRASE)
-    command(
-        "identity", "export", to / "identity.export", "--passphrase-file", secret,
-        "--data-dir", member,
-    )  # fmt: skip
-    return {"member": joined["peer"], "network": joined["network"], "passphrase": PASSPHRASE}
+    with tarfile.open(file, "w:xz") as files:
+        for folder in folders:
+            files.add(folder, filter=keep)
 
 
 def main(to: Path) -> None:
-    to.mkdir(parents=True)
-    with tempfile.TemporaryDirectory() as work:
-        facts = data_folder(Path(work), to) | membership(Path(work), to)
+    to.mkdir(parents=True, exist_ok=True)
+    tiny.POSITIONS = 64  # the decoder's tables of angles would be most of the data folder
+    with session() as run:
+        facts = open_network(run) | closed_network(run, to)
+        facts["jobs"]["closed"] = facts.pop("job")
+        for name, job in facts["jobs"].items():
+            folder = "closed" if name == "closed" else "data"
+            job["show"] = run(f"job show {job['id']} --data-dir {folder}")
+        # Tests must not dial the port of a node that is gone, or see paths of this machine.
+        for folder in map(Path, ("data", "closed")):
+            for file in (folder / "network.toml", *(folder / "submitted").glob("*.json")):
+                text = re.sub(r'"/ip4/127[^"]*",?', "", file.read_text())
+                file.write_text(text.replace(os.getcwd(), "/example"))
+        archive(to / "data-folder.tar.xz", "data", "closed")
+        archive(to / "results.tar.xz", "written")
+        facts = json.loads(json.dumps(facts).replace(os.getcwd(), "/example"))
     for profile in ("bootstrap", "publisher", "vehicle", "volunteer"):
         shutil.copy(resource_path("nodes", profile, "node.toml"), to / f"{profile}.toml")
-    facts["written_ns"] = time.time_ns()
+    learn(2, to / "checkpoint.safetensors")
+    facts |= {"passphrase": PASSPHRASE, "losses": learn(5).losses, "written_ns": time.time_ns()}
     (to / "facts.json").write_text(json.dumps(facts, indent=1) + "\n")
 
 

@@ -1,104 +1,117 @@
-"""Open the files that ``make_files.py`` wrote with release 0.1.0, through the command line.
+"""Open the files that ``make_files.py`` wrote with each release, through the command line.
 
-The release's results folder and reports are in ``tests/spec/format_1`` (opened by
+The results folder and reports of 0.1.0 are in ``tests/spec/format_1`` (opened by
 ``tests/cli/jobs/test_signed_results.py``), and its checkpoint is in ``tests/training/format_1``
-(opened by ``tests/training/test_fit.py``).
+(opened by ``tests/training/test_fit.py``). ``test_released_results.py`` has the results of 0.2.0.
 """
 
 from __future__ import annotations
 
-import json
 import shutil
-import tarfile
-import time
 import tomllib
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
-from click.testing import CliRunner
 
-from p2pfleet.cli.main import cli
 from p2pfleet.config.node_file import load_config
+from tests.compat.released import Release, command
+from tests.training.test_fit import learn
 
-FILES = Path(__file__).parent / "data" / "0.1.0"
-FACTS = json.loads((FILES / "facts.json").read_text())
+
+def only(name: str) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("release", [name], indirect=True)
 
 
-@pytest.fixture(autouse=True)
-def day_of_writing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Set the clock back, because jobs and invitations expire."""
-    offset, time_ns = FACTS["written_ns"] - time.time_ns(), time.time_ns
-    monkeypatch.setattr(time, "time_ns", lambda: time_ns() + offset)
-    monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)
+@pytest.fixture(params=["0.1.0", "0.2.0"])
+def release(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Release:
+    found = Release(request.param)
+    found.set_clock(monkeypatch)
     monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path / "data"))
+    monkeypatch.setattr("p2pfleet.cli.jobs.reattach.CONNECT_S", 0.1)  # there are no peers to find
+    return found
 
 
-@pytest.fixture
-def data(tmp_path: Path) -> Path:
-    with tarfile.open(FILES / "data-folder.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
-    folder = tmp_path / "data"
-    folder.chmod(0o700)
-    # Some commands start a node: keep it on loopback.
-    config = folder / "node.toml"
-    config.write_text('listen = ["/ip4/127.0.0.1/tcp/0"]\nmdns = false\n' + config.read_text())
-    return folder
-
-
-def command(*words: object) -> Any:
-    result = CliRunner().invoke(cli, [*map(str, words), "--json"])
-    assert result.exit_code == 0, result.output
-    return json.loads(result.stdout)
-
-
-def test_the_data_folder_keeps_its_identity_and_both_jobs(
-    data: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("p2pfleet.cli.jobs.reattach.CONNECT_S", 0.5)  # there are no peers to find
-    assert command("identity", "show")["peer"] == FACTS["publisher"]
+@only("0.1.0")
+def test_the_data_folder_keeps_its_identity_and_both_jobs(release: Release, tmp_path: Path) -> None:
+    release.unpack(tmp_path)
+    assert command("identity", "show")["peer"] == release.facts["publisher"]
     jobs = {
         job["id"]: (job["name"], job["state"], job["settled"], job["units"])
         for job in command("job", "list")
     }
     assert jobs == {
-        FACTS["finished"]: ("done", "completed", 3, 3),
-        FACTS["unfinished"]: ("waiting", "active", 0, 2),
+        release.facts["finished"]: ("done", "completed", 3, 3),
+        release.facts["unfinished"]: ("waiting", "active", 0, 2),
     }
 
 
-def test_the_finished_job_gives_signed_results(data: Path, tmp_path: Path) -> None:
+@only("0.2.0")
+def test_the_data_folder_keeps_its_identity_and_all_jobs(release: Release, tmp_path: Path) -> None:
+    release.unpack(tmp_path)
+    assert command("identity", "show")["peer"] == release.facts["publisher"]
+    jobs = {job["id"]: job for job in command("job", "list")}
+    waiting = jobs.pop(release.facts["unfinished"])
+    assert (waiting["state"], waiting["units"], waiting["batch"]) == ("active", 10, 4)
+    assert {job: each["state"] for job, each in jobs.items()} == {
+        job["id"]: "completed" for name, job in release.facts["jobs"].items() if name != "closed"
+    }
+
+
+@only("0.2.0")
+def test_training_resumes_from_the_checkpoint(release: Release, tmp_path: Path) -> None:
+    file = Path(shutil.copy(release.files / "checkpoint.safetensors", tmp_path))
+    assert list(learn(1, file).losses) == release.facts["losses"][:2]
+    assert learn(5, file).losses == pytest.approx(release.facts["losses"], rel=1e-4)
+
+
+@only("0.1.0")
+def test_the_finished_job_gives_signed_results(release: Release, tmp_path: Path) -> None:
+    release.unpack(tmp_path)
     results = tmp_path / "results"
-    command("job", "results", FACTS["finished"], "--output", results)
-    assert command("verify", results)["publisher"] == FACTS["publisher"]
+    command("job", "results", release.facts["finished"], "--output", results)
+    assert command("verify", results)["publisher"] == release.facts["publisher"]
     outputs = [dict(np.load(file)) for file in sorted((results / "outputs").iterdir())]
     assert [each["channel"].tolist() for each in outputs] == [[1160], [1161], [1162]]
     assert [each["snr"].tolist() for each in outputs] == [[16 * 9 - 16]] * 3
 
 
-def test_the_identity_export_imports_with_its_network(tmp_path: Path) -> None:
+def test_the_identity_export_imports_with_its_network(release: Release, tmp_path: Path) -> None:
     secret = tmp_path / "passphrase"
     secret.touch(0o600)
-    secret.write_text(FACTS["passphrase"])
+    secret.write_text(release.facts["passphrase"])
     folder = ("--data-dir", tmp_path / "imported")
-    command("identity", "import", FILES / "identity.export", "--passphrase-file", secret, *folder)
+    command(
+        "identity",
+        "import",
+        release.files / "identity.export",
+        "--passphrase-file",
+        secret,
+        *folder,
+    )
     shown = command("identity", "show", *folder)
-    assert (shown["peer"], shown["network"]) == (FACTS["member"], FACTS["network"])
+    assert (shown["peer"], shown["network"]) == (release.facts["member"], release.facts["network"])
     assert shown["closed"]
 
 
-def test_the_invitation_joins_the_network_of_the_network_file(tmp_path: Path) -> None:
-    joined = command("network", "join", FILES / "invitation.txt")
-    assert (joined["network"], joined["name"]) == (FACTS["network"], "guest")
-    network = Path(shutil.copy(FILES / "network.toml", tmp_path))
+def test_the_invitation_joins_the_network_of_the_network_file(
+    release: Release, tmp_path: Path
+) -> None:
+    joined = command("network", "join", release.files / "invitation.txt")
+    assert (joined["network"], joined["name"]) == (release.facts["network"], "guest")
+    network = Path(shutil.copy(release.files / "network.toml", tmp_path))
     network.chmod(0o600)
-    assert load_config(None, network=network).network.id.hex() == FACTS["network"]["id"]
+    assert load_config(None, network=network).network.id.hex() == release.facts["network"]["id"]
 
 
 @pytest.mark.parametrize("profile", ["bootstrap", "publisher", "vehicle", "volunteer"])
-def test_node_toml_keeps_its_meaning(profile: str, tmp_path: Path) -> None:
-    file, network = FILES / f"{profile}.toml", Path(shutil.copy(FILES / "network.toml", tmp_path))
+def test_node_toml_keeps_its_meaning(release: Release, profile: str, tmp_path: Path) -> None:
+    file, network = (
+        release.files / f"{profile}.toml",
+        Path(shutil.copy(release.files / "network.toml", tmp_path)),
+    )
     network.chmod(0o600)
     config, written = load_config(file, network=network), tomllib.loads(file.read_text())
     assert list(config.roles) == written["roles"]
@@ -109,6 +122,9 @@ def test_node_toml_keeps_its_meaning(profile: str, tmp_path: Path) -> None:
             assert getattr(config.energy, key) == value, key
 
 
-def test_the_files_name_no_path_of_the_machine_that_wrote_them(data: Path) -> None:
-    for file in filter(Path.is_file, [*FILES.iterdir(), *data.rglob("*")]):
+def test_the_files_name_no_path_of_the_machine_that_wrote_them(
+    release: Release, tmp_path: Path
+) -> None:
+    release.unpack(tmp_path)
+    for file in filter(Path.is_file, [*release.files.rglob("*"), *tmp_path.rglob("*")]):
         assert not any(top in file.read_bytes() for top in (b"/tmp/", b"/root/", b"/work/")), file

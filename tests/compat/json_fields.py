@@ -1,0 +1,262 @@
+"""List the ``--json`` fields of the p2pfleet that is on the import path, by running its commands.
+
+    PYTHONPATH=RELEASE_CHECKOUT python -P tests/compat/json_fields.py fields.json quick slow
+
+``quick`` uses two volunteers on loopback, and ``slow`` has the commands that start networks or
+simulations of their own. A command line that the release lacks is reported and left out.
+``test_json_fields.py`` runs this program on today's code and looks for each field of the release.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shlex
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from click.testing import CliRunner
+
+from p2pfleet.cli.main import cli
+from tests.e2e.local import affine_model, wait_until
+
+PASSPHRASE = "a passphrase for tests"
+TEXTS = ("red cat", "blue dog", "", "green é dog", "cat", "dog red")
+LOOPBACK = 'listen = ["/ip4/127.0.0.1/tcp/0"]\nmdns = false\n'
+_COUNTS = (".jobs", ".traffic.kinds")
+"""Objects whose keys depend on what has happened: states of jobs, and kinds of messages."""
+_ID_OR_NUMBER = re.compile(r"12D3Koo\w+|[0-9a-f]{16,}|[\d.-]+")
+_KINDS = {bool: "boolean", int: "number", float: "number", str: "text"}
+
+
+def fields(value: Any, path: str = "") -> Iterator[str]:
+    """Yield the path and type of each value, such as ``.jobs[].id: text``."""
+    if value is None or value in ([], {}):
+        yield f"{path}: empty"
+    elif isinstance(value, dict):
+        for key, each in value.items():
+            is_data = path in _COUNTS or _ID_OR_NUMBER.fullmatch(key)
+            yield from fields(each, f"{path}.{'*' if is_data else key}")
+    elif isinstance(value, list):
+        for each in value:
+            yield from fields(each, f"{path}[]")
+    else:
+        yield f"{path}: {_KINDS[type(value)]}"
+
+
+def write_inputs() -> None:
+    """Write small models and their inputs into the current folder."""
+    affine_model(Path("affine.onnx"), width=2)
+    rows = "".join(f"r{row},{row / 8},{1 - row / 4}\n" for row in range(10))
+    Path("rows.csv").write_text(f"name,a,b\n{rows}")
+    np.savez("rows.npz", x=np.linspace(-1, 1, 8, dtype=np.float32).reshape(4, 2))
+    Path("passphrase").touch(0o600)
+    Path("passphrase").write_text(PASSPHRASE)
+    if "embed" not in cli.list_commands(None):
+        return
+    from tests.generation.tiny_model import write_model
+    from tests.jobs.tasks.tiny import text_model
+
+    text_model(Path("embedder"))
+    text_model(Path("classifier"), pooled="logits")
+    write_model(Path("decoder"))
+    texts = "".join(f"{number},{text}\n" for number, text in enumerate(TEXTS))
+    Path("texts.csv").write_text(f"number,text\n{texts}")
+
+
+def stay_on_loopback(folder: str | Path) -> None:
+    """Make the node of ``folder`` listen on loopback only, and ignore the energy policy."""
+    file = Path(folder) / "node.toml"
+    text = re.sub(r"(?m)^(listen|mdns|upnp) =.*$", "", file.read_text())
+    file.write_text(LOOPBACK + text.replace('based_on = "home"', 'based_on = "none"'))
+
+
+class Session:
+    """Runs command lines in this process, and keeps the fields of each under the line as given."""
+
+    def __init__(self) -> None:
+        self.found: dict[str, list[str]] = {}
+        self.names: dict[str, str] = {}
+        """Values for the placeholders, such as ``{job}``, in command lines."""
+
+    def __call__(self, line: str, *, fails: bool = False) -> Any:
+        result = CliRunner().invoke(cli, self._words(line), catch_exceptions=False)
+        if self._lacks(line, result.output):
+            return {}
+        document = json.loads(result.stdout)
+        assert fails == ("error" in document and result.exit_code > 0), f"{line}: {result.output}"
+        return self._keep(line, document)
+
+    @contextlib.contextmanager
+    def running(self, line: str) -> Iterator[Any]:
+        """Keep a command running in another process, and give the first document it prints."""
+        command = [sys.executable, "-P", "-m", "p2pfleet.cli.main", *self._words(line)]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+            try:
+                text = process.stdout.readline()
+                while text.startswith("{\n") and not text.endswith("\n}\n"):
+                    text += process.stdout.readline() or "\n}\n"
+                yield {} if self._lacks(line, text) else self._keep(line, json.loads(text))
+            finally:
+                process.terminate()
+
+    @contextlib.contextmanager
+    def testnet(self) -> Iterator[None]:
+        """Keep two volunteers running in ``net/``, and set ``data`` up for them."""
+        self("testnet up --nodes 2 --dir net")
+        try:
+            self("init --profile publisher --network net/network.toml")
+            stay_on_loopback("data")
+            yield
+        finally:
+            self("testnet down --dir net")
+
+    def _lacks(self, line: str, output: str) -> bool:
+        lacks = bool(re.search("(?i)no such (command|option)", output))
+        if lacks:
+            print(f"left out: {line}", file=sys.stderr)
+        return lacks
+
+    def _words(self, line: str) -> list[str]:
+        return [*shlex.split(line.format_map(self.names)), "--json"]
+
+    def _keep(self, line: str, document: Any) -> Any:
+        self.found[line] = sorted(set(fields(document)))
+        return document
+
+
+@contextlib.contextmanager
+def session() -> Iterator[Session]:
+    """Work in a temporary folder that has the inputs, with ``data`` as the default data folder."""
+    with tempfile.TemporaryDirectory() as work, contextlib.chdir(work):
+        os.environ["P2PFLEET_DATA_DIR"] = f"{work}/data"
+        write_inputs()
+        yield Session()
+
+
+def administration(run: Session) -> None:
+    """Run the commands that need no node."""
+    owner, member = "--data-dir owner", "--data-dir member"
+    run("network new lab --no-upnp --agree --data-dir first")
+    run("network create open.toml --name open --puzzle-bits 0")
+    run(f"network create lab.toml --name lab --closed {owner}")
+    run(f"network invite lab.toml --name guest --output invitation {owner}")
+    run.names["peer"] = run(f"network join invitation {member}")["peer"]
+    run(f"network members add lab.toml {{peer}} --name desk {owner}")
+    run("network members list lab.toml")
+    run(f"network members list lab.toml {owner}")
+    run(f"network members remove lab.toml {{peer}} {owner}")
+    run(f"network require lab.toml --onnxruntime 1.20.0 {owner}")
+    run("network add-bootstrap lab.toml /ip4/127.0.0.1/tcp/1/p2p/{peer}")
+    run("network show lab.toml")
+    run(f"identity show {member}")
+    run(f"identity export identity --passphrase-file passphrase {member}")
+    run("identity import identity --passphrase-file passphrase --data-dir imported")
+    run("init --profile vehicle --agree --network open.toml --data-dir car")
+    run("config check --data-dir car")
+    run("status --data-dir car", fails=True)
+    run("privacy --data-dir car")
+    run("privacy --publisher --data-dir car")
+    run("policy preview --day commuter --profile vehicle")
+    run("service install --user --print --data-dir car")
+    for line in ("agreement", "agreement withdraw", "agreement accept --yes"):
+        run(f"{line} --data-dir car")
+
+
+def publishing(run: Session) -> None:
+    """Run the commands of a publisher whose node is running."""
+    run("submit affine.onnx rows.npz --split 0:1 --dry-run")
+    run.names["job"] = run("submit affine.onnx rows.npz --split 0:1 --output results")["job"]["id"]
+    for line in (
+        "submit affine.onnx rows.csv --columns a,b --split 0:1 --batch 4 --output rows.jsonl",
+        "embed embedder texts.csv --column text --output vectors.jsonl",
+        "classify classifier texts.csv --column text --output labels.jsonl",
+        "generate decoder texts.csv --column text --max-tokens 3 --output answers.jsonl",
+        "job list",
+        "job show {job}",
+        "job watch {job}",
+        "job results {job} --output again",
+        "job results {job} --output again.npz",
+        "job report {job} --html report.html",
+        "verify results",
+        "verify report.html",
+        "unit run {job} 0",
+        "reputation",
+        "reputation {volunteer}",
+        "credit",
+        "peers",
+        "peers --banned",
+        "status",
+    ):
+        run(line)
+    run.names["open"] = run("submit affine.onnx rows.npz --quorum 3")["job"]["id"]
+    run.names["short"] = run("submit affine.onnx rows.npz --split 0:2 --budget 2 --wait")["job"][
+        "id"
+    ]
+    run("job show {short}")
+    run("job retry {short}")
+
+
+def volunteering(run: Session) -> None:
+    """Run the commands of a volunteer that has worked."""
+    for line, field in {"credit": "publishers", "energy": "jobs", "work": "jobs"}.items():
+        wait_until(line, lambda a=line, b=field: run(f"{a} --data-dir net/node-0")[b])
+    for line in (
+        "status",
+        "credit --export receipts.jsonl",
+        "credit --verify receipts.jsonl --publisher {publisher}",
+        "energy --job {job}",
+        "telemetry watch --once",
+        "doctor",
+        "machines add desk {publisher}",
+        "machines list",
+        "machines remove desk",
+        "work deny {peer}",
+        "work allow {publisher}",
+        "work share {publisher} 2",
+        "work strangers no",
+        "work subjects --only physics --not biology",
+        "work reset",
+        "finish",
+        "pause --for 1h",
+        "resume",
+    ):
+        run(f"{line} --data-dir net/node-0")
+
+
+def quick(run: Session) -> None:
+    administration(run)
+    with run.testnet(), run.running("run") as node:
+        run("testnet status --dir net")
+        run.names["publisher"] = node["peer"]
+        run.names["volunteer"] = run("identity show --data-dir net/node-0")["peer"]
+        publishing(run)
+        volunteering(run)
+        run("job cancel {open}")
+        run("job remove {open} --yes")
+        with run.running("ui --no-open"):
+            pass
+
+
+def slow(run: Session) -> None:
+    run("demo --nodes 3 --liars 0")
+    run("sim honest")
+    run("sim fleet --vehicles 100")
+    run("sim --scale 8")
+    run("sim --table credibility --quick")
+
+
+if __name__ == "__main__":
+    file, found = Path(sys.argv[1]).absolute(), {}
+    for group in sys.argv[2:]:
+        with session() as run:
+            {"quick": quick, "slow": slow}[group](run)
+        found[group] = run.found
+    file.write_text(json.dumps(found, indent=0) + "\n")

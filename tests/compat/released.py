@@ -1,0 +1,52 @@
+"""The files that ``make_files.py`` wrote with a release, and commands that open them."""
+
+from __future__ import annotations
+
+import json
+import re
+import tarfile
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from p2pfleet.cli.main import cli
+
+DATA = Path(__file__).parent / "data"
+
+
+class Release:
+    def __init__(self, name: str) -> None:
+        self.files = DATA / name
+        self.facts = json.loads((self.files / "facts.json").read_text())
+
+    def set_clock(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Go back to the day of writing, because jobs and invitations expire."""
+        offset, time_ns = self.facts["written_ns"] - time.time_ns(), time.time_ns
+        monkeypatch.setattr(time, "time_ns", lambda: time_ns() + offset)
+        monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)
+
+    def unpack(self, to: Path) -> None:
+        """Extract the data folders and any results. A node in them stays on loopback."""
+        for file in self.files.glob("*.tar.xz"):
+            with tarfile.open(file) as archive:
+                archive.extractall(to, filter="data")
+        for config in to.glob("*/node.toml"):
+            config.parent.chmod(0o700)
+            text = re.sub(r"(?m)^(listen|mdns) =.*$", "", config.read_text())
+            config.write_text(f'listen = ["/ip4/127.0.0.1/tcp/0"]\nmdns = false\n{text}')
+            (config.parent / "network.toml").chmod(0o600)
+
+
+def text_of(*words: object) -> str:
+    """Return the output of a command that has to succeed."""
+    result = CliRunner().invoke(cli, list(map(str, words)))
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+def command(*words: object) -> Any:
+    """Return the JSON document of a command that has to succeed."""
+    return json.loads(text_of(*words, "--json"))

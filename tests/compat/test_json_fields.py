@@ -1,0 +1,62 @@
+"""Every ``--json`` field that a release printed is still printed, with the same type."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+HERE = Path(__file__).parent
+
+
+def compare(released: list[str], today: list[str]) -> tuple[list[str], list[str]]:
+    """Return the released fields that are missing, and those inside something that is empty today.
+
+    Whether a list has elements, or a field is null, depends on the moment and the machine.
+    """
+    paths = {field[: end.start()] for field in today for end in re.finditer(r"[.\[]|: \w+$", field)}
+    empty = tuple(
+        field.removesuffix(": empty") + then
+        for field in today
+        for then in ".[:"
+        if field.endswith(": empty")
+    )
+    absent = [
+        field
+        for field in released
+        if field not in today and not (field.endswith(": empty") and field[:-7] in paths)
+    ]
+    return [x for x in absent if not x.startswith(empty)], [
+        x for x in absent if x.startswith(empty)
+    ]
+
+
+def test_a_renamed_or_retyped_field_is_missing_and_one_in_an_empty_list_is_unseen() -> None:
+    released = [".a: text", ".b: number", ".c[].d: text", ".e: empty", ".f: empty", ".cc: text"]
+    today = [".A: text", ".b: text", ".c: empty", ".e.g: number"]
+    assert compare(released, today) == (
+        [".a: text", ".b: number", ".f: empty", ".cc: text"],
+        [".c[].d: text"],
+    )
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("group", ["quick", pytest.param("slow", marks=pytest.mark.long)])
+def test_no_released_field_is_missing(group: str, tmp_path: Path) -> None:
+    path = os.pathsep.join([str(HERE.parents[1]), os.environ["PYTHONPATH"]])
+    program = [sys.executable, "-P", HERE / "json_fields.py", tmp_path / "fields.json", group]
+    subprocess.run(program, env=os.environ | {"PYTHONPATH": path}, check=True)
+    today = json.loads((tmp_path / "fields.json").read_text())[group]
+    files = sorted(HERE.glob("data/*/fields.json"))
+    assert len(files) >= 2
+    for file in files:
+        released = json.loads(file.read_text())[group]
+        found = {line: compare(fields, today[line]) for line, fields in released.items()}
+        assert {line: missing for line, (missing, _) in found.items() if missing} == {}, file
+        unseen = {line: unseen for line, (_, unseen) in found.items() if unseen}
+        assert sum(map(len, unseen.values())) < sum(map(len, released.values())) / 10, unseen
