@@ -8,9 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from p2pfleet.core.wire.names import PROTOCOL_MINOR, PROTOCOL_VERSION
 from tests.docs.reference import DOCS, PAGES, markdown
 
 ROOT = DOCS.parent
+PROTOCOL = ROOT / "protocol"
 FOLDERS = ("docs", "nodes", "p2pfleet", "protocol", "requirements", "testnet", "tests")
 FILES = sorted(
     path
@@ -128,3 +130,23 @@ def test_the_checks_find_mistakes(tmp_path: Path) -> None:
     assert broken_links(page) == ["#other", "gone.md"]
     assert missing_paths(page) == ["core/gone.py", "tests/gone", "gone/errors.py"]
     assert installs_by_name(page) == ["tool install -q p2pfleet"]
+
+
+def test_the_glossary_has_at_most_70_terms_and_each_once() -> None:
+    text = (PROTOCOL / "glossary.md").read_text("utf-8")
+    terms = [term for term in re.findall(r"(?m)^\| (.+?) \|", text) if term != "term"]
+    assert "**" not in text, "a definition has no second term in it"
+    assert [term for term in terms if "," in term] == [], "a row has one term"
+    assert {"row", "item", "unit"} <= set(terms)
+    assert len(set(terms)) == len(terms) <= 70
+
+
+def test_the_documents_name_the_protocol_version_that_the_code_speaks() -> None:
+    version = f"{PROTOCOL_VERSION}.{PROTOCOL_MINOR}"
+    readme, transport = (prose(PROTOCOL / name) for name in ("README.md", "transport.md"))
+    assert re.findall(r"This is version (\d+\.\d+)", readme + transport) == [version, version]
+    assert f"**major** {PROTOCOL_VERSION}, **minor** {PROTOCOL_MINOR}." in transport
+    assert re.findall(r"(?m)^\| (\d+\.\d+) \|", transport)[-1] == version, "the table of additions"
+    formats = re.search(r"\| wire protocol((?: \| [\d.]+)+)", prose(DOCS / "compatibility.md"))
+    assert formats
+    assert formats[1].split()[-1] == version
