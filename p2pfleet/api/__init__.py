@@ -12,10 +12,9 @@ if TYPE_CHECKING:
 
     from p2pfleet.api.client import Client, PublishedJob
     from p2pfleet.api.fit import fit_here
-    from p2pfleet.api.generation import Completion
     from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
-    from p2pfleet.api.mapping import MapFutures
-    from p2pfleet.api.tasks import Classification
+    from p2pfleet.api.pending import MapFutures
+    from p2pfleet.api.tasks import Classification, Completion
     from p2pfleet.api.terms import Terms, UnitFailed
     from p2pfleet.api.trio_client import Job, TrioClient, open_client
     from p2pfleet.core.errors import P2pfleetError
@@ -50,10 +49,9 @@ _MODULES = {
     "concurrent.futures": ("as_completed",),
     ".client": ("Client", "PublishedJob"),
     ".fit": ("fit_here",),
-    ".generation": ("Completion",),
     ".job": ("JobWarning", "Progress", "TrioJob", "UnitResult"),
-    ".mapping": ("MapFutures",),
-    ".tasks": ("Classification",),
+    ".pending": ("MapFutures",),
+    ".tasks": ("Classification", "Completion"),
     ".terms": ("Terms", "UnitFailed"),
     ".trio_client": ("Job", "TrioClient", "open_client"),
     "..core.errors": ("P2pfleetError",),

@@ -30,12 +30,10 @@ from p2pfleet.adapters.inputs import Array
 from p2pfleet.api.background import Background
 from p2pfleet.api.files import Arrays, Model, named
 from p2pfleet.api.fit import TrainStep, Volunteers, step_of
-from p2pfleet.api.generation import Completion, GeneratedRows
 from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
 from p2pfleet.api.local import local_client
-from p2pfleet.api.mapping import MapFutures
-from p2pfleet.api.pending import Parts, PendingUnit
-from p2pfleet.api.tasks import Classification, Status, TaskRows
+from p2pfleet.api.pending import MapFutures, Parts, PendingUnit
+from p2pfleet.api.tasks import Classification, Completion, Status, TaskRows
 from p2pfleet.api.terms import Terms, checked_terms, in_python
 from p2pfleet.api.trio_client import Items, Job, KnownModel, TrioClient, open_client
 from p2pfleet.core.errors import P2pfleetError
@@ -456,7 +454,6 @@ class Client:
         with _in_python():
             task = Generate(column, max_tokens, temperature, top_p, seed, system, raw)
             rows = self._run_task(task, model, prompts, progress, on_bound, terms)
-            assert isinstance(rows, GeneratedRows)
             return rows.completions()
 
     def _run_task(

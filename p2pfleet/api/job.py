@@ -7,7 +7,6 @@ import warnings
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -20,13 +19,13 @@ from p2pfleet.api.link import Link
 from p2pfleet.api.terms import UnitFailed, for_python, in_python
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.extras import require
-from p2pfleet.jobs.results.answers import AnswerStream, portions
+from p2pfleet.jobs.results.answers import AnswerStream, JobNote, portions
 from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
-from p2pfleet.jobs.results.failures import failure_text
-from p2pfleet.jobs.results.folder import check_results_folder
-from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, NAMES_MAX, Answer, Changes
-from p2pfleet.jobs.results.single_file import destination, results_table, write_results_file
+from p2pfleet.jobs.results.failures import failure_text, name_of
+from p2pfleet.jobs.results.folder import check_results_folder, destination
+from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, Answer, Changes
+from p2pfleet.jobs.results.single_file import JobResults, from_thread
 from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over
 from p2pfleet.node.own_publishers import remember_publisher
 
@@ -51,7 +50,7 @@ class Progress:
         state: ``active``, ``completed``, ``cancelled``, ``expired`` or ``refused``.
         units: Total number of units.
         open: Units without a result.
-        certified: Units on which enough volunteers agree, but which wait for their lot's audits.
+        certified: Units on which enough volunteers agree, but which still wait for audits.
         settled: Units with a final result.
         contested: Units with conflicting results that are being resolved.
         failed: Units that ended without a result.
@@ -118,7 +117,7 @@ class UnitResult:
         if self.state == "failed":
             raise UnitFailed(
                 failure_text(self.index, self.name, f"{self.reason.rstrip('.')}."),
-                "Correct the model or the input, or raise --replicas-max.",
+                "Correct the model or the input, or raise replicas_max.",
             )
         return self.outputs
 
@@ -184,20 +183,14 @@ class TrioJob:
         Raises:
             P2pfleetError: No volunteer joined in time, or outputs are missing.
         """
-        stream, cursor, tries = AnswerStream(final), None, 0
+        stream, tries = AnswerStream(final), 0
+        named = await trio.to_thread.run_sync(self._names) if names else ()
         while True:
-            again = stream.again()
-            wait_s = SOON_S if again else LOOK_S
-            found = msgspec.convert(
-                await self._link.call(
-                    "changes", job=self.id, cursor=cursor, wait_s=wait_s, again=again
-                ),
-                Changes,
-            )
-            cursor, over = found.cursor, is_over(found.job) and not found.more
-            before = stream.delivered
+            owed, before = bool(stream.owed), stream.delivered
+            asked = {**stream.request(), "wait_s": SOON_S if owed else LOOK_S}
+            found = stream.receive(await self._link.call("changes", job=self.id, **asked))
+            over = is_over(found.job) and not found.more
             for some in portions(stream.due(found.answers, over), found.batching):
-                named = await self._names(some, found.batching) if names else {}
                 if group := await trio.to_thread.run_sync(_read, stream, some, found, named):
                     yield group
             if not over:
@@ -214,7 +207,7 @@ class TrioJob:
                         f"Fetch them later: p2pfleet job results {self.id[:12]} --output DIR",
                         ExitCode.DAMAGED,
                     )
-                await trio.sleep(SOON_S if again else 0)
+                await trio.sleep(SOON_S if owed else 0)
 
     async def wait(self) -> Progress:
         """Wait until the job ends and return its final :class:`Progress`.
@@ -230,18 +223,23 @@ class TrioJob:
 
         Units that were certified in one batch share them, and have its number as ``batch``.
         """
-        found = await self._link.call("follow", job=self.id, seen="", wait_s=0)
-        units = [unit for unit, letter in enumerate(found["letters"]) if letter in "cs"]
+        found = await self._link.call("follow", job=self.id)
+        batching = msgspec.convert(found["batching"], Batching)
+        items = [item for item, letter in enumerate(found["letters"]) if letter in "cs"]
+        units = sorted(set(map(batching.unit_of, items)))
         proofs: dict[int, dict[str, Any]] = {}
         for start in range(0, len(units), ANSWERS_MAX):
             some = units[start : start + ANSWERS_MAX]
-            answers = await self._link.call("answers", job=self.id, units=some, outputs=False)
+            answers = await self._link.call("answers", job=self.id, units=some)
             for answer in msgspec.convert(answers, list[Answer]):
                 if answer.certificate is not None:
-                    batch = {} if answer.batch is None else {"batch": answer.batch}
-                    proof = msgspec.to_builtins(answer.certificate)
-                    proofs[answer.unit] = {**proof, "unit": answer.unit, **batch}
-        return proofs
+                    batch = {"batch": answer.unit} if batching.size else {}
+                    proofs[answer.unit] = {**msgspec.to_builtins(answer.certificate), **batch}
+        return {
+            item: {**proofs[unit], "unit": item}
+            for item in items
+            if (unit := batching.unit_of(item)) in proofs
+        }
 
     async def save(
         self,
@@ -261,7 +259,7 @@ class TrioJob:
             written = await self._link.call("results", job=self.id, output=str(path))
             await trio.to_thread.run_sync(remember_publisher, written["job"]["publisher"])
         else:
-            await self._joined(partial(write_results_file, path=path, form=form, stack=stack))
+            await self._joined(lambda results: results.write(path, form, stack))
         await self._link.call("fetched", job=self.id)
         return path
 
@@ -280,7 +278,7 @@ class TrioJob:
         require("pyarrow", "a table of results")
         if wait:
             await self._ended()
-        return await self._joined(results_table)
+        return await self._joined(JobResults.table)
 
     async def cancel(self) -> None:
         """Cancel the job. Certified results are kept."""
@@ -309,43 +307,27 @@ class TrioJob:
         except P2pfleetError as error:
             raise in_python(error) from None
 
-    async def _joined(self, join: Callable[..., T]) -> T:
-        """Call ``join`` on a temporary results folder, and turn its notes into warnings."""
+    async def _joined(self, join: Callable[[JobResults], T]) -> T:
+        """Call ``join`` on the job's results in a thread, and turn its notes into warnings."""
         notes: list[str] = []
-        with self._files.folder() as folder:
-            await self._link.call("results", job=self.id, output=str(folder), packed=True)
-            call = partial(join, folder, data_dir=self._files.data_dir, note=notes.append)
-            joined = await trio.to_thread.run_sync(call)
+        call = from_thread(self._link.call)
+        results = JobResults(call, self._files.data_dir, self.id, notes.append)
+        joined = await trio.to_thread.run_sync(join, results)
         for text in notes:
             warnings.warn(text, JobWarning, stacklevel=3)
         return joined
 
-    async def _names(self, answers: Sequence[Answer], batching: Batching) -> dict[int, str]:
-        """Return the names of the items in these units."""
-        if not batching.size:
-            return {answer.unit: answer.name for answer in answers}
-        ranges: list[list[int]] = []
-        for span in (batching.span(answer.unit) for answer in answers):
-            if ranges and ranges[-1][1] == span.start:
-                ranges[-1][1] = span.stop
-            else:
-                ranges.append([span.start, span.stop])
-        names: dict[int, str] = {}
-        for first, end in ranges:
-            for start in range(first, end, NAMES_MAX):
-                stop = min(end, start + NAMES_MAX)
-                found = await self._link.call("names", job=self.id, start=start, stop=stop)
-                names.update(enumerate(found, start))
-        return names
+    def _names(self) -> Sequence[str]:
+        return JobNote.read(self._files.data_dir, self.id).names()
 
 
 def _read(
-    stream: AnswerStream, answers: Sequence[Answer], found: Changes, names: Mapping[int, str]
+    stream: AnswerStream, answers: Sequence[Answer], found: Changes, names: Sequence[str]
 ) -> list[UnitResult]:
     return [
-        UnitResult(index, "failed", {}, value, names.get(index, ""))
+        UnitResult(item, "failed", {}, value, name_of(names, item))
         if isinstance(value, str)
-        else UnitResult(index, answer.state, value, "", names.get(index, ""))
+        else UnitResult(item, answer.state, value, "", name_of(names, item))
         for answer in answers
-        for index, value in stream.read(answer, found.batching, found.expected)
+        for item, value in stream.read(answer, found.batching, found.expected)
     ]

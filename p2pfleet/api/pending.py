@@ -1,4 +1,4 @@
-"""A submitted unit, whose future is made only when the caller asks for it.
+"""The futures of ``submit`` and ``map``, each made only when the caller asks for it.
 
 A future is a dozen objects. Made ahead for thousands of units, they would delay the job's start and
 make the garbage collector walk the caller's whole heap.
@@ -7,14 +7,15 @@ make the garbage collector walk the caller's whole heap.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from concurrent.futures import CancelledError, Future
+from typing import Any
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.api.job import UnitResult
 from p2pfleet.api.terms import in_python
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.results.error_bound import JobPart
+from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart
 
 Outputs = dict[str, Array]
 Outcome = UnitResult | P2pfleetError | CancelledError
@@ -103,3 +104,36 @@ def _complete(future: Future[Outputs], outcome: Outcome) -> None:
             future.set_exception(in_python(outcome))
     except P2pfleetError as error:
         future.set_exception(in_python(error))
+
+
+class MapFutures(Generator[Future[Outputs], None, None]):
+    """The futures of :meth:`Client.map`, in input order: a generator with an error bound."""
+
+    def __init__(
+        self, futures: Generator[Future[Outputs], None, None], bound: Callable[[], ErrorBound]
+    ) -> None:
+        self._futures = futures
+        self._bound = bound
+
+    def __next__(self) -> Future[Outputs]:
+        return next(self._futures)
+
+    def send(self, value: None, /) -> Future[Outputs]:
+        """Return the next future, as a generator does."""
+        return self._futures.send(value)
+
+    def throw(self, *error: Any) -> Future[Outputs]:
+        """End the iteration with an exception, as a generator does."""
+        return self._futures.throw(*error)
+
+    def error_bound(self) -> ErrorBound:
+        """Wait for the batches that were submitted so far, and bound the share of wrong results.
+
+        Call it after the iteration to cover all batches; the client may be closed by then. Do not
+        call it from a future's callback.
+
+        Returns:
+            One bound for these results, even if they come from several jobs, or share a job with
+            other calls.
+        """
+        return self._bound()

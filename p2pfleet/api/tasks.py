@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
+import shutil
 import sys
 import time
-from collections.abc import Mapping
-from contextlib import aclosing, suppress
-from dataclasses import dataclass
+from collections.abc import Sequence
+from contextlib import ExitStack, aclosing, closing, suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -15,13 +16,18 @@ import numpy as np
 import trio
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.misfits import task_misfits
-from p2pfleet.adapters.inputs.row_index import read_row_index
-from p2pfleet.api.job import TrioJob, UnitResult
+from p2pfleet.adapters.inputs.output_spool import OutputSpools
+from p2pfleet.adapters.inputs.reading import Refused
+from p2pfleet.adapters.inputs.result_rows import FILE, NONE, JobInputs, Join
+from p2pfleet.api.files import Files
+from p2pfleet.api.job import Progress, TrioJob, UnitResult
 from p2pfleet.api.terms import UnitFailed
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
+from p2pfleet.jobs.results.failures import failure_text
+from p2pfleet.jobs.results.single_file import task_of
 from p2pfleet.jobs.results.token_rate import TokenRate
+from p2pfleet.jobs.tasks.generate.answers import ANSWER, CUSTOM_ID, FINISH_REASON, PROMPT_TOKENS
 from p2pfleet.node.data_dir import folder_option
 
 log = logging.getLogger(__name__)
@@ -54,6 +60,32 @@ class Classification:
     def score(self) -> float | None:
         """The probability of the best label, or ``None`` if the item has no result."""
         return self.scores[0] if self.scores else None
+
+
+@dataclass(frozen=True, slots=True)
+class Completion:
+    """The answer to one prompt.
+
+    Attributes:
+        text: The answer; ``None`` if the prompt has no result.
+        finish_reason: ``"stop"`` if the model ended the answer, ``"length"`` if a limit did.
+        prompt_tokens: The length of the prompt with its chat template; 0 if it was not sent.
+        tokens: The answer's token ids, with the end token if there is one.
+        error: Why the prompt has no result; otherwise ``None``.
+        custom_id: The request's id, if the input was an OpenAI batch file.
+    """
+
+    text: str | None
+    finish_reason: str | None
+    prompt_tokens: int
+    tokens: tuple[int, ...] = field(default=(), repr=False)
+    error: str | None = None
+    custom_id: str | None = None
+
+    @property
+    def completion_tokens(self) -> int:
+        """The number of generated tokens."""
+        return len(self.tokens)
 
 
 class Status:
@@ -93,156 +125,148 @@ def _write(text: str) -> None:
 
 
 class TaskRows:
-    """A task's results, one row per input item, filled in as units become final.
+    """A task's results, one for each row of its input.
 
-    Attributes:
-        errors: Why a row has no result, by its position in the input.
+    Args:
+        index: The task's row index. A copy is kept in a folder of ``files`` until ``collect`` ends.
     """
 
-    counts_tokens = False
+    def __init__(self, index: Path, files: Files) -> None:
+        task = task_of(index)
+        assert task is not None
+        self._task, self._data_dir, self._scratch = task, files.data_dir, ExitStack()
+        self._index = Path(shutil.copy(index, self._scratch.enter_context(files.folder())))
+        self._states: dict[int, str] = {}  # by item
+        self._reasons: dict[int, str] = {}
+        self._errors: list[str | None] = []  # by row
+        self._inputs: dict[str, list[Any]] = {}
+        self._values: list[tuple[list[int], Any]] = []
 
-    def __init__(self, index: Path) -> None:
-        self._states: dict[int, str] = {}
-        self.errors: dict[int, str] = {}
-        self._task: Mapping[str, Any] = {}
-        self._files: list[str] = []
-        self._places: dict[int, tuple[list[int], list[int]]] = {}
-        self._outputs: dict[int, tuple[Array, list[int], list[int]]] = {}
-        self._values: Array | None = None
-        self._classes: Array = np.empty(0)
-        self._count = 0
-        for rows in read_row_index(index):
-            self._task = rows.task or {}
-            if not rows.source and rows.columns.schema.names == ["file"]:
-                self._files += rows.columns[0].to_pylist()
-            columns = (one.to_pylist() for one in (rows.units, rows.offsets, rows.errors))
-            for unit, offset, error in zip(*columns, strict=True):
-                if unit is None:
-                    self.errors[self._count] = error
-                else:
-                    positions, offsets = self._places.setdefault(unit, ([], []))
-                    positions.append(self._count)
-                    offsets.append(offset)
-                self._count += 1
-
-    async def collect(self, job: TrioJob, status: Status, data_dir: Path) -> list[str]:
-        """Wait for ``job``, which the node in ``data_dir`` published, and take in its results.
+    async def collect(self, job: TrioJob, status: Status) -> list[str]:
+        """Wait for ``job`` and take in its results.
 
         Returns:
-            A warning if some units have no result.
+            A warning if some rows that were sent have no result.
 
         Raises:
-            UnitFailed: No unit has a result.
+            UnitFailed: No row has a result.
             P2pfleetError: No volunteer joined in time.
         """
-        unsent = set(self.errors)
         fault: Exception | None = None
-        async with trio.open_nursery() as nursery:
-            if status.shown:
-                nursery.start_soon(_show_progress, job, status, self.counts_tokens)
-            try:
-                async with aclosing(job.results(final=True)) as results:
-                    async for result in results:
-                        self._take(result)
-            except Exception as error:  # raised below, or the nursery would wrap it in a group
-                fault = error
-            nursery.cancel_scope.cancel()
-        if fault is not None:
-            raise fault
-        await trio.to_thread.run_sync(self._arrange)
-        if self._places:
-            progress = await job.progress()
-            why = f"the job ended early: {progress.reason or f'it is {progress.state}'}"
-            self.errors |= {row: why for rows, _ in self._places.values() for row in rows}
-        lost = sorted(self.errors.keys() - unsent)
+        with self._scratch, closing(OutputSpools(self._index.parent)) as spools:
+            async with trio.open_nursery() as nursery:
+                if status.shown:
+                    nursery.start_soon(_show_progress, job, status, self._task.output == "tokens")
+                try:
+                    async with aclosing(job.result_groups(final=True, names=False)) as groups:
+                        async for group in groups:
+                            await trio.to_thread.run_sync(self._take, group, spools)
+                except Exception as error:  # raised below, or the nursery would wrap it in a group
+                    fault = error
+                nursery.cancel_scope.cancel()
+            if fault is not None:
+                raise fault
+            lost = await trio.to_thread.run_sync(self._join, spools, await job.progress())
         if not lost:
             return []
-        reason = self.errors[lost[0]].rstrip(".")
+        reason = str(self._errors[lost[0]]).rstrip(".")
         advice = f"While its data folder exists, see: p2pfleet job show {job.id[:12]}"
-        advice += folder_option(data_dir)
+        advice += folder_option(self._data_dir)
         if not self._states:
             raise UnitFailed(f"no item has a result: {reason}.", advice)
         return [
-            f"{len(lost):,} of {self._count:,} items have no result; the first is item "
+            f"{len(lost):,} of {len(self._errors):,} items have no result; the first is item "
             f"{lost[0]}: {reason}. {advice}"
         ]
 
     async def error_bound(self, job: TrioJob) -> ErrorBound:
-        """Return the bound for the units whose results ``collect`` took from ``job``."""
+        """Return the bound for the items whose results ``collect`` took from ``job``."""
         settled = sum(state == "settled" for state in self._states.values())
         return error_bound_of([JobPart(await job._basis(), settled, len(self._states) - settled)])
 
-    def _take(self, result: UnitResult) -> None:
-        if result.index not in self._places:
-            return
-        rows, offsets = self._places.pop(result.index)
-        if result.state == "failed":
-            self._fail(result.index, rows, result.reason)
-        else:
-            self._states[result.index] = result.state
-            self._store(result, rows, offsets)
-
-    def _fail(self, unit: int, rows: list[int], reason: str) -> None:
-        self._states.pop(unit, None)
-        self.errors |= dict.fromkeys(rows, f"unit {unit} failed: {reason}")
-
-    def _store(self, result: UnitResult, rows: list[int], offsets: list[int]) -> None:
-        outputs = list(result.outputs.values())
-        self._outputs[result.index] = (
-            outputs[0] if len(outputs) == 1 else np.empty(0),
-            rows,
-            offsets,
-        )
-
-    def _arrange(self) -> None:
-        """Move the stored outputs to their rows. Only all of them show which are malformed."""
-        labels = self._task.get("labels")
-        shapes = {unit: output.shape for unit, (output, _, _) in self._outputs.items()}
-        heights = {unit: len(rows) for unit, (_, rows, _) in self._outputs.items()}
-        misfits = task_misfits(shapes, heights, len(labels) if labels else None)
-        if misfits and len(misfits) == len(shapes):
-            unit = min(misfits)
-            raise P2pfleetError(
-                f"the model returned the shape {list(shapes[unit])} for {heights[unit]} items"
-                + (f" and {len(labels)} labels." if labels else "."),
-                "Check that the model and its config.json belong together.",
-            )
-        while self._outputs:
-            unit, (output, rows, offsets) = self._outputs.popitem()
-            if unit in misfits:
-                self._fail(unit, rows, misfits[unit])
+    def _take(self, results: Sequence[UnitResult], spools: OutputSpools) -> None:
+        for result in results:
+            if result.state == "failed":
+                self._reasons[result.index] = result.reason
             else:
-                self._place(output[offsets], rows)
+                self._states[result.index] = result.state
+                spools.add(result.index, result.outputs)
 
-    def _place(self, values: Array, rows: list[int]) -> None:
-        labels = self._task.get("labels")
-        width = self._task["top"] if labels else values.shape[1]
-        if self._values is None:
-            self._values = np.full((self._count, width), np.nan, np.float32)
-            self._classes = np.zeros((self._count, width if labels else 0), np.int64)
-        for at in np.flatnonzero(~np.isfinite(values).all(axis=1)):
-            self.errors[rows[at]] = "the model's output is not a finite number"
-        if labels:
-            self._classes[rows] = best = np.argsort(-values, axis=1, kind="stable")[:, :width]
-            values = np.take_along_axis(values, best, axis=1)
-        self._values[rows] = values
+    def _join(self, spools: OutputSpools, progress: Progress) -> list[int]:
+        """Match the outputs to the rows; return the rows that were sent but have no result."""
+
+        def error_of(item: int) -> str:
+            if item in self._reasons:
+                return failure_text(item, "", self._reasons[item])
+            return f"the job ended early: {progress.reason or f'it is {progress.state}'}"
+
+        raw = replace(self._task, columns=lambda values: {})
+        job = JobInputs(progress.units, (), error_of, self._index, raw, self._reasons)
+        outputs = spools.finish()
+        try:
+            join = Join(outputs, job, stack=False, parquet=False, note=log.info)
+        except Refused as refused:
+            shape = next(iter(outputs.values())).shapes[0].tolist()
+            raise P2pfleetError(
+                f"the model returned the shape {shape}, which does not fit its rows"
+                + (f" and {raw.width} labels." if raw.width else "."),
+                "Check that the model and its config.json belong together.",
+            ) from refused
+        self._states = {item: state for item, state in self._states.items() if join.done[item]}
+        lost: list[int] = []
+        for rows in join.batches():
+            assert rows.numbers[0] == len(self._errors), "every item is in the row index"
+            self._errors += rows.errors
+            answered = rows.numbers[join.done[rows.items]]
+            self._values.append((answered.tolist(), rows.values))
+            for row in () if raw.whole else answered[~np.isfinite(rows.values).all(axis=1)]:
+                self._errors[row] = "the model's output is not a finite number"
+            sent = rows.numbers[rows.items != NONE].tolist()
+            lost += [row for row in sent if self._errors[row] is not None]
+            files = list(rows.inputs) == [FILE] and rows.files[0] is None  # not a table's column
+            for name in rows.inputs.keys() & ({FILE} if files else {PROMPT_TOKENS, CUSTOM_ID}):
+                self._inputs.setdefault(name, []).extend(rows.inputs[name].to_pylist())
+        return lost
+
+    def _input(self, name: str, row: int) -> Any:
+        return self._inputs[name][row] if name in self._inputs else None
 
     def embeddings(self) -> Array:
-        """Return float32 [items, dimensions], with NaN in the rows that have no result."""
-        assert self._values is not None
-        return self._values
+        """Return float32 [rows, dimensions], with NaN in the rows that have no result."""
+        found = np.full((len(self._errors), self._values[0][1].shape[1]), np.nan, np.float32)
+        for rows, values in self._values:
+            found[rows] = values
+        return found
 
     def classifications(self) -> list[Classification]:
-        """Return one result per item."""
-        assert self._values is not None
-        labels, found = self._task["labels"], []
-        for row in range(self._count):
-            file = self._files[row] if self._files else None
-            if row in self.errors:
-                found.append(Classification((), (), self.errors[row], file))
-            else:
-                best = tuple(labels[number] for number in self._classes[row])
-                found.append(Classification(best, tuple(self._values[row].tolist()), None, file))
+        """Return one result per row."""
+        best: dict[int, tuple[Any, Any]] = {}
+        for rows, values in self._values:
+            columns = self._task.columns(values).items()
+            labels = (one for name, one in columns if name.startswith("label"))
+            scores = (np.asarray(one).tolist() for name, one in columns if name.startswith("score"))
+            pairs = zip(zip(*labels, strict=True), zip(*scores, strict=True), strict=True)
+            best.update(zip(rows, pairs, strict=True))
+        found = []
+        for row, error in enumerate(self._errors):
+            top, probabilities = best[row] if error is None else ((), ())
+            found.append(Classification(top, probabilities, error, self._input(FILE, row)))
+        return found
+
+    def completions(self) -> list[Completion]:
+        """Return one result per prompt."""
+        answers: dict[int, tuple[Any, Any, Array]] = {}
+        for rows, values in self._values:
+            columns = self._task.columns(values)
+            triples = zip(columns[ANSWER], columns[FINISH_REASON], values, strict=True)
+            answers.update(zip(rows, triples, strict=True))
+        found = []
+        for row, error in enumerate(self._errors):
+            text, reason, tokens = answers.get(row, (None, None, np.empty(0)))
+            length = self._input(PROMPT_TOKENS, row) or 0
+            name = self._input(CUSTOM_ID, row) if self._task.json_row else None
+            name = None if name is None else str(name)
+            found.append(Completion(text, reason, length, tuple(tokens.tolist()), error, name))
         return found
 
 

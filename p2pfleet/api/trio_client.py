@@ -26,11 +26,10 @@ from p2pfleet.adapters.inputs.bundles import BundleEncoder
 from p2pfleet.adapters.inputs.tables import is_table, write_table_input
 from p2pfleet.api.batching import SubmitBatcher
 from p2pfleet.api.files import Arrays, Files, Model, named
-from p2pfleet.api.generation import Completion, GeneratedRows
 from p2pfleet.api.job import JobWarning, TrioJob
 from p2pfleet.api.link import EmbeddedLink, Link, open_link
 from p2pfleet.api.pending import Outputs, PendingUnit
-from p2pfleet.api.tasks import Classification, Status, TaskRows
+from p2pfleet.api.tasks import Classification, Completion, Status, TaskRows
 from p2pfleet.api.terms import Terms, checked_terms, for_python, in_python
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.jobs.results.error_bound import ErrorBound
@@ -287,7 +286,6 @@ class TrioClient:
         with self._plain():
             task = Generate(column, max_tokens, temperature, top_p, seed, system, raw)
         rows = await self._run_task(task, model, prompts, progress, on_bound, terms)
-        assert isinstance(rows, GeneratedRows)
         return await trio.to_thread.run_sync(rows.completions)
 
     async def _run_task(
@@ -335,8 +333,7 @@ class TrioClient:
                 task_files = await trio.to_thread.run_sync(
                     prepare, task, model, items, folder, progress
                 )
-                kind = GeneratedRows if isinstance(task, Generate) else TaskRows
-                rows = await trio.to_thread.run_sync(kind, task_files.rows)
+                rows = await trio.to_thread.run_sync(TaskRows, task_files.rows, self._files)
                 status.update(f"{task_files.count:,} items read; testing the first unit", now=True)
                 answer = await self._ask_files(
                     "submit", task_files.model, [task_files.inputs], {"resume": True, **terms},
@@ -355,7 +352,7 @@ class TrioClient:
     ) -> tuple[ErrorBound, list[str]]:
         """Wait for a task's job and fill ``rows``; return their bound and any warnings."""
         try:
-            concerns = await rows.collect(job, status, self._files.data_dir)
+            concerns = await rows.collect(job, status)
         finally:
             status.clear()
         bound = await rows.error_bound(job)

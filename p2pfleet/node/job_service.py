@@ -26,7 +26,7 @@ from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.results.items import JobItems
-from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, NAMES_MAX, Answer, Changes, Cursor, Outcomes
+from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, Answer, Changes, Cursor, Outcomes
 from p2pfleet.jobs.results.reader import signed_retry
 from p2pfleet.jobs.results.summary import account_at
 from p2pfleet.jobs.results.writer import RETRY, write_results
@@ -299,26 +299,17 @@ class JobService:
         return await self.outcomes.ended(job, wait_s)
 
     @rpc
-    async def names(self, job: JobId, start: Index, stop: Index) -> list[str]:
-        """Return the names of a range of items, at most ``NAMES_MAX`` of them."""
-        return await self.outcomes.names(job, start, min(stop, start + NAMES_MAX))
-
-    @rpc
-    async def follow(self, job: JobId, seen: str | None = None, wait_s: float = 0) -> View:
+    async def follow(self, job: JobId) -> View:
         """See :meth:`Outcomes.follow`."""
-        return await self.outcomes.follow(job, seen, wait_s)
+        return await self.outcomes.follow(job)
 
     @rpc
-    async def answers(
-        self, job: JobId, units: Annotated[list[int], FEW], outputs: bool = True
-    ) -> list[Answer]:
+    async def answers(self, job: JobId, units: Annotated[list[int], FEW]) -> list[Answer]:
         """See :meth:`Outcomes.answers`."""
-        return await self.outcomes.answers(job, units, outputs)
+        return await self.outcomes.answers(job, units)
 
     @rpc
-    async def results(
-        self, job: JobId, output: str, outputs: bool = True, packed: bool = False
-    ) -> View:
+    async def results(self, job: JobId, output: str, outputs: bool = True) -> View:
         """Write and sign a results folder with what is decided so far; see :func:`write_results`.
 
         Without ``outputs``, only the proofs are written. A retry's results go to ``output/retry``.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, TypeVar
 
@@ -86,6 +87,9 @@ class Dashboard:
             found |= self._jobs.job(member.reader, query.job, query.start, query.end)
         elif running:
             found["jobs"] = self._jobs.jobs(member.reader)
+            # An empty list would claim that a node of another release has no jobs.
+            if query.page == "jobs" and (error := member.reader.entry("jobs", math.inf).error):
+                raise error.with_traceback(None)
         return _json(found)
 
     async def _action(self, request: Request) -> Response:

@@ -55,17 +55,15 @@ class Downloads:
 
 def _write(reader: NodeReader, job: str, kind: str, folder: Path) -> Path:
     from p2pfleet.jobs.report.build import make_page
-    from p2pfleet.jobs.results.single_file import destination, write_results_file
+    from p2pfleet.jobs.results.single_file import JobResults
 
     path = folder.with_suffix(f".{kind}")
-    folder.mkdir()
-    packed = kind not in ("html", "zip")
-    reader.call("results", job=job, output=str(folder), outputs=kind != "html", packed=packed)
+    if kind not in ("html", "zip"):
+        JobResults(reader.call, reader.folder, job).write(path, kind)
+        return path
+    reader.call("results", job=job, output=str(folder), outputs=kind == "zip")
     if kind == "html":
         path.write_bytes(make_page(folder, outputs=False).encode())
-    elif kind == "zip":
-        shutil.make_archive(str(folder), "zip", folder.parent, folder.name)
     else:
-        destination(path, kind)  # names a missing package
-        write_results_file(folder, path, kind, data_dir=reader.folder)
+        shutil.make_archive(str(folder), "zip", folder.parent, folder.name)
     return path

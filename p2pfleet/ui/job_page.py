@@ -73,8 +73,8 @@ class JobPages:
         active = job["state"] == "active"
         version = tuple(job[key] for key in ("state", "votes", "certified", "settled", "failed"))
 
-        def slowly(method: str, every_s: float, at_most_s: float, **params: Any) -> Any:
-            fetch = partial(reader.call, method, job=job["id"], **params)
+        def slowly(method: str, every_s: float, at_most_s: float) -> Any:
+            fetch = partial(reader.call, method, job=job["id"])
             key = (method, job["id"])
             return reader.in_background(key, fetch, every_s if active else 0, version, at_most_s)
 
@@ -82,7 +82,7 @@ class JobPages:
         batch = job.get("batch") or 1
         if job["own"]:
             every_s = max(LIVE_S, job["units"] / min(batch, MAP_BATCH_GAIN) / MAP_UNITS_PER_S)
-            followed = slowly("follow", every_s, 2, wait_s=0).value
+            followed = slowly("follow", every_s, 2).value
             reputation = reader.read("reputation", 5)
         # Last, because it keeps the node busy.
         account = slowly("account", max(2, job["done"] / batch / ACCOUNT_UNITS_PER_S), 0.05)

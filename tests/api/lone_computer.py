@@ -23,7 +23,8 @@ from p2pfleet.core.model.ids import NetworkId, PeerId, cid_from_sha256, cid_of, 
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.tables import options_of
 from p2pfleet.jobs.results.batches import Batching, failures_among, items_in
-from p2pfleet.jobs.results.outcomes import LETTERS, Answer, Changes
+from p2pfleet.jobs.results.items import LETTERS
+from p2pfleet.jobs.results.outcomes import Answer, Changes
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate
 from p2pfleet.jobs.submit.packing import read_input
 from p2pfleet.jobs.submit.prepare import PreparedJob, prepare, read_signature
@@ -184,13 +185,9 @@ class LoneComputer:
     async def _job(self, job: str) -> Any:
         return self._view(job)
 
-    async def _follow(self, job: str, seen: str, wait_s: float) -> Any:
+    async def _follow(self, job: str) -> Any:
         found = self.jobs[job]
-        with trio.move_on_after(wait_s):
-            async with self._changed:
-                while found.letters == seen and found.state == "active":
-                    await self._changed.wait()
-        return {"job": self._view(job), "letters": found.letters}
+        return {"job": self._view(job), "batching": found.batching, "letters": found.letters}
 
     async def _changes(self, job: str, cursor: Any, wait_s: float, again: list[int]) -> Any:
         found, start = self.jobs[job], 0 if cursor is None else cursor[1]
@@ -208,10 +205,7 @@ class LoneComputer:
                     await self._changed.wait()
         return self._view(job)
 
-    async def _names(self, job: str, start: int, stop: int) -> Any:
-        return []
-
-    async def _answers(self, job: str, units: list[int], outputs: bool) -> Any:
+    async def _answers(self, job: str, units: list[int]) -> Any:
         return []  # nobody votes here, so there are no certificates
 
     def _located(self, job: str, units: list[int]) -> list[Answer]:

@@ -1,6 +1,6 @@
 """Write joined results as named arrays, in an ``.npz`` or ``.safetensors`` file.
 
-An output ``y`` has rows only for finished units, and ``y.unit`` gives the unit of each. If its rows
+An output ``y`` has rows only for finished items, and ``y.unit`` gives the item of each. If its rows
 differ in shape, ``y`` is flat: row ``i`` is ``y[offsets[i]:offsets[i + 1]].reshape(shape[i])``,
 with the arrays ``y.offsets`` and ``y.shape``.
 
@@ -178,9 +178,9 @@ class _Arrays:
         if join.job.row_index is not None:
             self._read_rows()
         if self._text and join.job.names and not join.by_input_row:
-            units = range(join.units)
-            self._texts(self._own, f"{UNIT}.{FILE}", map(join.job.name_of, units))
-            errors = (None if join.done[u] else printable(join.job.error_of(u)) for u in units)
+            items = range(join.items)
+            self._texts(self._own, f"{UNIT}.{FILE}", map(join.job.name_of, items))
+            errors = (None if join.done[u] else printable(join.job.error_of(u)) for u in items)
             self._texts(self._own, f"{UNIT}.{ERROR}", errors)
         names = Names(join.results, join.note)
         arrays: dict[str, _Stored] = {}
@@ -196,7 +196,7 @@ class _Arrays:
 
         for name in join.results:
             if name not in self._results:
-                put(name, _by_unit(join.outputs[name], join.stack))
+                put(name, _by_item(join.outputs[name], join.stack))
             elif join.task is None:
                 put(name, {**self._results[name].parts(), f".{UNIT}": self._own[UNIT].parts()[""]})
             else:
@@ -219,9 +219,9 @@ class _Arrays:
                 self._add_inputs(rows, np.ones_like(failed), "")
                 continue
             if join.by_input_row:
-                good = join.done[rows.units]
+                good = join.done[rows.items]
                 self._add_results(rows)
-                self._numbers(self._own, UNIT, rows.units[good])
+                self._numbers(self._own, UNIT, rows.items[good])
                 self._numbers(self._own, ROW, rows.numbers[good])
                 self._add_inputs(rows, good, "")
             if self._text:
@@ -295,8 +295,8 @@ class _Arrays:
         columns[name].add(texts)
 
 
-def _by_unit(output: SpooledOutput, stack: bool) -> _Parts:
-    """Return the arrays of an output whose rows are in the order of the units."""
+def _by_item(output: SpooledOutput, stack: bool) -> _Parts:
+    """Return the arrays of an output whose rows are in the order of the items."""
     heights, shapes = output.heights(stack), output.row_shapes(stack)
     sizes = shapes.prod(axis=1)
     count, row = int(heights.sum()), output.row_shape(stack)
@@ -305,9 +305,9 @@ def _by_unit(output: SpooledOutput, stack: bool) -> _Parts:
         pieces = (values[at].astype(_INT).tobytes() for at, _ in expand(heights, _PIECE_ROWS))
         return _Stored(_INT, (count, *values.shape[1:]), pieces)
 
-    units = {f".{UNIT}": per_row(output.units)}
+    items = {f".{UNIT}": per_row(output.items)}
     if row is not None:
-        return {"": _Stored(output.dtype, (count, *row), output.pieces()), **units}
+        return {"": _Stored(output.dtype, (count, *row), output.pieces()), **items}
     starts = (heights * sizes).cumsum() - heights * sizes
     ends = (
         (starts[at] + (within + 1) * sizes[at]).astype(_INT).tobytes()
@@ -317,5 +317,5 @@ def _by_unit(output: SpooledOutput, stack: bool) -> _Parts:
         "": _Stored(output.dtype, (int((heights * sizes).sum()),), output.pieces()),
         ".offsets": _Stored(_INT, (count + 1,), chain([bytes(_INT.itemsize)], ends)),
         ".shape": per_row(shapes),
-        **units,
+        **items,
     }

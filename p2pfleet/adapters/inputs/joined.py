@@ -1,4 +1,4 @@
-"""Write the outputs of many units to one file, joined to the inputs that they belong to.
+"""Write the outputs of many items to one file, joined to the inputs that they belong to.
 
 ``output_spool`` holds the outputs, ``result_rows`` decides the rows and columns, and
 ``table_writers`` and ``array_writers`` encode them.
@@ -8,46 +8,52 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO, TYPE_CHECKING, NamedTuple
 
 from p2pfleet.adapters.inputs.array_writers import write_npz, write_tensors
-from p2pfleet.adapters.inputs.output_spool import SpooledOutput
+from p2pfleet.adapters.inputs.bundles import Array
+from p2pfleet.adapters.inputs.output_spool import OutputSpools
 from p2pfleet.adapters.inputs.reading import Refused
 from p2pfleet.adapters.inputs.result_rows import JobInputs, Join
 from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.core.wire.tensors import decode_bundle
 from p2pfleet.extras import require
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
 ARRAY_FORMATS = ("npz", "safetensors")
-FORMATS = (*ARRAY_FORMATS, "parquet", "csv", "tsv", "jsonl")
+
+Finished = Iterable[tuple[int, Mapping[str, Array]]]
+"""The number and the outputs of each finished item, in any order."""
+
+
+class Written(NamedTuple):
+    """How many ``items`` a file has results of; for a table, its ``rows`` and the failed ones."""
+
+    items: int
+    rows: tuple[int, int] | None
 
 
 def write_joined(
     path: Path,
     form: str,
-    units: Iterable[tuple[int, bytes]],
+    items: Finished,
     stack: bool,
     job: JobInputs | None = None,
     note: Callable[[str], None] = lambda text: None,
-) -> int:
+) -> Written:
     """Write the results of a job to one file, which replaces an earlier one atomically.
 
     Args:
         path: The file to write.
-        form: One of :data:`FORMATS`.
-        units: The number and canonical output bundle of each finished unit, in ascending order.
-        stack: Store each unit's outputs as one row instead of concatenating them.
+        form: The file's format, named by its suffix.
+        items: The finished items.
+        stack: Store each item's outputs as one row instead of concatenating them.
         job: The job's inputs and failures, if they are known.
         note: Receives remarks for the user, such as a renamed column.
-
-    Returns:
-        The number of finished units.
 
     Raises:
         P2pfleetError: The file cannot be written, or there is nothing to write.
@@ -55,7 +61,7 @@ def write_joined(
     if form not in ARRAY_FORMATS:
         require("pyarrow", f"writing {path.name}")
     part = path.with_name(f".{path.name[:48]}.{secrets.token_hex(8)}.part")
-    with _joining(str(path), path.parent, units, job, stack, form == "parquet", note) as join:
+    with _joining(str(path), path.parent, items, job, stack, form == "parquet", note) as join:
         if not join.outputs and not join.by_input_row and (form in ARRAY_FORMATS or not join.count):
             raise P2pfleetError(
                 "No unit has a final answer, so there is nothing to write.",
@@ -69,12 +75,12 @@ def write_joined(
             part.replace(path)
         finally:
             part.unlink(missing_ok=True)
-        return int(join.done.sum())
+        return Written(int(join.done.sum()), join.row_counts())
 
 
 def joined_table(
     scratch: Path,
-    units: Iterable[tuple[int, bytes]],
+    items: Finished,
     job: JobInputs,
     note: Callable[[str], None] = lambda text: None,
 ) -> pa.Table:
@@ -82,7 +88,7 @@ def joined_table(
     require("pyarrow", "a table of results")
     from p2pfleet.adapters.inputs.table_writers import arrow_table
 
-    with _joining("The table of results", scratch, units, job, False, False, note) as join:
+    with _joining("The table of results", scratch, items, job, False, False, note) as join:
         return arrow_table(join)
 
 
@@ -90,7 +96,7 @@ def joined_table(
 def _joining(
     subject: str,
     scratch: Path,
-    units: Iterable[tuple[int, bytes]],
+    items: Finished,
     job: JobInputs | None,
     stack: bool,
     parquet: bool,
@@ -98,23 +104,10 @@ def _joining(
 ) -> Iterator[Join]:
     """Spool the outputs, and explain errors that occur in the block."""
     try:
-        with ExitStack() as spools:
-            outputs: dict[str, SpooledOutput] = {}
-            for count, (unit, bundle) in enumerate(units):
-                tensors = decode_bundle(bundle, len(bundle))
-                for tensor in () if count else tensors:
-                    output = SpooledOutput(scratch, tensor.dtype)
-                    outputs[tensor.name] = spools.enter_context(closing(output))
-                if {tensor.name for tensor in tensors} != outputs.keys():
-                    raise Refused(
-                        f"cannot hold unit {unit}: its outputs have other names than the first's",
-                        "Fetch a folder instead, with one file per unit: --output DIR",
-                    )
-                for tensor in tensors:
-                    outputs[tensor.name].add(unit, tensor)
-            for output in outputs.values():
-                output.finish()
-            yield Join(outputs, job or JobInputs(), stack=stack, parquet=parquet, note=note)
+        with closing(OutputSpools(scratch)) as spools:
+            for item, outputs in items:
+                spools.add(item, outputs)
+            yield Join(spools.finish(), job or JobInputs(), stack=stack, parquet=parquet, note=note)
     except Refused as refused:
         raise usage_error(f"{subject} {refused.clause}.", refused.advice) from refused
     except OSError as error:

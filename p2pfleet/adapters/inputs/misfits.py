@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfleet.core.errors import option
+
 MALFORMED = "malformed output"
 """The kind of failure of an item that settled with an output that the model cannot have given."""
 
@@ -62,6 +64,6 @@ def row_misfits(
         return {}
     return {
         int(units[at]): f"{MALFORMED}: unlike in other units, {name!r} has {heights[at]} rows for "
-        f"{rows[at]} input rows; --stack or a results folder keeps it"
+        f"{rows[at]} input rows; {option('stack', True)} or a results folder keeps it"
         for at in np.flatnonzero(odd)
     }

@@ -36,6 +36,7 @@ from p2pfleet.core.wire.tensors import (
     decode_bundle,
     encode_bundle,
 )
+from p2pfleet.durable_file import sync_folder
 
 _DESCRIPTORS = {
     name: f"{'|' if size == 1 else '<'}{'b' if name == 'bool' else name[0]}{size}"
@@ -90,8 +91,8 @@ def write_outputs(directory: Path, unit: int, bundle: bytes) -> Path:
     try:
         if not path.parent.is_dir():
             path.parent.mkdir(parents=True, exist_ok=True)
-            _sync_folder(directory.absolute().parent)
-            _sync_folder(directory)
+            sync_folder(directory.absolute().parent)
+            sync_folder(directory)
         try:
             with part.open("xb") as stream:
                 for piece in _file_pieces(tensors):
@@ -102,7 +103,7 @@ def write_outputs(directory: Path, unit: int, bundle: bytes) -> Path:
         except BaseException:
             part.unlink(missing_ok=True)
             raise
-        _sync_folder(path.parent)
+        sync_folder(path.parent)
     except OSError as error:
         raise _unwritable(path, error) from error
     return path
@@ -240,14 +241,6 @@ def _sync_disk(folder: Path) -> None:
     try:
         if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    finally:
-        os.close(descriptor)
-
-
-def _sync_folder(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
     finally:
         os.close(descriptor)
 

@@ -1,42 +1,39 @@
 """Join a job's outputs to its inputs, as a stream of rows in input order.
 
 A row of an input table is one row of the results. An output that has one row for each row of its
-unit is split among them; any other output is stored whole in the unit's first row. If no output can
-be split and units have several rows, the results have the outputs' rows and none of the input's
-columns. So do the units of array files. A unit without a result still has a row, with its error.
+item is split among them; any other output is stored whole in the item's first row. If no output can
+be split and items have several rows, the results have the outputs' rows and none of the input's
+columns. So do the items of array files. An item without a result still has a row, with its error.
+
+Files and messages call an item a unit, as the commands do.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from p2pfleet.adapters.inputs.answer_text import (
-    ANSWER,
-    COMPLETION_TOKENS,
-    FINISH_REASON,
-    AnswerDecoder,
-)
-from p2pfleet.adapters.inputs.misfits import MALFORMED, row_misfits, task_misfits
+from p2pfleet.adapters.inputs.bundles import Array
+from p2pfleet.adapters.inputs.misfits import row_misfits, task_misfits
 from p2pfleet.adapters.inputs.output_spool import Cells, Integers, Mask, SpooledOutput
 from p2pfleet.adapters.inputs.reading import Refused
-from p2pfleet.adapters.inputs.row_index import IndexedRows, printable, read_row_index
+from p2pfleet.adapters.inputs.row_index import IndexedRows, TaskResults, printable, read_row_index
+from p2pfleet.core.errors import option
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
 UNIT, FILE, ERROR = "unit", "file", "error"
 NONE = -1
-"""In place of a unit, an offset or a row number that a row does not have."""
+"""In place of an item, an offset or a row number that a row does not have."""
 
 _BATCH_ROWS = 16_384
 _BATCH_BYTES = 4 * 2**20
 _FLOAT = np.dtype("<f4")
-_TASK_OUTPUTS = {"embed": "embedding", "classify": "scores", "generate": "tokens"}
 
 Texts = list[str | None]
 
@@ -46,23 +43,25 @@ class JobInputs:
     """What is known of a job besides its outputs.
 
     Attributes:
-        units: The number of units.
-        names: The units' names; empty if they are not known.
-        error_of: Why a unit has no output.
-        reject: Told of each unit whose output does not fit its rows, and why, before ``error_of``
-            is asked about it.
+        items: The number of items.
+        names: The items' names; empty if they are not known.
+        error_of: Why an item has no output.
         row_index: The job's row index, if its input was a table.
+        task: How the task that the row index names turns outputs into columns.
+        rejected: Receives each item whose output does not fit its rows, and why, before
+            ``error_of`` is asked about it.
     """
 
-    units: int = 0
+    items: int = 0
     names: Sequence[str] = ()
     error_of: Callable[[int], str] = "unit {} has no result".format
     row_index: Path | None = None
-    reject: Callable[[int, str], None] = lambda unit, reason: None
+    task: TaskResults | None = None
+    rejected: dict[int, str] = field(default_factory=dict)
 
-    def name_of(self, unit: int) -> str | None:
-        """Return the name of ``unit``, if it is known."""
-        return printable(self.names[unit]) if 0 <= unit < len(self.names) else None
+    def name_of(self, item: int) -> str | None:
+        """Return the name of ``item``, if it is known."""
+        return printable(self.names[item]) if 0 <= item < len(self.names) else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,14 +83,18 @@ class InputColumn:
 
 @dataclass(frozen=True, slots=True)
 class Rows:
-    """A batch of rows. ``numbers`` count the rows of all input tables, from 0."""
+    """A batch of rows. ``numbers`` count the rows of all input tables, from 0.
 
-    units: Integers
+    ``values`` are what a task made its ``results`` from, for the rows that have a result.
+    """
+
+    items: Integers
     numbers: Integers
     files: Texts
     errors: Texts
     inputs: Mapping[str, pa.Array]
     results: Mapping[str, Cells | Texts]
+    values: Any = None
 
 
 class Names:
@@ -128,17 +131,16 @@ class Join:
     """Plans the rows and columns of a job's results, and then reads them.
 
     Args:
-        outputs: The finished units' outputs by name.
+        outputs: The finished items' outputs by name.
         job: The job's inputs and failures.
-        stack: Store each unit's outputs whole, in one row.
+        stack: Store each item's outputs whole, in one row.
         parquet: The results go to a Parquet file.
         note: Receives remarks for the user.
 
     Attributes:
-        task: The task of the row index, if any.
         inputs: The input's columns that are carried over.
         results: The columns of results.
-        whole: The outputs that are stored whole in the first row of their unit.
+        whole: The outputs that are stored whole in the first row of their item.
         by_input_row: Each row of an input table is exactly one row of the results.
         named: Rows need the name of their file to be told apart.
         gaps: Some cell of ``results`` is empty.
@@ -158,17 +160,18 @@ class Join:
         note: Callable[[str], None],
     ) -> None:
         self.outputs, self.job, self.stack, self.note = outputs, job, stack, note
-        self.task = cast("Mapping[str, Any] | None", None)  # set by _survey
+        self.task = job.task
         self.inputs: dict[str, InputColumn] = {}
-        self._finished = next(iter(outputs.values())).units if outputs else np.zeros(0, np.int64)
-        self.units = max(job.units, int(self._finished.max(initial=NONE)) + 1)
-        # Arrays by unit have one more element, which NONE indexes.
-        self.done: Mask = np.zeros(self.units + 1, bool)
+        self._finished = next(iter(outputs.values())).items if outputs else np.zeros(0, np.int64)
+        self.items = max(job.items, int(self._finished.max(initial=NONE)) + 1)
+        # Arrays by item have one more element, which NONE indexes.
+        self.done: Mask = np.zeros(self.items + 1, bool)
         self.done[self._finished] = True
-        self._input_rows: Integers = np.zeros(self.units + 1, np.int64)
-        self._heights: Integers = np.ones(self.units + 1, np.int64)
+        self._input_rows: Integers = np.zeros(self.items + 1, np.int64)
+        self._sent: Integers = np.zeros(self.items + 1, np.int64)
+        self._heights: Integers = np.ones(self.items + 1, np.int64)
         self._sources: list[str] = []
-        self._first_units: list[int] = []
+        self._first_items: list[int] = []
         self._unsent = 0
         for batch in self._index():
             self._survey(batch)
@@ -200,24 +203,29 @@ class Join:
             or (self._attributed and not self._heights.all())
         )
 
+    def row_counts(self) -> tuple[int, int] | None:
+        """Count the rows of the input tables, if there are any, and those without a result."""
+        rows = int(self._sent.sum()) + self._unsent
+        return (rows, rows - int(self._sent[self.done].sum())) if self._sources else None
+
     # ---- planning ----------------------------------------------------------------------------
 
     def _index(self) -> Iterator[IndexedRows]:
         return iter(()) if self.job.row_index is None else read_row_index(self.job.row_index)
 
     def _survey(self, batch: IndexedRows) -> None:
-        units, offsets = _places(batch)
-        sent = units != NONE
-        if units.max() >= self.units:
-            raise self._misfit(f"it names unit {units.max()} of {self.units}")
-        np.maximum.at(self._input_rows, units[sent], offsets[sent] + 1)
+        items, offsets = _places(batch)
+        sent = items != NONE
+        if items.max() >= self.items:
+            raise self._misfit(f"it names unit {items.max()} of {self.items}")
+        np.maximum.at(self._input_rows, items[sent], offsets[sent] + 1)
+        np.add.at(self._sent, items[sent], 1)
         self._unsent += int((~sent).sum())
-        self.task = batch.task
         if self._sources[-1:] != [batch.source]:
             self._sources.append(batch.source)
-            self._first_units.append(NONE)
-        if self._first_units[-1] == NONE and sent.any():
-            self._first_units[-1] = int(units[sent].min())
+            self._first_items.append(NONE)
+        if self._first_items[-1] == NONE and sent.any():
+            self._first_items[-1] = int(items[sent].min())
         for name, array in _by_name(batch.columns).items():
             column = self.inputs.setdefault(name, InputColumn())
             column.values += len(array) - array.null_count
@@ -225,38 +233,28 @@ class Join:
                 column.types.append(array.type)
 
     def _misfits(self) -> dict[int, str]:
-        """Return why the outputs of some units do not fit their input rows."""
+        """Return why the outputs of some items do not fit their input rows."""
         rows = self._input_rows[self._finished]
         if self.task is None:
             found: dict[int, str] = {}
             for name, one in () if self.stack else self.outputs.items():
                 found |= row_misfits(name, self._finished, one.heights(), rows)
             return found
-        output = self.outputs.get(_TASK_OUTPUTS[self.task["kind"]])
-        if self.task["kind"] == "generate":
-            self._decoder = AnswerDecoder(self.task)
-            return {} if output is None else dict(self._undecodable(output))
+        output = self.outputs.get(self.task.output)
         if output is None:
             return {}
+        if (fault := self.task.fault) is not None:
+            return {item: why for item, value in output.values() if (why := fault(value))}
         wanted = dict(zip(self._finished.tolist(), rows.tolist(), strict=True))
-        found = task_misfits(output.own_shapes(), wanted, len(self.task.get("labels", ())) or None)
+        found = task_misfits(output.own_shapes(), wanted, self.task.width)
         return found if len(found) < len(wanted) else {}  # or else the row index is at fault
 
-    def _undecodable(self, output: SpooledOutput) -> Iterator[tuple[int, str]]:
-        for unit, shape in output.own_shapes().items():
-            cells = output.read(np.array([unit]), np.zeros(1, np.int64), np.ones(1, bool), True)
-            if len(shape) != 1:
-                yield unit, f"{MALFORMED}: the answer has the shape {shape}"
-            elif fault := self._decoder.fault(cells.elements.tolist()):
-                yield unit, fault
-
     def _reject(self, reasons: Mapping[int, str]) -> None:
-        """Treat these finished units as failed."""
+        """Treat these finished items as failed."""
         if not reasons:
             return
-        for unit, reason in reasons.items():
-            self.done[unit] = False
-            self.job.reject(unit, reason)
+        self.done[list(reasons)] = False
+        self.job.rejected.update(reasons)
         kept = self.done[self._finished]
         self._finished = self._finished[kept]
         if not kept.any():
@@ -283,11 +281,13 @@ class Join:
         elif self._sources:
             self.by_input_row, self._attributed = False, bool(single)
             if not single:
-                reason = "--stack gives" if self.stack else "the model does not give"
+                reason = (
+                    f"{option('stack', True)} gives" if self.stack else "the model does not give"
+                )
                 amount = "one row per unit" if self.stack else "one output row per input row"
                 self.note(
                     f"The input's columns are left out, because {reason} {amount}. A job that is "
-                    "submitted with --split 0:1 keeps them."
+                    f"submitted with {option('split', '0:1')} keeps them."
                 )
         if lead is not None:
             self._heights[self._finished] = lead
@@ -309,35 +309,30 @@ class Join:
             one.row_shape(False) is not None for one in self.outputs.values()
         )
 
-    def _plan_task(self, task: Mapping[str, Any]) -> dict[str, ResultColumn]:
+    def _plan_task(self, task: TaskResults) -> dict[str, ResultColumn]:
         if self.stack:
             raise Refused(
-                f"cannot be stacked: the results of {task['kind']} have one row per input row",
-                "Leave out --stack.",
+                "cannot be stacked: these results have one row per input row",
+                f"Leave out {option('stack', True)}.",
             )
-        name = _TASK_OUTPUTS[task["kind"]]
-        output = self.outputs.get(name)
-        if task["kind"] == "generate":
-            if self.outputs and (output is None or output.row_shape(False) != ()):
-                raise self._misfit(f"the job has no output {name!r} of the expected shape")
-            text, count = ResultColumn(None), ResultColumn(np.dtype("<i8"))
-            return {ANSWER: text, FINISH_REASON: text, COMPLETION_TOKENS: count}
-        if self.outputs and (
-            output is None
-            or len(output.row_shape(False) or ()) != 1
-            or (output.heights() < self._input_rows[self._finished]).any()
-            or ("labels" in task and output.row_shape(False) != (len(task["labels"]),))
-        ):
-            raise self._misfit(f"the job has no output {name!r} of the expected shape")
-        if task["kind"] == "embed":
-            shape = (0,) if output is None else output.row_shape(False)
-            return {name: ResultColumn(_FLOAT, 1, shape)}
-        columns = {}
-        for place in range(1, task.get("top", 1) + 1):
-            suffix = f"_{place}" if place > 1 else ""
-            columns[f"label{suffix}"] = ResultColumn(None)
-            columns[f"score{suffix}"] = ResultColumn(_FLOAT)
-        return columns
+        if self.outputs and not self._fits(task):
+            raise self._misfit(f"the job has no output {task.output!r} of the expected shape")
+        nothing = np.zeros(0, np.int64)
+        return {
+            name: ResultColumn(None)
+            if isinstance(column, list)
+            else ResultColumn(column.dtype, column.ndim - 1, column.shape[1:])
+            for name, column in task.columns(self._values(task, nothing, nothing)).items()
+        }
+
+    def _fits(self, task: TaskResults) -> bool:
+        output = self.outputs.get(task.output)
+        if output is None or (shape := output.row_shape(False)) is None:
+            return False
+        if task.whole:
+            return shape == ()
+        tall = (output.heights() >= self._input_rows[self._finished]).all()
+        return bool(tall) and len(shape) == 1 and task.width in (None, shape[0])
 
     def _misfit(self, clause: str) -> Refused:
         return Refused(
@@ -355,38 +350,38 @@ class Join:
         )
         limit = min(_BATCH_ROWS, max(1, _BATCH_BYTES // max(1, widest)))
         loose, number = self._loose, 0
-        first_units = iter(self._first_units)
+        first_items = iter(self._first_items)
         source = None
         for batch in self._index():
             if batch.source != source:
                 source = batch.source
-                before, loose = np.split(loose, [np.searchsorted(loose, next(first_units))])
+                before, loose = np.split(loose, [np.searchsorted(loose, next(first_items))])
                 yield from self._array_rows(before, limit)
             yield from self._table_rows(batch, number, limit)
             number += len(batch.units)
         yield from self._array_rows(loose, limit)
 
-    def _array_rows(self, units: Integers, limit: int) -> Iterator[Rows]:
-        for at, offsets in expand(self._heights[units], limit):
-            some = units[at]
+    def _array_rows(self, items: Integers, limit: int) -> Iterator[Rows]:
+        for at, offsets in expand(self._heights[items], limit):
+            some = items[at]
             yield Rows(
                 some,
                 np.full(len(some), NONE),
                 self._names(some),
                 self._errors(some, [None] * len(some)),
                 {},
-                self._results(some, offsets),
+                *self._results(some, offsets),
             )
 
     def _table_rows(self, batch: IndexedRows, number: int, limit: int) -> Iterator[Rows]:
-        units, offsets = _places(batch)
+        items, offsets = _places(batch)
         columns = _by_name(batch.columns) if self.inputs else {}
-        repeats = np.ones(len(units), np.int64)
+        repeats = np.ones(len(items), np.int64)
         if not self.by_input_row:
-            heights = np.maximum(self._heights[units], int(self._attributed))
-            repeats = np.where((offsets == 0) | (units == NONE), heights, 0)
+            heights = np.maximum(self._heights[items], int(self._attributed))
+            repeats = np.where((offsets == 0) | (items == NONE), heights, 0)
         for at, within in expand(repeats, limit):
-            some = units[at]
+            some = items[at]
             if self.by_input_row:
                 inputs = {name: one.slice(at[0], len(at)) for name, one in columns.items()}
                 places = offsets[at]
@@ -397,53 +392,49 @@ class Join:
             if not self._attributed:
                 files = [name or batch.source or None for name in self._names(some)]
             errors = self._errors(some, batch.errors.take(at).to_pylist())
-            yield Rows(some, number + at, files, errors, inputs, self._results(some, places))
+            yield Rows(some, number + at, files, errors, inputs, *self._results(some, places))
 
-    def _names(self, units: Integers) -> Texts:
-        names = {unit: self.job.name_of(unit) for unit in np.unique(units).tolist()}
-        return [names[unit] for unit in units.tolist()]
+    def _names(self, items: Integers) -> Texts:
+        names = {item: self.job.name_of(item) for item in np.unique(items).tolist()}
+        return [names[item] for item in items.tolist()]
 
-    def _errors(self, units: Integers, errors: Texts) -> Texts:
-        for row in np.flatnonzero(~self.done[units]).tolist():
-            if units[row] == NONE:
+    def _errors(self, items: Integers, errors: Texts) -> Texts:
+        for row in np.flatnonzero(~self.done[items]).tolist():
+            if items[row] == NONE:
                 errors[row] = errors[row] or "this row was not sent"
             else:
-                errors[row] = printable(self.job.error_of(int(units[row])))
+                errors[row] = printable(self.job.error_of(int(items[row])))
         return errors
 
-    def _results(self, units: Integers, offsets: Integers) -> dict[str, Cells | Texts]:
-        present = self.done[units] & (offsets != NONE)
+    def _results(self, items: Integers, offsets: Integers) -> tuple[dict[str, Cells | Texts], Any]:
+        """Return the ``results`` and ``values`` of some :class:`Rows`."""
+        present = self.done[items] & (offsets != NONE)
+        results: dict[str, Cells | Texts] = {}
         if self.task is None:
-            return {
-                name: one.read(units, offsets, present & (offsets == 0), True)
-                if name in self.whole
-                else one.read(units, offsets, present, False)
-                for name, one in self.outputs.items()
-            }
-        name = _TASK_OUTPUTS[self.task["kind"]]
-        if self.task["kind"] == "generate":
-            return self._answers(name, units, present)
-        if self.outputs:
-            cells = self.outputs[name].read(units, offsets, present, False)
-            cells = replace(cells, elements=cells.elements.astype(_FLOAT, copy=False))
-        else:
-            cells = Cells(present, np.zeros((0, 1), np.int64), np.zeros(0, _FLOAT))
-        if self.task["kind"] == "embed":
-            return {name: cells}
-        best = _best(cells, self.task["labels"], len(self.results) // 2)
-        return dict(zip(self.results, best, strict=True))
+            for name, one in self.outputs.items():
+                whole = name in self.whole
+                wanted = present & (offsets == 0) if whole else present
+                results[name] = one.read(items, offsets, wanted, whole)
+            return results, None
+        values = self._values(self.task, items[present], offsets[present])
+        for name, column in self.task.columns(values).items():
+            if isinstance(column, list):
+                texts = iter(column)
+                results[name] = [next(texts) if one else None for one in present.tolist()]
+            else:
+                shapes = np.tile(np.array(column.shape[1:], np.int64), (len(column), 1))
+                results[name] = Cells(present, shapes, column.ravel())
+        return results, values
 
-    def _answers(self, name: str, units: Integers, present: Mask) -> dict[str, Cells | Texts]:
-        texts: Texts = [None] * len(units)
-        reasons, counts = texts.copy(), np.zeros(0, np.int64)
-        if present.any():
-            cells = self.outputs[name].read(units, np.zeros_like(units), present, True)
-            counts = cells.shapes[:, 0]
-            answers = np.split(cells.elements, counts.cumsum()[:-1])
-            for row, tokens in zip(np.flatnonzero(present).tolist(), answers, strict=True):
-                texts[row], reasons[row] = self._decoder.decode(tokens.tolist())
-        counted = Cells(present, np.zeros((len(counts), 0), np.int64), counts)
-        return {ANSWER: texts, FINISH_REASON: reasons, COMPLETION_TOKENS: counted}
+    def _values(self, task: TaskResults, items: Integers, offsets: Integers) -> Array | list[Array]:
+        """Read the rows of finished items in the form that ``task.columns`` takes."""
+        output = self.outputs.get(task.output)
+        if output is None:
+            return [] if task.whole else np.zeros((0, task.width or 0), _FLOAT)
+        cells = output.read(items, offsets, np.ones(len(items), bool), task.whole)
+        if task.whole:
+            return np.split(cells.elements, cells.shapes[:, 0].cumsum())[:-1]
+        return cells.elements.astype(_FLOAT, copy=False).reshape(len(items), output.shapes[0, 1])
 
 
 def expand(repeats: Integers, limit: int) -> Iterator[tuple[Integers, Integers]]:
@@ -454,22 +445,6 @@ def expand(repeats: Integers, limit: int) -> Iterator[tuple[Integers, Integers]]
         rows = np.arange(start, min(start + limit, total))
         at = np.searchsorted(ends, rows, side="right")
         yield at, np.asarray(rows - (ends[at] - repeats[at]), np.int64)
-
-
-def _best(cells: Cells, labels: Sequence[str], top: int) -> Iterator[Cells | Texts]:
-    """Yield the label and the score of the best class, then of the second best, and so on."""
-    scores = cells.elements.reshape(-1, len(labels))
-    order = np.argsort(-scores, axis=1, kind="stable")
-    rows = np.flatnonzero(cells.present)
-    for place in range(top):
-        classes = order[:, place]
-        score = scores[np.arange(len(scores)), classes]
-        texts: Texts = [None] * len(cells.present)
-        ranked = ~np.isnan(score)
-        for row, index in zip(rows[ranked].tolist(), classes[ranked].tolist(), strict=True):
-            texts[row] = printable(labels[index])
-        yield texts
-        yield Cells(cells.present, cells.shapes[:, :0], score)
 
 
 def _column(output: SpooledOutput, whole: bool = False) -> ResultColumn:

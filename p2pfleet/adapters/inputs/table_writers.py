@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import csv
 import io
+import json
 from collections.abc import Iterator
 from math import prod
 from typing import IO
@@ -13,7 +14,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from p2pfleet.adapters.inputs.answer_text import write_batch_line
 from p2pfleet.adapters.inputs.cell_text import json_objects, plain_text, spreadsheet_text
 from p2pfleet.adapters.inputs.output_spool import Cells
 from p2pfleet.adapters.inputs.result_rows import (
@@ -59,11 +59,11 @@ class _Table:
                     _array(cells, kind) if isinstance(cells, Cells) else pa.array(cells, kind)
                 )
             if self._unit is not None:
-                found[self._unit] = pa.array(rows.units, mask=rows.units == NONE)
+                found[self._unit] = pa.array(rows.items, mask=rows.items == NONE)
             if self._file is not None:
                 found[self._file] = pa.array(rows.files, pa.string())
             found[self._error] = pa.array(rows.errors, pa.string())
-            yield [found.get(name, pa.nulls(len(rows.units))) for name in self.schema.names]
+            yield [found.get(name, pa.nulls(len(rows.items))) for name in self.schema.names]
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Read batches that all have :attr:`schema`."""
@@ -95,13 +95,14 @@ def write_parquet(stream: IO[bytes], join: Join) -> None:
 
 
 def write_jsonl(stream: IO[bytes], join: Join) -> None:
-    """Write one JSON object a line; for an OpenAI batch file, the matching output."""
+    """Write one JSON object a line: each row, or what the task makes of it."""
     table = _Table(join)
-    if join.task and join.task.get("batch_file") and join.job.row_index:
+    if join.task and join.task.json_row and join.job.row_index:
         published = int(join.job.row_index.stat().st_mtime)
         rows = (row for batch in table.batches() for row in batch.to_pylist())
         for number, row in enumerate(rows):
-            write_batch_line(stream, number, row, join.task["model"], published)
+            line = json.dumps(join.task.json_row(number, row, published), default=str)
+            stream.write(f"{line}\n".encode())
         return
     for columns in table.columns():
         lines = json_objects(table.schema.names, columns).cast(pa.binary()).to_pylist()

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.jobs.results.single_file import FORMATS, destination
+from p2pfleet.jobs.results.folder import FORMATS, destination
 
 FORMAT_NAMES = f"{', '.join(f'.{form}' for form in FORMATS[:-1])} or .{FORMATS[-1]}"
 MAX_STEM_CHARS = 48

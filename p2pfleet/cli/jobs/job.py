@@ -22,7 +22,7 @@ from p2pfleet.cli.jobs.waiting import basis_lines, outcome, succeeded, wait_for_
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode
-from p2pfleet.jobs.results.single_file import FORMATS
+from p2pfleet.jobs.results.folder import FORMATS
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S, is_over
 from p2pfleet.node.data_dir import DataDir
 
@@ -77,10 +77,7 @@ def _restored(job: dict[str, Any]) -> bool:
 
 def _done_text(job: dict[str, Any]) -> str:
     """Format the units that need no more work; "-" if this node cannot know their number."""
-    if job["state"] == "completed":
-        done = job["units"]
-    else:  # a node of release 0.1.0 does not report "done"
-        done = job.get("done", job["certified"] + job["settled"] + job["failed"])
+    done = job.get("done")
     return f"{'-' if done is None else done}/{job['units']}"
 
 

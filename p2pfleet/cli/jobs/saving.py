@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -14,10 +13,8 @@ from p2pfleet.cli.jobs.waiting import verify_command
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.folder import check_results_folder
-from p2pfleet.jobs.results.single_file import row_counts, write_results_file
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.node.scratch import scratch_folder
 
 if TYPE_CHECKING:
     from p2pfleet.api.link import Link
@@ -47,20 +44,21 @@ async def save_results(
     """Write the results of the job with the full id ``job``, then let the node evict them."""
     import trio
 
+    from p2pfleet.jobs.results.single_file import JobResults, from_thread
+    from p2pfleet.jobs.results.writer import RETRY
+
     units = rows = None
     with output.while_busy(lambda: f"writing {to.path}"):
         if to.form is None:
-            retries = await _write_folder(link, job, check_results_folder(to.path, job))
+            folder, retries = check_results_folder(to.path, job), []
+            report = await link.call("results", job=job, output=str(folder), outputs=True)
+            while report := report.get(RETRY):
+                retries.append(report["job"])
         else:
-            with scratch_folder(data_dir) as folder:
-                retries = await _write_folder(link, job, folder, packed=True)
-                rejected: set[int] = set()
-                write = partial(
-                    write_results_file, folder, to.path, to.form, stack=to.stack, data_dir=data_dir,
-                    note=lambda text: output.note(f"note: {text}"), rejected=rejected,
-                )  # fmt: skip
-                units = await trio.to_thread.run_sync(write)
-                rows = await trio.to_thread.run_sync(row_counts, folder, data_dir, rejected)
+            call = from_thread(link.call)
+            results = JobResults(call, data_dir, job, lambda text: output.note(f"note: {text}"))
+            units, rows = await trio.to_thread.run_sync(results.write, to.path, to.form, to.stack)
+            retries = results.views[1:]
     found = await link.call("job", job=job)
     with suppress(P2pfleetError):  # the data then stays on disk, which is no reason to fail
         for one in filter(is_over, (found, *retries)):
@@ -105,14 +103,3 @@ def saved_lines(saved: Saved, place: DataDir | None) -> list[str]:
 def results_command(place: DataDir, job: str, to: Path | None = None) -> str:
     """Return the command that saves a job's results to ``to``, or to a folder named after it."""
     return command(place, "job", "results", job[:12], "--output", to or results_folder(job))
-
-
-async def _write_folder(link: Link, job: str, folder: Path, **how: bool) -> list[dict[str, Any]]:
-    """Write a results folder, and return the states of the job's retries."""
-    from p2pfleet.jobs.results.writer import RETRY
-
-    report = await link.call("results", job=job, output=str(folder), outputs=True, **how)
-    retries = []
-    while report := report.get(RETRY):
-        retries.append(report["job"])
-    return retries

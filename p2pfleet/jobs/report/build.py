@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import hashlib
 import re
 from pathlib import Path
@@ -16,7 +15,7 @@ from p2pfleet.core.wire.verified import VerifiedSnapshot
 from p2pfleet.jobs.report import evidence, format_1, format_2
 from p2pfleet.jobs.report.facts import facts_of
 from p2pfleet.jobs.report.page import FIRST_FORMAT, FORMAT, FORMAT_TAG, GENERATOR, page
-from p2pfleet.jobs.results.reader import newer_format, read_report
+from p2pfleet.jobs.results.reader import newer_format, read_bounded, read_report
 from p2pfleet.jobs.results.verify import Examined, Verification, examine
 from p2pfleet.jobs.results.writer import REPORT
 
@@ -129,17 +128,12 @@ def _named(file: Path, report_sha256: str, results: Path | None) -> Path:
 
 def _read(file: Path) -> str:
     try:
-        with file.open("rb") as opened:
-            data = opened.read(PAGE_MAX + 1)
-        if len(data) > PAGE_MAX:
-            raise OSError(errno.EFBIG, "it is too large")
+        return read_bounded(file, PAGE_MAX).decode()
     except OSError as error:
         raise usage_error(
             f"{file} cannot be read: {error.strerror or error}.",
             "Name a results folder, or a page that 'p2pfleet job report' wrote.",
         ) from error
-    try:
-        return data.decode()
     except UnicodeDecodeError as error:
         raise Malformed("it is not UTF-8 text") from error
 

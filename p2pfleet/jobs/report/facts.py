@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -11,10 +10,9 @@ from msgspec import Meta
 
 from p2pfleet.core.model.ids import Digest
 from p2pfleet.core.wire.messages import Snapshot
-from p2pfleet.jobs.results.reader import MAX_REPORT_BYTES
+from p2pfleet.jobs.results.reader import read_report
 from p2pfleet.jobs.results.summary import POINTS_MAX, JobSummary, account_of
 from p2pfleet.jobs.results.verify import Examined
-from p2pfleet.jobs.results.writer import REPORT
 
 Count = Annotated[int, Meta(ge=0, lt=2**53)]
 Row = tuple[Count, Count, Count]
@@ -84,11 +82,7 @@ def facts_of(folder: Path, examined: Examined) -> Facts:
 
 
 def _noted(folder: Path) -> Noted:
-    with (folder / REPORT).open("rb") as file:
-        data = file.read(MAX_REPORT_BYTES + 1)
-    if len(data) > MAX_REPORT_BYTES:
-        raise OSError(errno.EFBIG, "it is too large")
-    report = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
+    report = msgspec.json.decode(read_report(folder).data, type=dict[str, msgspec.Raw])
     job = _part(report, "job", dict[str, msgspec.Raw]) or {}
     return Noted(
         _part(job, "state", Literal["active", "completed", "cancelled", "expired"]) or "",

@@ -1,18 +1,26 @@
-"""Read results from the node's packs, a group at a time."""
+"""Read a job's results on the client's side, from the data folder of its publisher.
+
+The node says where each unit's output is (``outcomes``). ``AnswerStream`` reads it from the packs,
+checks its digest, and splits it into items. Streams, single files and tables all use it.
+"""
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
+import msgspec
 import numpy as np
 
 from p2pfleet.adapters.inputs import Array
+from p2pfleet.adapters.inputs.unit_names import UnitNames
 from p2pfleet.adapters.sandbox.inside.bundle import ITEM_BYTES, BundleReader
 from p2pfleet.jobs.results.batches import Batching
-from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, Answer
+from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, Answer, Changes, Cursor
 from p2pfleet.jobs.results.screening import Expected, opened_items, screened
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
 
@@ -23,6 +31,41 @@ _DTYPES = {name: np.dtype(name).newbyteorder("<") for name in ITEM_BYTES}
 
 Value = dict[str, Array] | str
 """An item's outputs, or why it failed."""
+
+
+class RetryOf(msgspec.Struct, frozen=True):
+    """The ``job`` that a retry repeats, and the number that each of the retry's items has there."""
+
+    job: str
+    items: tuple[int, ...] = msgspec.field(name="units")
+
+
+class _Request(msgspec.Struct, frozen=True):
+    rows: str | None = None
+
+
+class JobNote(msgspec.Struct, frozen=True):
+    """What the submitter noted of an own job. ``retry`` is the id of the job that retries it."""
+
+    request: _Request | None = None
+    retry: str | None = None
+    retry_of: RetryOf | None = None
+    unit_names: Any = ()
+
+    @classmethod
+    def read(cls, data_dir: Path, job: str) -> JobNote:
+        """Return the note of ``job``; an empty one if it was removed or recalled."""
+        with suppress(OSError, msgspec.MsgspecError):
+            data = (data_dir / "submitted" / f"{job}.json").read_bytes()
+            return msgspec.json.decode(data, type=cls)
+        return cls()
+
+    def names(self) -> Sequence[str]:
+        """Return the names of the items; none if they are not known."""
+        try:
+            return UnitNames.of(self.unit_names)
+        except ValueError:
+            return ()
 
 
 class AnswerStream:
@@ -40,6 +83,7 @@ class AnswerStream:
         self.owed: dict[int, None] = {}
         self.delivered = 0
         self._final = final
+        self._cursor: Cursor | None = None
         self._held: set[int] = set()
         self._settled = bytearray()
         self._told: dict[int, str] = {}
@@ -51,6 +95,16 @@ class AnswerStream:
         for unit in units:
             self.owed[unit] = self.owed.pop(unit)
         return units
+
+    def request(self) -> dict[str, Any]:
+        """Return the parameters of the next call of the node's method ``changes``."""
+        return {"cursor": self._cursor, "again": self.again()}
+
+    def receive(self, reply: object) -> Changes:
+        """Parse the reply to that call."""
+        found = msgspec.convert(reply, Changes)
+        self._cursor = found.cursor
+        return found
 
     def due(self, answers: Iterable[Answer], over: bool) -> list[Answer]:
         """Return the answers to ``read``. ``over``: the job has ended, and these are the last."""

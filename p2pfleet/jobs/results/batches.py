@@ -1,14 +1,19 @@
-"""Map between a job's items, which users see, and the batches that the protocol certifies."""
+"""Map between a job's items (model calls) and its units, on which volunteers vote.
+
+A unit is a batch of items. A plain unit is a batch of one whose output is the item's bare bundle;
+``Batching.split`` and ``Batching.join`` hide that difference.
+"""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple, cast
 
 import msgspec
 
 from p2pfleet.core.errors import Malformed
-from p2pfleet.core.model.job import RunOptions
-from p2pfleet.core.wire.batches import Item, decode_batch
+from p2pfleet.core.model.job import MAX_BLOB_BYTES, RunOptions
+from p2pfleet.core.wire.batches import MAX_RECORD_BYTES, Item, decode_batch, encode_batch
 from p2pfleet.core.wire.messages import Manifest
 
 NOT_A_BATCH = "output: the certified output is not a valid batch"
@@ -22,7 +27,7 @@ class Failure(NamedTuple):
 
 
 class Batching(msgspec.Struct, frozen=True):
-    """A job of ``items`` items in batches of ``size``. With a ``size`` of 0, each is a unit."""
+    """A job of ``items`` items in batches of ``size``. A ``size`` of 0 means plain units."""
 
     items: int
     size: int = 0
@@ -41,16 +46,29 @@ class Batching(msgspec.Struct, frozen=True):
         return cls(options.items, options.batch)
 
     def span(self, unit: int) -> range:
-        """Return the items of a protocol unit."""
+        """Return the items of a unit."""
         size = self.size or 1
         return range(unit * size, min((unit + 1) * size, self.items))
 
-    def batch_of(self, item: int) -> int:
-        """Return the protocol unit that holds an item."""
+    def unit_of(self, item: int) -> int:
+        """Return the unit that holds an item."""
         return item // (self.size or 1)
 
+    @property
+    def item_bytes_max(self) -> int:
+        """The size limit of one item's outputs."""
+        return MAX_RECORD_BYTES if self.size else MAX_BLOB_BYTES
+
+    def split(self, unit: int, output: bytes) -> list[Item]:
+        """Return the items in the decrypted output of a unit."""
+        return items_in(output, len(self.span(unit))) if self.size else [output]
+
+    def join(self, items: Sequence[Item]) -> bytes:
+        """Return the output that holds ``items``. A plain unit cannot hold a failure."""
+        return encode_batch(items) if self.size else cast("bytes", items[0])
+
     def label(self, unit: int) -> str:
-        """Name a protocol unit by its items, such as ``unit 3`` or ``units 300 to 399``."""
+        """Name a unit by its items, which commands call units: ``units 300 to 399``."""
         span = self.span(unit)
         return f"units {span.start} to {span[-1]}" if len(span) > 1 else f"unit {span.start}"
 

@@ -106,7 +106,7 @@ def _unfound(basis: Mapping[str, Any], jobs: int) -> int:
     Each of the ``jobs`` gets an equal share of the 5 % risk, so that all limits hold together.
     """
     tally, share = tally_of(basis), basis["wrong_share_max"]
-    if share is None or (jobs > 1 and "block" not in basis):  # a node of 0.2.0 reports no block
+    if share is None:
         return tally.covered
     if jobs == 1:
         limit = math.floor(Decimal(str(share)) * basis["settled"]) - basis["unaudited"]

@@ -1,12 +1,19 @@
-"""Describe a failed unit by the file or rows that it came from."""
+"""Describe a failed item by the file or rows that it came from."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 
-def failure_text(unit: int, name: str, reason: str) -> str:
+
+def name_of(names: Sequence[str], item: int) -> str:
+    """Return the name of ``item``; empty if it is not known."""
+    return names[item] if item < len(names) else ""
+
+
+def failure_text(item: int, name: str, reason: str) -> str:
     """Return a line such as ``scan3: unit 2 failed: out of memory``.
 
-    A name that is empty or only repeats the unit's number is left out.
+    A name that is empty or only repeats the item's number is left out.
     """
-    text = f"unit {unit} failed: {reason}"
-    return text if name in ("", f"{unit:06d}", f"unit {unit}") else f"{name}: {text}"
+    text = f"unit {item} failed: {reason}"
+    return text if name in ("", f"{item:06d}", f"unit {item}") else f"{name}: {text}"

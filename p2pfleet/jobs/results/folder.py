@@ -1,4 +1,4 @@
-"""Check that a results folder is writable and contains no files of another job."""
+"""Check the file or folder that results are to go to, before the job is run."""
 
 from __future__ import annotations
 
@@ -7,24 +7,50 @@ import os
 from pathlib import Path
 
 from p2pfleet.core.errors import usage_error
+from p2pfleet.extras import require
 
+FORMATS = ("npz", "safetensors", "parquet", "csv", "tsv", "jsonl")
 MAX_REPORT_BYTES = 256 * 2**20
-OWN_FILES = (
-    "manifest.json",
-    "snapshots.jsonl",
-    "frames.jsonl",
-    "certificates.jsonl",
-    "table.bin",
-    "failures.jsonl",
-    "signature.json",
-    "report.json",
-)
+
+
+def destination(to: str | os.PathLike[str], asked: str | None) -> tuple[Path, str | None]:
+    """Interpret the name of a results file or folder.
+
+    Args:
+        to: A file or a folder.
+        asked: The file's format; ``None`` takes it from the name.
+
+    Returns:
+        The absolute path and the format, which is ``None`` for a results folder.
+
+    Raises:
+        P2pfleetError: Such a file cannot be written.
+    """
+    path = Path(to).expanduser().absolute()
+    suffix = path.suffix.lower().removeprefix(".")
+    suffix = "jsonl" if suffix == "ndjson" else suffix
+    form = asked or (suffix if suffix in FORMATS and not path.is_dir() else None)
+    if form is None:
+        return path, None
+    if form not in FORMATS:
+        raise usage_error(
+            f"unknown results format {form!r}.", f"Choose one of {', '.join(FORMATS)}."
+        )
+    if path.is_dir():
+        raise usage_error(f"{path} is a folder.", f"Name a file, as in results.{form}.")
+    if form not in ("npz", "safetensors"):
+        require("pyarrow", f"writing {path.name}")
+    if not path.parent.is_dir():
+        raise usage_error(f"the folder {path.parent} does not exist.", "Create it first.")
+    if not os.access(path.parent, os.W_OK | os.X_OK):
+        raise usage_error(f"{path} cannot be written: permission denied.", "Choose another folder.")
+    return path, form
 
 
 def check_results_folder(folder: Path, job: str | None = None) -> Path:
-    """Make ``folder`` if it is missing; its absolute path.
+    """Create ``folder`` if it is missing, and return its absolute path.
 
-    It has to be empty, or hold earlier results of the job whose full id is ``job``: outputs of two
+    It must be empty, or hold earlier results of the job whose full id is ``job``: outputs of two
     jobs in one folder would prove nothing. Raises :class:`P2pfleetError`.
     """
     folder = folder.expanduser().absolute()
@@ -50,8 +76,9 @@ def check_results_folder(folder: Path, job: str | None = None) -> Path:
 
 def _holds_nothing_else(folder: Path, names: list[str], job: str) -> bool:
     """Whether these are results of ``job``, perhaps cut off before the report was written."""
-    own = {*OWN_FILES, "outputs", "malformed", "retry"}
-    if not all(name in own or name.startswith(".") or name.endswith(".new") for name in names):
+    from p2pfleet.jobs.results.writer import OWN_NAMES  # it is slow to import
+
+    if not all(one in OWN_NAMES or one.startswith(".") or one.endswith(".new") for one in names):
         return False
     report = folder / "report.json"
     if not report.exists():

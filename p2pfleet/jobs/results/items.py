@@ -1,8 +1,8 @@
-"""Count the items of batched jobs, for the views of a running node.
+"""Count the items of jobs, for the views of a running node.
 
-The core counts batches and does not look into outputs. Which items of a settled batch failed is
-read from its output once, and saved when the job ends, because outputs may then be evicted. The
-outputs of a job without batches can be large, so they are read only on demand.
+The core counts units and does not look into outputs. Which items of a settled batch failed is read
+from its output once, and saved when the job ends, because outputs may then be evicted. The outputs
+of plain units can be large, so they are read only when results are saved or retried.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ import logging
 import sys
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from functools import partial
-from itertools import islice
+from functools import cache, partial
+from itertools import islice, starmap
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +23,7 @@ import msgspec
 
 from p2pfleet.core.effects import SaveUnits, UnitRow
 from p2pfleet.core.errors import Malformed, P2pfleetError
-from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.core.model.ids import Digest, JobId
+from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256
 from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.state.job.job import FAILURES_KEPT
 from p2pfleet.core.wire.batches import Item
@@ -35,11 +34,12 @@ from p2pfleet.core.wire.tables import START_BYTES, has_options
 from p2pfleet.durable_file import make_folder, replace_file
 from p2pfleet.jobs.results.basis import restated
 from p2pfleet.jobs.results.batches import Batching, Failure, failures_among
-from p2pfleet.jobs.results.job_outputs import JobOutputs
+from p2pfleet.jobs.results.expected import ExpectedOutputs, Settled
+from p2pfleet.jobs.results.screening import Expected, opened_items, screened
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.executor.drafts import PUBLISHER_GAPS
-from p2pfleet.runtime.executor.unit_keys import SecretOf
+from p2pfleet.runtime.executor.unit_keys import SecretOf, own_lock
 
 log = logging.getLogger(__name__)
 
@@ -195,6 +195,61 @@ class ItemLedger:
             self._unsaved = False
 
 
+class JobOutputs:
+    """Reads the settled outputs of one own job. Thread-safe; its methods block.
+
+    Attributes:
+        malformed: The malformed items that ``scan`` has found; a batched job has a ledger instead.
+    """
+
+    def __init__(
+        self,
+        manifest: Manifest,
+        batching: Batching,
+        generates: bool,
+        stored_rows: Callable[[], list[tuple[int, str, bytes]]],
+        packs: Packs,
+        secret_of: SecretOf,
+    ) -> None:
+        self.malformed: dict[int, str] = {}
+        self._batching = batching
+        self._stored_rows = stored_rows
+        self._packs = packs
+        self._lock = cache(partial(own_lock, packs, manifest, secret_of))
+        model = None if generates else partial(packs.read, manifest.model)
+        self._expected = ExpectedOutputs(model, self._settled, self._opened)
+
+    def expected(self, known: Settled | None = None) -> Expected:
+        """Return the outputs that items must have; see :meth:`ExpectedOutputs.get`."""
+        return self._expected.get(self._settled() if known is None else known)
+
+    def items(self, unit: int, digest: Digest) -> list[Item]:
+        """Return the items of a settled unit, with malformed ones as failures."""
+        return screened(self._opened(unit, digest), self.expected([(unit, digest)]))
+
+    def scan(self) -> None:
+        """Find the malformed items among the outputs that are here."""
+        found = dict(self.malformed)
+        for unit, digest in self._settled():
+            with suppress(KeyError, P2pfleetError):
+                found.update(failures_among(self.items(unit, digest), self._batching.span(unit)))
+        self.malformed = found
+
+    def failures(self, unit: int) -> list[Failure]:
+        """Return the failure that ``scan`` found in a unit, if any."""
+        return [Failure(unit, self.malformed[unit])] if unit in self.malformed else []
+
+    def _settled(self) -> Iterator[tuple[int, Digest]]:
+        for unit, state, detail in self._stored_rows():
+            if state == "settled":
+                yield unit, decode(detail, Certificate, MAX_FRAME_BYTES).digest
+
+    def _opened(self, unit: int, digest: Digest) -> list[Item]:
+        data = self._packs.read(cid_from_sha256(digest))
+        lock = self._lock()
+        return opened_items(data, None if lock is None else lock.unit(unit), self._batching, unit)
+
+
 class JobItems:
     """Knows how the jobs of one node are batched, and keeps the ledgers of its own ones.
 
@@ -207,7 +262,7 @@ class JobItems:
         self._secret_of = secret_of
         self._notes = notes
         self._batchings: dict[JobId, Batching] = {}
-        self._decodings: dict[JobId, Decoding] = {}
+        self._token_gaps: dict[JobId, float] = {}  # of generation jobs
         self._ledgers: dict[JobId, ItemLedger] = {}
         self._outputs: dict[JobId, JobOutputs] = {}
         self._early: dict[JobId, dict[int, UnitRow]] = {}
@@ -219,7 +274,7 @@ class JobItems:
                 options = self._options(manifest)
                 self._batchings[job] = Batching.of(options, manifest)
                 if options.decoding is not None:
-                    self._decodings[job] = options.decoding
+                    self._token_gaps[job] = PUBLISHER_GAPS * options.decoding.gap_ppm / 10**6
             except (KeyError, P2pfleetError):
                 return None
             except Malformed:  # volunteers refuse such a job
@@ -230,14 +285,14 @@ class JobItems:
         """Return the reader of an own job's outputs, or ``None`` if its unit table is not here."""
         batching = self.batching(job, manifest)
         if batching is not None and job not in self._outputs:
-            rows, generates = partial(self._store.units, job), job in self._decodings
+            rows, generates = partial(self._store.units, job), job in self._token_gaps
             self._outputs[job] = JobOutputs(
                 manifest, batching, generates, rows, self._packs, self._secret_of
             )
         return self._outputs.get(job)
 
     def malformed(self, job: JobId) -> Mapping[int, str]:
-        """Return the malformed units that are known of an own job without batches."""
+        """Return the malformed items that are known of an own job without a ledger."""
         return self._outputs[job].malformed if job in self._outputs else {}
 
     def ledger(self, job: JobId, manifest: Manifest) -> ItemLedger | None:
@@ -268,45 +323,37 @@ class JobItems:
 
     def forget(self, job: JobId) -> None:
         """Drop what is in memory of a job."""
-        for kept in (self._batchings, self._decodings, self._outputs, self._ledgers, self._early):
+        for kept in (self._batchings, self._token_gaps, self._outputs, self._ledgers, self._early):
             kept.pop(job, None)
 
     def view(self, job: JobId, manifest: Manifest, view: dict[str, Any]) -> dict[str, Any]:
-        """Convert a job's ``view`` from batches to items, and add ``batch``, their size.
+        """Convert a job's ``view`` from units to items, and add ``batch``, the items in a unit.
 
         Another publisher's counts are estimates, because its outputs are not here. Without the
         unit table, ``batch`` is ``None`` and the counts stay those of the manifest's units.
         """
         batching = self.batching(job, manifest)
-        if batching is not None and view["basis"] and job in self._decodings:
-            gap = PUBLISHER_GAPS * self._decodings[job].gap_ppm / 10**6
-            named = {**view["basis"], "token_gap": gap}
-            view = {**view, "basis": restated(named, manifest, batching, named["settled"])}
-        if batching is not None and (malformed := self.malformed(job)):
-            settled = view["settled"] - len(malformed)
-            failures = {one["unit"]: one["reason"] for one in view["failures"]} | dict(malformed)
-            view = {
-                **view,
-                "settled": settled,
-                "failed": view["failed"] + len(malformed),
-                "failures": _listed(sorted(failures.items())[:FAILURES_KEPT]),
-                "basis": restated(view["basis"], manifest, batching, settled),
-            }
-        if batching is None or not batching.size:
-            return {**view, "batch": None if batching is None else 1}
-        items, completed = batching.items, view["state"] == "completed"
-        ledger = self.ledger(job, manifest) if view["own"] else None
+        if batching is None:
+            return {**view, "batch": None}
+        items, size, completed = batching.items, batching.size or 1, view["state"] == "completed"
+        ledger = self.ledger(job, manifest) if view["own"] and batching.size else None
         if ledger is None:
             counts = Counter({state: view[state] * items // manifest.units for state in _DECIDED})
-            first = [
-                Failure(batching.span(one["unit"])[0], one["reason"]) for one in view["failures"]
-            ]
+            first = [Failure(one["unit"] * size, one["reason"]) for one in view["failures"]]
+            if malformed := self.malformed(job):
+                counts.update(settled=-len(malformed), failed=len(malformed))
+                merged = {**dict(first), **malformed}
+                first = sorted(starmap(Failure, merged.items()))[:FAILURES_KEPT]
         else:
             over = view["state"] != "active"
             ledger.update(over, wait=over)
             counts, first = ledger.summary
+        basis = view["basis"]
+        if basis and job in self._token_gaps:
+            basis = {**basis, "token_gap": self._token_gaps[job]}
+        if basis and (batching.size or job in self._token_gaps or self.malformed(job)):
+            basis = restated(basis, manifest, batching, counts["settled"])
         decided = sum(counts[state] for state in _DECIDED)
-        basis = view["basis"] and restated(view["basis"], manifest, batching, counts["settled"])
         done = items if completed else decided - counts["contested"]
         return {
             **view,
@@ -316,10 +363,10 @@ class JobItems:
             "open": 0 if completed else items - decided,
             "running": view["running"] * items // manifest.units,
             "votes": view["votes"] * items // manifest.units,
-            "budget": view["budget"] and view["budget"] * batching.size,
-            "failures": _listed(first),
+            "budget": view["budget"] and view["budget"] * size,
+            "failures": [{"unit": item, "reason": reason} for item, reason in first],
             "basis": basis,
-            "batch": batching.size,
+            "batch": size,
         }
 
     def _options(self, manifest: Manifest) -> RunOptions:
@@ -335,7 +382,3 @@ class JobItems:
             return msgspec.msgpack.decode(last, type=RunOptions)
         except (msgspec.MsgspecError, RecursionError) as error:
             raise Malformed("the table has no valid options") from error
-
-
-def _listed(failures: Iterable[tuple[int, str]]) -> list[dict[str, Any]]:
-    return [{"unit": item, "reason": reason} for item, reason in failures]

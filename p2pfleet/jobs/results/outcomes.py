@@ -1,8 +1,8 @@
 """Serve the unit states and results of this node's jobs to a waiting client.
 
 ``changes`` waits until units change and returns their answers, so its cost does not grow with the
-job. Outputs do not pass through it: the client reads them from the node's packs. ``follow`` and
-``answers`` describe single items, for the dashboard and for clients of release 0.1.0.
+job. Outputs do not pass through it: the client reads them from the node's packs. ``follow`` gives
+the state of every item, and ``answers`` the certificates of some units.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import secrets
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import groupby
 from typing import Any
 
 import msgspec
@@ -20,13 +19,14 @@ from msgspec.structs import replace
 
 from p2pfleet.core.effects import SaveUnits
 from p2pfleet.core.errors import usage_error
-from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256, sha256
+from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
-from p2pfleet.jobs.results.batches import Batching, Failure, items_in
+from p2pfleet.jobs.results.batches import Batching, Failure
+from p2pfleet.jobs.results.failures import name_of
 from p2pfleet.jobs.results.items import LETTERS, ItemLedger, JobItems
-from p2pfleet.jobs.results.screening import Expected, screened
+from p2pfleet.jobs.results.screening import Expected
 from p2pfleet.jobs.results.writer import UnitLine
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.store import Store
@@ -34,12 +34,9 @@ from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.unit_keys import SecretOf, own_lock
 
-__all__ = ["ANSWERS_MAX", "LETTERS", "NAMES_MAX", "Answer", "Changes", "Cursor", "Outcomes"]
-
 ANSWERS_MAX = 1_000
-NAMES_MAX = 2_000
 WAIT_MAX_S = 30.0
-_PAUSE_S, _PAUSE_A_UNIT_S = 0.02, 2e-6
+_PAUSE_S = 0.02
 _JOBS_KEPT = 16
 
 Cursor = tuple[str, int]
@@ -51,8 +48,7 @@ class Answer(msgspec.Struct, frozen=True):
     file ``path`` in the node's data folder; ``path`` is empty while the bytes are not here.
 
     ``certificate`` is the unit's line of ``certificates.jsonl`` (``protocol/results.md``). Of a
-    private job the bytes are encrypted; ``key`` and ``salt`` open them. ``name`` is the file or
-    rows that the unit came from. ``batch`` is the batch that holds an item.
+    private job the bytes are encrypted; ``key`` and ``salt`` open them.
     """
 
     unit: int
@@ -65,8 +61,6 @@ class Answer(msgspec.Struct, frozen=True):
     certificate: UnitLine | None = None
     key: str = ""
     salt: str = ""
-    name: str = ""
-    batch: int | None = None
 
 
 class Changes(msgspec.Struct, frozen=True):
@@ -131,7 +125,8 @@ class Outcomes:
         """Describe a job in items. It reads the outputs that ``refresh`` has not read yet."""
         self._items.trim(self._driver.node.book.knows)
         view = self._items.view(job, self._manifest_of(job), self._core_view(job))
-        failures = [{**one, "name": self._name(job, one["unit"])} for one in view["failures"]]
+        names = self._names_of(job) if view["failures"] else ()
+        failures = [{**one, "name": name_of(names, one["unit"])} for one in view["failures"]]
         return {**view, "failures": failures}
 
     def batching(self, job: JobId) -> Batching:
@@ -154,8 +149,8 @@ class Outcomes:
         """Read all settled outputs of an own job, so that its view counts the malformed ones.
 
         Returns:
-            The outputs that an item must have, and a function from a settled protocol unit to its
-            failed items.
+            The outputs that an item must have, and a function from a settled unit to its failed
+            items.
         """
         ledger = await self.refresh(job)
         outputs = self._items.outputs(job, self._manifest_of(job))
@@ -231,8 +226,7 @@ class Outcomes:
 
         def read() -> tuple[list[Answer], Expected]:
             found = self._answers(job, manifest, units, certificates=False)
-            expected = () if outputs is None else outputs.expected(_settled(found))
-            return found if batching.size else self._named(job, found), expected
+            return found, () if outputs is None else outputs.expected(_settled(found))
 
         answers, expected = await trio.to_thread.run_sync(read) if units else ([], ())
         return Changes(view, batching, answers, (log.name, end), more, expected)
@@ -243,10 +237,6 @@ class Outcomes:
         view = await self._own_view(job)
         await self._driver.durable()
         return view
-
-    async def names(self, job: JobId, start: int, stop: int) -> list[str]:
-        """Return the names of a range of items; fewer, or none, if they are not known."""
-        return await trio.to_thread.run_sync(lambda: list(self._names_of(job)[start:stop]))
 
     async def _log(self, job: JobId) -> _ChangeLog:
         if job not in self._logs:
@@ -269,22 +259,12 @@ class Outcomes:
                 if job in self._driver.node.jobs:
                     await trio.sleep(_PAUSE_S)  # so that changes arrive together
 
-    # ---- single items ------------------------------------------------------------------------
+    # ---- states and certificates -------------------------------------------------------------
 
-    async def follow(self, job: JobId, seen: str | None, wait_s: float) -> dict[str, Any]:
-        """The job, and as ``letters`` the states of its items, as soon as they are not ``seen`` any
-        more, the job is over, or ``wait_s`` seconds have passed."""
-        until = trio.current_time() + min(max(0.0, wait_s), WAIT_MAX_S)
-        while True:
-            view = await self._own_view(job)
-            log = await self._log(job) if seen else None
-            count = 0 if log is None else len(log.units)
-            letters = await self.letters(job)
-            left_s = until - trio.current_time()
-            if log is None or letters != seen or view["state"] != "active" or left_s <= 0:
-                return {"job": view, "letters": letters}
-            await self._wait(job, left_s, lambda: len(log.units) > count)  # noqa: B023
-            await trio.sleep(_PAUSE_A_UNIT_S * len(letters))
+    async def follow(self, job: JobId) -> dict[str, Any]:
+        """Return the view of an own job, its ``batching``, and the ``letters`` of its items."""
+        view, batching = await self._own_view(job), msgspec.to_builtins(self.batching(job))
+        return {"job": view, "batching": batching, "letters": await self.letters(job)}
 
     async def letters(self, job: JobId) -> str:
         """Return the durable state of each item of an own job, as one of ``LETTERS``."""
@@ -299,92 +279,32 @@ class Outcomes:
             found[unit] = LETTERS["failed" if unit in self._items.malformed(job) else state]
         return "".join(found)
 
-    async def answers(self, job: JobId, units: Sequence[int], outputs: bool = True) -> list[Answer]:
-        """Return what is known of these items, at most ``ANSWERS_MAX`` of them.
-
-        Without ``outputs``, the items of a batch have the batch's digest and no place.
-        """
+    async def answers(self, job: JobId, units: Sequence[int]) -> list[Answer]:
+        """Return the answers of these units, with their certificates."""
         await self._driver.durable()
-        manifest, batching = self._manifest_of(job), self.batching(job)
-        wanted = sorted({unit for unit in units if 0 <= unit < batching.items})
-        own = manifest.publisher == self._driver.node.me  # another's model is never parsed here
-        reader = self._items.outputs(job, manifest) if outputs and own else None
-
-        def read() -> list[Answer]:
-            found = self._answers(job, manifest, map(batching.batch_of, wanted), certificates=True)
-            if batching.size:
-                expected = None if reader is None else reader.expected(_settled(found))
-                by_batch = {answer.unit: answer for answer in found}
-                found = [
-                    answer
-                    for batch, items in groupby(wanted, batching.batch_of)
-                    if batch in by_batch
-                    for answer in self._of_items(by_batch[batch], batching, items, expected)
-                ]
-            return self._named(job, found)
-
-        return await trio.to_thread.run_sync(read)
-
-    def _of_items(
-        self, batch: Answer, batching: Batching, items: Iterable[int], expected: Expected | None
-    ) -> Iterator[Answer]:
-        """Yield the answers of a batch's ``items``; without ``expected``, no output is read."""
-        common = replace(batch, batch=batch.unit, path="", offset=0, length=0, key="", salt="")
-        if expected is None or not batch.path:
-            yield from (replace(common, unit=item) for item in items)
-            return
-        if batch.key:
-            raise usage_error(
-                "This client is too old to read the results of a private job in batches.",
-                "Upgrade p2pfleet in the environment of your program.",
-            )
-        data = self._packs.read(cid_from_sha256(Digest(bytes.fromhex(batch.digest))))
-        span = batching.span(batch.unit)
-        records = screened(items_in(data, len(span)), expected)
-        for item in items:
-            record = records[item - span.start]
-            if isinstance(record, str):
-                failed = batch.state == "settled"  # before that, the failure is not final
-                yield Answer(item, "failed" if failed else "open", record)
-            else:  # any copy of the bytes will do
-                offset, digest = batch.offset + data.index(record), sha256(record).hex()
-                place = {"path": batch.path, "offset": offset, "length": len(record)}
-                yield replace(common, unit=item, digest=digest, **place)
+        manifest = self._manifest_of(job)
+        wanted = [unit for unit in units if 0 <= unit < manifest.units]
+        return await trio.to_thread.run_sync(self._answers, job, manifest, wanted, True)
 
     # ---- reading the store -------------------------------------------------------------------
-
-    def _name(self, job: JobId, unit: int) -> str:
-        names = self._names_of(job)
-        return names[unit] if unit < len(names) else ""
-
-    def _named(self, job: JobId, answers: Iterable[Answer]) -> list[Answer]:
-        return [replace(one, name=self._name(job, one.unit)) for one in answers]
 
     def _answers(
         self, job: JobId, manifest: Manifest, units: Iterable[int], certificates: bool
     ) -> list[Answer]:
-        """Return the answers of those protocol units that are in the store. Blocks."""
+        """Return the answers of those units that are in the store. Blocks."""
         lock = own_lock(self._packs, manifest, self._secret_of)
-        return [
-            self._answer(*row, lock, manifest.salt, certificates)
-            for row in self._store.units_among(job, sorted(set(units)))
-        ]
+        rows = self._store.units_among(job, sorted(set(units)))
+        return [self._answer(*row, lock, manifest.salt, certificates) for row in rows]
 
     def _answer(
-        self,
-        unit: int,
-        state: str,
-        detail: bytes,
-        lock: JobCipher | None,
-        salt: bytes,
-        with_certificate: bool,
+        self, unit: int, state: str, detail: bytes, lock: JobCipher | None, salt: bytes, proof: bool
     ) -> Answer:
         if state == "failed" or not detail:
             return Answer(unit, state, detail.decode(errors="replace"))
         certificate: Certificate = decode(detail, Certificate, MAX_FRAME_BYTES)
         opener = None if lock is None else lock.unit(unit)
         found = Answer(unit, state, digest=certificate.digest.hex())
-        if with_certificate:
+        if proof:
             key = opener.output_key.hex() if opener is not None and state == "settled" else None
             found = replace(found, certificate=UnitLine.of(state, certificate, key))
         place = self._packs.locate(cid_from_sha256(certificate.digest))

@@ -32,6 +32,7 @@ from p2pfleet.core.wire.verified import (
     VerifiedSnapshot,
 )
 from p2pfleet.jobs.results.batches import Batching
+from p2pfleet.jobs.results.folder import MAX_REPORT_BYTES
 from p2pfleet.jobs.results.writer import (
     BATCH_FORMAT,
     BATCH_HASHED,
@@ -61,17 +62,16 @@ from p2pfleet.runtime.crypto.signing import open_sealed, signed_results
 T = TypeVar("T")
 PROBLEMS_MAX = 100
 MAX_LINE_BYTES = 256 * 1024
-MAX_REPORT_BYTES = 256 * 2**20
 
 
 class Problems:
-    """Collects what does not hold; the first hundred are kept."""
+    """Collects the first hundred problems of a folder."""
 
     def __init__(self) -> None:
         self.found: list[str] = []
 
     def add(self, text: str) -> None:
-        """Note one more."""
+        """Record a problem."""
         if len(self.found) < PROBLEMS_MAX:
             self.found.append(text)
 
@@ -101,7 +101,7 @@ class Report(msgspec.Struct, frozen=True):
 def read_report(folder: Path) -> Report:
     """Read report.json. Raises :class:`P2pfleetError` if its format is newer than ours."""
     try:
-        data = _bounded(folder / REPORT, MAX_REPORT_BYTES)
+        data = read_bounded(folder / REPORT, MAX_REPORT_BYTES)
         fields = msgspec.json.decode(data, type=dict[str, Any])
     except (OSError, msgspec.MsgspecError, ValueError, RecursionError):
         return Report(b"", {})
@@ -130,7 +130,7 @@ def check_signature(
     if report.format == UNSIGNED_FORMAT and not os.path.lexists(folder / SIGNATURE):
         return False
     try:
-        data = _bounded(folder / SIGNATURE, MAX_LINE_BYTES)
+        data = read_bounded(folder / SIGNATURE, MAX_LINE_BYTES)
         signature = _strict(data.removesuffix(b"\n"), SignatureText).signature
     except (OSError, Malformed):
         problems.add(f"{SIGNATURE} is missing or damaged: get the results again")
@@ -169,9 +169,9 @@ def check_retry(folder: Path, report: Report, problems: Problems) -> None:
 
 
 def read_manifest(folder: Path) -> VerifiedManifest:
-    """The signed manifest. Raises :class:`P2pfleetError`: without one it is no results folder."""
+    """Read the signed manifest. Raises :class:`P2pfleetError` if there is no valid one."""
     try:
-        data = _bounded(folder / MANIFEST, MAX_LINE_BYTES)
+        data = read_bounded(folder / MANIFEST, MAX_LINE_BYTES)
     except OSError as error:
         raise usage_error(
             f"{folder} is not a results folder: {MANIFEST} cannot be read "
@@ -192,8 +192,8 @@ def read_manifest(folder: Path) -> VerifiedManifest:
 
 
 def read_trust(path: Path) -> VerifiedSnapshot:
-    """A trust snapshot of a verifier's own choice: one sealed snapshot in JSON, or the first line
-    of a ``snapshots.jsonl``. Raises :class:`P2pfleetError`."""
+    """Read the trust snapshot that a verifier chose: one sealed snapshot in JSON, or the first
+    line of a ``snapshots.jsonl``. Raises :class:`P2pfleetError`."""
     try:
         with path.open("rb") as file:
             data = file.readline(MAX_LINE_BYTES + 1).removesuffix(b"\n")
@@ -221,15 +221,10 @@ def read_trust(path: Path) -> VerifiedSnapshot:
 
 
 def check_files(
-    folder: Path, manifest: VerifiedManifest, problems: Problems, read: Report | None = None
+    folder: Path, manifest: VerifiedManifest, problems: Problems, read: Report
 ) -> NetworkTerms:
-    """Hold the report against the other files, and the network's parameters against the manifest.
-
-    ``read`` is the report, if the caller has read it already. Returns what the job's network asks
-    of everybody who takes part in it.
-    """
+    """Check the report's file hashes and network parameters; return the network's terms."""
     unknown = NetworkTerms(manifest.manifest.network)
-    read = read or read_report(folder)
     report = read.fields
     try:
         hashes = dict(report["files"])
@@ -272,7 +267,7 @@ def read_batching(
     if report.format != BATCH_FORMAT:
         return Batching(manifest.units)
     try:
-        data = _bounded(folder / TABLE, MAX_TABLE_BYTES)
+        data = read_bounded(folder / TABLE, MAX_TABLE_BYTES)
         if cid_of(data) != manifest.table:
             raise Malformed("it is not the table that the manifest names")
         batching = Batching.of(options_of(decode_table(data)), manifest)
@@ -306,15 +301,14 @@ def read_failed_record(folder: Path, item: int, reason: str) -> Item:
     path = malformed_path(folder, item)
     if reason.startswith(f"{MALFORMED}: ") and path.is_file():
         with suppress(OSError):  # the batch then has another digest
-            return _bounded(path, min(path.stat().st_size, MAX_RECORD_BYTES))
+            return read_bounded(path, min(path.stat().st_size, MAX_RECORD_BYTES))
     return reason
 
 
 def read_frames(
     folder: Path, manifest: VerifiedManifest, terms: NetworkTerms, problems: Problems
 ) -> dict[FrameHash, VerifiedFrame]:
-    """The frames that hold by themselves, by hash: signed, of this job, by authors whose keys fit
-    the network, and such as every node would take."""
+    """Return, by hash, the frames that are signed, of this job, and acceptable to every node."""
     frames: dict[FrameHash, VerifiedFrame] = {}
     for number, line in lines(folder / FRAMES, FrameLine, problems):
         where = f"{FRAMES} line {number}"
@@ -325,23 +319,19 @@ def read_frames(
             continue
         if not isinstance(verified, VerifiedFrame) or verified.hash.hex() != line.hash:
             problems.add(f"{where}: the frame does not match its hash")
-            continue
-        if verified.hash in frames:
+        elif verified.hash in frames:
             problems.add(f"{where}: the frame is listed twice")
-            continue
-        if verified.frame.job != manifest.job:
+        elif verified.frame.job != manifest.job:
             problems.add(f"{where}: the frame belongs to another job")
-            continue
-        verdict = judge_frame(verified.frame, manifest.manifest, terms)
-        if isinstance(verdict, Reject):
+        elif isinstance(verdict := judge_frame(verified.frame, manifest.manifest, terms), Reject):
             problems.add(f"{where}: {verdict.reason}")
-            continue
-        frames[verified.hash] = verified
+        else:
+            frames[verified.hash] = verified
     return frames
 
 
 def read_snapshots(folder: Path, problems: Problems) -> dict[Digest, VerifiedSnapshot]:
-    """The trust snapshots whose signatures hold, by hash."""
+    """Return, by hash, the trust snapshots whose signatures are valid."""
     snapshots: dict[Digest, VerifiedSnapshot] = {}
     for number, line in lines(folder / SNAPSHOTS, SnapshotLine, problems):
         where = f"{SNAPSHOTS} line {number}"
@@ -360,7 +350,7 @@ def read_snapshots(folder: Path, problems: Problems) -> dict[Digest, VerifiedSna
 
 
 def lines(path: Path, kind: type[T], problems: Problems) -> Iterator[tuple[int, T]]:
-    """The lines of a file, each the one way to write a value of ``kind``, with their numbers."""
+    """Yield the number and value of each line that is a canonically encoded ``kind``."""
     try:
         with path.open("rb") as file:
             number = 0
@@ -377,8 +367,8 @@ def lines(path: Path, kind: type[T], problems: Problems) -> Iterator[tuple[int, 
         problems.add(f"{path.name} cannot be read: {error.strerror or error}")
 
 
-def _bounded(path: Path, limit: int) -> bytes:
-    """The file's bytes. Raises OSError, also if there are more than ``limit``."""
+def read_bounded(path: Path, limit: int) -> bytes:
+    """Read a file. Raises OSError, also if it has more than ``limit`` bytes."""
     with path.open("rb") as file:
         data = file.read(limit + 1)
     if len(data) > limit:
@@ -387,7 +377,7 @@ def _bounded(path: Path, limit: int) -> bytes:
 
 
 def _strict(data: bytes, kind: type[T]) -> T:
-    """The value whose one way of being written ``data`` is. Raises :class:`Malformed`."""
+    """Decode canonically encoded JSON. Raises :class:`Malformed`."""
     try:
         value = msgspec.json.decode(data, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

@@ -10,7 +10,7 @@ from p2pfleet.adapters.inputs.misfits import MALFORMED
 from p2pfleet.adapters.sandbox.inside.bundle import BadBundle, BundleReader, Entry
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.wire.batches import Item, failure
-from p2pfleet.jobs.results.batches import NOT_A_BATCH, Batching, items_in
+from p2pfleet.jobs.results.batches import NOT_A_BATCH, Batching
 from p2pfleet.ports.sandbox import TensorSpec
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
 
@@ -24,14 +24,13 @@ _EMPTY_ROWS_MAX, _EMPTY_SIZE_MAX = 2**24, 2**48
 def opened_items(
     output: bytes, cipher: UnitCipher | None, batching: Batching, unit: int
 ) -> list[Item]:
-    """Decrypt a protocol unit's output, if the job is private, and split it into its items."""
-    count = len(batching.span(unit))
+    """Decrypt a unit's output, if the job is private, and split it into its items."""
     try:
         data = output if cipher is None else cipher.open("output", output)
     except Malformed:
         reason = NOT_A_BATCH if batching.size else failure(MALFORMED, "it cannot be decrypted")
-        return [reason] * count
-    return items_in(data, count) if batching.size else [data]
+        return [reason] * len(batching.span(unit))
+    return batching.split(unit, data)
 
 
 def screened(items: Sequence[Item], expected: Expected) -> list[Item]:

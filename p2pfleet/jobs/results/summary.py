@@ -40,8 +40,7 @@ _PLAIN = Batching(MAX_UNITS)
 
 
 class Share(msgspec.Struct, frozen=True):
-    """What one peer has to do with the certified units: ``votes`` count for the certified answer,
-    ``against`` were for another one."""
+    """One peer's ``votes`` for certified results, and its votes ``against`` them."""
 
     peer: str
     votes: int
@@ -79,7 +78,7 @@ Decided = tuple[str, Certificate]
 def account_of(
     decided: Iterable[Decided], frames: Mapping[FrameHash, Frame], batching: Batching = _PLAIN
 ) -> JobSummary:
-    """The account of these units. Votes whose frames are missing are left out."""
+    """Summarise these units. Votes whose frames are missing are left out."""
     replicas: Counter[int] = Counter()
     votes: Counter[PeerId] = Counter()
     against: Counter[PeerId] = Counter()
@@ -113,7 +112,7 @@ def account_of(
 
 
 def _voters(refs: Sequence[VoteRef], frames: Mapping[FrameHash, Frame]) -> dict[PeerId, Digest]:
-    """Who voted there, and for what."""
+    """Return the digest that each author of these votes voted for."""
     found: dict[PeerId, Digest] = {}
     for ref in refs:
         frame = frames.get(ref.frame)
@@ -127,7 +126,7 @@ def _voters(refs: Sequence[VoteRef], frames: Mapping[FrameHash, Frame]) -> dict[
     return found
 
 
-# ---- how it went on ------------------------------------------------------------------------------
+# ---- progress over time --------------------------------------------------------------------------
 
 
 def course_of(
@@ -137,7 +136,7 @@ def course_of(
     executions: int,
     sizes: Sequence[int] | None = None,
 ) -> dict[str, Any]:
-    """How a job went on, by its publisher's clock (UTC milliseconds).
+    """Describe a job's progress over time, by its publisher's clock (UTC milliseconds).
 
     ``times`` are those of ``Store.unit_times``. ``progress`` has lines of (time, units certified by
     then, units settled or failed by then), ``POINTS_MAX`` at most; ``executions`` counts every
@@ -169,7 +168,7 @@ def course_of(
 
 
 def executed(frames: Iterable[Frame], batching: Batching = _PLAIN) -> Counter[PeerId]:
-    """How many units each author committed to, each unit once."""
+    """Count the items that each author committed to, each once."""
     units: dict[PeerId, set[int]] = {}
     for frame in frames:
         for entry in frame.entries:
@@ -186,7 +185,7 @@ def executed(frames: Iterable[Frame], batching: Batching = _PLAIN) -> Counter[Pe
 def course_at(
     store: Store, stored: StoredJob, frames: Iterable[Frame], batching: Batching = _PLAIN
 ) -> dict[str, Any]:
-    """How a job in ``store`` went on, as far as this node saw it."""
+    """Return ``course_of`` a job in ``store``, as far as this node saw it."""
     manifest: Manifest = decode(stored.manifest.body, Manifest, MAX_FRAME_BYTES)
     closed_ms = None
     if stored.closure is not None:
@@ -222,6 +221,6 @@ def account_at(store: Store, job: JobId, batching: Batching = _PLAIN) -> dict[st
 
 
 def opened(sealed: Sealed) -> Frame:
-    """The body of a frame that was verified when it came."""
+    """Decode a frame that was verified when it arrived."""
     frame: Frame = decode(sealed.body, Frame, MAX_FRAME_BYTES)
     return frame

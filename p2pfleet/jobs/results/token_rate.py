@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
-import msgspec
 import trio
 
 from p2pfleet.core.errors import P2pfleetError
@@ -20,15 +19,13 @@ class TokenRate:
     def __init__(self, call: Callable[..., Awaitable[Any]], job: str) -> None:
         self._call, self._job = call, job
         self._stream = AnswerStream(final=False)
-        self._cursor: Any = None
         self._tokens: dict[int, int] = {}
 
     async def text(self) -> str:
         """Return the mean rate since publication; empty before the first answer."""
         with suppress(P2pfleetError):  # whoever waits for the job reports it
-            asked = {"cursor": self._cursor, "wait_s": 0, "again": self._stream.again()}
-            found = msgspec.convert(await self._call("changes", job=self._job, **asked), Changes)
-            self._cursor = found.cursor
+            reply = await self._call("changes", job=self._job, wait_s=0, **self._stream.request())
+            found = self._stream.receive(reply)
             await trio.to_thread.run_sync(self._count, found)
             if self._tokens and found.job["seconds"]:
                 return f"{sum(self._tokens.values()) / found.job['seconds']:,.1f} tokens/s"

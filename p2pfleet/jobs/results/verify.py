@@ -7,33 +7,26 @@ caller must know the publisher and require its signature (``Verification.signed`
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 
 from p2pfleet.adapters.inputs import outputs_path, read_outputs_file
 from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import Digest, FrameHash, PeerId
-from p2pfleet.core.model.job import MAX_BLOB_BYTES, Exact, FixedQuorum
+from p2pfleet.core.model.job import Exact, FixedQuorum
 from p2pfleet.core.rules.certificate import check_certificate, passed
-from p2pfleet.core.wire.batches import MAX_RECORD_BYTES, Item, encode_batch
-from p2pfleet.core.wire.messages import (
-    Certificate,
-    Endorse,
-    Manifest,
-    OpenRingers,
-    Ringer,
-    Snapshot,
-)
+from p2pfleet.core.wire.batches import Item
+from p2pfleet.core.wire.messages import Certificate, Endorse, Manifest, OpenRingers, Ringer
 from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedManifest, VerifiedSnapshot
 from p2pfleet.jobs.results.basis import checked_basis, restated
 from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.reader import (
     Problems,
-    Report,
     check_files,
     check_retry,
     check_signature,
@@ -49,10 +42,11 @@ from p2pfleet.jobs.results.reader import (
 from p2pfleet.jobs.results.writer import CERTIFICATES, FAILURES, REPORT, UNSIGNED_FORMAT, UnitLine
 from p2pfleet.runtime.crypto.private_jobs import sealed_output
 
+_STATES = ("settled", "certified", "contested", "failed")
+
 
 class UsedSnapshot(msgspec.Struct, frozen=True):
-    """A trust snapshot that certificates name: whose it is, how many peers it knows, and how many
-    of the units it weighs the votes of."""
+    """A trust snapshot that certificates name, with its ``peers`` and the items that it weighs."""
 
     hash: str
     signer: PeerId
@@ -62,9 +56,9 @@ class UsedSnapshot(msgspec.Struct, frozen=True):
 
 
 class Verification(msgspec.Struct, frozen=True):
-    """What a folder proves. It holds together if ``problems`` is empty. Units are items.
+    """What a folder proves. It is consistent if ``problems`` is empty. All counts are of items.
 
-    ``certified`` counts settled units too. Of them, ``audited`` rest on the publisher's own word,
+    ``certified`` counts settled units too. Of them, ``audited`` rest on the publisher's execution,
     ``single`` on the vote of one peer, and ``newcomers`` on votes of peers without any record;
     ``endorsed`` have votes by comparison. ``rule`` says in words what was asked for; ``weighs``
     whether records weigh votes by it. ``ringers`` is ``None`` where the job has none, else how many
@@ -100,9 +94,8 @@ class Verification(msgspec.Struct, frozen=True):
 
 
 class Examined(msgspec.Struct, frozen=True):
-    """A folder that was verified, and what was read for it: ``answers`` are the certificates that
-    hold, ``lines`` the decided and failed units. In a batched job both are by batch, and
-    ``failures`` are the items that failed in settled batches."""
+    """A verified folder. ``answers`` are the valid certificates and ``lines`` the decided and
+    failed units; ``failures`` are the items that failed within settled batches."""
 
     verification: Verification
     manifest: VerifiedManifest
@@ -112,38 +105,6 @@ class Examined(msgspec.Struct, frozen=True):
     lines: Sequence[UnitLine]
     batching: Batching
     failures: Mapping[int, str]
-
-
-class _Found:
-    """What was seen in the certificates that hold; ``place`` is where the outputs are, if they are
-    at hand, ``keys`` those of a private job's outputs that only stand there."""
-
-    def __init__(
-        self,
-        place: Path | None,
-        keys: Mapping[int, str],
-        batching: Batching,
-        failures: Mapping[int, str],
-    ) -> None:
-        self.batching = batching
-        self.failures = failures
-        self.place = place
-        self.keys = keys
-        self.lines: list[UnitLine] = []
-        self.counts = {"settled": 0, "certified": 0, "contested": 0, "failed": 0}
-        self.outputs: set[str] = set()
-        self.voters: set[PeerId] = set()
-        self.audited = 0
-        self.single = 0
-        self.newcomers = 0
-        self.endorsed = 0
-        self.answers: dict[int, Certificate] = {}
-        self.named: dict[Digest, int] = {}
-        self._failed = Counter(map(batching.batch_of, failures))
-
-    def answered(self, unit: int) -> int:
-        """Return how many items of a protocol unit are not listed as failures."""
-        return len(self.batching.span(unit)) - self._failed[unit]
 
 
 def verify_results(folder: Path, trust: VerifiedSnapshot | None = None) -> Verification:
@@ -157,97 +118,12 @@ def verify_results(folder: Path, trust: VerifiedSnapshot | None = None) -> Verif
 
 
 def examine(folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None = None) -> Examined:
-    """The same with all that was read. ``outputs`` is the results folder that holds the outputs;
-    ``None``: they are not at hand, and neither they nor the commitments to them are checked."""
-    problems = Problems()
-    report = read_report(folder)  # first: a newer format may have another kind of manifest
-    manifest = read_manifest(folder)
-    if trust is not None and trust.snapshot.network != manifest.manifest.network:
-        raise usage_error(
-            "The trust snapshot belongs to another network than the job.",
-            "Use a snapshot from the job's network, or omit --trust.",
-        )
-    terms = check_files(folder, manifest, problems, report)
-    frames = read_frames(folder, manifest, terms, problems)
-    snapshots = read_snapshots(folder, problems)
-    keys = {} if outputs is None or outputs == folder else _keys(outputs, report, problems)
-    body = manifest.manifest
-    batching = read_batching(folder, body, report, problems)
-    if batching is None:  # nothing says which files make a batch
-        batching, outputs = Batching(body.units), None
-    found = _Found(outputs, keys, batching, read_failures(folder, batching, problems))
-    for line in _decided(folder, body, report, found, problems):
-        _check_unit(line, manifest, frames, snapshots, trust, found, problems)
-    names = () if outputs is None else (path.name for path in (outputs / "outputs").glob("*"))
-    for name in sorted(name for name in names if name not in found.outputs and name[0] != "."):
-        problems.add(f"{name}: an output without a certificate")
-    settled = {line.unit for line in found.lines if line.state == "settled"}
-    for item in found.failures:
-        if batching.batch_of(item) not in settled:
-            problems.add(f"{FAILURES}: unit {item} is not in a settled batch")
-    counts = found.counts
-    counts["failed"] += len(found.failures)
-    ringers = _check_ringers(body, frames, found, problems)
-    signed = check_signature(folder, body.publisher, manifest.job, report, problems)
-    if signed and outputs == folder:
-        check_retry(folder, report, problems)
-    basis = None if problems.found else _basis(body, report if signed else None, found, problems)
-    verification = Verification(
-        job=manifest.job.hex(),
-        publisher=body.publisher,
-        units=batching.items,
-        settled=counts["settled"],
-        certified=counts["certified"] + counts["settled"],
-        failed=counts["failed"],
-        open=batching.items - counts["settled"] - counts["certified"] - counts["failed"],
-        outputs=len(found.outputs),
-        voters=len(found.voters),
-        ringers=ringers,
-        problems=tuple(problems.found),
-        rule=rule_in_words(body),
-        audited=found.audited,
-        single=found.single,
-        newcomers=found.newcomers,
-        endorsed=found.endorsed,
-        snapshots=tuple(_used(snapshots[name], units) for name, units in found.named.items()),
-        weighed_by=None if trust is None else trust.snapshot.publisher,
-        weighs=not isinstance(body.stop, FixedQuorum),
-        signed=signed,
-        format=report.format,
-        basis=basis,
-    )
-    return Examined(
-        verification,
-        manifest,
-        frames,
-        snapshots,
-        found.answers,
-        found.lines,
-        batching,
-        found.failures,
-    )
+    """Verify ``folder`` like :func:`verify_results`, and also return what was read.
 
-
-def _basis(
-    manifest: Manifest, signed: Report | None, found: _Found, problems: Problems
-) -> dict[str, Any] | None:
-    """Return what the settled units rest on. A tally counts only in a ``signed`` report."""
-    settled = found.counts["settled"]
-    if signed is None:
-        return restated(None, manifest, found.batching, settled)
-    words = (line for line in found.lines if line.state == "settled" and line.audit is not None)
-    audited = sum(found.answered(line.unit) for line in words)
-    try:
-        return checked_basis(signed.fields.get("basis"), manifest, found.batching, settled, audited)
-    except Malformed as error:
-        problems.add(f"the audit tally in {REPORT} is invalid: {error}")
-        return None
-
-
-def _keys(outputs: Path, report: Report, problems: Problems) -> dict[int, str]:
-    """The keys of outputs that a results folder has."""
-    read = lines(outputs / CERTIFICATES, report.line, problems)
-    return {line.unit: line.key for _, line in read if line.key is not None}
+    ``outputs`` is the results folder that holds the outputs. With ``None``, neither they nor the
+    commitments to them are checked.
+    """
+    return _Examiner(folder, outputs, trust).run()
 
 
 def rule_in_words(manifest: Manifest) -> str:
@@ -268,160 +144,205 @@ def rule_in_words(manifest: Manifest) -> str:
     )
 
 
-def _decided(
-    folder: Path, manifest: Manifest, report: Report, found: _Found, problems: Problems
-) -> Iterator[UnitLine]:
-    """The lines of units that are certified or settled; the others are counted."""
-    seen: set[int] = set()
-    for number, line in lines(folder / CERTIFICATES, report.line, problems):
-        where = f"{CERTIFICATES} line {number}"
-        if line.unit in seen:
-            problems.add(f"{where}: {found.batching.label(line.unit)} is listed twice")
-            continue
-        seen.add(line.unit)
-        if line.state not in found.counts or not 0 <= line.unit < manifest.units:
-            problems.add(f"{where}: no such unit or state")
-            continue
-        found.counts[line.state] += found.answered(line.unit)
-        found.lines.append(line)
-        if line.state in ("certified", "settled"):
-            yield line
+class _Examiner:
+    """One verification of a folder: its evidence, and counts over the valid certificates."""
 
-
-def _check_unit(
-    line: UnitLine,
-    manifest: VerifiedManifest,
-    frames: Mapping[FrameHash, VerifiedFrame],
-    snapshots: Mapping[Digest, VerifiedSnapshot],
-    trust: VerifiedSnapshot | None,
-    found: _Found,
-    problems: Problems,
-) -> None:
-    where = found.batching.label(line.unit)
-    try:
-        certificate = line.certificate(manifest.job)
-    except Malformed as error:
-        problems.add(f"{where}: {error}")
-        return
-    if certificate is None:
-        problems.add(f"{where} is {line.state} without a certificate")
-        return
-    body = manifest.manifest
-    output = _output(line, certificate, body, found, problems)
-    why = check_certificate(body, manifest.job, certificate, frames, snapshots, output)
-    if why is not None:
-        problems.add(f"{where}: its certificate is invalid: {why}")
-        return
-    used = None if certificate.snapshot is None else snapshots[certificate.snapshot].snapshot
-    if trust is not None:
-        used = trust.snapshot
-        why = check_certificate(body, manifest.job, certificate, frames, {}, output, used)
-        if why is not None:
-            problems.add(f"{where}: its certificate is not supported by your trust snapshot: {why}")
-            return
-    if certificate.snapshot is not None:
-        before = found.named.get(certificate.snapshot, 0)
-        found.named[certificate.snapshot] = before + found.answered(line.unit)
-    found.answers[line.unit] = certificate
-    _count(certificate, used, frames, found)
-
-
-def _count(
-    certificate: Certificate,
-    used: Snapshot | None,
-    frames: Mapping[FrameHash, VerifiedFrame],
-    found: _Found,
-) -> None:
-    voters = [frames[vote.frame].author for vote in certificate.votes]
-    found.voters.update(voters)
-    items = found.answered(certificate.unit)
-    if certificate.audit is not None:
-        found.audited += items
-        return
-    found.single += items * (len(voters) == 1)
-    found.newcomers += items * (not any(passed(used, voter) for voter in voters))
-    found.endorsed += items * any(
-        isinstance(frames[vote.frame].frame.entries[vote.index], Endorse)
-        for vote in certificate.votes
-    )
-
-
-def _output(
-    line: UnitLine,
-    certificate: Certificate,
-    manifest: Manifest,
-    found: _Found,
-    problems: Problems,
-) -> bytes | None:
-    """The bytes that a settled unit's certificate is for, if they are there and right.
-
-    A batch is rebuilt from the files and failures of its items.
-    Of a private job these are the encrypted output, which the line's key makes anew.
-    """
-    if line.state != "settled" or found.place is None:
-        return None
-    span, where = found.batching.span(line.unit), found.batching.label(line.unit)
-    items: list[Item] = []
-    files = []
-    for item in span:
-        if item in found.failures:
-            items.append(read_failed_record(found.place, item, found.failures[item]))
-            continue
-        path = outputs_path(found.place, item)
-        files.append(path.name)
-        try:
-            items.append(
-                read_outputs_file(path, MAX_RECORD_BYTES if found.batching.size else MAX_BLOB_BYTES)
+    def __init__(self, folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None) -> None:
+        self.folder, self.trust = folder, trust
+        problems = self.problems = Problems()
+        report = self.report = read_report(folder)  # first: a newer format may have a new manifest
+        self.sealed = read_manifest(folder)
+        self.manifest, self.job = self.sealed.manifest, self.sealed.job
+        if trust is not None and trust.snapshot.network != self.manifest.network:
+            raise usage_error(
+                "The trust snapshot belongs to another network than the job.",
+                "Use a snapshot from the job's network, or omit --trust.",
             )
-        except P2pfleetError as error:
-            problems.add(error.message)
-    found.outputs.update(files)
-    if len(items) < len(span):
-        return None
-    bundle = encode_batch(items) if found.batching.size else cast("bytes", items[0])
-    if line.key is None and line.unit in found.keys:
-        line = msgspec.structs.replace(line, key=found.keys[line.unit])
-    if line.key is not None:
+        terms = check_files(folder, self.sealed, problems, report)
+        self.frames = read_frames(folder, self.sealed, terms, problems)
+        self.snapshots = read_snapshots(folder, problems)
+        self.keys: dict[int, str] = {}  # of a private job's outputs, which a report leaves out
+        if outputs is not None and outputs != folder:
+            read = lines(outputs / CERTIFICATES, report.line, problems)
+            self.keys = {line.unit: line.key for _, line in read if line.key is not None}
+        batching = read_batching(folder, self.manifest, report, problems)
+        self.batching = batching or Batching(self.manifest.units)
+        self.outputs = None if batching is None else outputs  # nothing says which make a batch
+        self.failures = read_failures(folder, self.batching, problems)
+        self.failed = Counter(map(self.batching.unit_of, self.failures))
+        self.lines: dict[int, UnitLine] = {}
+        self.answers: dict[int, Certificate] = {}
+        self.counts: Counter[str] = Counter(failed=len(self.failures))
+        self.files: set[str] = set()
+        self.voters: set[PeerId] = set()
+        self.weighed: Counter[Digest] = Counter()
+
+    def run(self) -> Examined:
+        manifest, problems, counts = self.manifest, self.problems, self.counts
+        self._check_lines()
+        found = () if self.outputs is None else (self.outputs / "outputs").glob("*")
+        for name in sorted({path.name for path in found if path.name[0] != "."} - self.files):
+            problems.add(f"{name}: an output without a certificate")
+        settled = {unit for unit, line in self.lines.items() if line.state == "settled"}
+        for item in self.failures:
+            if self.batching.unit_of(item) not in settled:
+                problems.add(f"{FAILURES}: unit {item} is not in a settled batch")
+        ringers = self._check_ringers()
+        signed = check_signature(self.folder, manifest.publisher, self.job, self.report, problems)
+        if signed and self.outputs == self.folder:
+            check_retry(self.folder, self.report, problems)
+        basis = None if problems.found else self._basis(signed, settled)
+        certified = counts["certified"] + counts["settled"]
+        used = ((name, self.snapshots[name].snapshot, n) for name, n in self.weighed.items())
+        verification = Verification(
+            job=self.job.hex(),
+            publisher=manifest.publisher,
+            units=self.batching.items,
+            settled=counts["settled"],
+            certified=certified,
+            failed=counts["failed"],
+            open=self.batching.items - certified - counts["failed"],
+            outputs=len(self.files),
+            voters=len(self.voters),
+            ringers=ringers,
+            problems=tuple(problems.found),
+            rule=rule_in_words(manifest),
+            audited=counts["audited"],
+            single=counts["single"],
+            newcomers=counts["newcomers"],
+            endorsed=counts["endorsed"],
+            snapshots=tuple(
+                UsedSnapshot(name.hex(), one.publisher, one.number, len(one.records), items)
+                for name, one, items in used
+            ),
+            weighed_by=None if self.trust is None else self.trust.snapshot.publisher,
+            weighs=not isinstance(manifest.stop, FixedQuorum),
+            signed=signed,
+            format=self.report.format,
+            basis=basis,
+        )
+        evidence = self.sealed, self.frames, self.snapshots, self.answers, [*self.lines.values()]
+        return Examined(verification, *evidence, self.batching, self.failures)
+
+    def _answered(self, unit: int) -> int:
+        """Return how many items of a unit are not listed as failures."""
+        return len(self.batching.span(unit)) - self.failed[unit]
+
+    def _basis(self, signed: bool, settled: set[int]) -> dict[str, Any] | None:
+        """Return what the ``settled`` units rest on. A tally counts only in a signed report."""
+        job = self.manifest, self.batching, self.counts["settled"]
+        if not signed:
+            return restated(None, *job)
+        audited = (unit for unit in settled if self.lines[unit].audit is not None)
         try:
-            bundle = sealed_output(line.output_key(), manifest.salt, line.unit, bundle)
+            claimed = self.report.fields.get("basis")
+            return checked_basis(claimed, *job, sum(map(self._answered, audited)))
         except Malformed as error:
-            problems.add(f"{where}: its key is {error}")
+            self.problems.add(f"the audit tally in {REPORT} is invalid: {error}")
             return None
-    if digest_of(bundle) != certificate.digest:
-        named = " to ".join(dict.fromkeys(files[:1] + files[-1:])) or FAILURES
-        problems.add(f"{named}: not the output that was certified for {where}")
-        return None
-    return bundle
 
+    def _check_lines(self) -> None:
+        seen: set[int] = set()
+        for number, line in lines(self.folder / CERTIFICATES, self.report.line, self.problems):
+            where, label = f"{CERTIFICATES} line {number}", self.batching.label(line.unit)
+            if line.unit in seen:
+                self.problems.add(f"{where}: {label} is listed twice")
+            elif line.state not in _STATES or not 0 <= line.unit < self.manifest.units:
+                self.problems.add(f"{where}: no such unit or state")
+            else:
+                self.counts[line.state] += self._answered(line.unit)
+                self.lines[line.unit] = line
+                if line.state in ("certified", "settled") and (why := self._check_unit(line)):
+                    self.problems.add(f"{label}{why}")
+            seen.add(line.unit)
 
-def _check_ringers(
-    manifest: Manifest,
-    frames: Mapping[FrameHash, VerifiedFrame],
-    found: _Found,
-    problems: Problems,
-) -> int | None:
-    """How many ringers were opened, after holding them against the certificates.
+    def _check_unit(self, line: UnitLine) -> str:
+        """Count a valid certificate, or return the end of a sentence that says what is wrong."""
+        try:
+            certificate = line.certificate(self.job)
+        except Malformed as error:
+            return f": {error}"
+        if certificate is None:
+            return f" is {line.state} without a certificate"
+        output, named = self._output(line, certificate), certificate.snapshot
+        check = partial(check_certificate, self.manifest, self.job, certificate, self.frames)
+        if (why := check(self.snapshots, output)) is not None:
+            return f": its certificate is invalid: {why}"
+        used = None if named is None else self.snapshots[named].snapshot
+        if self.trust is not None:
+            used = self.trust.snapshot
+            if (why := check({}, output, used)) is not None:
+                return f": its certificate is not supported by your trust snapshot: {why}"
+        items = self._answered(line.unit)
+        if named is not None:
+            self.weighed[named] += items
+        self.answers[line.unit] = certificate
+        voters = [self.frames[vote.frame].author for vote in certificate.votes]
+        self.voters.update(voters)
+        if certificate.audit is not None:
+            self.counts["audited"] += items
+            return ""
+        entries = (self.frames[vote.frame].frame.entries[vote.index] for vote in certificate.votes)
+        self.counts["single"] += items * (len(voters) == 1)
+        self.counts["newcomers"] += items * (not any(passed(used, voter) for voter in voters))
+        self.counts["endorsed"] += items * any(isinstance(entry, Endorse) for entry in entries)
+        return ""
 
-    That they are those of the manifest was checked with the frame that opens them.
-    """
-    if manifest.trust.ringers is None:
-        return None
-    opened: dict[int, Ringer] = {}
-    for frame in frames.values():
-        for entry in frame.frame.entries:
+    def _output(self, line: UnitLine, certificate: Certificate) -> bytes | None:
+        """Rebuild a settled unit's output from its items; ``None`` if it is absent or wrong.
+
+        A private job's output is encrypted again, with the line's key.
+        """
+        if line.state != "settled" or self.outputs is None:
+            return None
+        span, where = self.batching.span(line.unit), self.batching.label(line.unit)
+        items: list[Item] = []
+        files = []
+        for item in span:
+            if item in self.failures:
+                items.append(read_failed_record(self.outputs, item, self.failures[item]))
+                continue
+            path = outputs_path(self.outputs, item)
+            files.append(path.name)
+            try:
+                items.append(read_outputs_file(path, self.batching.item_bytes_max))
+            except P2pfleetError as error:
+                self.problems.add(error.message)
+        self.files.update(files)
+        if len(items) < len(span):
+            return None
+        output = self.batching.join(items)
+        key = self.keys.get(line.unit) if line.key is None else line.key
+        if key is not None:
+            try:
+                secret = msgspec.structs.replace(line, key=key).output_key()
+                output = sealed_output(secret, self.manifest.salt, line.unit, output)
+            except Malformed as error:
+                self.problems.add(f"{where}: its key is {error}")
+                return None
+        if digest_of(output) != certificate.digest:
+            named = " to ".join(dict.fromkeys(files[:1] + files[-1:])) or FAILURES
+            self.problems.add(f"{named}: not the output that was certified for {where}")
+            return None
+        return output
+
+    def _check_ringers(self) -> int | None:
+        """Check the opened ringers against the certificates, and return the number of their items.
+
+        The frame that opens them was already checked against the manifest.
+        """
+        if self.manifest.trust.ringers is None:
+            return None
+        opened: dict[int, Ringer] = {}
+        for entry in (entry for frame in self.frames.values() for entry in frame.frame.entries):
             if isinstance(entry, OpenRingers):
                 opened = {ringer.unit: ringer for ringer in entry.ringers}
-    for unit, ringer in sorted(opened.items()):
-        made = found.answers.get(unit)
-        if made is None or made.digest == ringer.digest:
-            continue
-        # Within a tolerance another's bytes may stand for the publisher's, on its own word.
-        if isinstance(manifest.comparison, Exact) or made.audit is None:
-            where = found.batching.label(unit)
-            problems.add(f"{where}: its certificate contradicts the known answer of this ringer")
-    return sum(len(found.batching.span(unit)) for unit in opened)
-
-
-def _used(snapshot: VerifiedSnapshot, units: int) -> UsedSnapshot:
-    body = snapshot.snapshot
-    return UsedSnapshot(snapshot.hash.hex(), body.publisher, body.number, len(body.records), units)
+        for unit, ringer in sorted(opened.items()):
+            made = self.answers.get(unit)
+            if made is None or made.digest == ringer.digest:
+                continue
+            # Within a tolerance, the publisher's audit may accept other bytes than its own.
+            if isinstance(self.manifest.comparison, Exact) or made.audit is None:
+                why = "its certificate contradicts the known answer of this ringer"
+                self.problems.add(f"{self.batching.label(unit)}: {why}")
+        return sum(len(self.batching.span(unit)) for unit in opened)

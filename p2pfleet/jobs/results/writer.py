@@ -3,14 +3,14 @@
 manifest.json        the signed manifest
 snapshots.jsonl      the signed trust snapshots that certificates name, each once
 frames.jsonl         the signed frames that certificates refer to, each once
-certificates.jsonl   one line per decided unit, or per decided batch
+certificates.jsonl   one line per decided unit
 table.bin            of a batched job: the unit table, which says how items make batches
 failures.jsonl       of a batched job: one line per failed item of a settled batch
-outputs/000042.npz   the output of unit 42
-malformed/000017.bin the bytes that settled for unit 17, if they are no valid output
+outputs/000042.npz   the output of item 42
+malformed/000017.bin the bytes that settled for item 17, if they are no valid output
 report.json          for people and scripts; written last, with the hashes of the files above
 signature.json       the publisher's signature of report.json
-retry/               the results folder of the job that retried this one's unanswered units
+retry/               the results folder of the job that retried this one's unanswered items
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
 
 from p2pfleet.adapters.inputs.outputs import outputs_path, write_many_outputs, write_outputs
-from p2pfleet.adapters.inputs.unit_names import UnitNames
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.ids import (
     Digest,
@@ -37,13 +37,11 @@ from p2pfleet.core.model.ids import (
     sha256,
 )
 from p2pfleet.core.model.network import NetworkParameters
-from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import (
     Certificate,
     Endorse,
     Entry,
-    Frame,
     Manifest,
     OpenRingers,
     Reveal,
@@ -68,7 +66,6 @@ FRAMES = "frames.jsonl"
 CERTIFICATES = "certificates.jsonl"
 TABLE = "table.bin"
 FAILURES = "failures.jsonl"
-PACKED = "batches"
 MALFORMED_FOLDER = "malformed"
 REPORT = "report.json"
 SIGNATURE = "signature.json"
@@ -77,13 +74,12 @@ HASHED = (MANIFEST, SNAPSHOTS, FRAMES, CERTIFICATES)
 """The files whose hashes stand in the report."""
 BATCH_HASHED = (*HASHED, TABLE, FAILURES)
 """The same for a batched job."""
+OWN_NAMES = (*BATCH_HASHED, REPORT, SIGNATURE, "outputs", MALFORMED_FOLDER, RETRY)
 UNSIGNED_FORMAT = 1
 """The version of a folder without a signature, and of one whose report names no version."""
 FORMAT = 2
 BATCH_FORMAT = 3
 """The version of the folder of a batched job, and the newest."""
-
-Progress = Callable[[int, int], None]
 
 
 class SealedText(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -102,7 +98,7 @@ class SealedText(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
     def sealed(self) -> Sealed:
-        """Back again. Raises :class:`Malformed`."""
+        """Decode the sealed body. Raises :class:`Malformed`."""
         try:
             body = base64.b64decode(self.body, validate=True)
             signature = base64.b64decode(self.signature, validate=True)
@@ -154,7 +150,7 @@ class Pointer(NamedTuple):
         return cls(ref.frame.hex(), ref.index, ref.item)
 
     def ref(self) -> VoteRef:
-        """Back again, bounds not checked yet. Raises :class:`Malformed`."""
+        """Decode the reference, without checking its bounds. Raises :class:`Malformed`."""
         return VoteRef(FrameHash(_from_hex(self.frame)), self.entry, self.item)
 
 
@@ -190,14 +186,14 @@ class UnitLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         )
 
     def output_key(self) -> bytes:
-        """What ``key``, which is there, stands for. Raises :class:`Malformed`."""
+        """Decode ``key``. Raises :class:`Malformed`."""
         key = _from_hex(self.key or "")
         if len(key) != KEY_BYTES:
             raise Malformed("not 32 bytes long")
         return key
 
     def certificate(self, job: JobId) -> Certificate | None:
-        """The certificate that this line carries, if any. Raises :class:`Malformed`."""
+        """Return the certificate that this line carries, if any. Raises :class:`Malformed`."""
         if self.digest is None or self.votes is None:
             return None
         made = Certificate(
@@ -247,7 +243,7 @@ class NetworkText(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
         return cls(**{**msgspec.structs.asdict(network), "owner": owner})
 
     def parameters(self) -> NetworkParameters:
-        """Back again. Raises :class:`Malformed`."""
+        """Decode the parameters. Raises :class:`Malformed`."""
         owner = None if self.owner is None else parse_peer(self.owner)
         try:
             raw = encode(NetworkParameters(**{**msgspec.structs.asdict(self), "owner": owner}))
@@ -258,7 +254,7 @@ class NetworkText(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
 
 
 def _from_hex(text: str) -> bytes:
-    """What lower-case hexadecimal digits stand for. Raises :class:`Malformed`."""
+    """Decode lower-case hexadecimal digits. Raises :class:`Malformed`."""
     try:
         value = bytes.fromhex(text)
     except ValueError as error:
@@ -282,33 +278,31 @@ def write_results(
     packs: Packs,
     lock: JobCipher | None = None,
     delegate: PeerId | None = None,
-    progress: Progress | None = None,
     outputs: bool = True,
     retry_of: Mapping[str, Any] | None = None,
     signer: Signer | None = None,
     retry_report: str | None = None,
     batching: Batching | None = None,
     failures_of: Callable[[int], list[Failure]] | None = None,
-    packed: bool = False,
     expected: Expected = (),
 ) -> dict[str, Any]:
-    """Write everything that is decided so far into ``folder``; returns the report.
+    """Write everything that is decided so far into ``folder``, and return the report.
 
-    ``lock`` is that of a private job: outputs are written as they were before they were encrypted;
-    ``delegate`` is who gave out its keys besides.
-    ``network`` are the parameters of the job's network, which a verifier needs for the puzzle. Not
-    ``outputs``: only what proves them, for a page that reports the job. ``retry_of`` tells which
-    ``units`` of which ``job`` these are. ``signer`` is the publisher's key; without it the folder
-    is unsigned. ``retry_report`` is the SHA-256 of the report in ``retry/``, which the signature
-    then covers. May be called again later: files are replaced one by one, each atomically. Raises
-    :class:`P2pfleetError` when the folder cannot be written or an output is damaged.
+    It may be called again later: files are replaced one by one, each atomically.
 
-    An item that does not have the ``expected`` outputs is written as a failure. Without
-    ``outputs``, ``failures_of`` tells which items of a settled protocol unit failed.
+    Args:
+        network: The parameters of the job's network, which a verifier needs for the puzzle.
+        lock: The cipher of a private job. Its outputs are written decrypted.
+        delegate: The peer that also gave out a private job's keys.
+        outputs: With ``False``, write only the evidence, for an HTML report.
+        retry_of: The ``job`` that this one retries, and which of its ``units``.
+        signer: The publisher's key. Without it the folder is unsigned.
+        retry_report: The SHA-256 of the report in ``retry/``, which the signature then covers.
+        failures_of: Without ``outputs``, returns the failed items of a settled unit.
+        expected: An item that does not have these outputs is written as a failure.
 
-    A batched job has a ``batching``. With ``packed``, each batch's output is one file in
-    ``batches/`` and names are abbreviated: such a folder cannot be verified, and only serves to
-    make a single file quickly.
+    Raises:
+        P2pfleetError: The folder cannot be written, or an output is missing or damaged.
     """
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -329,13 +323,11 @@ def write_results(
 
     def collect() -> Iterator[tuple[int, bytes]]:
         """Fill the lists above, and yield the items that get a file of their own."""
-        for number, (unit, state, detail) in enumerate(rows):
+        for unit, state, detail in rows:
             if state == "failed":
                 lines.append(kind(unit, state, reason=detail.decode(errors="replace")))
             elif detail:
                 yield from decided(state, decode(detail, Certificate, MAX_FRAME_BYTES))
-            if progress is not None:
-                progress(number + 1, len(rows))
 
     def decided(state: str, certificate: Certificate) -> Iterator[tuple[int, bytes]]:
         unit, key, failed = certificate.unit, None, list[Failure]()
@@ -347,14 +339,11 @@ def write_results(
             records = opened_items(data, cipher, batching, unit)
             items = screened(records, expected)
             failed = failures_among(items, span)
-            if batching.size and packed:
-                _write_packed(folder, unit, encode_batch(items))
-            else:
-                for index, _ in failed:
-                    if isinstance(record := records[index - span.start], bytes):
-                        _set_aside(folder, index, record)
-                pairs = zip(span, items, strict=True)
-                yield from ((index, item) for index, item in pairs if isinstance(item, bytes))
+            for index, record, item in zip(span, records, items, strict=True):
+                if isinstance(item, bytes):
+                    yield index, item
+                elif isinstance(record, bytes):
+                    _set_aside(folder, index, record)
         elif state == "settled" and failures_of is not None:
             failed = failures_of(unit)
         no_batch = sum(reason == NOT_A_BATCH for _, reason in failed) == len(span)
@@ -365,13 +354,16 @@ def write_results(
         certificates.append(certificate)
         lines.append(kind.of(state, certificate, key))
 
-    if batching.size and outputs and not packed:
+    if batching.size and outputs:  # too many files to sync one by one
         write_many_outputs(folder, collect())
     else:
         for unit, bundle in collect():
             write_outputs(folder, unit, bundle)
     wanted = _frames_behind(certificates, frames)
-    wanted.update(_opened_ringers(frames, stored.manifest))
+    for hashed, sealed in frames.items():
+        own = opened(sealed).entries if sealed.signer == stored.manifest.signer else ()
+        if any(isinstance(entry, OpenRingers) for entry in own):
+            wanted.add(hashed)
     named = {certificate.snapshot for certificate in certificates}
     snapshots = {one.hash: one for one in store.snapshots(stored.job) if one.hash in named}
     texts = {
@@ -396,10 +388,10 @@ def write_results(
         "course": course_at(store, stored, map(opened, frames.values()), batching),
         "retry_of": retry_of,
         "retry_report": retry_report,
-        "unit_names": names.stored() if packed and isinstance(names, UnitNames) else list(names),
+        "unit_names": list(names),
         "files": {name: sha256(text).hex() for name, text in texts.items()},
         "certificates_without_keys": None if lock is None else sha256(keyless(lines)).hex(),
-        "keys_given": None if lock is None or packed else _readers(store, stored.job, batching),
+        "keys_given": None if lock is None else _readers(store, stored.job, batching),
         "key_delegate": None if delegate is None else _delegated(store, stored.job, delegate),
     }
     # The standard library's indenting encoder would keep a string for each of a million names.
@@ -430,26 +422,24 @@ def _set_aside(folder: Path, item: int, record: bytes) -> None:
         replace_file(malformed_path(folder, item), record)
 
 
-def _write_packed(folder: Path, batch: int, data: bytes) -> None:
-    with os_errors_explained(folder):
-        (folder / PACKED).mkdir(exist_ok=True)
-        (folder / PACKED / f"{batch:06d}.bin").write_bytes(data)
-
-
 def _output(packs: Packs, label: str, digest: Digest) -> bytes:
     try:
         return packs.read(cid_from_sha256(digest))
     except KeyError as error:
-        raise P2pfleetError(
-            f"The output of {label} is no longer stored here: the results were fetched "
-            "earlier, then deleted to free space.",
-            "Use the copy that was saved then; 'p2pfleet job report' can still produce its "
-            "evidence.",
-        ) from error
+        raise evicted(label) from error
+
+
+def evicted(label: str) -> P2pfleetError:
+    """Return the error for the settled unit ``label``, whose output the node does not have."""
+    return P2pfleetError(
+        f"The output of {label} is no longer stored here: the results were fetched earlier, then "
+        "deleted to free space.",
+        "Use the copy that was saved then; 'p2pfleet job report' can still produce its evidence.",
+    )
 
 
 def _readers(store: Store, job: JobId, batching: Batching) -> dict[str, list[int]]:
-    """By peer, the units of a private job whose keys it was given."""
+    """Return, by peer, the items of a private job whose keys it was given."""
     readers: dict[str, list[int]] = {}
     for row in store.keys_given(job):
         readers.setdefault(peer_text(row.peer), []).extend(batching.span(row.unit))
@@ -457,7 +447,7 @@ def _readers(store: Store, job: JobId, batching: Batching) -> dict[str, list[int
 
 
 def _delegated(store: Store, job: JobId, delegate: PeerId) -> dict[str, str]:
-    """Whether ``keys_given`` has all to whom the delegate gave keys."""
+    """Name the delegate, and say whether ``keys_given`` lists all to whom it gave keys."""
     saved = store.delegation(job)
     complete = saved is not None and saved.listed
     return {"peer": peer_text(delegate), "keys_given": "complete" if complete else "missing"}
@@ -470,19 +460,14 @@ def _json_lines(values: Iterable[msgspec.Struct]) -> bytes:
 def _frames_behind(
     certificates: Iterable[Certificate], frames: Mapping[FrameHash, Sealed]
 ) -> set[FrameHash]:
-    """The frames that a verifier of these certificates needs: those with votes, endorsements and
-    the publisher's words, and through them those with reveals and commitments."""
-    bodies: dict[FrameHash, Frame] = {}
+    """Return the frames of the certificates' votes and audits, and of the votes' commitments."""
+    body_of = cache(lambda name: opened(frames[name]))
     wanted: set[FrameHash] = set()
 
     def at(ref: VoteRef) -> Entry | None:
         wanted.add(ref.frame)
-        if ref.frame not in frames:
-            return None
-        body = bodies.get(ref.frame)
-        if body is None:
-            body = bodies[ref.frame] = decode(frames[ref.frame].body, Frame, MAX_FRAME_BYTES)
-        return body.entries[ref.index] if ref.index < len(body.entries) else None
+        entries = body_of(ref.frame).entries if ref.frame in frames else ()
+        return entries[ref.index] if ref.index < len(entries) else None
 
     for certificate in certificates:
         for ref in (*certificate.votes, *certificate.against):
@@ -494,12 +479,3 @@ def _frames_behind(
         if certificate.audit is not None:
             wanted.add(certificate.audit.frame)
     return wanted
-
-
-def _opened_ringers(frames: Mapping[FrameHash, Sealed], manifest: Sealed) -> Iterator[FrameHash]:
-    """The publisher's frames that open the job's ringers."""
-    for name, sealed in frames.items():
-        if sealed.signer == manifest.signer:
-            body: Frame = decode(sealed.body, Frame, MAX_FRAME_BYTES)
-            if any(isinstance(entry, OpenRingers) for entry in body.entries):
-                yield name

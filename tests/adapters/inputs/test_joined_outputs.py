@@ -13,14 +13,13 @@ from pyarrow import parquet
 from safetensors.numpy import load_file
 
 from p2pfleet.adapters.inputs import (
-    bundle_from_arrays,
-    joined,
     result_rows,
     table_writers,
     write_joined,
 )
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import ITEM_BYTES
+from p2pfleet.jobs.results.folder import FORMATS
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 from tests.adapters.inputs.whole_file import read_input_file
 
@@ -30,16 +29,8 @@ BINARY = ("npz", "parquet", "safetensors")
 FORMS = pytest.mark.parametrize("form", BINARY)
 
 
-def signature(arrays: Arrays) -> ModelSignature:
-    specs = (
-        TensorSpec(name, array.dtype.name, (None,) * array.ndim) for name, array in arrays.items()
-    )
-    return ModelSignature(tuple(specs), ())
-
-
 def write(path: Path, units: dict[int, Arrays], stack: bool = False) -> Path:
-    bundles = ((unit, bundle_from_arrays(one, signature(one))) for unit, one in units.items())
-    assert write_joined(path, path.suffix[1:], bundles, stack) == len(units)
+    assert write_joined(path, path.suffix[1:], units.items(), stack).items == len(units)
     assert [file.name for file in path.parent.iterdir()] == [path.name]
     return path
 
@@ -124,7 +115,7 @@ def test_what_is_written_can_be_the_input_of_the_next_job(
 
 def test_equal_results_make_equal_files(tmp_path: Path) -> None:
     units: dict[int, Arrays] = {0: {"y": np.arange(3)}}
-    for form in joined.FORMATS:
+    for form in FORMATS:
         (tmp_path / form).mkdir()
         path = tmp_path / form / f"out.{form}"
         first = write(path, units).read_bytes()

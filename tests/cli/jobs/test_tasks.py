@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 
-from p2pfleet.cli.jobs import local_network, saving
+from p2pfleet.cli.jobs import local_network
 from p2pfleet.cli.jobs.local_network import network_size
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.jobs.results.single_file import JobResults
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.tasks import PreparedTask
 from p2pfleet.jobs.tasks.classify import Classify
@@ -159,7 +160,7 @@ def test_local_results_survive_a_file_that_cannot_be_written(
     def refuse(*_: object, **__: object) -> int:
         raise P2pfleetError("the outputs do not fit.", "See 'p2pfleet job list'.")
 
-    monkeypatch.setattr(saving, "write_results_file", refuse)
+    monkeypatch.setattr(JobResults, "write", refuse)
     result = invoke("submit", "model.onnx", "in.npz", "--local", "--output", "y.npz")
     assert result.exit_code == ExitCode.FAILED
     assert Path("y-results/report.json").exists()

@@ -178,7 +178,7 @@ def test_counts_that_this_node_cannot_know_are_not_shown_as_zero(
     invoke: Invoke, node: FakeNode
 ) -> None:
     other = job(state="completed", own=False, units=36, counted=False, done=36)
-    restored = job(state="completed", units=36, open=36, volunteers=0, seconds=0.0)
+    restored = job(state="completed", units=36, open=36, done=36, volunteers=0, seconds=0.0)
     node.answers["jobs"] = lambda _: [other, {**other, "state": "active", "done": None}, restored]
     node.answers["job"] = lambda _: other
     rows = [line.split()[5:8] for line in invoke("job", "list").stdout.splitlines()[1:]]

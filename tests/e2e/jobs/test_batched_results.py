@@ -8,7 +8,6 @@ from onnx import TensorProto, helper
 
 from p2pfleet import Client, Job, P2pfleetError
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.adapters.inputs import arrays_from_bundle
 from tests.adapters.sandbox import models
 from tests.e2e.local import document, publisher, running_testnet
 
@@ -49,7 +48,7 @@ def job(request, owner):
         job = client.publish(
             Job(PICK, {"x": indexes}, split="0:1", batch=BATCH, private=request.param)
         )
-        job.streamed, job.private = list(job.results()), request.param
+        job.streamed = list(job.results())
         yield job
 
 
@@ -80,19 +79,9 @@ def test_the_node_shows_items(job, owner):
     assert view in client.call("jobs")
 
 
-def test_the_methods_of_older_clients_answer_by_item(job, owner):
-    client = ControlClient(owner.data_dir)
-    letters = client.call("follow", job=job.id, seen="", wait_s=0)["letters"]
+def test_the_dashboard_gets_a_letter_for_each_item(job, owner):
+    letters = ControlClient(owner.data_dir).call("follow", job=job.id)["letters"]
     assert letters == "".join("f" if item in FAILING else "s" for item in range(ITEMS))
-    if job.private:
-        with pytest.raises(P2pfleetError, match="too old"):
-            client.call("answers", job=job.id, units=[13, 14])
-        return
-    failed, good = client.call("answers", job=job.id, units=[13, 14])
-    assert (failed["unit"], failed["state"], good["unit"]) == (13, "failed", 14)
-    with open(good["path"], "rb") as file:
-        bundle = file.read()[good["offset"] :][: good["length"]]
-    assert arrays_from_bundle(bundle, len(bundle))["y"].item() == 28
 
 
 def test_unit_run_runs_one_item(job, owner):

@@ -1,4 +1,4 @@
-"""Results folders of batched jobs (format 3), and their pages and single files."""
+"""Results folders of batched jobs (format 3), and their pages."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.tables import with_options
 from p2pfleet.jobs.report.build import check_page, make_page
 from p2pfleet.jobs.results.batches import Batching, Failure
-from p2pfleet.jobs.results.single_file import results_table, write_results_file
 from p2pfleet.jobs.results.verify import examine, verify_results
 from p2pfleet.jobs.results.writer import CERTIFICATES, FAILURES, REPORT, SIGNATURE, TABLE
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
@@ -210,20 +209,6 @@ def test_evidence_without_outputs_lists_the_same_failures(tmp_path):
     write(batched(), tmp_path, outputs=False, failures_of=lambda batch: known.get(batch, []))
     examined = examine(tmp_path, None)
     assert (examined.verification.problems, examined.failures) == ((), {4: REASON})
-
-
-@pytest.mark.parametrize("packed", [False, True])
-def test_a_single_file_has_the_items_in_order(tmp_path, packed):
-    folder = write(batched(), tmp_path / "results", packed=packed)
-    assert (folder / "outputs").exists() != packed
-    assert write_results_file(folder, tmp_path / "all.npz", "npz", stack=True) == 7
-    with np.load(tmp_path / "all.npz") as data:
-        assert [int(row.tobytes()) for row in data["answer"]] == SETTLED
-        assert data["answer.unit"].tolist() == SETTLED
-    errors = {row["unit"]: row["error"] for row in results_table(folder, None).to_pylist()}
-    assert errors[4] == f"scan4.npy: unit 4 failed: {REASON}"
-    assert [unit for unit in range(17) if "no agreement" in (errors[unit] or "")] == [9, 10, 11]
-    assert "not finished" in errors[12]
 
 
 def test_files_of_format_2_still_verify():

@@ -14,8 +14,8 @@ from p2pfleet.core.model.ids import JobId, sha256
 from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.jobs.report.build import check_page, make_page
 from p2pfleet.jobs.results.expected import ExpectedOutputs
+from p2pfleet.jobs.results.folder import FORMATS
 from p2pfleet.jobs.results.screening import screened
-from p2pfleet.jobs.results.single_file import FORMATS
 from p2pfleet.jobs.results.verify import examine, verify_results
 from tests.generation.tiny_model import tokenizer, write_model
 from tests.jobs.results.stored_job import bundle, resuming, store_job
@@ -129,10 +129,10 @@ def test_a_stored_job_gives_its_other_results(tmp_path, monkeypatch, options, pr
         (tmp_path / "page.html").write_text(make_page(folder, outputs=True))
         assert check_page(tmp_path / "page.html", folder).text
 
-        node = client._background.resource()._link.node
+        node = client._background.resource()._link.node.jobs
         call, name = client._background.call, JobId(bytes.fromhex(job.id))
         assert call(node.outcomes.unanswered, name) == list(junk), "what a retry publishes"
-        call(node.results, name, tmp_path / "evidence", None, False)
+        call(node.results, name, str(tmp_path / "evidence"), False)
         found = examine(tmp_path / "evidence", None).verification
         assert (found.problems, found.failed) == ((), len(junk))
 

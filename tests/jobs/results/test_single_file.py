@@ -19,14 +19,13 @@ import pytest
 from safetensors.numpy import load_file
 
 from p2pfleet.adapters.inputs import result_rows
-from p2pfleet.adapters.inputs.bundles import bundle_from_arrays
-from p2pfleet.adapters.inputs.outputs import write_outputs
 from p2pfleet.adapters.inputs.row_index import RowIndexWriter, row_index_path
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.jobs.results.single_file import results_table, row_counts, write_results_file
-from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
+from p2pfleet.jobs.results.batches import Batching
+from p2pfleet.jobs.results.single_file import JobResults
+from tests.jobs.results.served import Served
 
-JOB = "ab" * 32
+JOB, RETRY = "ab" * 32, "cd" * 32
 F32 = np.float32
 TABLES = pytest.mark.parametrize("form", ["parquet", "csv", "tsv", "jsonl"])
 Unit = Mapping[str, Any] | str | None
@@ -36,35 +35,25 @@ Place = tuple[int, int] | str
 
 
 class Job:
-    """A results folder and a data folder."""
+    """A job in a data folder."""
 
     def __init__(self, root: Path) -> None:
-        self.root, self.folder = root, root / "results"
+        self.root, self.id, self.node = root, JOB, Served(root)
         self.notes: list[str] = []
         self.index = row_index_path(root, JOB)
-        self.index.parent.mkdir()
 
     def units(
         self, *units: Unit, names: Sequence[str] | None = None, retry_of: Sequence[int] = ()
     ) -> None:
-        folder = self.folder / "retry" if retry_of else self.folder
-        folder.mkdir()
-        lines = ""
-        for number, unit in enumerate(units):
-            if isinstance(unit, str):
-                lines += json.dumps({"unit": number, "state": "failed", "reason": unit}) + "\n"
-            elif unit is not None:
-                arrays = {name: np.asarray(value) for name, value in unit.items()}
-                specs = [TensorSpec(k, v.dtype.name, (None,) * v.ndim) for k, v in arrays.items()]
-                bundle = bundle_from_arrays(arrays, ModelSignature(tuple(specs), ()))
-                write_outputs(folder, number, bundle)
-        report = {
-            "job": {"id": JOB, "units": len(units), "state": "cancelled"},
-            "retry_of": {"job": JOB, "units": list(retry_of)} if retry_of else None,
-            "unit_names": [f"part{n}" for n in range(len(units))] if names is None else names,
-        }
-        (folder / "certificates.jsonl").write_text(lines)
-        (folder / "report.json").write_text(json.dumps(report))
+        names = [f"part{n}" for n in range(len(units))] if names is None else names
+        retried = {"job": JOB, "units": retry_of} if retry_of else None
+        self.node.add(RETRY if retry_of else JOB, units, names, retried)
+
+    def results(self) -> JobResults:
+        return JobResults(self.node.call, self.root, self.id, self.notes.append)
+
+    def row_counts(self) -> tuple[int, int] | None:
+        return self.results().write(self.root / "counted.npz", "npz").rows
 
     def rows(self, *tables: tuple[str, Any, Sequence[Place]], task: Any = None) -> None:
         with RowIndexWriter(self.index, task) as index:
@@ -79,9 +68,7 @@ class Job:
 
     def write(self, form: str, stack: bool = False) -> Path:
         path = self.root / f"out.{form}"
-        write_results_file(
-            self.folder, path, form, stack=stack, data_dir=self.root, note=self.notes.append
-        )
+        self.results().write(path, form, stack)
         return path
 
     def arrays(self) -> dict[str, Any]:
@@ -146,8 +133,8 @@ def test_pandas_reads_embeddings_with_failed_rows(embedded: Job) -> None:
     vectors = np.stack(frame[frame.error.isna()].embedding)
     assert (vectors.dtype, vectors[:, 0].tolist()) == (F32, [0, 1, 3])
     assert pd.read_csv(embedded.write("csv"), dtype=str).id[4] == 'é,"'
-    assert results_table(embedded.folder, embedded.root) == pq.read_table(embedded.write("parquet"))
-    assert row_counts(embedded.folder, embedded.root) == (6, 3)
+    assert embedded.results().table() == pq.read_table(embedded.write("parquet"))
+    assert embedded.row_counts() == (6, 3)
 
 
 def test_embeddings_in_arrays_have_nan_for_failed_rows(embedded: Job) -> None:
@@ -164,7 +151,7 @@ def test_embeddings_in_arrays_have_nan_for_failed_rows(embedded: Job) -> None:
 def test_half_precision_embeddings_become_float32(job: Job) -> None:
     job.units({"embedding": np.array([[0.5, 2]], np.float16)})
     job.rows(("a.csv", {"id": ["a"]}, [(0, 0)]), task={"kind": "embed"})
-    column = results_table(job.folder, job.root)["embedding"]
+    column = job.results().table()["embedding"]
     assert (column.type, column.to_pylist()) == (pa.list_(pa.float32(), 2), [[0.5, 2]])
 
 
@@ -174,9 +161,70 @@ def test_a_retry_fills_in_its_rows(embedded: Job) -> None:
     assert found["embedding"][4] == [4, 4.5]
     assert found["error"][4:] == [None, "part3: unit 3 failed: too slow"]
 
-    embedded.folder /= "retry"
+    embedded.id = RETRY
     assert embedded.read("parquet")["unit"] == [0, 1]
     assert "only the retried units" in embedded.notes[0]
+
+
+def test_a_twice_retried_unit_stands_where_it_stood(job: Job) -> None:
+    job.units({"y": [10]}, "late", {"y": [12]}, "late", "late")
+    job.units({"y": [11]}, "late", "late", retry_of=[1, 3, 4])
+    job.node.add("ef" * 32, [{"y": [13]}, {"y": [14]}], retry_of={"job": RETRY, "units": [1, 2]})
+    results = job.results()
+    assert results.write(job.root / "all", "npz").items == 5
+    assert [view["id"] for view in results.views] == [JOB, RETRY, "ef" * 32]
+    found = job.arrays()
+    assert (found["y"], found["y.unit"]) == ([10, 11, 12, 13, 14], [0, 1, 2, 3, 4])
+
+
+def test_a_retry_replaces_a_result_that_came_late(job: Job) -> None:
+    job.units({"y": [1, 1]}, {"y": [2]}, {"y": [3]})
+    job.units({"y": [7]}, retry_of=[0])
+    assert job.arrays()["y"] == job.read("parquet")["y"] == [7, 2, 3]
+
+
+def test_a_removed_retry_is_left_out(embedded: Job) -> None:
+    embedded.node.note(JOB, retry=RETRY)
+    assert embedded.read("parquet")["error"] == ERRORS
+
+
+def test_the_items_of_batches_are_in_order(job: Job) -> None:
+    one = [{"y": [item]} for item in range(11)]
+    units = [one[:3], [one[3], "input: no", one[5]], one[6:9], "no agreement", None, one[9:]]
+    job.node.add(JOB, units, [f"scan{item}" for item in range(17)], batching=Batching(17, 3))
+    job.node.change(JOB, 2, state="certified")
+    found, errors = job.arrays(), job.read("parquet")["error"]
+    assert (found["y"], found["y.unit"]) == ([0, 1, 2, 3, 5, 9, 10], [0, 1, 2, 3, 5, 15, 16])
+    assert errors[4] == "scan4: unit 4 failed: input: no"
+    assert [item for item in range(17) if "no agreement" in (errors[item] or "")] == [9, 10, 11]
+    unfinished = [item for item in range(17) if "not finished" in (errors[item] or "")]
+    assert unfinished == [6, 7, 8, 12, 13, 14]
+
+
+def test_an_evicted_or_damaged_output_stops_the_file(job: Job) -> None:
+    job.units(*({"y": [number]} for number in range(5)))
+    stored = Path(job.node.answers[JOB][3].path)
+    stored.write_bytes(stored.read_bytes()[:-1] + b"x")
+    with pytest.raises(P2pfleetError, match=r"unit 3 .* damaged") as caught:
+        job.write("csv")
+    assert caught.value.code == ExitCode.DAMAGED
+    job.node.change(JOB, 3, path="")
+    with pytest.raises(P2pfleetError, match="unit 3 is no longer stored"):
+        job.write("csv")
+    assert not (job.root / "out.csv").exists()
+
+
+def test_an_output_that_was_moved_is_located_again(job: Job) -> None:
+    job.units({"y": [0]}, {"y": [1]})
+    path = job.node.answers[JOB][1].path
+    job.node.change(JOB, 1, path=f"{path}.before")
+
+    def call(method: str, **params: Any) -> Any:
+        if params.get("again"):
+            job.node.change(JOB, 1, path=path)
+        return job.node.call(method, **params)
+
+    assert JobResults(call, job.root, JOB).table()["y"].to_pylist() == [0, 1]
 
 
 @TABLES
@@ -336,8 +384,16 @@ def test_one_unit_with_too_few_rows_does_not_cost_the_others_their_columns(
     found = job.read(form, "y")
     assert (found["id"], found["y"]) == (list("abcdef"), [None, None, 3, 4, 5, 6])
     assert "1 rows for 2 input rows" in found["error"][0]
-    assert row_counts(job.folder, job.root, {0}) == (6, 2)
+    assert job.row_counts() == (6, 2)
     assert job.read(form, "y", stack=True)["y"] == [[1], [3, 4], [5, 6]]
+
+
+@pytest.mark.parametrize("form", ["npz", "safetensors"])
+def test_a_rejected_unit_leaves_nothing_in_an_output_for_whole_units(job: Job, form: str) -> None:
+    job.units({"y": [1], "loss": 0.5}, {"y": [3, 4], "loss": 1.5}, {"y": [5, 6], "loss": 2.5})
+    job.rows(("a.csv", {"id": list("abcdef")}, [divmod(row, 2) for row in range(6)]))
+    found = job.arrays() if form == "npz" else load_file(job.write(form))
+    assert (list(found["loss"]), list(found["loss.unit"])) == ([1.5, 2.5], [1, 2])
 
 
 def test_an_output_of_one_size_is_not_held_to_the_rows_of_a_short_unit(job: Job) -> None:
@@ -434,12 +490,12 @@ def test_without_its_row_index_a_job_gives_its_outputs_and_a_note(job: Job) -> N
     found = job.read("parquet")
     assert (found["unit"], found["embedding"]) == ([0], [[1, 2]])
     assert "not the input's order" in job.notes[0]
-    assert row_counts(job.folder, job.root) is None
+    assert job.row_counts() is None
 
 
 def test_a_deleted_row_index_is_noticed(embedded: Job) -> None:
     embedded.index.unlink()
-    embedded.index.with_name(f"{JOB}.json").write_text('{"request": {"rows": "rows.arrow"}}')
+    embedded.node.note(JOB, request={"rows": "rows.arrow"})
     embedded.write("csv")
     assert "not the input's order" in embedded.notes[0]
 

@@ -18,7 +18,7 @@ from p2pfleet.adapters.inputs.result_rows import JobInputs
 from p2pfleet.adapters.inputs.row_index import read_row_index
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.core.wire.tensors import Tensor, encode_bundle
+from p2pfleet.jobs.results.single_file import task_of
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.generate import Generate, chat_template
 from tests.generation.tiny_model import END, START, chat, tokenizer, write_model
@@ -56,8 +56,11 @@ def batch_file(*bodies, **fields):
 
 
 def answer(text, *end):
-    tokens = np.array([*tokenizer().encode(text).ids, *end], np.int32)
-    return encode_bundle([Tensor("tokens", "int32", tokens.shape, tokens.tobytes())])
+    return {"tokens": np.array([*tokenizer().encode(text).ids, *end], np.int32)}
+
+
+def inputs(count, index):
+    return JobInputs(count, row_index=index, task=task_of(index))
 
 
 def test_texts_and_conversations_get_the_chat_template():
@@ -196,7 +199,7 @@ def test_options_out_of_range_are_refused(option):
 def test_a_batch_file_gets_the_batch_output():
     file = batch_file({}, {"messages": []}, {}, {})
     file.write_text(f"{file.read_text()}{{broken\n")
-    job = JobInputs(3, row_index=prepare(file).rows)
+    job = inputs(3, prepare(file).rows)
     write_joined(Path("out.jsonl"), "jsonl", [(0, answer("Hé", END)), (2, answer("x"))], False, job)
     lines = [json.loads(line) for line in Path("out.jsonl").read_text().splitlines()]
     assert [line["custom_id"] for line in lines] == [*(f"request-{n}" for n in range(1, 5)), None]
@@ -213,7 +216,7 @@ def test_a_batch_file_gets_the_batch_output():
 
 def test_a_table_gets_an_answer_column_and_keeps_its_own(tmp_path):
     Path("in.csv").write_text("prompt,answer,prompt_tokens\nHello,old,1\n,older,2\n")
-    job, outputs = JobInputs(1, row_index=prepare("in.csv").rows), [(0, answer("=1+1", END))]
+    job, outputs = inputs(1, prepare("in.csv").rows), [(0, answer("=1+1", END))]
     assert joined_table(tmp_path, outputs, job).to_pylist()[0] == {
         "prompt": "Hello", "input_answer": "old", "input_prompt_tokens": "1",
         "prompt_tokens": len(chat("user Hello")), "answer": "=1+1", "finish_reason": "stop",
