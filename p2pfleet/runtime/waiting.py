@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from p2pfleet.core.errors import option
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.state.node.survey import ABLE, Cause, Group, Survey
 
@@ -12,7 +13,6 @@ NOBODY_ADVICE = (
     "bootstrap addresses in its network.toml are correct and reachable, and that no firewall "
     "blocks them."
 )
-TOO_FEW_ADVICE = "Start more volunteers, or ask for fewer replicas with --quorum."
 _WEIGHTS_ADVICE = (
     "The model's weights alone take {weights_mb:,} MiB. Ask the owners to set "
     "'memory_mb = {memory_mb}' in node.toml, or use a smaller or quantised model."
@@ -25,22 +25,22 @@ _WORDS: dict[Cause, tuple[str, str, str, str]] = {
         "allows",
         "allow",
         "at most {mib:,} MiB",
-        "The job asks for {memory_mb:,} MiB of memory for a unit. Use --memory-mb {mib}, with "
-        "smaller units (--split) if necessary, or ask the owners to raise memory_mb.",
+        "The job asks for {memory_mb:,} MiB of memory for a unit. Use {use_memory}, with "
+        "smaller units ({split}) if necessary, or ask the owners to raise memory_mb.",
     ),
     "cpu": (
         "allows",
         "allow",
         "at most {seconds:,} s of processor time",
-        "The job asks for {cpu_s:,g} s for a unit. Use --cpu-s {seconds}, with smaller units "
-        "(--split) if necessary, or ask the owners to raise unit_cpu_s.",
+        "The job asks for {cpu_s:,g} s for a unit. Use {use_cpu}, with smaller units "
+        "({split}) if necessary, or ask the owners to raise unit_cpu_s.",
     ),
     "output": (
         "allows",
         "allow",
         "at most {mib:,} MiB of output",
-        "The job asks for {output_mb:,} MiB of output for a unit. Use --output-mb {mib}, with "
-        "smaller units (--split) if necessary.",
+        "The job asks for {output_mb:,} MiB of output for a unit. Use {use_output}, with "
+        "smaller units ({split}) if necessary.",
     ),
     "contrib_ops": (
         "refuses",
@@ -61,15 +61,15 @@ _WORDS: dict[Cause, tuple[str, str, str, str]] = {
         "have",
         "another numeric class than this node",
         "The job's results depend on the processor, so this node can audit only volunteers of its "
-        "own class. Publish from a machine like theirs, use a float32 model without --exact, or "
-        "submit the job with --audit 0, which prints no error bound.",
+        "own class. Publish from a machine like theirs, use a float32 model without {exact}, or "
+        "submit the job with {no_audit}, which prints no error bound.",
     ),
     "version": (
         "runs",
         "run",
         "a p2pfleet that is too old for this job",
         "Ask the owners to upgrade. If the job needs volunteers of release 0.1.0, submit it again "
-        "with --batch 1 while they are connected; its model must have only standard operators and "
+        "with {no_batch} while they are connected; its model must have only standard operators and "
         "at most 64 inputs and outputs.",
     ),
     "sandbox": (
@@ -89,7 +89,7 @@ _WORDS: dict[Cause, tuple[str, str, str, str]] = {
         "is",
         "are",
         "not chosen for this private job",
-        "Start the chosen volunteers, or name others with --volunteers.",
+        "Start the chosen volunteers, or name others with {volunteers}.",
     ),
     "distrusted": (
         "is",
@@ -146,9 +146,9 @@ def waiting_view(
         summary, advice = "no volunteer is connected", [NOBODY_ADVICE]
     elif 0 < able < found.needed:
         summary += f"; a unit needs {found.needed}"
-        advice.append(TOO_FEW_ADVICE)
+        advice.append(f"Start more volunteers, or ask for fewer replicas with {option('quorum')}.")
     if able < found.needed and found.peers("numeric_class"):
-        summary += "; --audit 0 accepts other classes, without an error bound"
+        summary += f"; {option('audit', 0)} accepts other classes, without an error bound"
     return {
         "connected": found.connected,
         "able": able,
@@ -177,6 +177,12 @@ def _described(group: Group, asked: Limits, published: bool, weights_bytes: int)
         "memory_mb": asked.memory_bytes >> 20,
         "cpu_s": asked.cpu_ms / 1000,
         "output_mb": asked.output_bytes >> 20,
+        "use_memory": option("memory_mb", group.most >> 20),
+        "use_cpu": option("cpu_s", group.most // 1000),
+        "use_output": option("output_mb", group.most >> 20),
+        "no_audit": option("audit", 0),
+        "no_batch": option("batch", 1),
+        **{name: option(name) for name in ("split", "exact", "volunteers")},
     }
     phrase = f"{count} {one if count == 1 else several} {rest}"
     return phrase.format(**values), remedy.format(**values)

@@ -1,4 +1,4 @@
-"""What the items of simulated outputs hold. A digest stands for an output, as everywhere here."""
+"""The contents of simulated outputs: wrong and failed items, and generated tokens."""
 
 from __future__ import annotations
 
@@ -8,6 +8,11 @@ from typing import Literal
 from p2pfleet.core import effects as ef
 from p2pfleet.core.model.ids import Digest, JobId
 from p2pfleet.core.model.job import PLAIN, RunOptions
+from p2pfleet.core.wire.generation import TOKEN_BYTES
+
+ANSWER_TOKENS = 64
+CHECK_SHARE = 0.15
+"""The time of a teacher-forced pass, as a share of generating the answer."""
 
 Lie = Literal["different", "near", "incomplete", "malformed"]
 """How an item is wrong: far off, just beyond the tolerance, marked as failed, or unreadable."""
@@ -82,3 +87,17 @@ class Batches:
             for item in options.items_of(unit)
         )
         return {n for n, mark in enumerate(marks) if int.from_bytes(mark[:4]) < share * 2**32}
+
+
+def right_tokens(salt: bytes, unit: int) -> bytes:
+    """Return the draft that an honest machine writes for a unit."""
+    return hashlib.shake_128(salt + unit.to_bytes(8, "big")).digest(ANSWER_TOKENS * TOKEN_BYTES)
+
+
+def draft_effort(draft: bytes, right: bytes) -> float:
+    """Return the time of an execution with ``draft``, as a share of one without."""
+    if not draft:
+        return 1.0
+    pairs = enumerate(zip(draft, right, strict=False))
+    kept = next((place for place, (one, two) in pairs if one != two), len(draft))
+    return CHECK_SHARE + max(0.0, 1 - kept / len(right))

@@ -16,14 +16,13 @@ from p2pfleet.core.rules.admission import ringers_hash
 from p2pfleet.core.wire.messages import RINGERS_MAX, Manifest, OpenRingers, Ringer
 from p2pfleet.core.wire.verified import VerifiedManifest
 from p2pfleet.sim.adversaries import ADVERSARIES
-from p2pfleet.sim.clocks import WALL_MS
 from p2pfleet.sim.compute import INPUT_BYTES, NETWORK, OUTPUT_BYTES, packs_of, right_digest, told_of
 from p2pfleet.sim.disk import Disk
-from p2pfleet.sim.kernel import Kernel
+from p2pfleet.sim.kernel import WALL_MS, Kernel
 from p2pfleet.sim.machine import Machine, World
 from p2pfleet.sim.network import Network
 from p2pfleet.sim.scenario import Fault, JobPlan, Scenario
-from p2pfleet.sim.signatures import seal, unseal
+from p2pfleet.sim.signatures import opened, seal
 from p2pfleet.sim.trace import Trace
 
 MEMORY_BYTES = 2**28
@@ -96,7 +95,7 @@ class Cluster:
         issued = machine.clock.wall(self.kernel.now)
         snapshot = machine.node.snapshot_for(MODEL_CLASS) if plan.confidence is not None else None
         salt = self.kernel.random.randbytes(16)
-        opened = self._ringers(machine, plan, salt)
+        ringers = self._ringers(machine, plan, salt)
         volunteers = [one for one in self.machines if one.kind.slots and one is not machine]
         cid = cid_of(b"simulated blob %d" % number)
         manifest = Manifest(
@@ -120,15 +119,14 @@ class Cluster:
             trust=Trust(
                 model_class=MODEL_CLASS,
                 snapshot=None if snapshot is None else snapshot.hash,
-                ringers=None if opened is None else Digest(ringers_hash(opened)),
+                ringers=None if ringers is None else Digest(ringers_hash(ringers)),
                 audit_ppm=_audit_ppm(plan),
                 crowd=plan.crowd or max(1, len(volunteers)),
                 window_ms=plan.window_ms,
             ),
             work=plan.work,
         )
-        verified = unseal(seal(manifest))
-        assert isinstance(verified, VerifiedManifest)
+        verified = opened(seal(manifest), VerifiedManifest)
         job = verified.job
         packs = packs_of(salt, plan.batches, manifest.shards)
         # One for all: whoever has everything adds nothing to it.
@@ -143,9 +141,9 @@ class Cluster:
         self.world.divergent[job] = plan.divergent
         self.world.salts[job] = salt
         self.world.manifests[job] = manifest
-        if opened is not None:
-            machine.disk.ringers[job] = (opened.secret, opened.ringers)
-            for ringer in opened.ringers:
+        if ringers is not None:
+            machine.disk.ringers[job] = (ringers.secret, ringers.ringers)
+            for ringer in ringers.ringers:
                 machine.disk.outputs.setdefault(job, {})[ringer.digest] = OUTPUT_BYTES
         self.published[job] = manifest
         story = self.trace.story

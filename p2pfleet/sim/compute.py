@@ -27,7 +27,7 @@ from p2pfleet.sim.batches import Batches
 from p2pfleet.sim.disk import Disk
 from p2pfleet.sim.kernel import Kernel
 from p2pfleet.sim.scenario import MachineKind
-from p2pfleet.sim.signatures import unseal
+from p2pfleet.sim.signatures import opened
 
 NETWORK = NetworkId(hashlib.sha256(b"p2pfleet simulated network").digest())
 OUTPUT_BYTES = 100
@@ -85,7 +85,7 @@ def output_of(digest: Digest) -> bytes:
 
 
 class Host(Protocol):
-    """What the sandbox needs of its machine."""
+    """What the sandbox needs of its :class:`~p2pfleet.sim.machine.Machine`."""
 
     peer: PeerId
     numeric_class: bytes
@@ -93,52 +93,17 @@ class Host(Protocol):
     disk: Disk
     life: int
 
-    def tell(self, event: ev.Event) -> None:
-        """Tell the core."""
-        ...
-
-    def answer(self, job: JobId, unit: int) -> Answer | None:
-        """What running a unit gives here; ``None``: it never ends."""
-        ...
-
-    def unit_ms(self) -> int:
-        """How long the next execution takes."""
-        ...
-
-    def packs(self, job: JobId) -> Mapping[Digest, tuple[int, Sequence[int]]]:
-        """The packs of a job: of which shard each is, and which units' inputs lie in it."""
-        ...
-
-    def tokens(self, job: JobId, unit: int) -> bytes:
-        """The draft that running a unit gives here."""
-        ...
-
-    def effort(self, job: JobId, unit: int, draft: bytes) -> float:
-        """The share of :meth:`unit_ms` that an execution with this draft takes."""
-        ...
-
-    def keeps(self, digest: Digest) -> bool:
-        """Whether what it fetches to keep is really kept; honestly: yes."""
-        ...
-
-    def committed_bytes(self, digest: Digest) -> bytes | None:
-        """What is committed to for an output that is not here; honestly: nothing."""
-        ...
-
-    def right(self, job: JobId, unit: int) -> Digest:
-        """What an honest machine of this numeric class gets."""
-        ...
-
-    def right_digests(self, job: JobId, unit: int) -> Collection[Digest]:
-        """What honest machines get for a unit, those of every numeric class in the world."""
-        ...
-
-    def reach(self, sources: Sequence[PeerId], output: Digest | None = None) -> list[Disk]:
-        """The disks of those sources that are connected and serve what they have.
-
-        With ``output``, of those that would let this machine have that output now.
-        """
-        ...
+    def tell(self, event: ev.Event) -> None: ...
+    def answer(self, job: JobId, unit: int) -> Answer | None: ...
+    def unit_ms(self) -> int: ...
+    def packs(self, job: JobId) -> Mapping[Digest, tuple[int, Sequence[int]]]: ...
+    def tokens(self, job: JobId, unit: int) -> bytes: ...
+    def effort(self, job: JobId, unit: int, draft: bytes) -> float: ...
+    def keeps(self, digest: Digest) -> bool: ...
+    def committed_bytes(self, digest: Digest) -> bytes | None: ...
+    def right(self, job: JobId, unit: int) -> Digest: ...
+    def right_digests(self, job: JobId, unit: int) -> Collection[Digest]: ...
+    def reach(self, sources: Sequence[PeerId], output: Digest | None = None) -> list[Disk]: ...
 
 
 Order = (
@@ -418,9 +383,7 @@ class Compute:
         stored = self.host.disk.jobs.get(job)
         if stored is None:
             return None
-        verified = unseal(stored.manifest)
-        assert isinstance(verified, VerifiedManifest)
-        return verified.manifest
+        return opened(stored.manifest, VerifiedManifest).manifest
 
     # ---- units -------------------------------------------------------------------------------
 

@@ -33,7 +33,7 @@ from p2pfleet.core.wire.verified import (
     VerifiedRequirement,
     VerifiedSnapshot,
 )
-from p2pfleet.sim.signatures import unseal
+from p2pfleet.sim.signatures import opened, unseal
 
 FrameKey = tuple[JobId, PeerId, int, int, int]
 
@@ -145,7 +145,7 @@ class Disk:
     def _apply(self, write: ef.Write) -> None:
         match write:
             case ef.SaveFrame():
-                frame = _frame(write.frame).frame
+                frame = opened(write.frame, VerifiedFrame).frame
                 assert frame.job == write.job, "a frame is saved under another job"
                 key = (frame.job, frame.author, frame.shard, frame.incarnation, frame.sequence)
                 self.frames.setdefault(key, write.frame)
@@ -174,11 +174,14 @@ class Disk:
                     assert (earned.unit, earned.peer) not in earnings, "a unit earns twice"
                     earnings[earned.unit, earned.peer] = earned.credit
             case ef.SaveReceipt(receipt=sealed):
-                receipt = _receipt(sealed).receipt
+                receipt = opened(sealed, VerifiedReceipt).receipt
                 assert receipt.job == write.job, "a receipt is saved under another job"
                 receipts = self.jobs[write.job].receipts
                 earlier = receipts.get(receipt.peer)
-                if earlier is None or _receipt(earlier).receipt.number < receipt.number:
+                if (
+                    earlier is None
+                    or opened(earlier, VerifiedReceipt).receipt.number < receipt.number
+                ):
                     receipts[receipt.peer] = sealed
             case ef.SaveSpent(peer=peer):
                 job = self.jobs[write.job]
@@ -187,7 +190,10 @@ class Disk:
             case ef.SaveSnapshot(snapshot=snapshot):
                 self.jobs[write.job].snapshots.setdefault(Digest(snapshot.hash), snapshot)
             case ef.SaveProof(peer=peer, first=first, second=second):
-                authors = {_frame(first).author, _frame(second).author}
+                authors = {
+                    opened(first, VerifiedFrame).author,
+                    opened(second, VerifiedFrame).author,
+                }
                 assert authors == {peer}, "a proof is made of another's frames"
                 self.proofs.setdefault(peer, (first, second))
             case ef.SaveJob():
@@ -224,13 +230,9 @@ class Disk:
     def restore(self, me: PeerId) -> Iterator[ev.Event]:
         """What a starting node is told, in order, after ``Started``."""
         if self.requirement is not None:
-            requirement = unseal(self.requirement)
-            assert isinstance(requirement, VerifiedRequirement)
-            yield ev.RequirementReceived(me, requirement)
+            yield ev.RequirementReceived(me, opened(self.requirement, VerifiedRequirement))
         for _, page in sorted(self.members.items()):
-            members = unseal(page)
-            assert isinstance(members, VerifiedMembers)
-            yield ev.MembersReceived(me, members)
+            yield ev.MembersReceived(me, opened(page, VerifiedMembers))
         heard = [unseal(sealed) for sealed in self.acceptances.values()]
         accepted = [one for one in heard if isinstance(one, VerifiedAcceptance)]
         for one in sorted(accepted, key=acceptance_order):
@@ -239,33 +241,31 @@ class Disk:
             tuple(ef.RecordRow(*key, record) for key, record in sorted(self.records.items()))
         )
         for _, proof in sorted(self.proofs.items()):
-            yield ev.ProofRestored(*map(_frame, proof))
+            yield ev.ProofRestored(*(opened(one, VerifiedFrame) for one in proof))
         for stored in self.jobs.values():
-            manifest = unseal(stored.manifest)
-            closure = None if stored.closure is None else unseal(stored.closure)
-            assert isinstance(manifest, VerifiedManifest)
-            assert closure is None or isinstance(closure, VerifiedClosure)
+            earnings = sorted(stored.earnings.items())
+            receipts = (
+                opened(stored.receipts[peer], VerifiedReceipt) for peer in sorted(stored.receipts)
+            )
             due = stored.own and stored.state == "active"
             yield ev.JobRestored(
-                manifest,
+                opened(stored.manifest, VerifiedManifest),
                 stored.own,
                 stored.state,
-                closure,
+                None if stored.closure is None else opened(stored.closure, VerifiedClosure),
                 tuple(row for _, row in sorted(stored.units.items())),
                 tuple(ef.ReputationUpdate(*of, kind) for of, kind in stored.moves.items()),
-                tuple(_snapshot(sealed) for sealed in stored.snapshots.values()),
+                tuple(opened(sealed, VerifiedSnapshot) for sealed in stored.snapshots.values()),
                 tuple(stored.seeds.values()),
-                _earnings(stored) if due else (),
-                tuple(map(_receipt, _by_peer(stored))) if due or not stored.own else (),
+                tuple(ef.Earning(*of, credit) for of, credit in earnings) if due else (),
+                tuple(receipts) if due or not stored.own else (),
                 stored.audits,
             )
         for (job, *_), sealed in self.frames.items():
             if self.jobs[job].state == "active":
-                yield ev.FrameRestored(_frame(sealed))
+                yield ev.FrameRestored(opened(sealed, VerifiedFrame))
         for sealed in self.jobs_records.values():
-            record = unseal(sealed)
-            assert isinstance(record, VerifiedJobsRecord)
-            yield ev.JobsRecordReceived(me, record)
+            yield ev.JobsRecordReceived(me, opened(sealed, VerifiedJobsRecord))
         for known in self.pack_sizes:
             if known in self.jobs and self.jobs[known].state == "active":
                 yield self.inputs_known(known)
@@ -306,7 +306,10 @@ class Disk:
                 return any(name in job.snapshots for job in self.jobs.values())
             case VerifiedReceipt(receipt=receipt):
                 kept = self.jobs[receipt.job].receipts.get(receipt.peer)
-                return kept is not None and _receipt(kept).receipt.number >= receipt.number
+                return (
+                    kept is not None
+                    and opened(kept, VerifiedReceipt).receipt.number >= receipt.number
+                )
             case VerifiedMembers(members=members):
                 return self.members.get(members.page) == sealed
             case VerifiedAcceptance():
@@ -327,9 +330,9 @@ class Disk:
     def _is_model(self, job: JobId, digest: Digest) -> bool:
         if job not in self.models or job not in self.jobs:
             return False
-        manifest = unseal(self.jobs[job].manifest)
-        assert isinstance(manifest, VerifiedManifest)
-        return manifest.manifest.model == cid_from_sha256(digest)
+        return opened(self.jobs[job].manifest, VerifiedManifest).manifest.model == cid_from_sha256(
+            digest
+        )
 
     def drop_blobs(self, job: JobId) -> None:
         """Let the blobs of a job be evicted."""
@@ -337,29 +340,3 @@ class Disk:
         self.inputs.pop(job, None)
         self.packs.pop(job, None)
         self.outputs.pop(job, None)
-
-
-def _frame(sealed: Sealed) -> VerifiedFrame:
-    verified = unseal(sealed)
-    assert isinstance(verified, VerifiedFrame)
-    return verified
-
-
-def _receipt(sealed: Sealed) -> VerifiedReceipt:
-    verified = unseal(sealed)
-    assert isinstance(verified, VerifiedReceipt)
-    return verified
-
-
-def _by_peer(stored: StoredJob) -> list[Sealed]:
-    return [stored.receipts[peer] for peer in sorted(stored.receipts)]
-
-
-def _earnings(stored: StoredJob) -> tuple[ef.Earning, ...]:
-    return tuple(ef.Earning(*key, stored.earnings[key]) for key in sorted(stored.earnings))
-
-
-def _snapshot(sealed: Sealed) -> VerifiedSnapshot:
-    verified = unseal(sealed)
-    assert isinstance(verified, VerifiedSnapshot)
-    return verified

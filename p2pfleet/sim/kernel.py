@@ -14,17 +14,22 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from p2pfleet.core.model.ids import Millis
+
 Span = tuple[int, int]
 """A range of milliseconds, both ends included, from which one is drawn."""
 
-
 AT_ONCE_MAX = 100_000
+WALL_MS = 1_700_000_000_000
+MILLION = 1_000_000
 
 
 @contextmanager
 def uncollected() -> Iterator[None]:
-    """Look for cycles before and not within: a run leaves none until it ends, and looking for them
-    would take a tenth of its time. What is here already is not looked at again."""
+    """Collect garbage before a run and not within it, which would take a tenth of its time.
+
+    A run leaves no cycles until it ends. Objects that already exist are not scanned again.
+    """
     collecting = gc.isenabled()
     gc.collect()
     gc.freeze()
@@ -89,3 +94,25 @@ class Kernel:
         self._halted = True
 
     _halted = False
+
+
+class Clock:
+    """A machine's monotonic and wall clock: ``offset`` and ``skew`` in ms, ``drift`` in ppm."""
+
+    def __init__(self, offset: int, skew: int, drift: int) -> None:
+        self.offset, self.skew, self.drift = offset, skew, drift
+
+    def monotonic(self, true: int) -> Millis:
+        """The monotonic clock at a true time; it never runs back."""
+        return Millis(self.offset + true + true * self.drift // MILLION)
+
+    def wall(self, true: int) -> int:
+        """Milliseconds since 1970 as this machine sees them."""
+        return WALL_MS + self.skew + true + true * self.drift // MILLION
+
+    def reaches(self, monotonic: int, now: int) -> int:
+        """The first true time from ``now`` on at which the monotonic clock shows ``monotonic``."""
+        true = max(now, (monotonic - self.offset) * MILLION // (MILLION + self.drift))
+        while self.monotonic(true) < monotonic:
+            true += 1
+        return true

@@ -22,15 +22,13 @@ from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedFrame
-from p2pfleet.sim import generation
-from p2pfleet.sim.batches import Batches, Lie
-from p2pfleet.sim.clocks import Clock
+from p2pfleet.sim.batches import Batches, Lie, draft_effort, right_tokens
 from p2pfleet.sim.compute import NETWORK, Answer, Compute, packs_of, right_digest, right_digests
 from p2pfleet.sim.disk import Disk
-from p2pfleet.sim.kernel import Kernel
+from p2pfleet.sim.kernel import Clock, Kernel
 from p2pfleet.sim.network import Network
 from p2pfleet.sim.scenario import MachineKind
-from p2pfleet.sim.signatures import delivered, heard, peer_of, signed, unseal
+from p2pfleet.sim.signatures import delivered, heard, opened, peer_of, signed, unseal
 from p2pfleet.sim.trace import Trace
 
 EVENTS_MAX = 256
@@ -38,31 +36,14 @@ INBOX_MAX = 4096
 
 
 class Witness(Protocol):
-    """Who looks on; see :mod:`p2pfleet.sim.checkers`."""
+    """The observer of a run; see :class:`~p2pfleet.sim.checkers.checker.Checker`."""
 
-    def stepped(self, machine: Machine, event: ev.Event, effects: Sequence[ef.Effect]) -> None:
-        """The core took an event in."""
-        ...
-
-    def synced(self, machine: Machine, writes: Sequence[ef.Write]) -> None:
-        """Writes became durable."""
-        ...
-
-    def acting(self, machine: Machine, act: ef.Act) -> None:
-        """An act is about to be carried out."""
-        ...
-
-    def restored(self, machine: Machine) -> None:
-        """A core has taken in what the disk holds."""
-        ...
-
-    def died(self, machine: Machine) -> None:
-        """A machine broke for good."""
-        ...
-
-    def recovered(self, job: JobId) -> None:
-        """A job's publisher starts with an empty disk."""
-        ...
+    def stepped(self, machine: Machine, event: ev.Event, effects: Sequence[ef.Effect]) -> None: ...
+    def synced(self, machine: Machine, writes: Sequence[ef.Write]) -> None: ...
+    def acting(self, machine: Machine, act: ef.Act) -> None: ...
+    def restored(self, machine: Machine) -> None: ...
+    def died(self, machine: Machine) -> None: ...
+    def recovered(self, job: JobId) -> None: ...
 
 
 class World:
@@ -81,8 +62,6 @@ class World:
         self.manifests: dict[JobId, ms.Manifest] = {}
         self.publishers: dict[PeerId, bool] = {}
         self.sync_ms = (1, 1)
-        self.drift_ppm = 0
-        self.core_events = 0
         self.dropped = 0
         self.detached = False
 
@@ -150,9 +129,8 @@ class Machine:
         life = self.life
         sampling_secret = kernel.random.randbytes(32)
         self.tell(ev.Started(incarnation, wall_ms, "simulated", (), sampling_secret))
-        for event in list(self.disk.restore(self.peer)):
-            self._inbox.append(event)
-        self._turn()
+        self._inbox.extend(self.disk.restore(self.peer))
+        self._drain()
         if self.life == life and not self._busy:
             self.world.witness.restored(self)
         self.world.network.rewire(self.number)
@@ -217,9 +195,9 @@ class Machine:
         if self.node is not None:
             self._inbox.append(event)
             if not self._busy:
-                self._turn()
+                self._drain()
 
-    def _turn(self) -> None:
+    def _drain(self) -> None:
         """Take batches until nothing waits, or until one has to be synced."""
         inbox, world = self._inbox, self.world
         # _busy also keeps an act that tells the core at once from starting a batch within a batch.
@@ -253,12 +231,11 @@ class Machine:
         self.world.witness.synced(self, writes)
         self._carry_out(acts)
         if life == self.life:
-            self._turn()
+            self._drain()
 
     def _step(self, event: ev.Event, into: list[ef.Effect]) -> None:
         node, world = self.node, self.world
         assert node is not None
-        world.core_events += 1
         now = world.kernel.now
         if self.kind.greedy and type(event) is ev.HelloReceived:
             event = ev.HelloReceived(event.peer, event.record, False)  # as a peer of wire 1.0
@@ -348,9 +325,7 @@ class Machine:
         key = (act.job, act.author, act.shard, act.incarnation, act.sequence)
         stored = self.disk.frames.get(key)
         if stored is not None:
-            first, second = unseal(stored), unseal(act.other)
-            assert isinstance(first, VerifiedFrame)
-            assert isinstance(second, VerifiedFrame)
+            first, second = opened(stored, VerifiedFrame), opened(act.other, VerifiedFrame)
             self.tell(ev.ProofReceived(self.peer, first, second))
 
     def send(self, peers: Sequence[PeerId], message: ms.Message) -> None:
@@ -479,11 +454,11 @@ class Behaviour:
         """The draft of its answer; empty in a job without drafts."""
         world = self.machine.world
         drafting = world.batches.options(job).decoding is not None
-        return generation.right_tokens(world.salts[job], unit) if drafting else b""
+        return right_tokens(world.salts[job], unit) if drafting else b""
 
     def effort(self, job: JobId, unit: int, draft: bytes) -> float:
         """The share of the usual time that an execution with this draft takes."""
-        return generation.effort(draft, Behaviour.tokens(self, job, unit))
+        return draft_effort(draft, Behaviour.tokens(self, job, unit))
 
     def committed_bytes(self, digest: Digest) -> bytes | None:
         """What an adversary commits to where it has not the output; ``None``: it cannot."""

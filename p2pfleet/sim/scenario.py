@@ -18,7 +18,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import RunOptions, Trust
 from p2pfleet.core.rules import terms
-from p2pfleet.sim.generation import ANSWER_TOKENS
+from p2pfleet.sim.batches import ANSWER_TOKENS
 
 MAX_FILE_BYTES = 64 * 1024
 MACHINES_MAX = 512

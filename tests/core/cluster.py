@@ -16,8 +16,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.wire.messages import Sealed, SignedBody
 from p2pfleet.sim import compute
-from p2pfleet.sim.clocks import WALL_MS
-from p2pfleet.sim.kernel import Kernel
+from p2pfleet.sim.kernel import WALL_MS, Kernel
 from p2pfleet.sim.machine import World
 from p2pfleet.sim.network import Link, Network, Station
 from p2pfleet.sim.scenario import MachineKind, NetworkQuality

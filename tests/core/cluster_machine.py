@@ -21,8 +21,8 @@ from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.names import MAX_ANNOUNCEMENT_BYTES, MAX_MESSAGE_BYTES
 from p2pfleet.sim import machine
-from p2pfleet.sim.clocks import Clock
 from p2pfleet.sim.compute import Answer, Task
+from p2pfleet.sim.kernel import Clock
 from p2pfleet.sim.scenario import MachineKind
 from p2pfleet.sim.signatures import heard, signed
 from tests.core.cluster_disk import Disk

@@ -7,10 +7,9 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.permission import Permission
 from p2pfleet.core.wire.messages import Sealed
-from p2pfleet.sim.clocks import Clock
 from p2pfleet.sim.cluster import Cluster
 from p2pfleet.sim.disk import Disk
-from p2pfleet.sim.kernel import Kernel
+from p2pfleet.sim.kernel import Clock, Kernel
 from p2pfleet.sim.network import QUEUE_MAX, Network
 from p2pfleet.sim.run import Panel
 from p2pfleet.sim.scenario import NetworkQuality

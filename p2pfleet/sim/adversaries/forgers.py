@@ -23,7 +23,7 @@ from p2pfleet.core.wire.verified import VerifiedRecord
 from p2pfleet.sim.batches import Lie
 from p2pfleet.sim.compute import NETWORK, OUTPUT_BYTES, output_of
 from p2pfleet.sim.machine import Behaviour, Machine
-from p2pfleet.sim.signatures import peer_of, seal, unseal
+from p2pfleet.sim.signatures import opened, peer_of, seal
 
 STEP_MS = 250
 ACTIONS = {
@@ -95,8 +95,7 @@ class Forger(Behaviour):
         """Connect every key to the publisher, so that it can fetch their outputs."""
         other = self.machine.world.by_peer[publisher]
         for key in self._keys:
-            verified = unseal(seal(msgspec.structs.replace(record, peer=key)))
-            assert isinstance(verified, VerifiedRecord)
+            verified = opened(seal(msgspec.structs.replace(record, peer=key)), VerifiedRecord)
             other.hear(ev.PeerConnected(key))
             other.hear(ev.HelloReceived(key, verified))
 
@@ -309,8 +308,7 @@ class Fuzzer(Forger):
         record = msgspec.structs.replace(
             own, peer=key, capability=capability, sequence=own.sequence + self._records
         )
-        verified = unseal(seal(record))
-        assert isinstance(verified, VerifiedRecord)
+        verified = opened(seal(record), VerifiedRecord)
         if publisher.node is not None and key not in publisher.node.membership.connected:
             publisher.hear(ev.PeerConnected(key))
         publisher.hear(ev.HelloReceived(key, verified))

@@ -18,7 +18,7 @@ from p2pfleet.core.wire.messages import Certificate, Receipt, Sealed
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedReceipt
 from p2pfleet.sim.checkers.checker import Checker
-from p2pfleet.sim.signatures import unseal
+from p2pfleet.sim.signatures import opened
 
 if TYPE_CHECKING:
     from p2pfleet.sim.disk import StoredJob
@@ -47,8 +47,7 @@ class Credit(Checker):
         match write:
             case ef.SaveFrame(job=job, frame=sealed):
                 if machine.disk.jobs[job].own:
-                    frame = unseal(sealed)
-                    assert isinstance(frame, VerifiedFrame)
+                    frame = opened(sealed, VerifiedFrame)
                     self.authors.setdefault(job, {})[frame.hash] = frame.author
             case ef.SaveReputationUpdates(job=job, rows=rows):
                 moves = self.moves.setdefault(job, {})
@@ -204,6 +203,4 @@ class Credit(Checker):
 
 
 def _receipt(sealed: Sealed) -> Receipt:
-    verified = unseal(sealed)
-    assert isinstance(verified, VerifiedReceipt)
-    return verified.receipt
+    return opened(sealed, VerifiedReceipt).receipt

@@ -9,7 +9,7 @@ from p2pfleet.core.model.ids import FrameHash, JobId, PeerId
 from p2pfleet.core.rules.evidence import fault
 from p2pfleet.core.wire.verified import VerifiedFrame
 from p2pfleet.sim.checkers.checker import Checker
-from p2pfleet.sim.signatures import unseal
+from p2pfleet.sim.signatures import opened
 
 if TYPE_CHECKING:
     from p2pfleet.sim.machine import Machine
@@ -38,8 +38,7 @@ class Evidence(Checker):
         if not machine.honest:
             return
         assert isinstance(write, ef.SaveFrame)
-        verified = unseal(write.frame)
-        assert isinstance(verified, VerifiedFrame)
+        verified = opened(write.frame, VerifiedFrame)
         frame = verified.frame
         number = (frame.job, frame.author, frame.shard, frame.incarnation, frame.sequence)
         known = self.frames.setdefault(number, {})

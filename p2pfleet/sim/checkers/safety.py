@@ -15,7 +15,7 @@ from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedSnapshot
 from p2pfleet.sim.checkers.checker import Checker
 from p2pfleet.sim.compute import output_of, right_digest
-from p2pfleet.sim.signatures import unseal
+from p2pfleet.sim.signatures import opened, unseal
 
 if TYPE_CHECKING:
     from p2pfleet.sim.machine import Machine
@@ -121,8 +121,7 @@ class Safety(Checker):
         snapshots: dict[Digest, VerifiedSnapshot] = {}
         stored = machine.disk.jobs.get(job)
         for sealed in () if stored is None else stored.snapshots.values():
-            known = unseal(sealed)
-            assert isinstance(known, VerifiedSnapshot)
+            known = opened(sealed, VerifiedSnapshot)
             snapshots[known.hash] = known
         for key, sealed in machine.disk.frames.items():
             verified = unseal(sealed)

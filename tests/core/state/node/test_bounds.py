@@ -136,7 +136,7 @@ def test_a_few_publishers_cannot_fill_the_table_of_jobs_for_all_others(monkeypat
 def test_a_job_lists_so_many_participants() -> None:
     bench, known = working()
     for number in range(participants.PARTICIPANTS_MAX + 5):
-        bench.node.jobs[known.job].join(peer(f"participant {number}"))
+        bench.node.jobs[known.job].participants.join(peer(f"participant {number}"))
     assert len(bench.node.jobs[known.job].participants.peers) == participants.PARTICIPANTS_MAX
 
 

@@ -28,7 +28,7 @@ def volunteering(peers: int) -> Bench:
     bench.tell(ev.JobOpened(body.job))
     (job,) = bench.node.jobs.values()
     for other in bench.node.membership.present():
-        job.join(other)
+        job.participants.join(other)
     bench.wait(5_000)
     return bench
 

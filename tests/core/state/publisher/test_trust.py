@@ -241,7 +241,7 @@ def test_to_be_caught_once_costs_every_check(kind: str) -> None:
     assert found.snapshot("any") == ()
 
 
-def test_a_later_move_of_a_unit_replaces_the_earlier_one_in_its_place() -> None:
+def test_a_later_update_of_a_unit_replaces_the_earlier_one_in_its_place() -> None:
     kinds = ("audited", "matched", "audited")
     found = standing(*(ReputationUpdate(unit, ALICE, kind) for unit, kind in enumerate(kinds)))
     found.apply(JOB, [ReputationUpdate(1, ALICE, "contradicted")])

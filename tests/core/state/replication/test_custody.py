@@ -55,7 +55,7 @@ def keeping(
     job: VerifiedManifest = next(one for one in jobs if place(one.job, PACK) == len(OTHERS))
     bench.tell(ev.ManifestReceived(PAULA, job))
     for other in others:
-        bench.node.jobs[job.job].join(other)
+        bench.node.jobs[job.job].participants.join(other)
     bench.tell(ev.InputsKnown(job.job, ((PACK, 500, (0,)),), options=options))
     bench.tell(ev.JobOpened(job.job))
     return bench, job

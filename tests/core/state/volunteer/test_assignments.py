@@ -51,11 +51,11 @@ def test_the_two_lowest_ranks_execute_a_unit_at_once(me, started):
     assert executed_units(bench.effects) == started
 
 
-def test_a_volunteer_takes_all_its_own_turns_before_it_steals():
+def test_a_volunteer_takes_all_its_assigned_units_before_it_steals():
     bench, job = opened(FIRST, units=30)
     workers = (FIRST, SECOND, THIRD)
     for who in workers[1:]:
-        bench.node.jobs[job.job].join(who)
+        bench.node.jobs[job.job].participants.join(who)
     mine = {n for n in range(30) if max(workers, key=lambda who: rank(SALT, n, who)) != FIRST}
     while running := sorted(bench.volunteer().started()):
         execute(bench, job, running[0], wall_ms=60_000)
