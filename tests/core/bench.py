@@ -218,7 +218,7 @@ def restarted(bench: Bench, lost: tuple[type[Any], ...] = (), **how: Any) -> Ben
     The store may be of any age: what was not yet durable is told to nobody.
     """
     disk = Disk()
-    with patch("p2pfleet.sim.disk.unseal", unseal):  # accept the samples' signatures
+    with patch("p2pfleet.sim.signatures.unseal", unseal):  # accept the samples' signatures
         for effect in bench.effects:
             if isinstance(effect, ef.Write) and not isinstance(effect, lost):
                 disk.save(effect)
