@@ -85,7 +85,7 @@ class SubmitBatcher:
             self._token.run_sync_soon(function)
 
     async def run(self) -> None:
-        """Make jobs of what is put in, until cancelled; what is left then is cancelled as well."""
+        """Publish the queued units until cancelled, then cancel those that are left."""
         try:
             async with trio.open_nursery() as nursery:
                 while True:
@@ -127,8 +127,10 @@ class SubmitBatcher:
         return found
 
     async def _begin(self, batch: list[PendingUnit], nursery: trio.Nursery) -> None:
-        """Publish a job of them. Its first unit is tried before: one that cannot be run must not
-        take the others with it, unless they all fail."""
+        """Publish ``batch`` as a job, which tries its first unit locally.
+
+        If that fails, only this unit fails, unless ``FAULTS_IN_A_ROW`` do so in a row.
+        """
         faults = 0
         try:
             while batch := [unit for unit in batch if not unit.cancelled]:
@@ -205,11 +207,13 @@ class SubmitBatcher:
                 for call, part in parts.items():
                     counts = delivered[call, "settled"], delivered[call, "certified"]
                     part.set_result(JobPart(basis, *counts))
-            await self._forget(job)  # however this ended: all have heard what there is to hear
+            await self._forget(job)  # every future has its outcome by now
 
     async def _forget(self, over: TrioJob | None) -> None:
-        """Nobody can ask for these jobs again. The last that is ``over`` stays until the next one
-        is, or else the model would be written to the disk again and again."""
+        """Remove the job that ended before ``over``; nobody can ask for its results again.
+
+        The newest one stays, or else the model would be written to the disk for every job.
+        """
         last, self._last = self._last, over
         if last is not None:
             with trio.move_on_after(CANCEL_S, shield=True), suppress(P2pfleetError):
@@ -217,7 +221,7 @@ class SubmitBatcher:
 
 
 def _as_error(error: Exception) -> P2pfleetError:
-    """Whoever waits has to hear of our own mistakes as well."""
+    """Wrap an internal error, so that it reaches the futures too."""
     if isinstance(error, P2pfleetError):
         return error
     log.error("a job of submitted units failed", exc_info=error)
@@ -225,7 +229,7 @@ def _as_error(error: Exception) -> P2pfleetError:
 
 
 async def _resolve(units: Sequence[tuple[PendingUnit, Outcome]]) -> None:
-    """In a thread, because whoever waits may have given us a callback that takes its time."""
+    """Resolve the units in a thread, because a future's callback may be slow."""
 
     def resolve() -> None:
         for unit, outcome in units:

@@ -40,9 +40,9 @@ class Classification:
     """The most probable labels of one text or picture.
 
     Attributes:
-        labels: The labels, best first; empty if the item has no result.
+        labels: The labels, best first; empty if the row has no result.
         scores: The probability of each label.
-        error: Why the item has no result; otherwise ``None``.
+        error: Why the row has no result; otherwise ``None``.
         file: The file's name, if the input was a folder or a list of ``Path`` objects.
     """
 
@@ -53,12 +53,12 @@ class Classification:
 
     @property
     def label(self) -> str | None:
-        """The best label, or ``None`` if the item has no result."""
+        """The best label, or ``None`` if the row has no result."""
         return self.labels[0] if self.labels else None
 
     @property
     def score(self) -> float | None:
-        """The probability of the best label, or ``None`` if the item has no result."""
+        """The probability of the best label, or ``None`` if the row has no result."""
         return self.scores[0] if self.scores else None
 
 
@@ -173,9 +173,9 @@ class TaskRows:
         advice = f"While its data folder exists, see: p2pfleet job show {job.id[:12]}"
         advice += folder_option(self._data_dir)
         if not self._states:
-            raise UnitFailed(f"no item has a result: {reason}.", advice)
+            raise UnitFailed(f"no row has a result: {reason}.", advice)
         return [
-            f"{len(lost):,} of {len(self._errors):,} items have no result; the first is item "
+            f"{len(lost):,} of {len(self._errors):,} rows have no result; the first has the index "
             f"{lost[0]}: {reason}. {advice}"
         ]
 

@@ -88,7 +88,8 @@ class Dashboard:
         elif running:
             found["jobs"] = self._jobs.jobs(member.reader)
             # An empty list would claim that a node of another release has no jobs.
-            if query.page == "jobs" and (error := member.reader.entry("jobs", math.inf).error):
+            error = member.reader.entry("jobs", math.inf).error
+            if query.page == "jobs" and error is not None and error.code != ExitCode.NO_NODE:
                 raise error.with_traceback(None)
         return _json(found)
 

@@ -65,7 +65,7 @@ def test_embed_returns_vectors_in_input_order_and_warns_of_gaps(
 def test_a_failed_unit_is_reported_and_the_others_are_kept(client: Client, model: Path) -> None:
     path = model / "tokenizer.json"
     path.write_text(path.read_text().replace('"red": 5', '"red": 99'))
-    with pytest.warns(JobWarning, match="1 of 4 items have no result; .* item 0.* job show"):
+    with pytest.warns(JobWarning, match="1 of 4 rows have no result; .* index 0.* job show"):
         found = client.embed(model, TEXTS)
     np.testing.assert_allclose(found, [[np.nan] * 4, *VECTORS[1:]], atol=1e-5)
 

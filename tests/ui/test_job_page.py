@@ -3,7 +3,7 @@
 import pytest
 
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.results.outcomes import LETTERS
+from p2pfleet.jobs.results.items import LETTERS
 from p2pfleet.ui.job_page import CELLS_MAX, STATE_LETTERS, unit_map
 from p2pfleet.ui.reader import NodeReader
 

@@ -13,6 +13,7 @@ from p2pfleet.ui.app import STATIC
 from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.metrics import METRICS
 from p2pfleet.ui.server import TOKEN_VARIABLE, serving
+from tests.cli import fake_node
 
 ROUTES = ("/", "/app.js", "/icon.svg", "/api/view", "/metrics", "/download/x", "/missing")
 
@@ -107,6 +108,15 @@ def test_only_a_json_post_changes_anything(owner):
 )
 def test_a_bad_action_is_refused(owner, name, body, status):
     assert owner.post(f"/api/actions/{name}", json=body).status_code == status
+
+
+def test_a_node_of_another_release_is_not_shown_as_having_no_jobs(tmp_path):
+    with fake_node.serving(tmp_path) as node, serving(Fleet(tmp_path)) as served:
+        node.answers["ping"] = lambda _: {"peer": fake_node.PEER, "pid": 1}
+        with httpx.Client(base_url=served.url.partition("/?")[0], trust_env=False) as client:
+            client.get(served.url, timeout=60)
+            reply = client.get("/api/view", params={"page": "jobs"}, timeout=60)
+    assert "Restart the node" in reply.json()["error"]["advice"]
 
 
 def test_no_file_outside_the_static_folder_is_served(owner):

@@ -87,7 +87,7 @@ def _done_text(job: dict[str, Any]) -> str:
 @common
 @click.pass_obj
 def show(output: Output, place: DataDir, job_id: str) -> None:
-    """Show a job's units, contributors, disputed results and timeline.
+    """Show a job's progress, volunteers, disputed results and timeline.
 
     The name, purpose, subject and licence come from the publisher and are not verified.
     """
@@ -174,7 +174,7 @@ def results(
 ) -> int:
     """Write a job's results to a folder, or its outputs to one file.
 
-    Works at any time. If some units are not settled yet, the exit code is 1.
+    Works at any time. If some units have no result yet, the exit code is 1.
 
     A folder contains outputs, certificates and a report, which 'p2pfleet verify' checks. A table
     has the rows in input order, with the input's columns or file name and the column error. An
@@ -216,7 +216,7 @@ def results(
 @common
 @click.pass_obj
 def cancel(output: Output, place: DataDir, job_id: str) -> None:
-    """Cancel a job that this node published. Settled results are kept."""
+    """Cancel a job that this node published. Final results are kept."""
 
     async def body(link: Link) -> dict[str, Any]:
         import trio

@@ -79,17 +79,17 @@ def run(output: Output, place: DataDir, job_id: str, number: int) -> int:
 
 
 def lines_of(found: dict[str, Any]) -> Iterator[str]:
-    """The report of a unit's run for a person."""
-    yield from _rows("job", f"{found['job'][:12]} ({found['name']}), unit {found['unit']}")
-    yield from _rows("publisher", found["publisher"])
-    yield from _rows("sandbox", sandbox_text(found["sandbox"]))
+    """Format the reply of ``unit_run`` for the terminal."""
+    yield _line("job", f"{found['job'][:12]} ({found['name']}), unit {found['unit']}")
+    yield _line("publisher", found["publisher"])
+    yield _line("sandbox", sandbox_text(found["sandbox"]))
     limits = found["limits"]
-    yield from _rows("memory", _limit(limits["memory_mb"], "MiB"))
-    yield from _rows("processor", _limit(limits["cpu_s"], "s"))
-    yield from _rows("output", _limit(limits["output_mb"], "MiB"))
+    yield _line("memory", _limit(limits["memory_mb"], "MiB"))
+    yield _line("processor", _limit(limits["cpu_s"], "s"))
+    yield _line("output", _limit(limits["output_mb"], "MiB"))
     if found["beyond"]:
-        yield from _rows("note", f"this node would decline the job: {found['beyond']}")
-    yield from _rows("model", f"{found['model']['bytes']} bytes, {_admission(found)}")
+        yield _line("note", f"this node would decline the job: {found['beyond']}")
+    yield _line("model", f"{found['model']['bytes']} bytes, {_admission(found)}")
     yield from _tensors("inputs", found["inputs"])
     if found["fault"] is not None:
         fault = found["fault"]
@@ -99,13 +99,13 @@ def lines_of(found: dict[str, Any]) -> Iterator[str]:
         return
     yield from _tensors("outputs", found["outputs"])
     yield ""
-    yield from _rows("digest", f"{found['digest']} ({found['output_bytes']} bytes)")
-    yield from _rows("took", f"{found['cpu_ms']} ms of CPU time, {found['wall_ms']} ms elapsed")
-    yield from _rows("certified", _certified(found))
+    yield _line("digest", f"{found['digest']} ({found['output_bytes']} bytes)")
+    yield _line("took", f"{found['cpu_ms']} ms of CPU time, {found['wall_ms']} ms elapsed")
+    yield _line("certified", _certified(found))
 
 
-def _rows(key: str, text: str) -> Iterator[str]:
-    yield f"{key:<11}{text}"
+def _line(key: str, text: str) -> str:
+    return f"{key:<11}{text}"
 
 
 def _limit(row: dict[str, float], unit_name: str) -> str:

@@ -152,7 +152,7 @@ def _doubts(
 def _retries(
     folder: Path, trust: VerifiedSnapshot | None, problems: list[str]
 ) -> list[Verification]:
-    """The jobs that retried what those before them left without an answer."""
+    """Verify the nested ``retry/`` folders, outermost first."""
     from p2pfleet.jobs.results.verify import verify_results
     from p2pfleet.jobs.results.writer import RETRY
 
@@ -166,7 +166,7 @@ def _retries(
 
 
 def _root(publisher: PeerId, data_dir: Path | None) -> str | None:
-    """Why this publisher may be believed, if there is a reason in the own folders."""
+    """Return why ``publisher`` is trusted, if the user's data folders give a reason."""
     if publisher in own_peers(data_dir) or is_remembered(_folders(data_dir)[0], publisher):
         return "own identity"
     if publisher in trusted_peers(data_dir):
@@ -229,14 +229,14 @@ def _lines(
         f"units       {found.units}: {found.certified} certified, {found.settled} of them settled,"
         f" {found.failed} failed, {found.open} open",
         f"outputs     {found.outputs if page is None or page.outputs else 'not included'}, "
-        f"by {found.voters} voters",
+        f"by {found.voters} volunteers",
         f"decided by  the publisher's execution: {found.audited}; a single vote: "
         f"{found.single}; newcomers' votes only: {found.newcomers}",
     ]
     lines += _basis_lines(found, "basis       ")
     if found.ringers is not None:
-        told = f"{found.ringers} opened" if found.ringers else "not opened: the job had not ended"
-        lines.append(f"ringers     {told}")
+        told = f"{found.ringers} revealed" if found.ringers else "hidden: the job had not ended"
+        lines.append(f"test units  {told}")
     lines += _trust_lines(found)
     for again in retries:
         lines.append(
@@ -284,7 +284,7 @@ def _trust_lines(found: Verification) -> list[str]:
     if not found.weighs:
         lines.append("snapshot    none is needed: with a fixed quorum all votes have equal weight")
     elif not lines and found.certified:
-        lines.append("snapshot    no trust snapshot: every voter was a newcomer")
+        lines.append("snapshot    no trust snapshot: every volunteer was a newcomer")
     if found.weighed_by is not None:
         lines.append(
             f"weighed     again, by the records of {peer_text(found.weighed_by)} (--trust); "
@@ -299,7 +299,7 @@ def _folders(data_dir: Path | None) -> list[Path]:
 
 
 def own_peers(data_dir: Path | None) -> set[bytes]:
-    """The peers whose identity files lie here; none is created."""
+    """Return the peers whose identity files are in the data folders; create none."""
     files = [folder / "identity.key" for folder in _folders(data_dir)]
     files = [file for file in files if file.is_file()]
     if not files:
@@ -310,7 +310,7 @@ def own_peers(data_dir: Path | None) -> set[bytes]:
 
 
 def trusted_peers(data_dir: Path | None) -> set[bytes]:
-    """The publishers that the own configurations trust; one with mistakes in it trusts nobody."""
+    """Return the publishers that the configurations trust. An invalid one trusts nobody."""
     found: set[bytes] = set()
     for folder in _folders(data_dir):
         if (folder / NODE_FILE).is_file():

@@ -64,7 +64,7 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class Changes(msgspec.Struct, frozen=True):
-    """The units of a job that changed. In a batched job, each answer is that of a whole batch.
+    """The answers of the units that changed.
 
     Attributes:
         job: The job's view.

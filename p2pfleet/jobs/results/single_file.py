@@ -149,7 +149,7 @@ class JobResults:
         """Mention the outputs that were left out: the job's own counts include them."""
         if self._rejected:
             self._note(
-                f"{len(self._rejected):,} of the settled units count as failed here. The first: "
+                f"{len(self._rejected):,} of the finished units count as failed here. The first: "
                 f"{self._error(min(self._rejected))}"
             )
 

@@ -34,10 +34,10 @@ def test_a_results_folder_is_reported_and_the_page_verified(
     assert made == {"file": str(tmp_path / "a.html"), "bytes": (tmp_path / "a.html").stat().st_size}
     shown = invoke("verify", "a.html", "--publisher", OWNER)
     assert shown.exit_code == 0
-    assert "outputs     not included, by 2 voters" in shown.stdout
+    assert "outputs     not included, by 2 volunteers" in shown.stdout
     assert "text matches its evidence" in shown.stdout
     both = invoke("verify", "a.html", "--publisher", OWNER, "--results", "results")
-    assert "outputs     1, by 2 voters" in both.stdout
+    assert "outputs     1, by 2 volunteers" in both.stdout
     assert "every certificate and every output holds" in both.stdout
 
 

@@ -108,16 +108,16 @@ def test_what_the_units_rest_on_is_told(invoke: Invoke, results: dict[str, Any])
     results["found"] = weighed
     result = invoke("verify", "results")
     assert "asked for   99.9 % sure" in result.stdout
-    assert "no trust snapshot: every voter was a newcomer" in result.stdout
+    assert "no trust snapshot: every volunteer was a newcomer" in result.stdout
     assert (
         "the publisher's execution: 2; a single vote: 1; newcomers' votes only: 7" in result.stdout
     )
-    assert "ringers     3 opened" in result.stdout
+    assert "test units  3 revealed" in result.stdout
     used = UsedSnapshot("ab" * 32, GOOD.publisher, 4, 30, 9)
     results["found"] = msgspec.structs.replace(weighed, snapshots=(used,), ringers=0)
     result = invoke("verify", "results")
     assert f"(number 4) by {PEER}: 30 peers, for 9 units" in result.stdout
-    assert "not opened: the job had not ended" in result.stdout
+    assert "hidden: the job had not ended" in result.stdout
     found = document(invoke("verify", "results", "--json"))
     assert found["snapshots"][0]["signer"] == PEER
     assert (found["by_publishers_word"], found["by_single_vote"]) == (2, 1)

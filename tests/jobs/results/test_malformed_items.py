@@ -158,7 +158,7 @@ def test_a_task_loses_only_the_rows_of_misshapen_units(tmp_path, monkeypatch, ta
     shapes = [(1, 3), (1, 4), (0, 4), (1, 1, 4), (1, 4), (2, 4)]
     items = [bundle(**{name: np.resize(F32([0, 1, 0, 0]), shape)}) for shape in shapes]
     with resuming(data, store_job(data, items), monkeypatch) as client:
-        with pytest.warns(JobWarning, match="4 of 6 items have no result.*malformed"):
+        with pytest.warns(JobWarning, match="4 of 6 rows have no result.*malformed"):
             found = getattr(client, task)(model, ["red"] * 6)
         rows = saved_rows(client, tmp_path / "all.jsonl")
     answered = [False, True, False, False, True, False]
@@ -179,7 +179,7 @@ def test_answers_that_cannot_be_decoded_fail_alone(tmp_path, monkeypatch):
     ]
     job, bounds = store_job(data, items, options=RunOptions(decoding=Decoding(8))), []
     with resuming(data, job, monkeypatch) as client:
-        with pytest.warns(JobWarning, match="4 of 6 items have no result.*no token 70000"):
+        with pytest.warns(JobWarning, match="4 of 6 rows have no result.*no token 70000"):
             found = client.generate(
                 write_model(tmp_path / "model"), ["Hi"] * 6, max_tokens=8, on_bound=bounds.append
             )
