@@ -60,8 +60,7 @@ from p2pfleet.node.timeline import Timeline
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.runtime.clock import SystemClock, watch_clock
 from p2pfleet.runtime.crypto.jobs_records import JobsRecords
-from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, opened_pages, read_admission
-from p2pfleet.runtime.crypto.requirements import opened_requirement
+from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, check_signatures, read_admission
 from p2pfleet.runtime.crypto.roster_gate import RosterGate, shown_by
 from p2pfleet.runtime.crypto.signing import Signer, stored_manifest
 from p2pfleet.runtime.disk import DiskWatch
@@ -89,7 +88,6 @@ class RunningNode:
         self.peer = node_service.driver.node.me
         self.addresses = node_service.network.addresses
         self.methods = rpc_methods((node_service, self.job_service), self.job_service.find_job)
-        self.jobs, self.own_jobs = self.job_service.views, self.job_service.own_jobs
 
     async def call(self, method: str, /, **params: Any) -> Any:
         """Call a control method directly. Raises :class:`P2pfleetError`."""
@@ -138,7 +136,7 @@ async def open_node(config: NodeConfig, *, liar: bool = False) -> AsyncIterator[
             "lie.",
             "Start a testnet with a lying node: p2pfleet testnet up --liars 1",
         )
-    check_network_signatures(config)
+    check_signatures(config.network)
     _use_few_arenas()
     clock = SystemClock()
     with lock_data_dir(config.data_dir) as folder:
@@ -180,9 +178,7 @@ class _BlobGate:
 
 def check_network_signatures(config: NodeConfig) -> None:
     """Raise :class:`P2pfleetError` unless the owner signed the file's requirement and members."""
-    if config.network.requirement is not None:
-        opened_requirement(config.network)
-    opened_pages(config.network)
+    check_signatures(config.network)
 
 
 def own_admission(config: NodeConfig) -> VerifiedAdmission | None:

@@ -15,7 +15,7 @@ from typing import Any
 from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
 from p2pfleet.config.node_file import NODE_FILE, default_data_dir
 from p2pfleet.config.toml_file import write_file
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.model.network import (
     DEFAULT_VOTES_A_SUBNET,
     NetworkFile,
@@ -50,8 +50,7 @@ class DataDir:
         if self.network is None:
             return default
         wanted = load_network(self.network)
-        known = remembered_network(default)
-        if known is not None and known.id == wanted.id:
+        if is_on(default, wanted):
             return default
         return default / "networks" / f"{wanted.parameters.name}-{wanted.id.hex()[:8]}"
 
@@ -70,7 +69,7 @@ def check_network(place: DataDir, running: Mapping[str, Any]) -> None:
         raise usage_error(
             f"the node in {place.folder} is on the network {running['name']!r}, not the one in "
             f"{place.network}.",
-            "Omit --data-dir, or use another folder for that network.",
+            f"Omit {option('data_dir')}, or use another folder for that network.",
         )
 
 
@@ -78,6 +77,12 @@ def remembered_network(folder: Path) -> NetworkFile | None:
     """Return the network that ``folder`` belongs to, or ``None`` if it has none yet."""
     path = folder / NETWORK_FILE
     return load_network(path) if path.exists() else None
+
+
+def is_on(folder: Path, network: NetworkFile) -> bool:
+    """Whether ``folder`` belongs to ``network``."""
+    known = remembered_network(folder)
+    return known is not None and known.id == network.id
 
 
 def join_network(folder: Path, network: NetworkFile) -> None:
@@ -98,17 +103,14 @@ def join_network(folder: Path, network: NetworkFile) -> None:
             f"{folder} belongs to the network {known.parameters.name!r} "
             f"({known.id.hex()[:8]}), not to {network.parameters.name!r} "
             f"({network.id.hex()[:8]}).",
-            "Choose another --data-dir for this network.",
+            f"Choose another {option('data_dir')} for this network.",
         )
-    if network.requirement is not None:
-        from p2pfleet.runtime.crypto.requirements import opened_requirement
+    if network.requirement is not None or network.pages:
+        from p2pfleet.runtime.crypto.membership import check_signatures, merged_pages
 
-        opened_requirement(network)
-    if network.pages:
-        from p2pfleet.runtime.crypto.membership import merged_pages, opened_pages
-
-        opened_pages(network)
-        network = network if known is None else merged_pages(known, network)
+        check_signatures(network)
+        if known is not None and network.pages:
+            network = merged_pages(known, network)
     make_folder(folder)
     if known is None and os.path.lexists(folder / "identity.key"):
         from p2pfleet.adapters.store import load_or_create_identity
@@ -133,7 +135,7 @@ def set_up(
     if (folder / NODE_FILE).exists():
         raise P2pfleetError(
             f"{folder} is already set up.",
-            f"Edit {folder / NODE_FILE}, or choose another --data-dir.",
+            f"Edit {folder / NODE_FILE}, or choose another {option('data_dir')}.",
         )
     text = resource_path("nodes", profile, NODE_FILE).read_text(encoding="utf-8")
     for key, value in (settings or {}).items():

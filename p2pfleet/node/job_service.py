@@ -18,7 +18,7 @@ from p2pfleet.adapters.network import OpenNetwork
 from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
-from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
+from p2pfleet.core.errors import Malformed, P2pfleetError, option, usage_error
 from p2pfleet.core.model.ids import Digest, JobId, Millis, cid_sha256
 from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable
 from p2pfleet.core.rules.jobs_record import jobs_key
@@ -332,7 +332,7 @@ class JobService:
         if not view["own"]:
             raise usage_error(
                 "This node did not publish that job, so it does not have its results.",
-                "Run the command with the publisher's --data-dir.",
+                f"Use the publisher's {option('data_dir')}.",
             )
         return view
 
@@ -432,7 +432,7 @@ class JobService:
         if not self.outcomes.view(job)["own"]:
             raise usage_error(
                 "Only its publisher can cancel a job.",
-                "Run the command with the publisher's --data-dir.",
+                f"Use the publisher's {option('data_dir')}.",
             )
         await self.driver.carry_out(ev.CancelRequested(job))
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, option
 from p2pfleet.node.data_dir import make_folder
 
 _FORMAT = "%(asctime)s %(levelname)-7s %(name)s: %(message)s"
@@ -78,6 +78,7 @@ def logged_aside(path: Path, level: str) -> Iterator[None]:
     The host program's own logging and terminal are not affected.
     """
     handler = _file_handler(path)
+    handler.setFormatter(_CleanFormatter(_FORMAT))
     _redirection.enter(handler, level)
     try:
         yield
@@ -89,14 +90,12 @@ def logged_aside(path: Path, level: str) -> Iterator[None]:
 def _file_handler(path: Path) -> logging.Handler:
     make_folder(path.parent)
     try:
-        handler = logging.FileHandler(path, encoding="utf-8", errors="backslashreplace")
+        return logging.FileHandler(path, encoding="utf-8", errors="backslashreplace")
     except OSError as error:
         raise P2pfleetError(
             f"{path} cannot be written: {error.strerror or error}.",
-            "Check the permissions of the folder, or choose another --data-dir.",
+            f"Check the permissions of the folder, or choose another {option('data_dir')}.",
         ) from error
-    handler.setFormatter(_CleanFormatter(_FORMAT))
-    return handler
 
 
 def _log_to(handler: logging.Handler, level: str) -> None:

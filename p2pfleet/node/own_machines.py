@@ -38,7 +38,7 @@ def with_machine(
 ) -> tuple[OwnMachine, ...]:
     """Return ``known`` with one more machine. Raises :class:`P2pfleetError` if it is invalid."""
     try:
-        found = PeerId(parse_peer(peer))
+        found = parse_peer(peer)
     except Malformed as error:
         raise usage_error(
             f"{peer[:80]!r} is not a peer id: {error}.",

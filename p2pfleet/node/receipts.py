@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -96,15 +96,8 @@ def credit_view(store: Store, me: PeerId, publishers: Collection[PeerId] = ()) -
     }
 
 
-def _total(sums: Iterable[Sum]) -> dict[str, int]:
-    total = Sum()
-    for each in sums:
-        total.units += each.units
-        total.work += each.work
-        total.credit += each.credit
-        total.receipts += each.receipts
-    found: dict[str, int] = msgspec.to_builtins(total)
-    return found
+def _total(sums: Collection[Sum]) -> dict[str, int]:
+    return {name: sum(getattr(each, name) for each in sums) for name in Sum.__struct_fields__}
 
 
 def _name(store: Store, job: JobId) -> str:
@@ -130,7 +123,7 @@ def export_receipts(store: Store, file: Path, publishers: Collection[PeerId] = (
     if not lines:
         raise P2pfleetError(
             "There are no receipts to export.",
-            "A publisher signs the first receipt a minute after a unit is settled; 'p2pfleet "
+            "A publisher signs the first receipt a minute after a result is final; 'p2pfleet "
             "credit' lists those received.",
         )
     try:

@@ -41,11 +41,6 @@ def rpc_methods(services: Iterable[object], find_job: Callable[[str], JobId]) ->
     }
 
 
-def methods_of(node: Any) -> dict[str, Method]:
-    """Return the methods of a ``RunningNode``."""
-    return dict(node.methods)
-
-
 def _checked(handler: Handler, find_job: Callable[[str], JobId]) -> Method:
     types = get_type_hints(handler, include_extras=True)
     declared = inspect.signature(handler).parameters.values()

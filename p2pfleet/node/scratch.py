@@ -10,7 +10,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 
@@ -19,36 +19,25 @@ def scratch_folder(data_dir: Path) -> Iterator[Path]:
     """Create an empty folder below the existing ``data_dir``, and delete it after the block."""
     home = data_dir / "client"
     home.mkdir(mode=0o700, exist_ok=True)
-    with _locked(home):
-        for left in home.iterdir():
-            with suppress(OSError), _locked(left, wait=False):
-                shutil.rmtree(left, ignore_errors=True)
-        folder = Path(tempfile.mkdtemp(dir=home))
-        in_use = _lock(folder)
-    try:
+    with ExitStack() as stack:
+        with _locked(home):
+            for left in home.iterdir():
+                with suppress(OSError), _locked(left, wait=False):
+                    shutil.rmtree(left, ignore_errors=True)
+            folder = Path(tempfile.mkdtemp(dir=home))
+            stack.enter_context(_locked(folder))
+        stack.callback(shutil.rmtree, folder, ignore_errors=True)
         yield folder
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
-        os.close(in_use)
 
 
 @contextmanager
 def _locked(folder: Path, wait: bool = True) -> Iterator[None]:
-    descriptor = _lock(folder, wait)
-    try:
-        yield
-    finally:
-        os.close(descriptor)
-
-
-def _lock(folder: Path, wait: bool = True) -> int:
-    """Lock ``folder``, and return the descriptor that holds the lock until it is closed."""
+    """Lock ``folder`` during the block. The kernel releases the lock if the process dies."""
     import fcntl  # not at the top: Windows has none, and the API must still import there
 
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
-    except BaseException:
+        yield
+    finally:
         os.close(descriptor)
-        raise
-    return descriptor

@@ -17,54 +17,11 @@ from typing import Any, assert_never, cast, get_args
 
 import trio
 
-from p2pfleet.core.effects import (
-    Act,
-    AskKeys,
-    Challenge,
-    CheckCommitments,
-    CheckItems,
-    Compare,
-    Effect,
-    Execute,
-    Fetch,
-    GiveKeys,
-    Gossip,
-    HandSecret,
-    Leave,
-    MakeCommitments,
-    OpenJob,
-    Prove,
-    PublishRecord,
-    Reconsider,
-    Report,
-    SaveEarnings,
-    SaveFrame,
-    SaveReputationUpdates,
-    SaveUnits,
-    Send,
-    SendFrames,
-    SendReceipts,
-    SetPaused,
-    SetPeerTargets,
-    ShutJob,
-    Sign,
-    TellSpent,
-    Unlock,
-    Watch,
-    Withdraw,
-    Write,
-)
+from p2pfleet.core import effects as ef
+from p2pfleet.core import events as ev
+from p2pfleet.core.effects import Act, Effect, Write
 from p2pfleet.core.errors import Accept, DiskTrouble, Malformed, P2pfleetError
-from p2pfleet.core.events import (
-    Event,
-    EventBatch,
-    KeysReceived,
-    KeysRequested,
-    PeerDisconnected,
-    ProofReceived,
-    Tick,
-    UnitNews,
-)
+from p2pfleet.core.events import Event, UnitNews
 from p2pfleet.core.inbound import signed_event
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.rules.jobs_record import jobs_key
@@ -89,7 +46,7 @@ from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.private_jobs import JobCipher, entrusting
 from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 from p2pfleet.runtime.disk import DiskWatch
-from p2pfleet.runtime.executor.executor import Executor
+from p2pfleet.runtime.executor.executor import Executor, ExecutorEffect
 from p2pfleet.runtime.recording import Recorder
 from p2pfleet.runtime.traffic import Traffic, kind_of
 
@@ -106,14 +63,14 @@ _WRITES = frozenset(get_args(Write))
 _NEWS = frozenset(get_args(UnitNews))
 _SILENT = frozenset(
     {
-        SaveFrame,
-        SaveUnits,
-        SaveReputationUpdates,
-        SaveEarnings,
-        Fetch,
-        CheckCommitments,
-        Report,
-        Watch,
+        ef.SaveFrame,
+        ef.SaveUnits,
+        ef.SaveReputationUpdates,
+        ef.SaveEarnings,
+        ef.Fetch,
+        ef.CheckCommitments,
+        ef.Report,
+        ef.Watch,
     }
 )
 """Effects that reveal nothing to peers or the user, so pending writes may wait."""
@@ -129,7 +86,7 @@ def together(events: Sequence[Event]) -> list[Event]:
         if job is None:
             found += run
         else:
-            found.append(EventBatch(job, cast("tuple[UnitNews, ...]", tuple(run))))
+            found.append(ev.EventBatch(job, cast("tuple[UnitNews, ...]", tuple(run))))
     return found
 
 
@@ -167,7 +124,7 @@ class Driver:
         self._recorder = recorder
         self._disk = disk or DiskWatch()
         self.traffic = Traffic()
-        self.on_units: Callable[[SaveUnits], None] = lambda saved: None
+        self.on_units: Callable[[ef.SaveUnits], None] = lambda saved: None
         self._send_events, self._events = trio.open_memory_channel[tuple[Event, trio.Event | None]](
             EVENTS_MAX
         )
@@ -197,7 +154,7 @@ class Driver:
 
     async def durable(self) -> None:
         """Wait until the core's current state is on disk."""
-        await self.carry_out(Tick())
+        await self.carry_out(ev.Tick())
 
     async def publish(self, manifest: Manifest) -> None:
         """Sign a manifest, and wait until the core has stored or refused it."""
@@ -232,7 +189,7 @@ class Driver:
                     if type(effect) not in _WRITES:
                         self._act(cast("Act", effect), nursery)
                 for event, done in batch:
-                    if type(event) is PeerDisconnected:
+                    if type(event) is ev.PeerDisconnected:
                         self._forget(event.peer)
                     if done is not None:
                         done.set()
@@ -264,7 +221,7 @@ class Driver:
                 self._disk.report(error)
                 if not stalled:
                     stalled = self._disk.driver_retries = True
-                    self._executor.act(SetPaused(True))
+                    self._executor.act(ef.SetPaused(True))
                     self._network.hold_off(True)
                 await trio.sleep(self._disk.every_s)
             else:
@@ -272,7 +229,7 @@ class Driver:
         if stalled:
             self._disk.driver_retries = False
             self._network.hold_off(False)
-            self._executor.act(SetPaused(self.node.still))
+            self._executor.act(ef.SetPaused(self.node.still))
 
     async def _wait(self) -> list[tuple[Event, trio.Event | None]]:
         deadline = self.node.deadline()
@@ -288,7 +245,7 @@ class Driver:
                 break
         # The deadline above still holds, and is slow to compute with many jobs.
         if deadline is not None and deadline <= self._now():
-            batch.append((Tick(), None))
+            batch.append((ev.Tick(), None))
         return batch
 
     def _now(self) -> Millis:
@@ -304,11 +261,11 @@ class Driver:
             self._recorder.after(now, event, effects)
         done: list[Effect] = []
         for effect in effects:
-            if type(effect) is Sign:
+            if type(effect) is ef.Sign:
                 done.extend(self._step(self._sign(effect.body)))
             else:
                 done.append(effect)
-                if type(effect) is SaveUnits:
+                if type(effect) is ef.SaveUnits:
                     self.on_units(effect)
         return done
 
@@ -320,49 +277,45 @@ class Driver:
     def _act(self, effect: Act, nursery: trio.Nursery) -> None:
         """Start one act without waiting: a slow peer or disk must not hold up the core."""
         match effect:
-            case Execute() | CheckCommitments() | Fetch() | OpenJob() | Withdraw() | ShutJob():
-                self._executor.act(effect)  # matched first, as some come once per unit
-            case (
-                MakeCommitments() | SetPaused() | Compare() | Challenge() | Unlock() | CheckItems()
-            ):
+            case _ if isinstance(effect, ExecutorEffect):  # first, as some come once per unit
                 self._executor.act(effect)
-            case Sign():
+            case ef.Sign():
                 raise AssertionError("signed in _step")
-            case Send(peers=peers, message=message):
+            case ef.Send(peers=peers, message=message):
                 self._send(peers, message)
-            case SendFrames():
+            case ef.SendFrames():
                 nursery.start_soon(self._from_disk, self._send_frames, effect)
-            case SendReceipts():
+            case ef.SendReceipts():
                 nursery.start_soon(self._from_disk, self._send_receipts, effect)
-            case TellSpent():
+            case ef.TellSpent():
                 nursery.start_soon(self._from_disk, self._tell_spent, effect)
-            case Prove():
+            case ef.Prove():
                 nursery.start_soon(self._from_disk, self._prove, effect)
-            case PublishRecord(sealed=sealed):
+            case ef.PublishRecord(sealed=sealed):
                 nursery.start_soon(self._publish_record, sealed)
-            case Gossip(sealed=sealed):
+            case ef.Gossip(sealed=sealed):
                 nursery.start_soon(self._network.announce, encode(sealed))
-            case Report(peer=peer, verdict=verdict):
+            case ef.Report(peer=peer, verdict=verdict):
                 if not isinstance(verdict, Accept):
                     log.debug("from %s: %s", peer.hex()[:8], verdict.reason)
                 self._network.report(peer, verdict)
-            case Leave(peer=peer):
+            case ef.Leave(peer=peer):
                 self._network.leave(peer)
-            case Reconsider():
+            case ef.Reconsider():
                 self._network.reconsider()
-            case SetPeerTargets(wants=wants):
+            case ef.SetPeerTargets(wants=wants):
                 self._network.attend(wants)
-            case Watch(peers=peers):
+            case ef.Watch(peers=peers):
                 self._network.watch(peers)
-            case AskKeys(job=job, peer=peer, units=units):
+            case ef.AskKeys(job=job, peer=peer, units=units):
                 public = self._executor.key_box.public
                 if peer == self._signer.peer:  # a delegate that runs units itself
-                    nursery.start_soon(self.submit, KeysRequested(peer, job, public, units))
+                    nursery.start_soon(self.submit, ev.KeysRequested(peer, job, public, units))
                 else:
                     self._send((peer,), KeysWanted(job, public, units))
-            case GiveKeys():
+            case ef.GiveKeys():
                 self._give_keys(effect, nursery)
-            case HandSecret():
+            case ef.HandSecret():
                 self._hand_secret(effect)
             case _:
                 assert_never(effect)
@@ -390,7 +343,7 @@ class Driver:
             except trio.BrokenResourceError:
                 pass  # the node is closing, and the sender task is cancelled
 
-    def _give_keys(self, effect: GiveKeys, nursery: trio.Nursery) -> None:
+    def _give_keys(self, effect: ef.GiveKeys, nursery: trio.Nursery) -> None:
         job, peer, units = effect.job, effect.peer, effect.units
         try:
             if effect.secret:
@@ -402,11 +355,11 @@ class Driver:
             log.debug("no keys for %s: %s", peer.hex()[:8], error)
             return
         if peer == self._signer.peer:
-            nursery.start_soon(self.submit, KeysReceived(peer, job, units, box))
+            nursery.start_soon(self.submit, ev.KeysReceived(peer, job, units, box))
         else:
             self._send((peer,), UnitKeys(job, units, box))
 
-    def _hand_secret(self, effect: HandSecret) -> None:
+    def _hand_secret(self, effect: ef.HandSecret) -> None:
         try:
             box = entrusting(effect.job, self._signer.job_secret(effect.salt), effect.peer)
         except Malformed as error:
@@ -438,7 +391,7 @@ class Driver:
         except P2pfleetError as error:
             log.warning("not answered: %s", error)
 
-    async def _prove(self, effect: Prove) -> None:
+    async def _prove(self, effect: ef.Prove) -> None:
         """Pass the core a stored frame and one that conflicts with it, as a possible proof."""
         stored = await trio.to_thread.run_sync(
             self._store.frame_range,
@@ -457,7 +410,7 @@ class Driver:
             log.warning("a frame in the store is damaged: %s", error)
             return
         if isinstance(first, VerifiedFrame) and isinstance(second, VerifiedFrame):
-            await self.submit(ProofReceived(self._signer.peer, first, second))
+            await self.submit(ev.ProofReceived(self._signer.peer, first, second))
 
     async def _publish_record(self, sealed: Sealed) -> None:
         """Put a jobs record into the DHT. It is republished, so one failure is harmless."""
@@ -465,7 +418,7 @@ class Driver:
         if not await self._network.put_record(key, encode(sealed)):
             log.debug("the record %s could not be stored anywhere", key)
 
-    async def _send_frames(self, effect: SendFrames) -> None:
+    async def _send_frames(self, effect: ef.SendFrames) -> None:
         frames = await trio.to_thread.run_sync(
             self._store.frame_range,
             effect.job,
@@ -478,12 +431,12 @@ class Driver:
         for sealed in frames:
             self._send((effect.peer,), Deliver(sealed))
 
-    async def _send_receipts(self, effect: SendReceipts) -> None:
+    async def _send_receipts(self, effect: ef.SendReceipts) -> None:
         receipts = await trio.to_thread.run_sync(self._store.receipts_for, effect.peer, effect.most)
         for sealed in receipts:
             self._send((effect.peer,), Deliver(sealed))
 
-    async def _tell_spent(self, effect: TellSpent) -> None:
+    async def _tell_spent(self, effect: ef.TellSpent) -> None:
         if self._spent_by is None:
             return
         spent_uj, measured = await self._spent_by(effect.job)

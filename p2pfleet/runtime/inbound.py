@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
+from p2pfleet.core import events as ev
 from p2pfleet.core.errors import (
     ACCEPT,
     Accept,
@@ -21,43 +22,7 @@ from p2pfleet.core.errors import (
     Reject,
     Verdict,
 )
-from p2pfleet.core.events import (
-    AcceptanceReceived,
-    AddressesChanged,
-    ClosureReceived,
-    DelegateAnswered,
-    Event,
-    ExcludedReceived,
-    FollowRequested,
-    FrameReceived,
-    FramesSummaryReceived,
-    HelloReceived,
-    JobsRecordReceived,
-    JobsSummaryReceived,
-    KeysReceived,
-    KeysRequested,
-    ManifestReceived,
-    MembersReceived,
-    OfferReceived,
-    OfferRequested,
-    PeerConnected,
-    PeerDisconnected,
-    PeerRefused,
-    ProofReceived,
-    PublisherLeaving,
-    ReceiptReceived,
-    RecordReceived,
-    RequirementReceived,
-    RosterSummaryReceived,
-    SecretReceived,
-    ShardsSummaryReceived,
-    SnapshotReceived,
-    SpentReceived,
-    SyncAnswered,
-    SyncRequested,
-    VersionsDiffer,
-    WantedReceived,
-)
+from p2pfleet.core.events import Event
 from p2pfleet.core.inbound import body_event, message_event
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.core.model.network import NetworkTerms
@@ -102,38 +67,38 @@ INLINE_EVENTS, INLINE_BYTES = 8, 16 * 1024
 
 Interpreted = Event | tuple[PeerId, Verdict]
 _CONTROL = (
-    PublisherLeaving,
-    DelegateAnswered,
-    ExcludedReceived,
-    FollowRequested,
-    FramesSummaryReceived,
-    HelloReceived,
-    JobsSummaryReceived,
-    KeysReceived,
-    KeysRequested,
-    OfferReceived,
-    OfferRequested,
-    RecordReceived,
-    RosterSummaryReceived,
-    SecretReceived,
-    ShardsSummaryReceived,
-    SpentReceived,
-    SyncAnswered,
-    SyncRequested,
-    VersionsDiffer,
-    WantedReceived,
+    ev.PublisherLeaving,
+    ev.DelegateAnswered,
+    ev.ExcludedReceived,
+    ev.FollowRequested,
+    ev.FramesSummaryReceived,
+    ev.HelloReceived,
+    ev.JobsSummaryReceived,
+    ev.KeysReceived,
+    ev.KeysRequested,
+    ev.OfferReceived,
+    ev.OfferRequested,
+    ev.RecordReceived,
+    ev.RosterSummaryReceived,
+    ev.SecretReceived,
+    ev.ShardsSummaryReceived,
+    ev.SpentReceived,
+    ev.SyncAnswered,
+    ev.SyncRequested,
+    ev.VersionsDiffer,
+    ev.WantedReceived,
 )
 _BODIES = (
-    AcceptanceReceived,
-    ClosureReceived,
-    FrameReceived,
-    JobsRecordReceived,
-    ManifestReceived,
-    MembersReceived,
-    ProofReceived,
-    ReceiptReceived,
-    RequirementReceived,
-    SnapshotReceived,
+    ev.AcceptanceReceived,
+    ev.ClosureReceived,
+    ev.FrameReceived,
+    ev.JobsRecordReceived,
+    ev.ManifestReceived,
+    ev.MembersReceived,
+    ev.ProofReceived,
+    ev.ReceiptReceived,
+    ev.RequirementReceived,
+    ev.SnapshotReceived,
 )
 
 
@@ -195,14 +160,14 @@ def interpret(
     newer = {} if newer is None else newer
     match event:
         case Connected(peer=peer):
-            return PeerConnected(peer, event.address)
+            return ev.PeerConnected(peer, event.address)
         case Disconnected(peer=peer):
             newer.pop(peer, None)
-            return PeerDisconnected(peer)
+            return ev.PeerDisconnected(peer)
         case Refused(peer=peer):
-            return PeerRefused(peer, event.for_ms)
+            return ev.PeerRefused(peer, event.for_ms)
         case Moved(addresses=addresses):
-            return AddressesChanged(addresses)
+            return ev.AddressesChanged(addresses)
         case Announced(peer=peer, data=data):
             try:
                 return _attributed(peer, body_event(peer, open_bytes(data)))
@@ -213,7 +178,7 @@ def interpret(
             if versions is not None:
                 if versions.goodbye or not versions.common:
                     told = versions.goodbye
-                    return VersionsDiffer(peer, versions.oldest, versions.newest, told)
+                    return ev.VersionsDiffer(peer, versions.oldest, versions.newest, told)
                 newer[peer] = versions.newer
             return _received(peer, data, network, newer.get(peer, False))
 
@@ -269,7 +234,7 @@ async def receive(
         else:
             results = await trio.to_thread.run_sync(_interpret_all, batch, id_, newer)
         for result in results:
-            if isinstance(result, VersionsDiffer) and result.oldest > PROTOCOL_VERSION:
+            if isinstance(result, ev.VersionsDiffer) and result.oldest > PROTOCOL_VERSION:
                 if not behind:  # log once; the status keeps showing it
                     log.warning("%s", upgrade_sentence(result.oldest, 1))
                 behind = True

@@ -136,15 +136,18 @@ class FakeNode:
 
     def status(self) -> dict[str, Any]:
         return {
-            "peer": PEER, "network": {"name": "testnet-fake", "id": NETWORK.id.hex()},
+            "peer": PEER,
+            "network": {"name": "testnet-fake", "id": NETWORK.id.hex(), "outside": ""},
             "version": __version__, "addresses": [f"/ip4/127.0.0.1/tcp/1/p2p/{PEER}"],
             "told": [f"/ip4/127.0.0.1/tcp/1/p2p/{PEER}"],
             "roles": ["volunteer"], "slots": 1, "paused": False, "reason": "", "resumes_ms": None,
             "peers": 4, "jobs": {"active": 1}, "executed": 7, "sandbox": SANDBOX,
             "limits": {
                 "threads": 1, "cpu_percent": 100, "memory_mb": 2048, "unit_cpu_s": 3600,
-                "disk_mb": 10240,
+                "disk_mb": 10240, "disk_used_mb": 0, "custody_mb": 1024, "custody_used_mb": 0,
             },
+            "works_on": [], "upgrade": "", "clock": {"ahead_ms": 0, "warning": ""},
+            "energy": {"action": "run", "code": "free", "sentence": "", "sources": []},
             "uptime_s": 61.0, "memory_mb": 90.0,
             "data_dir": str(self.data_dir), "pid": 1,
         }  # fmt: skip

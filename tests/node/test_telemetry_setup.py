@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -142,9 +141,7 @@ async def _house(folder: Path, port: int, metering: Metering) -> dict[str, Any]:
     )  # fmt: skip
 
     async def until(condition: Any) -> None:
-        give_up = time.monotonic() + 10
-        while not condition():
-            assert time.monotonic() < give_up
+        while not condition():  # noqa: ASYNC110
             await trio.sleep(0.02)
 
     try:

@@ -22,8 +22,9 @@ from p2pfleet.durable_file import explain_os_error
 from p2pfleet.runtime.crypto.signing import open_sealed
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
+from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.signed_bodies import NETWORK, PAULA, WALL_MS, manifest
-from tests.runtime.test_receipts import StandingClock, guarded
+from tests.runtime.test_receipts import StandingClock
 from tests.runtime.workbench import JOB, bench, job_of
 
 FAULTS = {errno.ENOSPC: "full", errno.EDQUOT: "full", errno.EROFS: "read-only", errno.EIO: "failed"}
@@ -100,7 +101,7 @@ class Orders:
 def test_what_is_not_durable_is_not_announced_and_is_once_there_is_room(
     tmp_path: Path, fault: int, word: str
 ) -> None:
-    @guarded
+    @guarded()
     async def body() -> None:
         real = SqliteStore.open(tmp_path / "node.sqlite")
         store, wires, orders = BadStore(real, None), Wires(), Orders()
@@ -142,7 +143,7 @@ def test_what_is_not_durable_is_not_announced_and_is_once_there_is_room(
     body()
 
 
-@guarded
+@guarded()
 async def test_an_output_waits_until_the_disk_takes_it(tmp_path: Path) -> None:
     packs = FilePacks(tmp_path / "packs", 2**30, 0)
     bad = BadDisk(None)

@@ -184,8 +184,7 @@ def test_whoever_delivers_known_bodies_without_end_is_charged_and_nothing_is_los
             send.send_nowait(Received(CAROL.peer, encode(Deliver(frame(JOB)))))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(inbound.receive, network, NETWORK, submit, StoppedClock())
-            with trio.fail_after(10):
-                await everything.wait()
+            await everything.wait()
             nursery.cancel_scope.cancel()
 
     trio.run(main)

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import functools
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
@@ -36,6 +34,7 @@ from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.inbound import announcement_validator, interpret
 from p2pfleet.runtime.restore import restore
+from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.signed_bodies import (
     BOB,
     CAROL,
@@ -65,18 +64,6 @@ class StandingClock:
 
     def wall_ms(self) -> int:
         return WALL_MS
-
-
-def guarded(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    @functools.wraps(test)
-    def run(**fixtures: Any) -> None:
-        async def main() -> None:
-            with trio.fail_after(10):
-                await test(**fixtures)
-
-        trio.run(main)
-
-    return run
 
 
 @pytest.fixture
@@ -124,7 +111,7 @@ def test_receipts_are_not_gossiped_and_fit_where_they_travel() -> None:
     assert validate(CAROL.peer, data) == Reject("neither a manifest nor a closure")
 
 
-@guarded
+@guarded()
 async def test_a_start_tells_what_is_owed_and_what_is_held(
     store: SqliteStore, tmp_path: Path
 ) -> None:
@@ -141,7 +128,7 @@ async def test_a_start_tells_what_is_owed_and_what_is_held(
     assert [each.sealed for each in jobs[FOREIGN_JOB].receipts] == [held]
 
 
-@guarded
+@guarded()
 async def test_of_jobs_that_ended_only_what_one_holds_oneself_is_told(
     store: SqliteStore, tmp_path: Path
 ) -> None:
@@ -157,7 +144,7 @@ async def test_of_jobs_that_ended_only_what_one_holds_oneself_is_told(
     assert [each.sealed for each in jobs[FOREIGN_JOB].receipts] == [held]
 
 
-@guarded
+@guarded()
 async def test_a_receipt_that_no_longer_opens_is_left_out_and_logged(
     store: SqliteStore, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -184,7 +171,7 @@ class RecordingNetwork:
             self.enough.set()
 
 
-@guarded
+@guarded()
 async def test_stored_receipts_are_sent_to_the_peer_that_they_are_for(store: SqliteStore) -> None:
     store.apply([SaveReceipt(OWN_JOB, receipt()), SaveReceipt(OWN_JOB, receipt(CAROL))])
     network = RecordingNetwork(1)

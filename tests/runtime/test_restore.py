@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import functools
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
-import trio
 
 from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.core import events as ev
@@ -40,6 +38,7 @@ from p2pfleet.core.wire.messages import OpenRingers, RevealItem, Ringer, Sealed
 from p2pfleet.core.wire.verified import VerifiedFrame
 from p2pfleet.runtime.crypto.signing import open_sealed
 from p2pfleet.runtime.restore import restore
+from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.signed_bodies import (
     BOB,
     CAROL,
@@ -68,18 +67,6 @@ SEED = OwnSeed(
     sha256(b"seed"),
     (RevealItem(4, 0, Digest(sha256(b"four")), 10),),
 )
-
-
-def guarded(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    @functools.wraps(test)
-    def run(**fixtures: Any) -> None:
-        async def main() -> None:
-            with trio.fail_after(10):
-                await test(**fixtures)
-
-        trio.run(main)
-
-    return run
 
 
 @pytest.fixture
@@ -115,7 +102,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
 
 
-@guarded
+@guarded()
 async def test_everything_is_told_in_the_order_that_the_core_expects(
     store: SqliteStore, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -157,7 +144,7 @@ async def test_everything_is_told_in_the_order_that_the_core_expects(
     assert warnings(caplog) == []
 
 
-@guarded
+@guarded()
 async def test_an_ended_job_has_neither_frames_nor_ringers(
     store: SqliteStore, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -201,7 +188,7 @@ async def test_an_ended_job_has_neither_frames_nor_ringers(
         NOTE | {"ringers": "é"},
     ],
 )
-@guarded
+@guarded()
 async def test_a_damaged_note_means_no_ringers_and_is_logged(
     store: SqliteStore, tmp_path: Path, content: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -212,7 +199,7 @@ async def test_a_damaged_note_means_no_ringers_and_is_logged(
     assert f"ringers of job {OWN_JOB.hex()[:12]} are lost" in warning
 
 
-@guarded
+@guarded()
 async def test_a_missing_note_means_no_ringers_and_is_logged(
     store: SqliteStore, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -223,7 +210,7 @@ async def test_a_missing_note_means_no_ringers_and_is_logged(
     assert "are lost" in warning
 
 
-@guarded
+@guarded()
 async def test_a_job_without_ringers_needs_no_note(
     store: SqliteStore, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -236,7 +223,7 @@ async def test_a_job_without_ringers_needs_no_note(
     assert warnings(caplog) == []
 
 
-@guarded
+@guarded()
 async def test_nothing_of_another_network_is_told(store: SqliteStore, tmp_path: Path) -> None:
     elsewhere = NetworkId(sha256(b"elsewhere"))
     strange = manifest(6, network=elsewhere)
@@ -261,7 +248,7 @@ async def test_nothing_of_another_network_is_told(store: SqliteStore, tmp_path: 
     assert kinds == [ev.RecordsRestored, ev.JobRestored, ev.JobRestored, ev.RingersKnown]
 
 
-@guarded
+@guarded()
 async def test_what_no_longer_opens_is_left_out_and_the_rest_is_told(
     store: SqliteStore, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -26,6 +26,7 @@ from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.runtime.inbound import interpret, receive
 from p2pfleet.runtime.views import upgrade_reason
+from tests.adapters.sandbox.guarded import PATIENCE_S
 
 VECTORS = Path(__file__).parents[2] / "protocol" / "vectors" / "speaking.json"
 NETWORK = NetworkId(sha256(b"a network"))
@@ -160,7 +161,7 @@ def test_the_person_at_the_older_node_is_told_once_in_the_log_and_by_the_status(
 
     async def run() -> None:
         network = Network()
-        with trio.fail_after(10):
+        with trio.fail_after(PATIENCE_S):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(receive, network, NETWORK, submit, SystemClock())
                 for _ in range(2):

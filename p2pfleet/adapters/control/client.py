@@ -12,7 +12,7 @@ import msgspec
 
 from p2pfleet import __version__
 from p2pfleet.adapters.control.socket_path import MAX_LINE_BYTES, SOCKET_NAME, socket_path
-from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error, uses_keywords
 from p2pfleet.system import require_posix
 
 CALL_S = 600.0
@@ -123,7 +123,8 @@ class ControlClient:
 
     def _exchange(self, connection: socket.socket, method: str, params: dict[str, Any]) -> Any:
         connection.settimeout(self._timeout_s)
-        connection.sendall(msgspec.json.encode({"method": method, "params": params}) + b"\n")
+        request = {"method": method, "params": params, "keywords": uses_keywords()}
+        connection.sendall(msgspec.json.encode(request) + b"\n")
         try:
             answer = msgspec.json.decode(self._read_line(connection))
         except msgspec.DecodeError as error:
@@ -136,15 +137,6 @@ class ControlClient:
                 problem["message"], problem.get("advice", ""), ExitCode(problem.get("code", 1))
             )
         return answer["result"]
-
-    def _ping(self) -> None:
-        """Raise :class:`NoAnswer` if the node is frozen; a node that is stopping is not."""
-        try:
-            self.call("ping")
-        except NoAnswer:
-            raise
-        except P2pfleetError:
-            return
 
     def _suspended(self) -> NoAnswer | None:
         """Return the error for a node that Ctrl-Z or SIGSTOP has suspended, if that is the case."""
@@ -174,7 +166,11 @@ class ControlClient:
                 if not self._detect_freeze or time.monotonic() > deadline or self._suspended():
                     raise
                 # A node that is working on a long request still answers a second one.
-                ControlClient(self._data_dir, PING_S)._ping()
+                try:
+                    ControlClient(self._data_dir, PING_S).call("ping")
+                except P2pfleetError as error:
+                    if isinstance(error, NoAnswer):  # any other error: it is stopping, not frozen
+                        raise
                 continue
             if not data or len(parts) > MAX_LINE_BYTES:
                 break

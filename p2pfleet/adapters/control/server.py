@@ -14,12 +14,20 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.control.socket_path import MAX_LINE_BYTES, SOCKET_NAME, socket_path
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
 
 log = logging.getLogger(__name__)
 
 Method = Callable[[Mapping[str, Any]], Awaitable[Any]]
 CLIENTS_MAX = 32
+
+
+class _Request(msgspec.Struct):
+    """``keywords``: the caller is a Python program, so errors name arguments instead of flags."""
+
+    method: str
+    params: dict[str, Any] = {}
+    keywords: bool = False
 
 
 @asynccontextmanager
@@ -79,29 +87,23 @@ async def _serve(
 
 async def _answer(line: bytes, methods: Mapping[str, Method]) -> bytes:
     try:
-        request = msgspec.json.decode(line)
-        method = methods.get(request["method"])
-        params = request.get("params", {})
-    except (msgspec.DecodeError, KeyError, TypeError, AttributeError):
+        request = msgspec.json.decode(line, type=_Request)
+    except (msgspec.DecodeError, UnicodeDecodeError):
         return _error(P2pfleetError("The request is malformed.", "See protocol/README.md."))
-    if method is None or not isinstance(params, dict):
-        return _error(
-            usage_error(
+    try:
+        if request.method not in methods:
+            raise usage_error(
                 "The node does not know this request.",
                 "Command line and node may be of different versions: restart the node.",
             )
-        )
-    try:
-        return msgspec.json.encode({"result": await method(params)})
+        with for_caller(keywords=request.keywords):
+            return msgspec.json.encode({"result": await methods[request.method](request.params)})
     except P2pfleetError as error:
         return _error(error)
     except Exception:
-        log.exception("the request %s failed", request["method"])
-        return _error(
-            P2pfleetError(
-                "Internal error in the node.", "Its log has the details; please report it."
-            )
-        )
+        log.exception("the request %s failed", request.method)
+        advice = "Its log has the details; please report it."
+        return _error(P2pfleetError("Internal error in the node.", advice))
 
 
 def _error(error: P2pfleetError) -> bytes:

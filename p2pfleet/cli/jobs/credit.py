@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import csv
-import io
-import sys
 from pathlib import Path
 from typing import Any
 
 import click
 
 from p2pfleet.cli.node.control import check_peer, client_of
+from p2pfleet.cli.node.energy import print_csv
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes, flop, table
 from p2pfleet.core.errors import ExitCode, usage_error
@@ -58,7 +56,7 @@ def credit(
             "--csv, --export and --verify exclude each other, as do --csv and --json.",
             "Use only one of them.",
         )
-    named = [PeerId(check_peer(each)) for each in publishers]
+    named = [check_peer(each) for each in publishers]
     if verify is not None:
         return _verify(output, verify, named, place.data_dir)
     if export is not None:
@@ -66,24 +64,15 @@ def credit(
         return ExitCode.OK
     found: dict[str, Any] = client_of(place).call("credit", publishers=list(publishers))
     if as_csv:
-        _csv(found)
+        rows = (
+            {"publisher": one["publisher"], "kind": "owed" if one["own"] else "earned", **job}
+            for one in found["publishers"]
+            for job in one["jobs"]
+        )
+        print_csv(COLUMNS, rows)
     else:
         output.result(found, _lines(found))
     return ExitCode.OK
-
-
-def _csv(found: dict[str, Any]) -> None:
-    text = io.StringIO()
-    writer = csv.writer(text, lineterminator="\n")
-    writer.writerow(COLUMNS)
-    for publisher in found["publishers"]:
-        kind = "owed" if publisher["own"] else "earned"
-        for job in publisher["jobs"]:
-            writer.writerow(
-                [publisher["publisher"], kind, *(str(job[name]) for name in COLUMNS[2:])]
-            )
-    click.echo(text.getvalue(), nl=False)
-    sys.stdout.flush()
 
 
 def _lines(found: dict[str, Any]) -> list[str]:

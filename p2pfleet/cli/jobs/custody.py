@@ -24,10 +24,10 @@ REFUSALS = {
 def custody_text(custody: Mapping[str, Any]) -> str:
     """Describe in one line how many volunteers store the job's data."""
     if not custody["blobs"]:
-        return "the unit table has not been fetched yet"
+        return "the list of its files has not been fetched yet"
     text = (
-        f"{custody['kept']} of {custody['blobs']} blobs are kept by {custody['copies']} volunteers "
-        f"({custody['keepers']} keep at least one, {custody['mine']} blobs are kept here)"
+        f"{custody['kept']} of {custody['blobs']} files are kept by {custody['copies']} volunteers "
+        f"({custody['keepers']} keep at least one, {custody['mine']} files are kept here)"
     )
     return text if custody["recorded"] else f"{text}; its publisher has not recorded it yet"
 
@@ -98,13 +98,13 @@ class CustodyWait:
             )
         lacking = custody["blobs"] - custody["kept"]
         return (
-            f"{lacking} of {custody['blobs']} blobs of the job are kept by fewer than {copies} "
+            f"{lacking} of {custody['blobs']} files of the job are kept by fewer than {copies} "
             f"volunteers, and nothing changed for {waited}: they may be out of disk space."
         )
 
     def _show(self, custody: Mapping[str, Any], left: float | None, last: bool = False) -> None:
         line = (
-            f"{custody['kept']} of {custody['blobs']} blobs kept by {custody['copies']} volunteers"
+            f"{custody['kept']} of {custody['blobs']} files kept by {custody['copies']} volunteers"
         )
         if left is not None and not last:
             line += f", about {duration(left)} left"

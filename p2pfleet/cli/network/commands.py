@@ -61,8 +61,8 @@ for command in (new, members, invite, join):
 )  # fmt: skip
 @click.option(
     "--votes-a-subnet", type=click.IntRange(0, MAX_VOTES_A_SUBNET), metavar="N",
-    help="Maximum votes per unit from one /24 (IPv4) or /48 (IPv6); 0 means no limit (default: "
-    f"{DEFAULT_VOTES_A_SUBNET}; 0 with --testnet or --closed).",
+    help="Maximum volunteers whose results for a unit count, from one /24 (IPv4) or /48 (IPv6); "
+    f"0 means no limit (default: {DEFAULT_VOTES_A_SUBNET}; 0 with --testnet or --closed).",
 )  # fmt: skip
 @click.option(
     "--closed", is_flag=True,
@@ -99,7 +99,7 @@ def create(
         raise usage_error("Only a closed network has a swarm key.", "Add --closed.")
     swarm_key = None if swarm_key_file is None else _swarm_key(swarm_key_file)
     owner = signer_of(data_dir).peer if owned or closed else None
-    if puzzle_bits is None:  # members of a closed network are known, and perhaps of one laboratory
+    if puzzle_bits is None:  # the members of a closed network are known, and may share a subnet
         puzzle_bits = 0 if testnet or closed else DEFAULT_BITS
     if votes_a_subnet is None:
         votes_a_subnet = 0 if testnet or closed else DEFAULT_VOTES_A_SUBNET
@@ -160,7 +160,7 @@ def require(output: Output, file: Path | None, onnxruntime: str, data_dir: Path 
 @click.argument("file", type=FILE)
 @click.argument("addresses", metavar="[ADDR]...", nargs=-1)
 @click.option(
-    "--data-dir", type=click.Path(path_type=Path, file_okay=False), metavar="DIR",
+    "--data-dir", type=FOLDER, metavar="DIR",
     help="The running node's data folder (default: P2PFLEET_DATA_DIR, or the platform's data "
     "folder).",
 )  # fmt: skip

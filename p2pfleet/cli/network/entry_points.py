@@ -10,7 +10,7 @@ from p2pfleet.config.addresses import check_bootstrap, on_loopback
 from p2pfleet.config.node_file import NODE_FILE, load_config
 from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.network import NetworkFile
-from p2pfleet.node.data_dir import remembered_network
+from p2pfleet.node.data_dir import is_on
 
 FIRST_PORT = 4741
 _PORTS_TRIED = 100
@@ -43,8 +43,7 @@ def own_addresses(folder: Path, network: NetworkFile, peer: str) -> tuple[str, .
     The result is empty if the folder is not on ``network``, or if its node is stopped and has no
     fixed port.
     """
-    known = remembered_network(folder)
-    if known is None or known.id != network.id:
+    if not is_on(folder, network):
         return ()
     if ControlClient(folder).alive():
         return running_addresses(folder, network)

@@ -28,7 +28,7 @@ from p2pfleet.config.network_file import load_network, save_network
 from p2pfleet.core.errors import ExitCode, Malformed, usage_error
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile
-from p2pfleet.node.data_dir import join_network, remembered_network
+from p2pfleet.node.data_dir import is_on, join_network, remembered_network
 
 if TYPE_CHECKING:
     from p2pfleet.core.wire.messages import MemberEntry
@@ -118,10 +118,10 @@ def _rows(network: NetworkFile, folder: Path) -> list[Row]:
     """Return the owner, the listed keys, and the invited peers that the folder's node knows."""
     from p2pfleet.runtime.crypto.membership import listed, member_rows
 
-    owner, known = network.parameters.owner, remembered_network(folder)
+    owner = network.parameters.owner
     rows = [] if owner is None else [_row(peer_text(owner), "", True, "owner")]
     rows += [{**row, "how": "listed"} for row in member_rows(listed(network).values())]
-    if known is None or known.id != network.id:
+    if not is_on(folder, network):
         return rows
     client = ControlClient(folder)
     heard: list[Row] = client.call("members") if client.alive() else _stored_rows(network, folder)
@@ -242,16 +242,15 @@ def _change(
     changes = change(found)
     after = with_entries(found, signer, changes, time.time_ns() // 10**6)
     save_network(file, after)
-    told = _hand_over(folder, after)
+    told = _update_folder(folder, after)
     output.note(_RELOADED if told else _TELL)
     rows = [row for row in _rows(after, folder) if row["how"] != "owner"]
     _show(output, rows, _invitations(after, folder), changed=member_rows(changes), told=told)
 
 
-def _hand_over(folder: Path, network: NetworkFile) -> bool:
-    """Keep the list in the owner's own data folder, too; whether a running node took it in."""
-    known = remembered_network(folder)
-    if known is None or known.id != network.id:
+def _update_folder(folder: Path, network: NetworkFile) -> bool:
+    """Save the list in the owner's data folder too; return whether a running node loaded it."""
+    if not is_on(folder, network):
         return False
     join_network(folder, network)
     client = ControlClient(folder)

@@ -39,9 +39,14 @@ UPNP_NOTE: Final = (
 
 
 class Agreement(msgspec.Struct, frozen=True):
-    """``version`` of the text that somebody answered (0: nobody did), and what was said, how, and
-    when (wall clock). ``told``: whoever publishes here knows that others see the address. ``upnp``:
-    the text or notice mentioned UPnP. If not, the answer holds, but no port is mapped unasked."""
+    """The owner's stored answer.
+
+    Attributes:
+        version: The agreement's version that was answered; 0 if none was.
+        told: The owner was told that peers see this machine's address.
+        upnp: The text or notice mentioned UPnP. If it did not, the answer holds, but no port is
+            mapped by default.
+    """
 
     version: int = 0
     agreed: bool = False
@@ -52,7 +57,7 @@ class Agreement(msgspec.Struct, frozen=True):
 
 
 def agreement_text(config: NodeConfig) -> list[str]:
-    """What somebody agrees to, with the figures of this machine."""
+    """Return the agreement's lines, with this machine's figures."""
     folder, where = shlex.quote(str(config.data_dir)), folder_option(config.data_dir)
     watts = cpu_w(config.meter, os.cpu_count() or 1) * config.slots
     source = "from [meter] in node.toml" if config.meter.full_w else "a guess; see [meter]"
@@ -83,7 +88,7 @@ def agreement_text(config: NodeConfig) -> list[str]:
 
 
 def may_start(config: NodeConfig) -> bool:
-    """Whether a start needs to ask nobody."""
+    """Whether the node can start without asking for consent."""
     if config.network.parameters.testnet or not config.slots:
         return True
     known = _file(config.data_dir).load()
@@ -93,10 +98,10 @@ def may_start(config: NodeConfig) -> bool:
 
 
 def settle_agreement(output: Output, config: NodeConfig, agree: bool) -> None:
-    """Return if this node may run strangers' work; where nobody has answered yet, ask.
+    """Make sure that the owner has agreed to volunteer, asking if necessary.
 
-    ``agree`` is the option ``--agree``. Testnets are for trying things, and ask nothing; a node
-    that runs no units only tells of the address. Raises :class:`P2pfleetError` if nobody agreed.
+    ``agree`` is the option ``--agree``. Testnets need no consent, and a node without slots only
+    shows the notice about its address. Raises :class:`P2pfleetError` without consent.
     """
     if config.network.parameters.testnet:
         return
@@ -134,7 +139,7 @@ def settle_agreement(output: Output, config: NodeConfig, agree: bool) -> None:
 
 
 def ask(output: Output, config: NodeConfig) -> bool:
-    """Show the text on the terminal, ask, and keep the answer if it is yes."""
+    """Show the agreement on the terminal, ask, and save the answer if it is yes."""
     for line in agreement_text(config):
         output.note(line)
     if not click.confirm("Do you agree?", default=False, err=True):
@@ -144,8 +149,7 @@ def ask(output: Output, config: NodeConfig) -> bool:
 
 
 def offer_agreement(output: Output, folder: Path, agree: bool) -> None:
-    """The same for ``init``, which sets a folder up in any case: a no is an answer, and where
-    nobody can be asked, the first start asks."""
+    """Ask for consent during setup, where a refusal or a missing terminal is only a note."""
     try:
         settle_agreement(output, load_config(None, data_dir=folder), agree)
     except P2pfleetError as error:
@@ -167,7 +171,7 @@ def with_upnp_consent(output: Output, config: NodeConfig) -> NodeConfig:
 
 
 def tell_address(output: Output, config: NodeConfig, upnp: bool = False) -> None:
-    """Tell whoever publishes from here, once, that others see the address, and about ``upnp``."""
+    """Tell a publisher, once, that peers see its address; with ``upnp``, also about UPnP."""
     known = _file(config.data_dir).load()
     if not known.told and not config.network.parameters.testnet:
         output.note(IP_NOTE)
@@ -220,7 +224,7 @@ def accept(output: Output, place: DataDir, yes: bool) -> None:
 def withdraw(output: Output, place: DataDir) -> None:
     """Withdraw the agreement; the node stops and does not volunteer until you accept again.
 
-    The node releases its units before it exits, so it loses no reputation. No files are deleted.
+    The node hands its units back before it exits, so it loses no reputation. No files are deleted.
     """
     folder = place.folder
     _save(folder, Agreement(VERSION, False, "terminal", _now_ms(), told=True))
@@ -253,7 +257,7 @@ def _save(folder: Path, answer: Agreement) -> None:
     _file(folder).save(answer)
     owner = folder.stat()
     if os.geteuid() == 0 and owner.st_uid != 0:
-        # With sudo, for a service that has an account of its own: it has to read the answer.
+        # Under sudo, the service's own account must be able to read the answer.
         os.chown(folder / AGREEMENT_FILE, owner.st_uid, owner.st_gid)
 
 

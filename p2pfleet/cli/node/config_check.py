@@ -56,7 +56,7 @@ def check(output: Output, place: DataDir, profile: str | None) -> None:
 
 
 def config_document(found: NodeConfig) -> dict[str, object]:
-    """A configuration as JSON has it."""
+    """Convert a configuration for JSON. Raises if the network file's signatures are invalid."""
     document: dict[str, object] = msgspec.structs.asdict(found)
     document["patience"] = found.timeout_multiplier  # a stable --json field
     document["data_dir"] = str(found.data_dir)
@@ -65,14 +65,10 @@ def config_document(found: NodeConfig) -> dict[str, object]:
     document["meter"] = msgspec.structs.asdict(found.meter)
     document["work"] = work_document(found.work)
     document["trusted_publishers"] = tuple(map(peer_text, found.trusted_publishers))
-    from p2pfleet.runtime.crypto.membership import opened_pages
+    from p2pfleet.runtime.crypto.membership import check_signatures
 
+    check_signatures(found.network)
     parameters, requirement = found.network.parameters, found.network.requirement
-    if requirement is not None:
-        from p2pfleet.runtime.crypto.requirements import opened_requirement
-
-        opened_requirement(found.network)  # an owner's word that is not his own is a mistake
-    opened_pages(found.network)
     document["network"] = {
         "name": parameters.name,
         "testnet": parameters.testnet,

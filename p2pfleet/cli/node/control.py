@@ -11,37 +11,38 @@ from p2pfleet import __version__
 from p2pfleet.cli.options import common, located, parse_duration
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, Malformed, usage_error
+from p2pfleet.core.model.ids import PeerId, parse_peer
 from p2pfleet.node.data_dir import DataDir
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.control.client import ControlClient
 
-_TALKS = exit_codes(ExitCode.NO_NODE)
+NEEDS_NODE = exit_codes(ExitCode.NO_NODE)
 
 
 def client_of(place: DataDir) -> ControlClient:
-    """A client of the node that runs in the folder meant."""
+    """Return a client of the node in the selected data folder."""
     from p2pfleet.adapters.control.client import ControlClient
 
     return ControlClient(place.folder)
 
 
-@click.command(epilog=_TALKS)
+@click.command(epilog=NEEDS_NODE)
 @located
 @common
 @click.pass_obj
 def status(output: Output, place: DataDir) -> None:
     """Show what the running node is doing, or why it is idle."""
     found: dict[str, Any] = client_of(place).call("status")
-    energy = found.get("energy", {})
+    energy = found["energy"]
     if found["paused"]:
         state = found["reason"] or "paused"
-        if found.get("resumes_ms") is not None:
+        if found["resumes_ms"] is not None:
             state += f" (in {duration(found['resumes_ms'] / 1000)})"
     elif found["reason"]:
         state = f"idle: {found['reason']}"
     else:
-        state = energy["sentence"] if energy.get("code", "free") != "free" else "computing"
+        state = energy["sentence"] if energy["code"] != "free" else "computing"
     jobs = ", ".join(f"{count} {name}" for name, count in sorted(found["jobs"].items())) or "none"
     network = found["network"]
     rows = {
@@ -52,7 +53,7 @@ def status(output: Output, place: DataDir) -> None:
         "slots": found["slots"],
         "peers": found["peers"],
         "jobs": jobs,
-        "works on": works_on_text(found.get("works_on", [])),
+        "works on": works_on_text(found["works_on"]),
         "executed": f"{found['executed']} units since the start",
         "sandbox": sandbox_text(found["sandbox"]),
         "limits": limits_text(found["limits"]),
@@ -63,22 +64,22 @@ def status(output: Output, place: DataDir) -> None:
         "process": found["pid"],
     }
     lines = [f"{key:<10}{value}" for key, value in rows.items()]
-    if found["paused"] and energy.get("code") in ("unheard", "stale"):
+    if found["paused"] and energy["code"] in ("unheard", "stale"):
         lines.insert(3, f"{'to do':<10}run 'p2pfleet doctor' to see which sensor data is missing")
     if found["version"] != __version__:
         lines.insert(2, f"{'restart':<10}restart the node to use job commands of {__version__}")
-    if found.get("upgrade"):
+    if found["upgrade"]:
         lines.insert(2, f"{'upgrade':<10}{found['upgrade']}")
-    if network.get("outside"):
+    if network["outside"]:
         lines.insert(2, f"{'member':<10}no: {network['outside']}")
-    if found.get("clock", {}).get("warning"):
+    if found["clock"]["warning"]:
         lines.insert(2, f"{'clock':<10}{found['clock']['warning']}")
     lines += [f"{'address':<10}{address}" for address in found["addresses"]]
     output.result(found, lines)
 
 
 def works_on_text(jobs: list[dict[str, Any]]) -> str:
-    """What is computed now, as its publishers call it."""
+    """Name the first three jobs being computed, as their publishers describe them."""
     named = [
         f"{job['name']} ({job['subject']}{': ' if job['purpose'] else ''}{job['purpose']})"
         for job in jobs[:3]
@@ -88,22 +89,17 @@ def works_on_text(jobs: list[dict[str, Any]]) -> str:
 
 
 def limits_text(limits: dict[str, Any]) -> str:
-    """What the owner grants."""
-    disk = f"{limits['disk_mb']} MiB of disk"
-    if "disk_used_mb" in limits:
-        disk += f" ({limits['disk_used_mb']:g} used)"
-    if "custody_mb" in limits:
-        disk += (
-            f", {limits['custody_mb']} MiB of that for custody ({limits['custody_used_mb']:g} used)"
-        )
+    """Describe the resources that the owner grants."""
     return (
         f"{limits['memory_mb']} MiB and {limits['unit_cpu_s']} s per unit, {limits['threads']} at "
-        f"a time, {limits['cpu_percent']} % of the time, {disk}"
+        f"a time, {limits['cpu_percent']} % of the time, {limits['disk_mb']} MiB of disk "
+        f"({limits['disk_used_mb']:g} used), {limits['custody_mb']} MiB of that for spare copies "
+        f"of other people's job data ({limits['custody_used_mb']:g} used)"
     )
 
 
 def sandbox_text(sandbox: dict[str, Any]) -> str:
-    """The grade, why it is not better, and what this machine computes like."""
+    """Describe the sandbox: its grade, numeric class, and why the grade is not better."""
     text = f"grade {sandbox['grade']}"
     if sandbox["numeric_class"]:
         text += f", numeric class {sandbox['numeric_class'][:8]}"
@@ -111,7 +107,7 @@ def sandbox_text(sandbox: dict[str, Any]) -> str:
     return " ".join(part for part in (text, sandbox["reason"], sandbox["advice"]) if part)
 
 
-@click.command(epilog=_TALKS)
+@click.command(epilog=NEEDS_NODE)
 @click.option(
     "--for", "for_ms", type=parse_duration, metavar="TIME", help="Resume after TIME: 2h, 90m."
 )
@@ -125,7 +121,7 @@ def pause(output: Output, place: DataDir, for_ms: int | None) -> None:
     output.result({"paused": True, "for_ms": for_ms, "energy": decided}, [f"paused {until}"])
 
 
-@click.command(epilog=_TALKS)
+@click.command(epilog=NEEDS_NODE)
 @located
 @common
 @click.pass_obj
@@ -136,7 +132,7 @@ def finish(output: Output, place: DataDir) -> None:
     output.result({"finishing": True, "energy": decided}, lines)
 
 
-@click.command(epilog=_TALKS)
+@click.command(epilog=NEEDS_NODE)
 @located
 @common
 @click.pass_obj
@@ -164,7 +160,7 @@ def _banned(output: Output, place: DataDir) -> None:
     output.result(found, table(headings, rows) if rows else ["no peer is banned"])
 
 
-@click.command(epilog=_TALKS)
+@click.command(epilog=NEEDS_NODE)
 @click.option("--banned", is_flag=True, help="List bans with their reason and expiry.")
 @click.option(
     "--unban", metavar="PEER", help="Lift the ban on a peer id or address (see --banned)."
@@ -202,7 +198,7 @@ def peers(output: Output, place: DataDir, banned: bool, unban: str | None) -> No
     output.result(found, table(headings, rows) if rows else ["no peer is connected"])
 
 
-@click.command(epilog=_TALKS)
+@click.command(epilog=NEEDS_NODE)
 @click.argument("peer", required=False)
 @located
 @common
@@ -210,14 +206,13 @@ def peers(output: Output, place: DataDir, banned: bool, unban: str | None) -> No
 def reputation(output: Output, place: DataDir, peer: str | None) -> None:
     """Show each peer's reputation from this node's own jobs, or the history of PEER.
 
-    'agreed' counts answers that were certified or that this node confirmed itself; 'contradicted'
-    counts all others. With PEER, every event that changed its reputation is listed with its unit.
+    'agreed' counts results that enough volunteers agreed on or that this node confirmed itself;
+    'contradicted' counts all others. With PEER, every event that changed its reputation is listed
+    with its unit.
     """
     if peer is not None:
         check_peer(peer)
-    found: list[dict[str, Any]] = client_of(place).call(
-        "reputation", **({} if peer is None else {"peer": peer})
-    )
+    found: list[dict[str, Any]] = client_of(place).call("reputation", peer=peer)
     rows = [
         (one["peer"], one["agreed"], one["contradicted"], float(one["score"]), one["vote"])
         for one in found
@@ -230,13 +225,13 @@ def reputation(output: Output, place: DataDir, peer: str | None) -> None:
 
 
 def story_lines(record: dict[str, Any]) -> list[str]:
-    """What a peer is weighed by, what is proved against it, and every event behind that."""
+    """Format a peer's passed checks, any proven fault, and the events behind its reputation."""
     lines = [
         f"checks passed in numeric class {name!r}: {checks}"
         for name, checks in record["checks"].items()
     ]
     if record["fault"]:
-        lines.append(f"proven fault: {record['fault']}; its votes no longer count")
+        lines.append(f"proven fault: {record['fault']}; its results no longer count")
     if not record["events"]:
         return [*lines, "no events yet"]
     rows = [
@@ -246,10 +241,8 @@ def story_lines(record: dict[str, Any]) -> list[str]:
     return [*lines, "", *table(("job", "unit", "event", "meaning"), rows)]
 
 
-def check_peer(text: str) -> bytes:
-    """The key behind a peer id. Raises :class:`P2pfleetError`."""
-    from p2pfleet.core.model.ids import parse_peer
-
+def check_peer(text: str) -> PeerId:
+    """Parse a peer id from the command line. Raises :class:`P2pfleetError`."""
     try:
         return parse_peer(text)
     except Malformed as error:

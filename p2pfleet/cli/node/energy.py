@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import csv
-import io
 import sys
 import time
+from collections.abc import Iterable, Sequence
 from contextlib import closing
 from typing import Any
 
@@ -18,13 +18,9 @@ from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.node.data_dir import DataDir, folder_option
 
-# Those of p2pfleet.energy.usage, which is not imported where a node answers.
+# Copied from p2pfleet.energy.usage, which need not be imported if a node is running.
 DAYS_MAX = 1000
 WEEK = 7
-
-
-def _job_text(_: click.Context, __: click.Parameter, value: str | None) -> str | None:
-    return None if value is None else parse_job_text(value)
 
 
 @click.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.DAMAGED))
@@ -34,7 +30,7 @@ def _job_text(_: click.Context, __: click.Parameter, value: str | None) -> str |
     help="Cover the last N days in local time, including today.",
 )  # fmt: skip
 @click.option(
-    "--job", "job", metavar="ID", callback=_job_text, help="Show only this job and its units."
+    "--job", "job", metavar="ID", type=parse_job_text, help="Show only this job and its units."
 )
 @located
 @common
@@ -50,7 +46,10 @@ def energy(output: Output, place: DataDir, as_csv: bool, days: int, job: str | N
         raise usage_error("--csv and --json cannot be combined.", "Use only one of them.")
     found = read_energy(place, days, job)
     if as_csv:
-        _csv(found)
+        from p2pfleet.energy.usage import CSV_COLUMNS
+
+        levels = ("day", "job", "unit")
+        print_csv(CSV_COLUMNS, ({"row": one, **row} for one in levels for row in found[f"{one}s"]))
     else:
         output.result(found, lines_of(found))
     return ExitCode.OK
@@ -82,22 +81,16 @@ def read_energy(place: DataDir, days: int, job: str | None) -> dict[str, Any]:
         return ledger_view(store.energy, meter, today, days=days, job=jobs[0] if jobs else None)
 
 
-def _csv(found: dict[str, Any]) -> None:
-    from p2pfleet.energy.usage import CSV_COLUMNS
-
-    text = io.StringIO()
-    writer = csv.writer(text, lineterminator="\n")
-    writer.writerow(CSV_COLUMNS)
-    for level in ("day", "job", "unit"):
-        for row in found[f"{level}s"]:
-            values = ({"row": level, **row}.get(name) for name in CSV_COLUMNS)
-            writer.writerow(["" if value is None else value for value in values])
-    click.echo(text.getvalue(), nl=False)
+def print_csv(columns: Sequence[str], rows: Iterable[dict[str, Any]]) -> None:
+    """Print a header and these ``columns`` of ``rows``. A missing value or ``None`` is empty."""
+    writer = csv.DictWriter(sys.stdout, columns, extrasaction="ignore", lineterminator="\n")
+    writer.writeheader()
+    writer.writerows(rows)
     sys.stdout.flush()
 
 
 def lines_of(found: dict[str, Any]) -> list[str]:
-    """The ledger for a person."""
+    """Format the energy report as text."""
     if not found["days"]:
         return [
             f"no energy was metered from {found['since']} to {found['until']}",
@@ -151,17 +144,12 @@ def _table(found: dict[str, Any], level: str, *names: str) -> list[str]:
 
 
 def _energy(row: dict[str, Any]) -> str:
-    """Joules as long as kilowatt-hours would be all zeros."""
+    """Format an amount in joules, or in kilowatt-hours once it is large enough."""
     return f"{row['joules']:.3f} J" if row["joules"] < 10_000 else f"{row['kwh']:.4f} kWh"
 
 
-def _number(value: float | None, digits: int) -> str:
-    return "unknown" if value is None else f"{value:.{digits}f}"
-
-
 def _known(value: float | None, part: float, digits: int) -> str:
-    """A figure, and of how much of the energy it is one, if not of all."""
-    text = _number(value, digits)
-    if value is None or part > 0.995:
-        return text
-    return f"{text} (of {part * 100:.0f} %)"
+    """Format a figure, with the share of the energy that it covers unless that is all."""
+    if value is None:
+        return "unknown"
+    return f"{value:.{digits}f}" + ("" if part > 0.995 else f" (of {part * 100:.0f} %)")

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -17,8 +15,9 @@ from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
-from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile
+from p2pfleet.durable_file import replace_file
 from p2pfleet.node.data_dir import DataDir, folder_option, join_network, remembered_network
 
 if TYPE_CHECKING:
@@ -99,8 +98,8 @@ def export(
     peer = peer_text(peer_of(load_identity(key)))
     passphrase = _passphrase(passphrase_file, new=True)
     if move:
-        with lock_data_dir(folder):  # not from under a running node
-            write_export(file, _gathered(folder), passphrase)
+        with lock_data_dir(folder):  # fails while a node is running
+            write_export(file, _export_of(folder), passphrase)
             if peer_of(read_export(file, passphrase).seed) != peer_of(load_identity(key)):
                 raise P2pfleetError(
                     f"{file} reads back with different contents.", "Try another disk."
@@ -108,7 +107,7 @@ def export(
             give_up_identity(key)
         output.note(f"No node can run in {folder} until the identity is imported again.")
     else:
-        write_export(file, _gathered(folder), passphrase)
+        write_export(file, _export_of(folder), passphrase)
         output.note(f"{ONE_PLACE} Use --move to remove it from this folder.")
     output.result(
         {"peer": peer, "file": str(file.absolute()), "moved": move},
@@ -120,7 +119,7 @@ def export(
     )
 
 
-def _gathered(folder: Path) -> Export:
+def _export_of(folder: Path) -> Export:
     from p2pfleet.adapters.store.identity import load_identity
     from p2pfleet.adapters.store.identity_export import Export
     from p2pfleet.adapters.store.machine_file import MACHINE_FILE
@@ -164,15 +163,16 @@ def import_(
             "Set the clock first (timedatectl set-ntp true): new signatures need later timestamps.",
         )
     peer = peer_of(found.seed)
-    with _network_of(found, place) as (network, folder):
-        _check_network(folder, network, peer)
-        with lock_data_dir(folder):
-            aside = _make_way(folder, peer_text(peer), replace)
-            put_identity(folder / IDENTITY_FILE, found.seed)
-            if network is not None:
-                join_network(folder, network)
-            _put(folder / ADMISSION_FILE, found.admission)
-            _put(folder / MACHINE_FILE, found.machines)
+    network, folder = _network_of(found, place)
+    _check_network(folder, network, peer)
+    with lock_data_dir(folder):
+        aside = _archive_identity(folder, peer_text(peer), replace)
+        put_identity(folder / IDENTITY_FILE, found.seed)
+        if network is not None:
+            join_network(folder, network)
+        for name, content in ((ADMISSION_FILE, found.admission), (MACHINE_FILE, found.machines)):
+            if content:
+                replace_file(folder / name, content)
     if aside is not None:
         output.note(f"The previous identity and its jobs were moved to {aside}. {LOST}")
     output.note(ONE_PLACE)
@@ -189,21 +189,19 @@ def import_(
     )
 
 
-@contextmanager
-def _network_of(found: Export, place: DataDir) -> Iterator[tuple[NetworkFile | None, Path]]:
-    """The network that came along, and the folder that is meant."""
+def _network_of(found: Export, place: DataDir) -> tuple[NetworkFile | None, Path]:
+    """Return the export's network, and the data folder that it and the options select."""
     if not found.network:
-        yield None, place.folder
-        return
+        return None, place.folder
     with TemporaryDirectory(prefix="p2pfleet-") as made:  # 0700: a closed network's key is in it
         file = Path(made, NETWORK_FILE)
         file.touch(0o600)
         file.write_text(found.network, "utf-8")
-        yield load_network(file), DataDir(place.data_dir, file).folder
+        return load_network(file), DataDir(place.data_dir, file).folder
 
 
-def _check_network(folder: Path, network: NetworkFile | None, peer: Any) -> None:
-    """Refuse before anything is touched."""
+def _check_network(folder: Path, network: NetworkFile | None, peer: PeerId) -> None:
+    """Refuse an identity that does not belong to the folder's network."""
     from p2pfleet.core.model.puzzle import fits
 
     known = remembered_network(folder)
@@ -217,8 +215,8 @@ def _check_network(folder: Path, network: NetworkFile | None, peer: Any) -> None
         )
 
 
-def _make_way(folder: Path, peer: str, replace: bool) -> Path | None:
-    """Set another identity aside, with what only it can use; where to, if there was one."""
+def _archive_identity(folder: Path, peer: str, replace: bool) -> Path | None:
+    """Move a different identity and its files into a subfolder, and return that, if any."""
     from p2pfleet.adapters.store.identity import Moved, load_identity, peer_of
     from p2pfleet.jobs.submit.submitter import SUBMITTED
     from p2pfleet.runtime.crypto.membership import ADMISSION_FILE
@@ -240,18 +238,11 @@ def _make_way(folder: Path, peer: str, replace: bool) -> Path | None:
     aside = folder / f"identity-{before[-8:]}-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}"
     aside.mkdir(mode=0o700)
     store = "node.sqlite", "node.sqlite-wal", "node.sqlite-shm", "packs"
-    # The key goes last: interrupted before, the folder still belongs to it.
+    # Move the key last, so that after an interruption the folder is still its own.
     for name in (*store, ADMISSION_FILE, SUBMITTED, IDENTITY_FILE):
         if (folder / name).exists():
             (folder / name).rename(aside / name)
     return aside
-
-
-def _put(file: Path, content: bytes) -> None:
-    from p2pfleet.durable_file import replace_file
-
-    if content:
-        replace_file(file, content)
 
 
 def _passphrase(file: str | None, *, new: bool) -> str:

@@ -11,10 +11,10 @@ _SAY_EVERY_S = 15.0
 
 
 def make_identity(output: Output, folder: Path, network: NetworkFile) -> bytes:
-    """The seed of the identity in ``folder``, made to fit ``network`` if there is none yet.
+    """Return the seed of the identity in ``folder``, first creating one that fits ``network``.
 
-    A KeyboardInterrupt meanwhile leaves nothing behind. Raises :class:`P2pfleetError` if the
-    identity cannot be used, or was made for another network.
+    A KeyboardInterrupt leaves nothing behind. Raises :class:`P2pfleetError` if the identity cannot
+    be used, or was made for another network.
     """
     from p2pfleet.adapters.store import load_or_create_identity
 
@@ -22,7 +22,7 @@ def make_identity(output: Output, folder: Path, network: NetworkFile) -> bytes:
 
     def progress(drawn: int, seconds: float) -> None:
         nonlocal said
-        # Chance has no memory: what is to be expected is the same however long it took already.
+        # The search is memoryless: the expected time does not shrink as it goes on.
         expected = 2**bits * seconds / drawn
         if not said:
             output.note(

@@ -49,7 +49,7 @@ def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
     """
     from p2pfleet.adapters.store import peer_of
 
-    # Here --network says what the folder is to become, not which of several is meant.
+    # Here --network names the network to join; it does not select a folder.
     folder = replace(place, network=None).folder if place.data_dir else default_data_dir()
     given = load_network(place.network) if place.network else None
     network = given or remembered_network(folder) or DEFAULT_NETWORK
@@ -57,7 +57,7 @@ def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
         join_network(folder, network)
         (folder / NODE_FILE).unlink()
     if not (folder / NODE_FILE).exists():
-        # Before the configuration: an init that was interrupted meanwhile can be begun again.
+        # The configuration is written last, so that an interrupted init can be repeated.
         join_network(folder, network)
         make_identity(output, folder, network)
     set_up(folder, profile, network)
@@ -113,7 +113,7 @@ def finish_setup(output: Output, folder: Path, profile: str, agree: bool) -> Non
 
 
 def next_command(profile: str, folder: Path) -> str:
-    """What to type after ``init``; a publisher needs no running node."""
+    """Return the command to run after ``init``; a publisher needs no running node."""
     if profile == "publisher":
         return f"p2pfleet submit MODEL.onnx INPUTS...{folder_option(folder)}"
     return f"p2pfleet run{folder_option(folder)}"

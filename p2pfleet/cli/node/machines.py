@@ -18,10 +18,10 @@ _CODES = exit_codes(ExitCode.DAMAGED)
 
 
 class Listing(click.Group):
-    """A group that lists when it is told nothing else."""
+    """A group whose default command is ``list``."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Put ``list`` in front of mere options."""
+        """Insert ``list`` if the arguments name no command."""
         if not args or (args[0].startswith("-") and args[0] not in ("-h", "--help")):
             args = ["list", *args]
         return super().parse_args(ctx, args)
@@ -94,7 +94,7 @@ def remove(output: Output, place: DataDir, name: str) -> None:
 
 
 def _changed(place: DataDir, name: str, peer: str | None) -> str:
-    """The same without a running node; returns this machine's peer id."""
+    """Add or remove a machine while no node runs, and return this machine's peer id."""
     from p2pfleet.adapters.store import MachineFile, lock_data_dir, peer_of
     from p2pfleet.adapters.store.identity import load_identity
     from p2pfleet.core.model.ids import peer_text

@@ -109,19 +109,19 @@ def _days(named: tuple[str, ...], place: DataDir) -> list[Path]:
 
 
 def _pace(place: DataDir, preferences: OwnerPreferences) -> Pace:
-    """What computing takes here, by the ledger of energy if there is one."""
+    """Estimate what computing uses on this machine, from its energy ledger if there is one."""
     from p2pfleet.cli.node.energy import read_energy
     from p2pfleet.energy.preview.summary import pace_of
 
     try:
         ledger = read_energy(place, WEEK, None)
     except P2pfleetError:
-        ledger = None  # a guess will do, and is told to be one
+        ledger = None  # the preview then guesses, and says so
     return pace_of(ledger, preferences)
 
 
 def lines_of(view: dict[str, Any], headline: str) -> list[str]:
-    """A preview for a person."""
+    """Format a preview as text."""
     begin, end = (datetime.datetime.fromisoformat(view[name]) for name in ("from", "until"))
     lines = [f"from {begin:%A %d %B %H:%M} to {end:%A %d %B %H:%M}, local time:", headline]
     if view["wear"]:

@@ -54,7 +54,7 @@ def privacy(output: Output, place: DataDir, publisher: bool) -> None:
 
 
 def _values(place: DataDir) -> dict[str, Any]:
-    """What a running node tells now, by entry; nothing if none runs."""
+    """Return the values that the running node sends, by disclosure; empty if none is running."""
     try:
         status: dict[str, Any] = client_of(place).call("status")
     except P2pfleetError as error:
@@ -82,7 +82,7 @@ def _values(place: DataDir) -> dict[str, Any]:
 
 
 def _services(place: DataDir) -> list[dict[str, str]]:
-    """Whom the node asks or tells something because its owner configured it."""
+    """List the configured services that the node contacts, and what each learns."""
     if not (place.folder / NODE_FILE).exists():
         return []
     from p2pfleet.node.telemetry_setup import read_sources, service_of

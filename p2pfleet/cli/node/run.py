@@ -6,13 +6,13 @@ import gc
 import json
 import os
 import sys
-from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import click
 
 from p2pfleet.cli.node.agreement import settle_agreement, with_upnp_consent
 from p2pfleet.cli.node.identity_setup import make_identity
+from p2pfleet.cli.node.init import agree_option
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE
@@ -38,11 +38,7 @@ if TYPE_CHECKING:
     help="An additional bootstrap address; may be repeated.",
 )  # fmt: skip
 @click.option("--slots", type=click.IntRange(0, 1024), help="Number of units to run at once.")
-@click.option(
-    "--agree", is_flag=True,
-    help="Accept the volunteer agreement at the first start without a prompt (read it with "
-    "'p2pfleet agreement').",
-)  # fmt: skip
+@agree_option
 @located
 @common
 @click.pass_obj
@@ -94,12 +90,12 @@ def run_node(
     log_to_stderr("debug" if output.debug else config.log_level)
 
     async def serve(node: RunningNode) -> None:
-        _spare_the_collector()
+        _tune_gc()
         _announce(output, config, node)
         await trio.sleep_forever()
 
     async def stdin_ended() -> None:
-        # Whoever started us holds the other end; it closes even if that process is killed.
+        # The parent holds the other end, which closes even if the parent is killed.
         while await trio.to_thread.run_sync(os.read, 0, 1, abandon_on_cancel=True):
             pass
 
@@ -115,7 +111,7 @@ def run_node(
                 until=stdin_ended if while_stdin else None,
             ).torn
     except KeyboardInterrupt:
-        pass  # it came before there was anything to stop
+        pass  # interrupted before the node had started
     if torn:
         raise P2pfleetError(
             "the node did not shut down in time and was terminated.",
@@ -124,10 +120,10 @@ def run_node(
     output.note("stopped")
 
 
-def _spare_the_collector() -> None:
-    """What is loaded by now stays, and one frame makes thousands of objects that go by themselves.
+def _tune_gc() -> None:
+    """Collect garbage less often: a frame makes thousands of objects that refcounting frees.
 
-    Only for a process that is a node and nothing else: a researcher's program is not ours to tune.
+    Only for a dedicated node process. A user's program keeps its own settings.
     """
     gc.freeze()
     gc.set_threshold(10_000, 4, 8)
@@ -135,7 +131,8 @@ def _spare_the_collector() -> None:
 
 def _announce(output: Output, config: NodeConfig, node: RunningNode) -> None:
     peer = peer_text(node.peer)
-    output.note(f"node {peer} of network {config.network.parameters.name}: {_roles(config)}")
+    roles = ", ".join(config.roles) + (f", units at once: {config.slots}" if config.slots else "")
+    output.note(f"node {peer} of network {config.network.parameters.name}: {roles}")
     for address in node.addresses:
         output.note(f"listening on {address}")
     output.note(f"status: p2pfleet status{folder_option(config.data_dir)}")
@@ -150,9 +147,3 @@ def _announce(output: Output, config: NodeConfig, node: RunningNode) -> None:
         }
         sys.stdout.write(json.dumps(document) + "\n")
         sys.stdout.flush()
-
-
-def _roles(config: NodeConfig) -> str:
-    roles: Sequence[str] = config.roles
-    slots = f", units at once: {config.slots}" if config.slots else ""
-    return ", ".join(roles) + slots

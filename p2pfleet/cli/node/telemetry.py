@@ -12,10 +12,11 @@ from typing import Any
 
 import click
 
+from p2pfleet.adapters.control.client import RESTART
 from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, duration, exit_codes, table
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.node.data_dir import DataDir
 
 EVERY_S = 1.0
@@ -73,7 +74,7 @@ def _view(place: DataDir) -> dict[str, Any]:
     """Ask the node for its decision, its limits and its sources."""
     energy = client_of(place).call("status")["energy"]
     if "limits" not in energy:
-        raise P2pfleetError("The running node is of an older version.", "Restart it.")
+        raise usage_error("The running node is of release 0.1.0, which reports no values.", RESTART)
     keys = ("action", "share_pct", "code", "sentence", "limits", "sources")
     return {"utc_ms": time.time_ns() // 1_000_000, **{key: energy[key] for key in keys}}
 

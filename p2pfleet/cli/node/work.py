@@ -6,15 +6,12 @@ from typing import Any
 
 import click
 
-from p2pfleet.cli.node.control import check_peer, client_of
+from p2pfleet.cli.node.control import NEEDS_NODE, check_peer, client_of
 from p2pfleet.cli.options import common, located
-from p2pfleet.cli.output import Output, duration, exit_codes, table
-from p2pfleet.core.errors import ExitCode
+from p2pfleet.cli.output import Output, duration, table
 from p2pfleet.core.model.choice import SHARE_MAX
 from p2pfleet.core.model.labels import SUBJECTS
 from p2pfleet.node.data_dir import DataDir
-
-_TALKS = exit_codes(ExitCode.NO_NODE)
 
 
 def _peer(_: click.Context, __: click.Parameter, text: str | None) -> str | None:
@@ -26,7 +23,7 @@ def _peer(_: click.Context, __: click.Parameter, text: str | None) -> str | None
 _peer_argument = click.argument("peer", metavar="PEER", callback=_peer)
 
 
-@click.group(invoke_without_command=True, epilog=_TALKS)
+@click.group(invoke_without_command=True, epilog=NEEDS_NODE)
 @located
 @common
 @click.pass_context
@@ -34,8 +31,8 @@ def work(context: click.Context, place: DataDir) -> None:
     """Show or change which publishers and subjects the running node works for.
 
     Changes apply immediately, survive a restart and override node.toml. Units of excluded jobs are
-    released at no cost to reputation. A job's subject and purpose are stated by its publisher and
-    are not verified.
+    handed back at no cost to reputation. A job's subject and purpose are stated by its publisher
+    and are not verified.
     """
     if context.invoked_subcommand is None:
         _show(context.obj, client_of(place).call("work"))
@@ -43,7 +40,7 @@ def work(context: click.Context, place: DataDir) -> None:
         raise click.UsageError("put --data-dir and --network after the subcommand.")
 
 
-@work.command(epilog=_TALKS)
+@work.command(epilog=NEEDS_NODE)
 @_peer_argument
 @located
 @common
@@ -53,7 +50,7 @@ def allow(output: Output, place: DataDir, peer: str) -> None:
     _change(output, place, peer=peer, allowed=True)
 
 
-@work.command(epilog=_TALKS)
+@work.command(epilog=NEEDS_NODE)
 @_peer_argument
 @located
 @common
@@ -63,7 +60,7 @@ def deny(output: Output, place: DataDir, peer: str) -> None:
     _change(output, place, peer=peer, allowed=False)
 
 
-@work.command(epilog=_TALKS)
+@work.command(epilog=NEEDS_NODE)
 @_peer_argument
 @click.argument("weight", type=click.IntRange(1, SHARE_MAX))
 @located
@@ -77,7 +74,7 @@ def share(output: Output, place: DataDir, peer: str, weight: int) -> None:
     _change(output, place, peer=peer, share=weight)
 
 
-@work.command(epilog=_TALKS)
+@work.command(epilog=NEEDS_NODE)
 @click.argument("answer", type=click.Choice(["yes", "no"]))
 @located
 @common
@@ -87,7 +84,7 @@ def strangers(output: Output, place: DataDir, answer: str) -> None:
     _change(output, place, strangers=answer == "yes")
 
 
-@work.command(epilog=_TALKS)
+@work.command(epilog=NEEDS_NODE)
 @click.option(
     "--only", metavar="WORD", multiple=True, type=click.Choice(SUBJECTS),
     help="Work only on this subject; may be repeated.",
@@ -109,7 +106,7 @@ def subjects(output: Output, place: DataDir, only: tuple[str, ...], not_: tuple[
     _change(output, place, subjects=only, not_subjects=not_)
 
 
-@work.command(epilog=_TALKS)
+@work.command(epilog=NEEDS_NODE)
 @click.argument("peer", metavar="[PEER]", required=False, callback=_peer)
 @located
 @common
@@ -142,7 +139,7 @@ def _show(output: Output, found: dict[str, Any]) -> None:
         )
         for job in found["jobs"]
     ]  # fmt: skip
-    columns = ("job", "name", "subject", "purpose", "licence", "publisher", "units claimed here")
+    columns = ("job", "name", "subject", "purpose", "licence", "publisher", "units taken on")
     lines += table(columns, jobs) if jobs else ["no jobs from other publishers"]
     output.result(found, lines)
 

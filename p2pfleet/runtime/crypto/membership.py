@@ -33,6 +33,7 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedAdmission, VerifiedInvitation, VerifiedMembers
+from p2pfleet.runtime.crypto.requirements import opened_requirement
 from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 
 MAX_MEMBERS = 4096
@@ -71,6 +72,13 @@ def opened_pages(network: NetworkFile) -> list[VerifiedMembers]:
     return found
 
 
+def check_signatures(network: NetworkFile) -> None:
+    """Raise :class:`P2pfleetError` unless the owner signed the file's requirement and members."""
+    if network.requirement is not None:
+        opened_requirement(network)
+    opened_pages(network)
+
+
 def listed(network: NetworkFile) -> dict[PeerId, MemberEntry]:
     """Return the entries of the file's member list by peer. Raises as :func:`opened_pages`."""
     return {entry.peer: entry for page in opened_pages(network) for entry in page.members.entries}
@@ -100,9 +108,8 @@ def with_entries(
             entries=tuple(entries[peer] for peer in sorted(entries)),
         )
     _check_room(pages)
-    return msgspec.structs.replace(
-        network, pages=tuple(_signed(pages[number], signer) for number in sorted(pages))
-    )
+    signed = (_stored_page(page, signer.seal(page)) for _, page in sorted(pages.items()))
+    return msgspec.structs.replace(network, pages=tuple(signed))
 
 
 def merged_pages(known: NetworkFile, network: NetworkFile) -> NetworkFile:
@@ -129,10 +136,9 @@ def _check_room(pages: dict[int, Members]) -> None:
         )
 
 
-def _signed(page: Members, signer: Signer) -> SignedPage:
+def _stored_page(page: Members, sealed: Sealed) -> SignedPage:
     entries = tuple((one.peer, one.name, one.admitted) for one in page.entries)
-    signature = signer.seal(page).signature
-    return SignedPage(page.page, page.sequence, page.issued_ms, entries, signature)
+    return SignedPage(page.page, page.sequence, page.issued_ms, entries, sealed.signature)
 
 
 def check_owner(network: NetworkFile, signer: Signer) -> None:
@@ -252,11 +258,7 @@ def _pages(found: _InvitationText) -> tuple[SignedPage, ...]:
         verified = open_sealed(sealed)
         if not isinstance(verified, VerifiedMembers) or sealed.signer != found.parameters.owner:
             raise Malformed("its member list is not signed by the network's owner")
-        body = verified.members
-        entries = tuple((one.peer, one.name, one.admitted) for one in body.entries)
-        pages.append(
-            SignedPage(body.page, body.sequence, body.issued_ms, entries, sealed.signature)
-        )
+        pages.append(_stored_page(verified.members, sealed))
     return tuple(sorted(pages, key=lambda page: page.page))
 
 

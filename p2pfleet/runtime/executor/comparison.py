@@ -16,7 +16,7 @@ from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
 from p2pfleet.core.model.job import Exact
 from p2pfleet.core.rules.comparison import DEFAULTS, FLOATS, Allowance, allowance, within
 from p2pfleet.core.wire.batches import decode_batch
-from p2pfleet.core.wire.tensors import ITEM_BYTES, Tensor, decode_bundle
+from p2pfleet.core.wire.tensors import Tensor, decode_bundle
 
 NEAR: Final = 100
 """Up to this multiple of the tolerance, a difference may be due to the processor, not a lie."""
@@ -213,11 +213,10 @@ def flat(tensor: Tensor) -> Array:
 
 def changed(one: Tensor, two: Tensor) -> int:
     """Count the elements that differ between two tensors of the same dtype and shape."""
-    item, step = ITEM_BYTES[one.dtype], _CHUNK
     a, b = flat(one), flat(two)
     return sum(
-        int(np.count_nonzero(a[start : start + step] != b[start : start + step]))
-        for start in range(0, len(one.data) // item, step)
+        int(np.count_nonzero(a[start : start + _CHUNK] != b[start : start + _CHUNK]))
+        for start in range(0, a.size, _CHUNK)
     )
 
 

@@ -16,20 +16,7 @@ from typing import Any
 
 import trio
 
-from p2pfleet.core.effects import (
-    Challenge,
-    CheckCommitments,
-    CheckItems,
-    Compare,
-    Execute,
-    Fetch,
-    MakeCommitments,
-    OpenJob,
-    SetPaused,
-    ShutJob,
-    Unlock,
-    Withdraw,
-)
+from p2pfleet.core import effects as ef
 from p2pfleet.core.errors import DiskTrouble, Malformed, P2pfleetError
 from p2pfleet.core.events import (
     BlobArrived,
@@ -68,12 +55,11 @@ from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, Batcher, fetch_to
 from p2pfleet.runtime.executor.batches import WITHHELD
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs, packs_known
-from p2pfleet.runtime.executor.item_checks import ItemChecker, check_items, unable
+from p2pfleet.runtime.executor.item_checks import ItemChecker, check_items, judge_tie, unable
 from p2pfleet.runtime.executor.output_writer import OutputWriter, Submit, keep_together
 from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs, ReadOutputs, unchecked
 from p2pfleet.runtime.executor.pipeline import GONE, Falsify, JobPipeline, PipelineContext
 from p2pfleet.runtime.executor.storage_challenges import UNASKED, StorageChallenges
-from p2pfleet.runtime.executor.ties import judge_tie
 from p2pfleet.runtime.executor.unit_keys import SecretOf, UnitCiphers, may_read, own_lock
 from p2pfleet.runtime.executor.worker_pool import KEEP_WARM_S, WorkerPool
 from p2pfleet.runtime.power.metering import Metering
@@ -85,18 +71,18 @@ NOT_CHOSEN = "the job is private, and its publisher chose other volunteers"
 MEDIUM_AT_ONCE = 16
 
 ExecutorEffect = (
-    OpenJob
-    | Execute
-    | Withdraw
-    | ShutJob
-    | SetPaused
-    | Fetch
-    | Challenge
-    | MakeCommitments
-    | CheckCommitments
-    | Compare
-    | CheckItems
-    | Unlock
+    ef.OpenJob
+    | ef.Execute
+    | ef.Withdraw
+    | ef.ShutJob
+    | ef.SetPaused
+    | ef.Fetch
+    | ef.Challenge
+    | ef.MakeCommitments
+    | ef.CheckCommitments
+    | ef.Compare
+    | ef.CheckItems
+    | ef.Unlock
 )
 ManifestOf = Callable[[JobId], Manifest | None]
 
@@ -155,8 +141,8 @@ class Executor:
         self._children = WorkerPool(sandbox, slots, self._governor, fair_share)
         # The owner's limits apply only to work for others: an own job must settle during a pause
         # too.
-        self._own_governor = Governor()
-        self._own_children = WorkerPool(own, own_cores, self._own_governor, None, own_memory_bytes)
+        unlimited = Governor()
+        self._own_children = WorkerPool(own, own_cores, unlimited, None, own_memory_bytes)
         self._outputs = Outputs(packs, bulk, me, network, declared_outputs, is_quantised)
         self._challenges = StorageChallenges(packs, bulk)
         self._fetches = trio.CapacityLimiter(FETCHES_AT_ONCE)
@@ -164,7 +150,7 @@ class Executor:
         self._fetches_medium = Batcher(
             self._start, self._fetch_together, not_fetched, MEDIUM_AT_ONCE
         )
-        self._checks: Batcher[CheckCommitments] = Batcher(
+        self._checks: Batcher[ef.CheckCommitments] = Batcher(
             self._start, self._check, lambda each, why: unchecked(each)
         )
         self._pipelines: dict[JobId, JobPipeline] = {}
@@ -188,6 +174,9 @@ class Executor:
             metering=metering,
             falsify=falsify,
             slow_s=slow_s,
+        )
+        self._own_context = replace(
+            self._context, children=self._own_children, governor=unlimited, falsify=None, own=True
         )
 
     async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
@@ -228,35 +217,35 @@ class Executor:
         """Start carrying out an effect, without waiting."""
         assert self._nursery is not None
         match effect:
-            case Execute():
+            case ef.Execute():
                 if effect.job in self._pipelines:
                     self._pipelines[effect.job].add(effect.unit, effect.sources, effect.draft)
-            case CheckCommitments():
+            case ef.CheckCommitments():
                 self._checks.add(effect.job, effect)
-            case Fetch():
+            case ef.Fetch():
                 self._begin_fetch(effect)
-            case OpenJob(job=job):
+            case ef.OpenJob(job=job):
                 self._start(
                     job,
                     partial(self._open, effect),
                     lambda why: [JobUnavailable(job, why, final=True)],
                 )
-            case Withdraw(job=job):
+            case ef.Withdraw(job=job):
                 if job in self._pipelines:
                     self._pipelines[job].withdraw(effect.units, effect.kill)
-            case ShutJob(job=job, keep=keep):
+            case ef.ShutJob(job=job, keep=keep):
                 self._shut(job, keep)
                 if keep and effect.unpin:
                     self._nursery.start_soon(self._release_pins, job, effect.unpin)
-            case SetPaused(paused=paused, kill=kill):
+            case ef.SetPaused(paused=paused, kill=kill):
                 self._children.set_paused(paused)
                 if kill:
                     self._children.close()
-            case Challenge(job=job):
+            case ef.Challenge(job=job):
                 ask = partial(self._challenges.ask, effect)
                 lost = ChallengeAnswered(job, effect.digest, effect.peer, UNASKED)
                 self._start(job, partial(self._answer, ask), lambda why: [lost])
-            case MakeCommitments(job=job, items=items):
+            case ef.MakeCommitments(job=job, items=items):
                 self._start(
                     job,
                     partial(self._answer, partial(self._outputs.commit, effect)),
@@ -265,16 +254,16 @@ class Executor:
                         *(UnitUnavailable(job, item.unit, why) for item in items),
                     ],
                 )
-            case Compare(job=job):
+            case ef.Compare(job=job):
                 self._start(
                     job,
                     partial(self._compare, effect),
                     lambda why: [compared(effect, UNAVAILABLE)],
                 )
-            case CheckItems(job=job):
+            case ef.CheckItems(job=job):
                 check = partial(check_items, effect, self._checkers.get(job))
                 self._start(job, partial(self._answer, check), lambda why: [unable(effect)])
-            case Unlock(job=job):
+            case ef.Unlock(job=job):
                 self._start(
                     job,
                     partial(self._unlock, effect),
@@ -316,7 +305,7 @@ class Executor:
 
     # ---- opening a job -----------------------------------------------------------------------
 
-    async def _open(self, effect: OpenJob) -> None:
+    async def _open(self, effect: ef.OpenJob) -> None:
         manifest = effect.manifest
         own = manifest.publisher == self._me
         model = BlobRef(manifest.model, 0, manifest.model_bytes, cid_sha256(manifest.model))
@@ -353,15 +342,7 @@ class Executor:
             await self._submit(JobUnavailable(effect.job, why, final=True))
             return
         inputs = Inputs(effect.job, units, self._packs, self.fetch, self._bulk)
-        context = self._context
-        if own:
-            context = replace(
-                context,
-                children=self._own_children,
-                governor=self._own_governor,
-                falsify=None,
-                own=True,
-            )
+        context = self._own_context if own else self._context
         ciphers = None
         if isinstance(units, PrivateTable):
             ciphers = (
@@ -377,22 +358,19 @@ class Executor:
 
     async def fetch(self, job: JobId, ref: BlobRef, sources: Sequence[PeerId]) -> None:
         """Download a range to disk and pin it for the job. Raises BlobNotFound, P2pfleetError."""
+        cid = cid_from_sha256(ref.sha256)
         try:
-            await self._download(job, ref, sources)
+            # Pin first, so that the blob cannot be evicted between its arrival and its use.
+            await trio.to_thread.run_sync(self._packs.pin, bytes(job), [cid])
+            if not await trio.to_thread.run_sync(self._packs.has, cid):
+                async with self._fetches:
+                    blob = await trio.to_thread.run_sync(self._packs.partial, ref)
+                    await self._bulk.fetch(blob, sources)
         except DiskTrouble as error:
             self._disk.report(error)
             raise
 
-    async def _download(self, job: JobId, ref: BlobRef, sources: Sequence[PeerId]) -> None:
-        own_cid = cid_from_sha256(ref.sha256)
-        # Pin first, so that the blob cannot be evicted between its arrival and its use.
-        await trio.to_thread.run_sync(self._packs.pin, bytes(job), [own_cid])
-        if not await trio.to_thread.run_sync(self._packs.has, own_cid):
-            async with self._fetches:
-                blob = await trio.to_thread.run_sync(self._packs.partial, ref)
-                await self._bulk.fetch(blob, sources)
-
-    def _begin_fetch(self, effect: Fetch) -> None:
+    def _begin_fetch(self, effect: ef.Fetch) -> None:
         ref = effect.ref
         whole = ref.cid == cid_from_sha256(ref.sha256)
         if not (whole and effect.sources and ref.length <= IN_MEMORY_BYTES):
@@ -402,11 +380,11 @@ class Executor:
         else:
             self._fetches_medium.add(effect.job, effect, effect.sources[0])
 
-    def _fetch_alone(self, effect: Fetch) -> None:
+    def _fetch_alone(self, effect: ef.Fetch) -> None:
         fetch = partial(self._fetch, effect)
         self._start(effect.job, fetch, lambda why: [not_fetched(effect, why)])
 
-    async def _fetch(self, effect: Fetch) -> None:
+    async def _fetch(self, effect: ef.Fetch) -> None:
         try:
             await self.fetch(effect.job, effect.ref, effect.sources)
         except (BlobNotFound, P2pfleetError) as error:
@@ -418,7 +396,7 @@ class Executor:
             self.refused.pop(effect.job, None)
             await self._submit(BlobArrived(effect.job, effect.ref))
 
-    async def _fetch_together(self, job: JobId, effects: Sequence[Fetch]) -> None:
+    async def _fetch_together(self, job: JobId, effects: Sequence[ef.Fetch]) -> None:
         """Download several blobs from their common first source, and store them together.
 
         Those that it lacks are then fetched one by one, from all their sources.
@@ -455,13 +433,16 @@ class Executor:
         for event in await ask():
             await self._submit(event)
 
-    async def _check(self, job: JobId, effects: Sequence[CheckCommitments]) -> None:
+    async def _check(self, job: JobId, effects: Sequence[ef.CheckCommitments]) -> None:
         for answer in await self._outputs.check(effects):
             await self._submit(answer)
 
-    async def _compare(self, effect: Compare) -> None:
+    async def _compare(self, effect: ef.Compare) -> None:
         verdict = UNAVAILABLE
-        manifest = await self._manifest(effect.job)
+        if effect.job in self._pipelines:
+            manifest: Manifest | None = self._pipelines[effect.job].manifest
+        else:
+            manifest = await trio.to_thread.run_sync(self._manifest_of, effect.job)
         if manifest is not None and effect.candidate.length <= manifest.limits.output_bytes:
             ciphers = await self._ciphers(effect.job, manifest)
             cipher = None if ciphers is None else ciphers.here(effect.unit)
@@ -486,15 +467,9 @@ class Executor:
         own = await trio.to_thread.run_sync(own_lock, self._packs, manifest, self._secret_of)
         return None if own is None else UnitCiphers(manifest, own)
 
-    async def _manifest(self, job: JobId) -> Manifest | None:
-        pipeline = self._pipelines.get(job)
-        if pipeline is not None:
-            return pipeline.manifest
-        return await trio.to_thread.run_sync(self._manifest_of, job)
-
     # ---- units -------------------------------------------------------------------------------
 
-    async def _unlock(self, effect: Unlock) -> None:
+    async def _unlock(self, effect: ef.Unlock) -> None:
         """Pass the keys that have arrived to the units waiting for them."""
         pipeline = self._pipelines.get(effect.job)
         if pipeline is None or pipeline.ciphers is None:
@@ -564,12 +539,12 @@ def log_unexpected(job: JobId, error: Exception, confidential: bool) -> str:
     return f"{kind}: {error}"[:300]
 
 
-def not_fetched(effect: Fetch, why: str) -> BlobFailed:
+def not_fetched(effect: ef.Fetch, why: str) -> BlobFailed:
     """Return the event for a failed ``Fetch``."""
     return BlobFailed(effect.job, effect.ref, why)
 
 
-def compared(effect: Compare, verdict: str) -> Compared:
+def compared(effect: ef.Compare, verdict: str) -> Compared:
     """Return the event that answers ``effect`` with ``verdict``."""
     digest = Digest(effect.candidate.sha256)
     return Compared(effect.job, effect.unit, digest, effect.own, verdict)

@@ -41,11 +41,6 @@ class Governor:
         """The share of time in which children may compute."""
         return round(self._share * 100)
 
-    @property
-    def paused(self) -> bool:
-        """Whether all children are frozen by a pause."""
-        return self._paused
-
     def set_share(self, percent: int) -> None:
         """Let children compute ``percent`` (1 to 100) of the time, starting immediately."""
         share = _share_of(percent)

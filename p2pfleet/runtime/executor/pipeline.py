@@ -32,7 +32,7 @@ from p2pfleet.runtime.executor.drafts import Drafts
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs
 from p2pfleet.runtime.executor.output_writer import Finished, OutputWriter, Submit
-from p2pfleet.runtime.executor.ramp import Ramp
+from p2pfleet.runtime.executor.slots import Ramp
 from p2pfleet.runtime.executor.unit_keys import UnitCiphers, sealed_within
 from p2pfleet.runtime.executor.worker_pool import WarmChildFault, WorkerPool
 from p2pfleet.runtime.power.metering import Metering

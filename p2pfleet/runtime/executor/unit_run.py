@@ -7,7 +7,6 @@ pauses and the CPU share, since the owner asked for it.
 from __future__ import annotations
 
 import math
-import struct
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -25,11 +24,12 @@ from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.tables import options_of
-from p2pfleet.core.wire.tensors import ITEM_BYTES, Tensor, decode_bundle, digest_of
+from p2pfleet.core.wire.tensors import Tensor, decode_bundle, digest_of
 from p2pfleet.ports.bulk import BlobNotFound, Packs
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.private_jobs import JobCipher, UnitCipher
+from p2pfleet.runtime.executor.comparison import flat
 from p2pfleet.runtime.executor.executor import checked_table
 from p2pfleet.runtime.executor.inputs import Inputs
 from p2pfleet.runtime.executor.unit_keys import SecretOf
@@ -39,10 +39,6 @@ UNIT_RUN = JobId(b"unit run")
 """The owner of the pins of all runs, so that the next run releases what a killed node pinned."""
 
 FIRST_VALUES = 8
-_FORMATS = {
-    "bool": "?", "int8": "b", "int16": "h", "int32": "i", "int64": "q", "uint8": "B",
-    "uint16": "H", "uint32": "I", "uint64": "Q", "float16": "e", "float32": "f", "float64": "d",
-}  # fmt: skip
 
 FetchBlob = Callable[[BlobRef], Awaitable[None]]
 """Downloads a range to disk and pins it. Raises BlobNotFound, P2pfleetError."""
@@ -115,11 +111,15 @@ async def run_unit(
     try:
         child = await sandbox.start(model, manifest.limits, options)
         try:
-            await _load(child.load, report)
+            report["model"]["admitted"] = False
+            await child.load()
+            report["model"]["admitted"] = True
             execution = await child.execute(data)
         finally:
             child.kill()
     except ExecutionFault as fault:
+        if report["model"]["admitted"] is False:
+            report["model"]["reason"] = f"{fault.kind}: {fault.reason}"
         report["fault"] = {"kind": fault.kind, "reason": fault.reason}
         report["volunteer"] = "releases" if fault.kind in RELEASED_FAULTS else "fails"
         return report
@@ -193,15 +193,6 @@ def limits_view(asked: Limits, most: Limits) -> dict[str, dict[str, float]]:
         "cpu_s": row(asked.cpu_ms, most.cpu_ms, 1000),
         "output_mb": row(asked.output_bytes, most.output_bytes, 2**20),
     }
-
-
-async def _load(load: Callable[[], Awaitable[None]], report: dict[str, Any]) -> None:
-    try:
-        await load()
-    except ExecutionFault as fault:
-        report["model"].update(admitted=False, reason=f"{fault.kind}: {fault.reason}")
-        raise
-    report["model"]["admitted"] = True
 
 
 async def _blobs(
@@ -289,10 +280,7 @@ def _tensors(bundle: bytes) -> list[dict[str, Any]]:
 
 def _first_values(tensor: Tensor) -> list[Any]:
     """Return the first elements, with NaN and infinities as strings, which JSON needs."""
-    size = ITEM_BYTES[tensor.dtype]
-    count = min(FIRST_VALUES, len(tensor.data) // size)
-    values = struct.unpack(f"<{count}{_FORMATS[tensor.dtype]}", tensor.data[: count * size])
     return [
         str(value) if isinstance(value, float) and not math.isfinite(value) else value
-        for value in values
+        for value in flat(tensor)[:FIRST_VALUES].tolist()
     ]

@@ -20,8 +20,7 @@ from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox, SandboxJob
 from p2pfleet.runtime.executor.governor import Governor
-from p2pfleet.runtime.executor.ramp import Ramp
-from p2pfleet.runtime.executor.slots import NOBODY, Slot, Slots
+from p2pfleet.runtime.executor.slots import NOBODY, Ramp, Slot, Slots
 
 KEEP_WARM_S: Final = 60.0
 

@@ -515,7 +515,7 @@ def test_detached_it_returns_when_everything_is_kept_and_recorded(
     assert result.exit_code == ExitCode.OK
     assert len(node.of("job")) == 3
     assert result.stdout.splitlines() == [JOB]
-    for text in ("1 of 4 blobs kept by 3 volunteers", "4 of 4", "may go offline"):
+    for text in ("1 of 4 files kept by 3 volunteers", "4 of 4", "may go offline"):
         assert text in result.stderr
 
 
@@ -570,7 +570,7 @@ def test_what_is_not_kept_in_time_is_said_with_what_to_do(
     assert result.exit_code == ExitCode.UNKEPT
     found = document(result)
     assert found["job"]["id"] == JOB
-    missing = "there are 2 volunteers" if volunteers == 2 else "3 of 4 blobs of the job"
+    missing = "there are 2 volunteers" if volunteers == 2 else "3 of 4 files of the job"
     assert missing in found["error"]["message"]
     assert "keep this node running" in found["error"]["advice"]
     assert "--wait" in found["error"]["advice"]

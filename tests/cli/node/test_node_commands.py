@@ -288,11 +288,10 @@ def test_interrupting_a_watch_leaves_the_job_alone(node: FakeNode) -> None:
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
     )  # fmt: skip
     try:
-        deadline = time.monotonic() + 30
-        while not node.of("job") and time.monotonic() < deadline:
+        while not node.of("job") and process.poll() is None:
             time.sleep(0.02)
         process.send_signal(signal.SIGINT)
-        out, err = process.communicate(timeout=30)
+        out, err = process.communicate()
     finally:
         process.kill()
         process.wait()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import trio
+from trio.testing import MockClock
 
 from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.core.model.ids import JobId
@@ -14,13 +15,13 @@ from tests.adapters.sandbox import models
 
 JOB = JobId(b"\1" * 32)
 LIMITS = Limits(memory_bytes=256 * 2**20, cpu_ms=10_000, output_bytes=2**20)
-CONFIG = SandboxConfig(load_wall_ms=1_000, idle=False, nice=0)
+CONFIG = SandboxConfig(load_wall_ms=600_000, idle=False, nice=0)
 ONE = models.bundle(x=np.ones(1, np.float32))
 
 
 def test_a_model_may_take_its_wall_time_to_load_however_long_it_was_frozen() -> None:
     async def main() -> None:
-        with trio.fail_after(30):
+        with trio.fail_after(3_600):
             async with open_sandbox(CONFIG) as sandbox, trio.open_nursery() as nursery:
                 governor = Governor()
                 children = WorkerPool(sandbox, 1, governor)
@@ -35,7 +36,8 @@ def test_a_model_may_take_its_wall_time_to_load_however_long_it_was_frozen() -> 
                     while not governor._children:
                         await trio.lowlevel.checkpoint()
                     children.set_paused(True)
-                    await trio.sleep(1.5)
+                    clock.jump(900)
+                    await trio.sleep(0.2)  # so that a timer that is due can fire
                     assert outputs == []
                     children.set_paused(False)
 
@@ -46,4 +48,5 @@ def test_a_model_may_take_its_wall_time_to_load_however_long_it_was_frozen() -> 
                 children.close()
                 nursery.cancel_scope.cancel()
 
-    trio.run(main)
+    clock = MockClock(rate=1)
+    trio.run(main, clock=clock)

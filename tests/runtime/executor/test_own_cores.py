@@ -16,7 +16,7 @@ from p2pfleet.core.wire.batches import decode_batch, encode_batch
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.runtime.executor.batches import OVERFLOW, run_batch, run_items
 from p2pfleet.runtime.executor.governor import Governor
-from p2pfleet.runtime.executor.ramp import Ramp
+from p2pfleet.runtime.executor.slots import Ramp
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.executor.test_batches import batched, lender
@@ -110,7 +110,7 @@ async def test_an_own_job_is_opened_with_the_slots_that_its_memory_allows(packs,
 
 @guarded()
 async def test_a_job_that_is_shorter_than_a_load_gets_one_child(packs, monkeypatch):
-    monkeypatch.setattr("p2pfleet.runtime.executor.ramp.LEAST_LOAD_S", 1e6)
+    monkeypatch.setattr("p2pfleet.runtime.executor.slots.LEAST_LOAD_S", 1e6)
     async with bench(packs, own_cores=4, own_memory_bytes=8 * MEMORY) as there:
         await opened(there, batched_job(packs))
         assert (await check(there, output(), tuple(range(8))))[0] == "same"

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Any
 
 import pytest
 import trio
@@ -15,22 +13,12 @@ from p2pfleet.core.model.ids import JobId
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
+from tests.adapters.sandbox.guarded import guarded
+from tests.jumping_clock import run_jumping
 from tests.runtime.fake_sandbox import FOREVER, LIMITS, FakeSandbox
 
 JOB = JobId(b"\1" * 32)
 OTHER = JobId(b"\2" * 32)
-
-
-def guarded(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    @functools.wraps(test)
-    def run(**fixtures: Any) -> None:
-        async def main() -> None:
-            with trio.fail_after(10):
-                await test(**fixtures)
-
-        trio.run(main)
-
-    return run
 
 
 @asynccontextmanager
@@ -58,7 +46,7 @@ async def until(condition: Callable[[], object]) -> None:
         await trio.sleep(0.002)
 
 
-@guarded
+@guarded()
 async def test_a_child_is_kept_for_the_next_unit_of_its_job_and_frozen_meanwhile() -> None:
     sandbox = FakeSandbox()
     async with children_of(sandbox) as (children, _):
@@ -73,7 +61,7 @@ async def test_a_child_is_kept_for_the_next_unit_of_its_job_and_frozen_meanwhile
         assert child.dead, "one slot keeps one child"
 
 
-@guarded
+@guarded()
 async def test_a_child_that_loads_is_frozen_by_a_pause_and_goes_on_after_it() -> None:
     sandbox = FakeSandbox(load_s=0.05)
     async with children_of(sandbox) as (children, nursery):
@@ -96,7 +84,7 @@ async def test_a_child_that_loads_is_frozen_by_a_pause_and_goes_on_after_it() ->
         assert child.loaded
 
 
-@guarded
+@guarded()
 async def test_a_child_born_into_a_pause_is_frozen_before_it_loads() -> None:
     sandbox = FakeSandbox(load_s=0.01)
     async with children_of(sandbox) as (children, nursery):
@@ -109,7 +97,7 @@ async def test_a_child_born_into_a_pause_is_frozen_before_it_loads() -> None:
         assert not child.loaded
 
 
-@guarded
+@guarded()
 async def test_a_paused_node_starts_no_child() -> None:
     sandbox = FakeSandbox()
     async with children_of(sandbox) as (children, nursery):
@@ -125,7 +113,7 @@ async def test_a_paused_node_starts_no_child() -> None:
         await until(lambda: sandbox.started)
 
 
-@guarded
+@guarded()
 async def test_a_model_read_when_the_pause_began_waits_for_its_end() -> None:
     sandbox = FakeSandbox()
     async with children_of(sandbox) as (children, nursery):
@@ -139,12 +127,12 @@ async def test_a_model_read_when_the_pause_began_waits_for_its_end() -> None:
                 pass
 
         nursery.start_soon(unit)
-        await until(lambda: children._governor.paused)
+        await until(lambda: children._governor._paused)
         await trio.testing.wait_all_tasks_blocked(0.02)
         assert sandbox.started == []
 
 
-@guarded
+@guarded()
 async def test_two_shelves_under_one_governor_pause_and_go_on_together() -> None:
     ours, theirs = FakeSandbox(unit_s=0.05), FakeSandbox(unit_s=0.05)
     async with children_of(ours) as (children, nursery):
@@ -163,7 +151,7 @@ async def test_two_shelves_under_one_governor_pause_and_go_on_together() -> None
         others.close()
 
 
-@guarded
+@guarded()
 async def test_a_frozen_child_is_killed_when_its_unit_is_cancelled() -> None:
     sandbox = FakeSandbox(unit_s=FOREVER)
     async with children_of(sandbox) as (children, nursery):
@@ -184,7 +172,7 @@ async def test_a_frozen_child_is_killed_when_its_unit_is_cancelled() -> None:
 @pytest.mark.parametrize(
     ("kind", "kept"), [("input", True), ("output", True), ("model", False), ("wall", False)]
 )
-@guarded
+@guarded()
 async def test_a_child_outlives_only_faults_that_leave_it_whole(kind: str, kept: bool) -> None:
     sandbox = FakeSandbox()
     sandbox.unit_fault = ExecutionFault(kind, "so it is")
@@ -196,7 +184,7 @@ async def test_a_child_outlives_only_faults_that_leave_it_whole(kind: str, kept:
         assert children._governor._children == {}
 
 
-@guarded
+@guarded()
 async def test_a_model_that_does_not_load_leaves_nothing() -> None:
     sandbox = FakeSandbox()
     sandbox.load_fault = ExecutionFault("model", "refused")
@@ -210,7 +198,7 @@ async def test_a_model_that_does_not_load_leaves_nothing() -> None:
         await serve(children)
 
 
-@guarded
+@guarded()
 async def test_ending_a_job_kills_its_busy_and_its_shelved_children_only() -> None:
     sandbox = FakeSandbox()
     async with children_of(sandbox, slots=3) as (children, nursery):
@@ -229,11 +217,13 @@ async def test_ending_a_job_kills_its_busy_and_its_shelved_children_only() -> No
         await until(lambda: children._governor._children == {})
 
 
-@guarded
-async def test_a_unit_under_a_small_share_is_done_in_its_own_computing_time() -> None:
-    sandbox = FakeSandbox(unit_s=0.1)
-    async with children_of(sandbox, percent=10) as (children, _):
-        began = trio.current_time()
-        await serve(children)
-        assert trio.current_time() - began > 0.4
-        assert sandbox.started[0].measured() < 0.2
+def test_a_unit_under_a_small_share_is_done_in_its_own_computing_time() -> None:
+    async def main() -> None:
+        sandbox = FakeSandbox(unit_s=0.1)
+        async with children_of(sandbox, percent=10) as (children, _):
+            began = trio.current_time()
+            await serve(children)
+            assert trio.current_time() - began > 0.4
+            assert sandbox.started[0].measured() < 0.2
+
+    run_jumping(main)
