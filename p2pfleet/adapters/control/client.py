@@ -125,8 +125,11 @@ class ControlClient:
         connection.settimeout(self._timeout_s)
         request = {"method": method, "params": params, "keywords": uses_keywords()}
         connection.sendall(msgspec.json.encode(request) + b"\n")
+        line = self._read_line(connection)
+        if method == "stop" and not line:
+            return {}  # a stopping node closes the connection before its reply is sent
         try:
-            answer = msgspec.json.decode(self._read_line(connection))
+            answer = msgspec.json.decode(line)
         except msgspec.DecodeError as error:
             raise P2pfleetError(
                 "The node's answer was cut off.", "See its log; it may have just stopped."

@@ -46,6 +46,29 @@ def test_the_owner_controls_a_node_of_any_release(tmp_path: Path, ping: dict[str
         assert client.call("stop") == {}
 
 
+def test_only_stop_succeeds_when_the_node_ends_before_its_reply(tmp_path: Path) -> None:
+    async def main(method: str) -> Any:
+        async def end(_: Any) -> None:
+            serving_scope.cancel()
+
+        async def serve(task_status: Any) -> None:
+            with serving_scope:
+                async with serve_control(tmp_path, {method: end}):
+                    task_status.started()
+                    await trio.sleep_forever()
+
+        serving_scope = trio.CancelScope()
+        async with trio.open_nursery() as nursery:
+            await nursery.start(serve)
+            try:
+                return await trio.to_thread.run_sync(ControlClient(tmp_path).call, method)
+            except P2pfleetError as error:
+                return error.message
+
+    assert trio.run(main, "stop") == {}
+    assert "cut off" in trio.run(main, "status")
+
+
 def test_errors_name_options_as_the_caller_writes_them(tmp_path: Path) -> None:
     async def ping(_: Any) -> dict[str, str]:
         return {"version": __version__}

@@ -105,7 +105,7 @@ def test_peers_and_reputation_are_listed(invoke: Invoke, node: FakeNode) -> None
     assert document(invoke("peers", "--json"))[0]["peer"] == OTHER
     assert "0.800" in invoke("reputation").stdout
     assert document(invoke("reputation", OTHER, "--json"))[0]["contradicted"] == 1
-    assert node.of("reputation") == [{}, {"peer": OTHER}]
+    assert node.of("reputation") == [{"peer": None}, {"peer": OTHER}]
 
 
 def test_bans_are_listed_with_their_end_and_lifted(invoke: Invoke, node: FakeNode) -> None:
