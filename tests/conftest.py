@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 # Sets the environment that onnxruntime reads when it is imported.
 import p2pfleet
@@ -109,8 +110,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    """Keep the collector off the imported modules and the collected tests."""
-    gc.freeze()
+    gc.freeze()  # keeps the collector off the imported modules and the collected tests
+    if settings().derandomize:
+        # Hypothesis also draws the constants of whichever modules are imported, so its examples
+        # would depend on what a worker ran before. There is no setting for this.
+        providers._get_local_constants = lambda: providers._local_constants
 
 
 @pytest.hookimpl(wrapper=True)

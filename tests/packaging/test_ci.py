@@ -108,6 +108,35 @@ def test_a_test_that_hangs_fails_alone_and_leaves_no_process(suite: Path, worker
         assert psutil.Process(int((suite / "child").read_text())).status() == psutil.STATUS_ZOMBIE
 
 
+DRAWING = """
+import os
+from hypothesis import given, strategies
+
+if "CONSTANTS" in os.environ:
+    import constants
+
+@given(strategies.lists(strategies.integers(), min_size=10))
+def test_draws(numbers):
+    with open("drawn", "a") as file:
+        print(numbers, file=file)
+"""
+
+
+def test_hypothesis_draws_the_same_examples_unless_fresh_ones_are_asked_for(suite: Path) -> None:
+    (suite / "tests" / "core" / "test_drawing.py").write_text(DRAWING)
+    (suite / "constants.py").write_text(f"NUMBERS = {list(range(1000, 2000))}")
+
+    def drawn(*options: str, **environment: str) -> str:
+        (suite / "drawn").write_text("")
+        _run(suite, sys.executable, "-m", "pytest", "-m", "hypothesis", *options, **environment)
+        return (suite / "drawn").read_text()
+
+    first = drawn()
+    assert first
+    assert drawn(CONSTANTS="1") == first
+    assert drawn("--hypothesis-profile", "fresh") not in ("", first)
+
+
 def test_a_group_prints_and_records_its_slowest_files(suite: Path) -> None:
     slow = "tests/core/test_slow.py"
     (suite / slow).write_text("import time\n\ndef test_slow():\n    time.sleep(0.3)\n")
