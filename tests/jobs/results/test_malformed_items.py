@@ -129,7 +129,7 @@ def test_a_stored_job_gives_its_other_results(tmp_path, monkeypatch, options, pr
         (tmp_path / "page.html").write_text(make_page(folder, outputs=True))
         assert check_page(tmp_path / "page.html", folder).text
 
-        node = client._background.resource()._link.node.jobs
+        node = client._background.resource()._link.node.job_service
         call, name = client._background.call, JobId(bytes.fromhex(job.id))
         assert call(node.outcomes.unanswered, name) == list(junk), "what a retry publishes"
         call(node.results, name, str(tmp_path / "evidence"), False)
