@@ -6,7 +6,7 @@ import io
 import stat
 from pathlib import Path
 
-from p2pfleet.adapters.models.protobuf import FileRange, Piece, Unreadable, size_of
+from p2pfleet.adapters.models.protobuf import BadMessage, FileRange, Piece, size_of
 from p2pfleet.adapters.models.side_files import SideFiles, Weights
 from p2pfleet.adapters.models.zipmap import without_zipmap
 from p2pfleet.core.errors import P2pfleetError, usage_error
@@ -57,7 +57,7 @@ def read_parts(path: Path, *, fold: bool = False) -> tuple[bytes, Weights, tuple
         pieces = side_files.fold(changed)
         if not fold and side_files.used and sum(map(size_of, pieces)) > MAX_FOLDED_BYTES:
             pieces, weights = side_files.lay_out(changed)
-    except Unreadable:
+    except BadMessage:
         return data, {}, ()
     if not side_files.used:
         return changed, {}, notes

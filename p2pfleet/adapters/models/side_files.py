@@ -12,11 +12,11 @@ from collections.abc import Callable
 from pathlib import Path, PurePosixPath, PureWindowsPath
 
 from p2pfleet.adapters.models.protobuf import (
+    BadMessage,
     Document,
     Field,
     FileRange,
     Piece,
-    Unreadable,
     integer,
     nested,
     text,
@@ -68,7 +68,7 @@ class SideFiles:
 
         Raises:
             P2pfleetError: A side file is missing, too short or not allowed.
-            Unreadable: ``data`` is not a protobuf message.
+            BadMessage: ``data`` is not a protobuf message.
         """
         if _MARKER not in data:
             return [data]
@@ -162,7 +162,7 @@ def side_file_names(data: bytes) -> list[str]:
 
     try:
         _rewrite(Document(data).root(), "model", collect, 0)
-    except Unreadable:
+    except BadMessage:
         return []
     return sorted(names)
 
@@ -189,7 +189,7 @@ def _hub_blobs(folder: Path) -> tuple[Path, ...]:
 
 def _rewrite(message: Field, kind: str, content: _Content, depth: int) -> list[Piece]:
     if depth > _MAX_DEPTH:
-        raise Unreadable("messages are nested too deeply")
+        raise BadMessage("messages are nested too deeply")
     if kind == "tensor":
         return _tensor(message, content, depth)
     view, copied = message.document.view, message.start

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from p2pfleet.adapters.models import reading
-from p2pfleet.adapters.models.protobuf import FileRange, nested, text
+from p2pfleet.adapters.models.protobuf import FileRange, text
 from p2pfleet.adapters.models.side_files import LOCATION, Weights
 from p2pfleet.core.model.ids import Cid, Digest, cid_sha256
 from p2pfleet.core.model.job import MAX_WEIGHT_BLOB_BYTES, WeightBlob
@@ -37,8 +37,7 @@ def store_model(
     if blobs:
         # Fingerprints, retries and results know a model by its hash, so that must cover the blobs.
         digest = hashlib.sha256(b"".join(blob.sha256 for blob in blobs)).hexdigest()
-        entry = nested(_METADATA, text(1, "p2pfleet.weights"), text(2, digest))
-        model += b"".join(piece for piece in entry if isinstance(piece, bytes))
+        model += text(_METADATA, text(1, "p2pfleet.weights") + text(2, digest))
     return model, blobs, notes
 
 

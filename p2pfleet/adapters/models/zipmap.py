@@ -42,7 +42,7 @@ def without_zipmap(data: bytes) -> tuple[list[Piece], tuple[str, ...]]:
     """Return the rewritten model and notes that list the classes; no notes if nothing changed.
 
     Raises:
-        Unreadable: ``data`` is not a protobuf message.
+        BadMessage: ``data`` is not a protobuf message.
     """
     if _ZIPMAP not in data and text(_NAME, _TEXT_LABELS) not in data:
         return [data], ()

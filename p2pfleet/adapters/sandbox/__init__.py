@@ -12,11 +12,22 @@ The node never parses a model; it passes the bytes in a sealed memfd. Small bund
 messages, large ones through a shared-memory arena. Children are killed through pidfds.
 
 Without a working Linux sandbox, only the user's own models run, in ordinary processes
-(``unconfined``). ``open_executors`` chooses.
+(``unconfined``). One handle (``job``) drives both kinds of children. ``selector`` chooses.
 """
 
-from p2pfleet.adapters.sandbox.config import SandboxConfig
-from p2pfleet.adapters.sandbox.pool import SandboxPool, open_sandbox
-from p2pfleet.adapters.sandbox.selector import SandboxSelector, open_executors
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
-__all__ = ["SandboxConfig", "SandboxPool", "SandboxSelector", "open_executors", "open_sandbox"]
+if TYPE_CHECKING:
+    from p2pfleet.adapters.sandbox.config import SandboxConfig
+    from p2pfleet.adapters.sandbox.pool import SandboxPool, open_sandbox
+    from p2pfleet.adapters.sandbox.selector import open_executors
+
+__all__ = ["SandboxConfig", "SandboxPool", "open_executors", "open_sandbox"]
+
+
+def __getattr__(name: str) -> Any:
+    """Import on first use: commands that need only a reader of ``inside`` must not load trio."""
+    if name not in __all__:
+        raise AttributeError(name)
+    return getattr(import_module(f"{__name__}.selector"), name)

@@ -30,18 +30,12 @@ def memory_file(name: str) -> int:
         return os.memfd_create(name, flags)
 
 
-def read_only(fd: int) -> int:
-    """A second descriptor of the memfd ``fd``, through which it cannot be written."""
-    return os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC)
-
-
-def seal(fd: int, *, shrink: bool = True, grow: bool = True, write: bool = False) -> None:
-    """Forbid for good, and seal the seals."""
+def seal(fd: int, *, grow: bool = True, write: bool = False) -> None:
+    """Forbid shrinking for good, and growing and writing as asked; seal the seals."""
     # Here, so that the package can be imported on systems that have no sandbox.
     import fcntl
 
-    seals = fcntl.F_SEAL_SEAL
-    seals |= fcntl.F_SEAL_SHRINK if shrink else 0
+    seals = fcntl.F_SEAL_SEAL | fcntl.F_SEAL_SHRINK
     seals |= fcntl.F_SEAL_GROW if grow else 0
     seals |= fcntl.F_SEAL_WRITE if write else 0
     fcntl.fcntl(fd, fcntl.F_ADD_SEALS, seals)
@@ -53,13 +47,6 @@ async def write_fully(fd: int, data: bytes, offset: int = 0) -> None:
         await trio.to_thread.run_sync(_write, fd, data, offset)
     else:
         _write(fd, data, offset)
-
-
-async def read_fully(fd: int, size: int) -> bytes:
-    """A copy of the first ``size`` bytes of the memfd. Raises OSError."""
-    if size > THREAD_FROM_BYTES:
-        return await trio.to_thread.run_sync(_read, fd, size)
-    return _read(fd, size)
 
 
 async def sealed_model(model: bytes) -> int:
@@ -90,7 +77,8 @@ class Arena:
             self._outputs = self._own(memory_file("p2pfleet-outputs"))
             os.ftruncate(self._outputs, output_capacity)
             seal(self._outputs)
-            self._readable_inputs = self._own(read_only(self._inputs))
+            again = f"/proc/self/fd/{self._inputs}"
+            self._readable_inputs = self._own(os.open(again, os.O_RDONLY | os.O_CLOEXEC))
         except BaseException:
             self.close()
             raise
@@ -105,7 +93,9 @@ class Arena:
 
     async def read(self, size: int) -> bytes:
         """A copy of the output bundle of ``size`` bytes."""
-        return await read_fully(self._outputs, size)
+        if size > THREAD_FROM_BYTES:
+            return await trio.to_thread.run_sync(_read, self._outputs, size)
+        return _read(self._outputs, size)
 
     def close(self) -> None:
         """Give the memory back (once the child is gone as well); idempotent."""

@@ -115,28 +115,17 @@ def grade(backend: Backend, findings: ProbeReport, denial: Denial) -> SandboxRep
 
 
 def _properties(findings: ProbeReport) -> list[SandboxProperty]:
-    properties = [_shown_by(findings.escapes, name, detail) for name, detail in _PROPERTIES.items()]
-    properties.append(
-        _shown_by(findings.second_lock, "second lock", "files stay protected without the filter")
-    )
-    properties.append(
-        SandboxProperty("namespaces", _isolated(findings), _told_of_namespaces(findings))
-    )
-    properties.append(
-        SandboxProperty(
-            "landlock", findings.landlock > 0,
-            f"version {findings.landlock}" if findings.landlock else "not in this kernel",
-        )
-    )  # fmt: skip
-    properties.append(
-        SandboxProperty(
-            "mdwe", findings.mdwe,
-            "memory cannot become executable" if findings.mdwe else "not in this kernel",
-        )
-    )  # fmt: skip
+    landlock = f"version {findings.landlock}" if findings.landlock else "not in this kernel"
+    mdwe = "memory cannot become executable" if findings.mdwe else "not in this kernel"
     numbers = "the probe suite ran" if findings.numeric_class else "the probe suite did not run"
-    properties.append(SandboxProperty("numeric class", bool(findings.numeric_class), numbers))
-    return properties
+    return [
+        *(_shown_by(findings.escapes, name, detail) for name, detail in _PROPERTIES.items()),
+        _shown_by(findings.second_lock, "second lock", "files stay protected without the filter"),
+        SandboxProperty("namespaces", _isolated(findings), _told_of_namespaces(findings)),
+        SandboxProperty("landlock", findings.landlock > 0, landlock),
+        SandboxProperty("mdwe", findings.mdwe, mdwe),
+        SandboxProperty("numeric class", bool(findings.numeric_class), numbers),
+    ]
 
 
 def _shown_by(attempts: tuple[Tried, ...], name: str, detail: str) -> SandboxProperty:

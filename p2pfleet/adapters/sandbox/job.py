@@ -10,6 +10,7 @@ from itertools import accumulate, pairwise, repeat
 from typing import Any, Protocol, TypeVar
 
 import msgspec
+import trio
 
 from p2pfleet.adapters.sandbox.config import SandboxConfig
 from p2pfleet.adapters.sandbox.inside.terms import (
@@ -21,7 +22,6 @@ from p2pfleet.adapters.sandbox.inside.terms import (
 )
 from p2pfleet.adapters.sandbox.replies import (
     BadReply,
-    BatchReply,
     Counted,
     Done,
     OutputCheck,
@@ -29,14 +29,13 @@ from p2pfleet.adapters.sandbox.replies import (
     parse_reply,
     shapes_of,
 )
-from p2pfleet.adapters.sandbox.stopwatch import Stopwatch
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, SandboxJob
 
 _GRACE_SECONDS = 1
 _SURVIVED = ("input", "output")
 
 _T = TypeVar("_T")
-_R = TypeVar("_R", Ready, Counted, Done, BatchReply)
+_R = TypeVar("_R", Ready, Counted, Done)
 
 
 class Child(Protocol):
@@ -176,14 +175,11 @@ class ChildJob(SandboxJob):
                 f"{terms.memory_bytes}",
             )
         self._ran = True
-        reply: Done | BatchReply
-        if len(inputs) > 1:
-            reply, large, wall_ms = await self._ask(BatchReply, self._unit_ms, inputs)
-        elif len(first) > INLINE_BYTES:
+        if staged := len(first) > INLINE_BYTES:
             await self._child.stage(first)
-            reply, large, wall_ms = await self._ask(Done, self._unit_ms, len(first))
-        else:
-            reply, large, wall_ms = await self._ask(Done, self._unit_ms, first)
+        reply, large, wall_ms = await self._ask(
+            Done, self._unit_ms, len(first) if staged else inputs
+        )
         if len(reply.units) > len(inputs):
             raise BadReply("an unexpected reply")
         payloads, times_us = zip(*reply.units, strict=True)
@@ -193,7 +189,7 @@ class ChildJob(SandboxJob):
         _check_size(max(map(len, outputs)), terms.output_bytes)
         if not self._child.times_itself and max(times_us) > terms.cpu_ms * 1000:
             raise _too_slow(terms.cpu_ms)
-        self._check_output.each(outputs)
+        self._check_output(outputs)
         if sum(times_us) > wall_ms * 1000:
             ends_us = [min(end, wall_ms * 1000) for end in accumulate(times_us, initial=0)]
             times_us = tuple(end - start for start, end in pairwise(ends_us))
@@ -213,7 +209,7 @@ class ChildJob(SandboxJob):
             with self._stopwatch.scope:
                 reply = parse_reply(await self._child.exchange(message), self._request, expected)
                 took_ms = math.ceil(self._stopwatch.elapsed() * 1000)
-                last = reply.units[-1][0] if isinstance(reply, Done | BatchReply) else b""
+                last = reply.units[-1][0] if isinstance(reply, Done) else b""
                 if isinstance(last, bytes):
                     return reply, b"", took_ms
                 _check_size(last, self._terms.output_capacity)
@@ -229,6 +225,51 @@ class ChildJob(SandboxJob):
         ended, self._ended = self._ended, True
         self._over = True
         return None if ended else await self._child.end(grace)
+
+
+class Stopwatch:
+    """Measures one request at a time, in seconds of trio's clock, and cancels it when it is late.
+
+    Pausing outlasts a request: what starts while the watch is paused starts paused.
+    """
+
+    def __init__(self) -> None:
+        self.scope = trio.CancelScope()
+        self._running_since: float | None = 0.0
+        self._elapsed = 0.0
+        self._limit = math.inf
+
+    def start(self, limit: float) -> None:
+        """Begin at zero; ``scope``, which is new, is cancelled after ``limit`` unpaused seconds."""
+        self._limit = limit
+        self._elapsed = 0.0
+        self.scope = trio.CancelScope()
+        if self._running_since is not None:
+            self._run()
+
+    def pause(self) -> None:
+        """Stand still; idempotent."""
+        if self._running_since is None:
+            return
+        self._elapsed += trio.current_time() - self._running_since
+        self._running_since = None
+        self.scope.deadline = math.inf
+
+    def resume(self) -> None:
+        """Go on; idempotent."""
+        if self._running_since is None:
+            self._run()
+
+    def elapsed(self) -> float:
+        """Unpaused seconds since the start."""
+        if self._running_since is None:
+            return self._elapsed
+        return self._elapsed + trio.current_time() - self._running_since
+
+    def _run(self) -> None:
+        now = trio.current_time()
+        self._running_since = now
+        self.scope.deadline = now + self._limit - self._elapsed
 
 
 def fault_of_exit(status: int | None, cpu_ms: int, memory_bytes: int) -> ExecutionFault:

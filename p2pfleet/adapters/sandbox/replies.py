@@ -8,7 +8,7 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 from msgspec import Meta
 
-from p2pfleet.adapters.sandbox.inside.bundle import BadBundle, BundleReader, Entry, read_bundle
+from p2pfleet.adapters.sandbox.inside.bundle import BadBundle, BundleReader, read_bundle
 from p2pfleet.adapters.sandbox.inside.terms import CALL_UNITS_MAX, INLINE_BYTES, MAX_REASON_CHARS
 from p2pfleet.core.wire.tensors import MAX_RANK, MAX_TENSORS, DType
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, TensorSpec
@@ -56,19 +56,7 @@ class Ready(_Reply, frozen=True, tag="ready"):
 
 
 class Done(_Reply, frozen=True, tag="done"):
-    """A unit ran; ``payload`` is the output bundle, or the size of a large one."""
-
-    payload: Payload
-    cpu_us: Microseconds
-
-    @property
-    def units(self) -> tuple[tuple[bytes | int, int], ...]:
-        """The one unit, as a :class:`BatchReply` lists them."""
-        return ((self.payload, self.cpu_us),)
-
-
-class BatchReply(_Reply, frozen=True, tag="several"):
-    """The first units of a call ran; of each what :class:`Done` says."""
+    """The first units of a call ran. Each has its output, or the size of a large one, and time."""
 
     units: Annotated[
         tuple[tuple[Payload, Microseconds], ...], Meta(min_length=1, max_length=CALL_UNITS_MAX)
@@ -88,7 +76,7 @@ class FaultReply(_Reply, frozen=True, tag="fault"):
     reason: Annotated[str, Meta(max_length=MAX_REASON_CHARS)]
 
 
-Reply = Ready | Done | BatchReply | Counted | FaultReply
+Reply = Ready | Done | Counted | FaultReply
 _R = TypeVar("_R")
 
 
@@ -125,25 +113,19 @@ class OutputCheck:
     def __init__(self, signature: ModelSignature) -> None:
         self._expected = [(spec.name, spec.dtype) for spec in signature.outputs]
         self._reader = BundleReader()
-        self._passed: list[Entry] | None = None
 
-    def __call__(self, bundle: bytes) -> None:
-        """Raise :class:`BadReply` unless ``bundle`` passes."""
-        try:
-            entries = self._reader.read(memoryview(bundle))
-        except BadBundle as error:
-            raise BadReply(f"the outputs are not a canonical bundle: {error}") from None
-        if entries is not self._passed:
-            if [(entry.name, entry.dtype) for entry in entries] != self._expected:
-                raise BadReply("the outputs are not those of the model")
-            self._passed = entries
-
-    def each(self, bundles: Sequence[bytes]) -> None:
+    def __call__(self, bundles: Sequence[bytes]) -> None:
         """Raise :class:`BadReply` unless all ``bundles`` pass."""
         # The reader remembers only layouts that passed: after any other, the child is dead.
-        if not self._reader.all_alike(bundles):
-            for bundle in bundles:
-                self(bundle)
+        if self._reader.all_alike(bundles):
+            return
+        for bundle in bundles:
+            try:
+                entries = self._reader.read(memoryview(bundle))
+            except BadBundle as error:
+                raise BadReply(f"the outputs are not a canonical bundle: {error}") from None
+            if [(entry.name, entry.dtype) for entry in entries] != self._expected:
+                raise BadReply("the outputs are not those of the model")
 
 
 def _tensor_specs(specs: tuple[Spec, ...]) -> tuple[TensorSpec, ...]:

@@ -10,6 +10,7 @@ from importlib.metadata import PackageNotFoundError, requires, version
 from pathlib import Path
 
 from p2pfleet import __version__
+from p2pfleet.adapters.control.client import RESTART
 from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.cli.node.agreement import may_start
 from p2pfleet.core.errors import P2pfleetError
@@ -42,7 +43,7 @@ def versions(context: CheckContext) -> list[Finding]:
         found.append(Finding("versions", "warning", status["upgrade"], "Upgrade p2pfleet."))
     if status is not None and status["version"] != __version__:
         seen = f"the running node is p2pfleet {status['version']}, but {__version__} is installed"
-        found.append(Finding("versions", "warning", seen, "Restart the node."))
+        found.append(Finding("versions", "warning", seen, RESTART))
     seen = ", ".join(f"{name} {installed}" for name, installed in have.items())
     python = platform.python_version()
     return found or [Finding("versions", "ok", f"p2pfleet {__version__}, {seen}, Python {python}")]
@@ -87,9 +88,7 @@ def folder(context: CheckContext) -> Finding:
             )  # fmt: skip
         key = place / IDENTITY_FILE
         if not key.exists():
-            return Finding(
-                name, "warning", f"{place} has no identity yet", begin
-            )  # fmt: skip
+            return Finding(name, "warning", f"{place} has no identity yet", begin)
         try:
             load_identity(key)
         except P2pfleetError as error:

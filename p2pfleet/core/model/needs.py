@@ -23,8 +23,6 @@ DRAFTS = "drafts"
 """One volunteer generates an answer, and the others check it."""
 WEIGHTS = "weights"
 """The model's weights are blobs of their own."""
-WEIGHTS_ONNXRUNTIME = "1.32"
-"""The oldest onnxruntime that is known to compute on such weights without copying them."""
 CLASS = "class "
 """The start of a need that only volunteers of one numeric class accept."""
 

@@ -36,6 +36,10 @@ READY = ["ready", 0, [["x", "float32", [None]]], [["y", "float32", [None]]]]
 GOOD = bundle(y=np.ones(3, np.float32))
 
 
+def done(request: int, output: Any, cpu_us: int) -> list[Any]:
+    return ["done", request, [[output, cpu_us]]]
+
+
 class ScriptedChild:
     """The fork server and the far end of a job's channel, played by the test."""
 
@@ -84,7 +88,7 @@ async def scripted_child() -> AsyncIterator[ScriptedChild]:
 READY_LIES: dict[str, Any] = {
     "garbage": b"\xc1",
     "a map": {"ready": 0},
-    "done instead": ["done", 0, GOOD, 1],
+    "done instead": done(0, GOOD, 1),
     "another request": ["ready", 1, [], []],
     "a field too many": [*READY, 1],
     "a field too few": READY[:3],
@@ -118,22 +122,22 @@ async def test_a_lie_about_the_model_is_a_crash(lie: str) -> None:
 
 
 DONE_LIES: dict[str, Callable[[int], Any]] = {
-    "another request": lambda n: ["done", n + 1, GOOD, 1],
-    "an earlier request": lambda n: ["done", n - 1, GOOD, 1],
+    "another request": lambda n: done(n + 1, GOOD, 1),
+    "an earlier request": lambda n: done(n - 1, GOOD, 1),
     "ready again": lambda n: ["ready", n, [], []],
-    "text for bytes": lambda n: ["done", n, "y", 1],
-    "a small size": lambda n: ["done", n, 5, 1],
-    "a negative size": lambda n: ["done", n, -5, 1],
-    "more than the arena": lambda n: ["done", n, LIMITS.output_bytes + 1, 1],
-    "an absurd size": lambda n: ["done", n, 2**63, 1],
-    "negative cpu": lambda n: ["done", n, GOOD, -1],
-    "several for one": lambda n: ["several", n, [[GOOD, 1]]],
-    "not a bundle": lambda n: ["done", n, b"\xff", 1],
-    "a trailing byte": lambda n: ["done", n, GOOD + b"\0", 1],
-    "another name": lambda n: ["done", n, bundle(z=np.ones(3, np.float32)), 1],
-    "another dtype": lambda n: ["done", n, bundle(y=np.ones(3, np.float64)), 1],
-    "no output": lambda n: ["done", n, bundle(), 1],
-    "zeros in the arena": lambda n: ["done", n, INLINE_BYTES + 1, 1],
+    "text for bytes": lambda n: done(n, "y", 1),
+    "a small size": lambda n: done(n, 5, 1),
+    "a negative size": lambda n: done(n, -5, 1),
+    "more than the arena": lambda n: done(n, LIMITS.output_bytes + 1, 1),
+    "an absurd size": lambda n: done(n, 2**63, 1),
+    "negative cpu": lambda n: done(n, GOOD, -1),
+    "two for one": lambda n: ["done", n, [[GOOD, 1]] * 2],
+    "not a bundle": lambda n: done(n, b"\xff", 1),
+    "a trailing byte": lambda n: done(n, GOOD + b"\0", 1),
+    "another name": lambda n: done(n, bundle(z=np.ones(3, np.float32)), 1),
+    "another dtype": lambda n: done(n, bundle(y=np.ones(3, np.float64)), 1),
+    "no output": lambda n: done(n, bundle(), 1),
+    "zeros in the arena": lambda n: done(n, INLINE_BYTES + 1, 1),
     "a fault of another kind": lambda n: ["fault", n, "killed", "it was you"],
     "an endless reason": lambda n: ["fault", n, "model", "x" * 1001],
 }
@@ -169,7 +173,7 @@ async def test_what_a_child_says_of_a_fault_is_quoted_and_printable() -> None:
 async def test_claimed_cpu_time_is_no_more_than_the_time_that_passed() -> None:
     async with scripted_child() as child:
         job = await child.loaded()
-        await child.say(["done", 1, GOOD, 2**39])
+        await child.say(done(1, GOOD, 2**39))
         execution = await job.execute(b"")
 
         assert execution.outputs == GOOD
@@ -191,7 +195,7 @@ async def test_large_results_are_copied_before_they_are_checked() -> None:
         job = await child.loaded()
         large = bundle(y=np.ones(2**16, np.float32))
         os.pwrite(child.outputs_fd, large, 0)
-        await child.say(["done", 1, len(large), 1])
+        await child.say(done(1, len(large), 1))
         outputs = (await job.execute(b"")).outputs
         os.pwrite(child.outputs_fd, bytes(len(large)), 0)
 
@@ -264,12 +268,12 @@ def test_nothing_of_the_node_is_imported_inside(tmp_path: Path) -> None:
 
 
 SEVERAL_LIES: dict[str, Any] = {
-    "none": ["several", 1, []],
-    "more than were asked": ["several", 1, [[GOOD, 1]] * 3],
-    "one for several": ["done", 1, GOOD, 1],
-    "the arena twice": ["several", 1, [[INLINE_BYTES + 1, 1]] * 2],
-    "another name later": ["several", 1, [[GOOD, 1], [bundle(z=np.ones(3, np.float32)), 1]]],
-    "another name first": ["several", 1, [[bundle(z=np.ones(3, np.float32)), 1], [GOOD, 1]]],
+    "none": ["done", 1, []],
+    "more than were asked": ["done", 1, [[GOOD, 1]] * 3],
+    "no list of units": ["done", 1, GOOD, 1],
+    "the arena twice": ["done", 1, [[INLINE_BYTES + 1, 1]] * 2],
+    "another name later": ["done", 1, [[GOOD, 1], [bundle(z=np.ones(3, np.float32)), 1]]],
+    "another name first": ["done", 1, [[bundle(z=np.ones(3, np.float32)), 1], [GOOD, 1]]],
 }
 
 
@@ -278,9 +282,9 @@ SEVERAL_LIES: dict[str, Any] = {
 async def test_a_known_layout_lets_no_other_output_through(bad: bytes) -> None:
     async with scripted_child() as child:
         job = await child.loaded()
-        await child.say(["several", 1, [[GOOD, 1]] * 3])
-        assert [done.outputs for done in await job.execute_some([GOOD] * 3)] == [GOOD] * 3
-        await child.say(["several", 2, [[GOOD, 1], [bad, 1], [GOOD, 1]]])
+        await child.say(["done", 1, [[GOOD, 1]] * 3])
+        assert [one.outputs for one in await job.execute_some([GOOD] * 3)] == [GOOD] * 3
+        await child.say(["done", 2, [[GOOD, 1], [bad, 1], [GOOD, 1]]])
         with pytest.raises(ExecutionFault, match=r"^crash: the child violated"):
             await job.execute_some([GOOD] * 3)
 

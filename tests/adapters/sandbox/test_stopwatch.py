@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 import trio
 import trio.testing
 
-from p2pfleet.adapters.sandbox.stopwatch import Stopwatch
+from p2pfleet.adapters.sandbox.job import Stopwatch
 
 
 def at_once(test: Callable[[], Awaitable[None]]) -> None:

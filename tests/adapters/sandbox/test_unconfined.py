@@ -121,11 +121,11 @@ LIARS = {
     "a message too long": "say(b'', length=2**31)",
     "no reply": "say(b'\\x93\\x01\\x02')",
     "ready twice": "ok(); take(); say(pack(['ready', 1, [], []]))",
-    "another number": "ok(); take(); say(pack(['done', 7, b'', 0]))",
-    "too large an output": "ok(); take(); say(pack(['done', 1, 2**40, 0]))",
-    "no bundle": "ok(); take(); say(pack(['done', 1, b'junk', 0]))",
+    "another number": "ok(); take(); say(pack(['done', 7, [[b'', 0]]]))",
+    "too large an output": "ok(); take(); say(pack(['done', 1, [[2**40, 0]]]))",
+    "no bundle": "ok(); take(); say(pack(['done', 1, [[b'junk', 0]]]))",
     "silence": "take(); sys.exit(3)",
-    "half an output": "ok(); take(); say(pack(['done', 1, 70000, 0]) + b'x' * 10)",
+    "half an output": "ok(); take(); say(pack(['done', 1, [[70000, 0]]]) + b'x' * 10)",
 }
 LIAR = """
 import os, sys
@@ -165,7 +165,9 @@ async def test_a_unit_that_reports_too_much_cpu_time_is_held_to_its_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     script = tmp_path / "alone.py"
-    script.write_text(LIAR + f"ok(); take(); say(pack(['done', 1, {bundle()!r}, 10_000_001]))\n")
+    script.write_text(
+        LIAR + f"ok(); take(); say(pack(['done', 1, [[{bundle()!r}, 10_000_001]]]))\n"
+    )
     monkeypatch.setattr(boot, "__file__", str(script))
     async with aclosing(UnconfinedSandbox(EAGER, REPORT)) as sandbox:
         assert await fault_of(sandbox, models.doubling(), bundle(), LIMITS) == "cpu"

@@ -53,8 +53,8 @@ def _work(channel: _PipeChannel, limits: _Limits) -> None:
         channel.write(msgpack.packb([numeric_class(), onnxruntime.__version__]))
         return
     if request[0] == "weights":
-        request, weights = channel.receive(), request[1]
-    channel.model, terms = request[1], ChildLimits(*request[2])
+        request, weights = channel.receive(), request[1][0]
+    channel.model, terms = request[1][0], ChildLimits(*request[2])
     warm_up()
     limits.begin(terms)
     # The model lies in private memory here, once as it came and once as it is read.
@@ -105,7 +105,7 @@ class _PipeChannel:
                 self._input_bytes = request[1] if large else size
                 self._limits.grant(self._input_bytes)
                 if large:
-                    request[1] = self._exactly(request[1])
+                    request[1] = [self._exactly(request[1])]
                 self._queue.put(request)
         except EOFError:
             pass

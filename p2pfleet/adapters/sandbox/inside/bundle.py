@@ -13,6 +13,8 @@ from itertools import repeat
 from math import prod
 from typing import NamedTuple
 
+import msgpack
+
 ITEM_BYTES: dict[str, int] = {
     "bool": 1, "int8": 1, "int16": 2, "int32": 4, "int64": 8, "uint8": 1, "uint16": 2,
     "uint32": 4, "uint64": 8, "float16": 2, "float32": 4, "float64": 8,
@@ -111,7 +113,7 @@ class BundleReader:
 
 def bundle_head(count: int) -> bytes:
     """What stands before the tensors of a bundle of ``count``."""
-    return _array_head(count)
+    return bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
 
 
 @lru_cache(maxsize=MAX_TENSORS)
@@ -120,39 +122,15 @@ def tensor_head(name: str, dtype: str, shape: tuple[int, ...]) -> bytes:
     size = prod(shape) * ITEM_BYTES[dtype]
     if len(shape) > MAX_RANK or size >= 2**32:
         raise BadBundle(f"tensor {name!r} with shape {list(shape)} is too large for a bundle")
-    parts = [b"\x94", _text(name), _text(dtype), _array_head(len(shape))]
-    parts += [_integer(dim) for dim in shape]
-    parts.append(_head(size, (0xC4, 0xC5, 0xC6)))
-    return b"".join(parts)
+    index = (size >= 2**8) + (size >= 2**16)
+    data_head = bytes((0xC4 + index,)) + size.to_bytes(_WIDTHS[index], "big")
+    return b"".join((b"\x94", *map(msgpack.packb, (name, dtype, shape)), data_head))
 
 
 # MessagePack writes a length or an integer in the fewest bytes that hold it. The markers of the
 # wider and wider forms, and from which value on each is the shortest one:
 _WIDTHS = (1, 2, 4, 8)
 _SHORTEST_FROM = {1: 0, 2: 2**8, 4: 2**16, 8: 2**32}
-
-
-def _head(value: int, markers: tuple[int, ...]) -> bytes:
-    for marker, width in zip(markers, _WIDTHS, strict=False):
-        if value < 2 ** (8 * width):
-            return bytes((marker,)) + value.to_bytes(width, "big")
-    raise BadBundle(f"{value} is too large for a bundle")
-
-
-def _integer(value: int) -> bytes:
-    return bytes((value,)) if value < 0x80 else _head(value, (0xCC, 0xCD, 0xCE, 0xCF))
-
-
-def _text(value: str) -> bytes:
-    raw = value.encode()
-    head = bytes((0xA0 | len(raw),)) if len(raw) < 32 else _head(len(raw), (0xD9, 0xDA, 0xDB))
-    return head + raw
-
-
-def _array_head(count: int) -> bytes:
-    if count < 16:
-        return bytes((0x90 | count,))
-    return b"\xdc" + count.to_bytes(2, "big")
 
 
 class _Cursor:

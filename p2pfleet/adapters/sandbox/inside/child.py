@@ -67,7 +67,7 @@ class _SocketChannel:
         size = self._socket.readinto(self._message)
         request: list[Any] | None = msgpack.unpackb(self._message[:size]) if size else None
         if request and isinstance(request[1], int):
-            request[1] = self._inputs[: request[1]]
+            request[1] = [self._inputs[: request[1]]]
         return request
 
     def output(self, size: int) -> memoryview:

@@ -11,6 +11,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from .admission.protobuf import delimited, integer, varint
+
 Array = np.ndarray[Any, Any]
 Attribute = int | float | str | tuple[int, ...]
 
@@ -47,73 +49,54 @@ def write_model(
 
     ``inputs`` declares the type and shape of each array given, ``outputs`` maps names to dtypes.
     """
-    graph = b"".join(_bytes(1, _node(one)) for one in nodes) + _bytes(2, b"probe")
+    graph = b"".join(delimited(1, _node(one)) for one in nodes) + delimited(2, b"probe")
     graph += b"".join(initializer(name, array) for name, array in constants.items())
     graph += b"".join(
-        _bytes(11, _value(name, array.dtype.name, array.shape)) for name, array in inputs.items()
+        delimited(11, _value(name, array.dtype.name, array.shape)) for name, array in inputs.items()
     )
-    graph += b"".join(_bytes(12, _value(name, dtype, None)) for name, dtype in outputs.items())
-    return _int(1, _IR_VERSION) + graph_field(graph) + _bytes(8, _int(2, OPSET))
+    graph += b"".join(delimited(12, _value(name, dtype, None)) for name, dtype in outputs.items())
+    return integer(1, _IR_VERSION) + graph_field(graph) + delimited(8, integer(2, OPSET))
 
 
 def graph_field(graph: bytes) -> bytes:
     """The field of a model that holds its graph, given the fields of that."""
-    return _bytes(7, graph)
+    return delimited(7, graph)
 
 
 def initializer(name: str, array: Array) -> bytes:
     """The field of a graph that gives the constant ``name`` its value."""
-    return _bytes(5, _tensor(name, array))
-
-
-def _varint(value: int) -> bytes:
-    value &= 2**64 - 1  # negative numbers travel as their two's complement
-    parts = bytearray()
-    while value > 0x7F:
-        parts.append(value & 0x7F | 0x80)
-        value >>= 7
-    parts.append(value)
-    return bytes(parts)
-
-
-def _int(field: int, value: int) -> bytes:
-    return _varint(field << 3) + _varint(value)
-
-
-def _bytes(field: int, value: bytes) -> bytes:
-    return _varint(field << 3 | 2) + _varint(len(value)) + value
+    return delimited(5, _tensor(name, array))
 
 
 def _node(one: Node) -> bytes:
-    parts = [_bytes(1, name.encode()) for name in one.inputs]
-    parts += [_bytes(2, name.encode()) for name in one.outputs]
-    parts.append(_bytes(4, one.op.encode()))
-    parts += [_bytes(5, _attribute(name, value)) for name, value in one.attributes.items()]
+    parts = [delimited(1, name) for name in one.inputs]
+    parts += [delimited(2, name) for name in one.outputs]
+    parts.append(delimited(4, one.op))
+    parts += [delimited(5, _attribute(name, value)) for name, value in one.attributes.items()]
     return b"".join(parts)
 
 
 def _attribute(name: str, value: Attribute) -> bytes:
-    head = _bytes(1, name.encode())
+    head = delimited(1, name)
     match value:
         case float():
-            return head + _varint(2 << 3 | 5) + struct.pack("<f", value) + _int(20, 1)
+            return head + varint(2 << 3 | 5) + struct.pack("<f", value) + integer(20, 1)
         case int():
-            return head + _int(3, value) + _int(20, 2)
+            return head + integer(3, value) + integer(20, 2)
         case str():
-            return head + _bytes(4, value.encode()) + _int(20, 3)
+            return head + delimited(4, value) + integer(20, 3)
         case tuple():
-            return head + b"".join(_int(8, item) for item in value) + _int(20, 7)
+            return head + b"".join(integer(8, item) for item in value) + integer(20, 7)
 
 
 def _tensor(name: str, array: Array) -> bytes:
-    dims = b"".join(_int(1, dim) for dim in array.shape)
-    return dims + _int(2, _TYPES[array.dtype.name]) + _bytes(8, name.encode()) + _bytes(
-        9, array.tobytes()
-    )  # fmt: skip
+    dims = b"".join(integer(1, dim) for dim in array.shape)
+    dtype = integer(2, _TYPES[array.dtype.name])
+    return dims + dtype + delimited(8, name) + delimited(9, array.tobytes())
 
 
 def _value(name: str, dtype: str, shape: tuple[int, ...] | None) -> bytes:
-    kind = _int(1, _TYPES[dtype])
+    kind = integer(1, _TYPES[dtype])
     if shape is not None:
-        kind += _bytes(2, b"".join(_bytes(1, _int(1, dim)) for dim in shape))
-    return _bytes(1, name.encode()) + _bytes(2, _bytes(1, kind))
+        kind += delimited(2, b"".join(delimited(1, integer(1, dim)) for dim in shape))
+    return delimited(1, name) + delimited(2, delimited(1, kind))

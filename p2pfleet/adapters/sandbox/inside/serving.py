@@ -1,14 +1,13 @@
 """The main loop of every child: load one model, then answer the node's requests in turn.
 
-A request is ``[number, payload]``. The payload is a bundle, the size of a large bundle that travels
-beside the message, or a list of bundles. ``[number, shapes, "count"]`` asks how much work a unit
-is. The node's ``replies`` module describes the answers.
+A request is ``[number, payload]``. The payload is a list of bundles, or the size of one large
+bundle that travels beside the message. ``[number, shapes, "count"]`` asks how much work a unit is.
+The node's ``replies`` module describes the answers.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
 from typing import Any, Protocol
 
 import msgpack
@@ -28,7 +27,7 @@ class Channel(Protocol):
     model: memoryview
 
     def receive(self) -> list[Any] | None:
-        """Return the next request, a large bundle in place of its size; ``None`` at the end."""
+        """Return the next request, with ``[bundle]`` in place of a size; ``None`` at the end."""
 
     def output(self, size: int) -> memoryview:
         """Return room for the large output that the next message announces."""
@@ -73,11 +72,7 @@ def serve(
                 _send(channel, ["counted", number, work])
                 continue
             channel.forget_model()
-            several = isinstance(payload, list)
-            done = _run(
-                model, map(memoryview, payload if several else [payload]), channel, terms, budget
-            )
-            _send(channel, ["several", number, done] if several else ["done", number, *done[0]])
+            _send(channel, ["done", number, _run(model, payload, channel, terms, budget)])
         except ModelError as fault:
             _send_fault(channel, number, fault)
             if counting:
@@ -86,7 +81,7 @@ def serve(
 
 def _run(
     model: Model,
-    bundles: Iterable[memoryview],
+    bundles: list[Any],
     channel: Channel,
     terms: ChildLimits,
     budget: CpuTimer,
@@ -103,7 +98,7 @@ def _run(
             if used_us >= rearm_us:
                 budget.start(terms.cpu_ms)
                 rearm_us = used_us + REARM_US
-            answer = _answer(model, bundle, channel, terms)
+            answer = _answer(model, memoryview(bundle), channel, terms)
             before_us, used_us = used_us, (time.thread_time_ns() - began_ns) // 1000
             done.append((answer, used_us - before_us))
             size += answer if isinstance(answer, int) else len(answer)

@@ -37,8 +37,7 @@ from .admission.refusal import Refusal
 from .model import ModelError
 from .shapes.call import Call
 from .shapes.guess import NOTHING, SCALAR, Guess, guess_of
-from .shapes.operation_counts import operations
-from .shapes.rules import outputs_of
+from .shapes.rules import operations, outputs_of
 
 MAX_WORK = 2**53 - 1
 

@@ -1,7 +1,7 @@
-"""A bounded, strict reader of the protobuf wire format.
+"""The protobuf wire format: a bounded, strict reader, and encoders of fields.
 
-It rejects what parsers may read differently: groups, overlong numbers and lengths past the end. It
-reads in place, descends only into requested messages, and counts every field.
+The reader rejects what parsers may read differently: groups, overlong numbers and lengths past the
+end. It reads in place, descends only into requested messages, and counts every field.
 """
 
 from __future__ import annotations
@@ -177,3 +177,29 @@ def signed32(value: int) -> int:
     if not -(2**31) <= number < 2**31:
         raise BadMessage(f"{number} does not fit a field of 32 bits")
     return number
+
+
+def varint(value: int) -> bytes:
+    """Encode an int64 or uint64."""
+    value &= 2**64 - 1  # negative numbers travel as their two's complement
+    encoded = bytearray()
+    while value >= 0x80:
+        encoded.append(value & 0x7F | 0x80)
+        value >>= 7
+    return bytes((*encoded, value))
+
+
+def integer(number: int, value: int) -> bytes:
+    """Encode a field that holds an integer."""
+    return varint(number << 3 | VARINT) + varint(value)
+
+
+def head(number: int, size: int) -> bytes:
+    """Encode what precedes the ``size`` bytes of a length-delimited field."""
+    return varint(number << 3 | LENGTH) + varint(size)
+
+
+def delimited(number: int, value: bytes | str) -> bytes:
+    """Encode a field that holds bytes, text or a message."""
+    raw = value.encode() if isinstance(value, str) else value
+    return head(number, len(raw)) + raw

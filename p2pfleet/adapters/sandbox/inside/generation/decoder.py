@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -26,28 +27,19 @@ OUTPUTS = (Spec("tokens", "int32", (None,)), Spec("sketch", "float32", (None, SK
 
 def load(model: memoryview, terms: ChildLimits, weights: memoryview | None = None) -> Model:
     """Load a child's model as its terms say. Raises :class:`ModelError`."""
-    if terms.decoding is not None:
-        return Decoder(model, terms, weights)
-    return Model(
-        model.tobytes,
-        contrib_ops=terms.contrib_ops,
-        full_optimization=terms.full_optimization,
-        weights=weights,
+    build = (
+        partial(Model, model.tobytes) if terms.decoding is None else partial(Decoder, model, terms)
+    )
+    return build(
+        contrib_ops=terms.contrib_ops, full_optimization=terms.full_optimization, weights=weights
     )
 
 
 class Decoder(Model):
     """Runs the decoding loop. The KV cache and the logits never leave it."""
 
-    def __init__(
-        self, model: memoryview, terms: ChildLimits, weights: memoryview | None = None
-    ) -> None:
-        super().__init__(
-            model.tobytes,
-            contrib_ops=terms.contrib_ops,
-            full_optimization=terms.full_optimization,
-            weights=weights,
-        )
+    def __init__(self, model: memoryview, terms: ChildLimits, **options: Any) -> None:
+        super().__init__(model.tobytes, **options)
         assert terms.decoding is not None
         self._max_tokens, self._ends, self._temperature, self._top_p, self._seed = terms.decoding
         self._layout = Layout(self.inputs, self.outputs, lambda: output_shapes(model))
