@@ -16,8 +16,9 @@ from p2pfleet.adapters.inputs import arrays_from_bundle, bundle_from_arrays
 from p2pfleet.adapters.models import weights
 from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.adapters.sandbox import weights as shared
-from p2pfleet.adapters.sandbox.unconfined import open_unconfined
+from p2pfleet.adapters.sandbox.selector import BACKENDS
 from p2pfleet.core.model.job import Limits, WeightBlob
+from p2pfleet.core.model.needs import WEIGHTS
 from p2pfleet.ports.sandbox import ExecutionFault
 from tests.weights.models import chain, chained, model_of, with_side_file
 
@@ -106,7 +107,7 @@ def rewritten_by_optimisers():
     return model_of(nodes, {"x": [1, 4, 1, 1]}, {"y": [1, 8]}, tensors)
 
 
-@pytest.mark.parametrize("opened", [open_sandbox, open_unconfined])
+@pytest.mark.parametrize("opened", [one.open for one in BACKENDS if WEIGHTS in one.accepts])
 def test_results_equal_plain_onnxruntime_on_the_side_file(store, tmp_path, opened):
     path = with_side_file(rewritten_by_optimisers(), tmp_path / "m.onnx")
     x = np.ones((1, 4, 1, 1), np.float32)

@@ -359,6 +359,7 @@ def test_a_frozen_unit_uses_no_cpu_and_outlives_its_wall_limit(
                 job.freeze()  # otherwise before the task has begun the unit
                 job.freeze()
                 await until(lambda: process.status() == psutil.STATUS_STOPPED)
+                await trio.testing.wait_all_tasks_blocked()
                 used = process.cpu_times()[:2]
                 clock.jump(frozen_s)
                 await trio.sleep(0.1)

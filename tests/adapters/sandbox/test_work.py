@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -11,7 +10,6 @@ import numpy as np
 import onnx
 import pytest
 from onnx import helper
-from onnx.backend.test.case.node import collect_testcases
 
 from p2pfleet.adapters.sandbox import open_sandbox
 from p2pfleet.adapters.sandbox.inside.admission import admit
@@ -21,6 +19,7 @@ from p2pfleet.adapters.sandbox.inside.shapes.guess import guess_of
 from p2pfleet.adapters.sandbox.inside.work import MAX_WORK, count, counted_graph
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.sandbox import ExecutionFault
+from tests.conformance.cases import all_cases
 from tests.hostile.building import BOOL, FLOAT, INT64, branch, function, graph, model, node, value
 
 from . import models
@@ -208,24 +207,17 @@ UNTOLD = {
 def test_shapes_are_what_the_tests_of_onnx_say() -> None:
     right: Counter[str] = Counter()
     wrong: dict[str, Any] = {}
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # some make not-a-numbers on purpose
-        cases = collect_testcases(None)
-    for case in cases:
-        if case.model is None or case.name.endswith("_expanded") or not case.data_sets:
+    for case in all_cases():
+        if case.name.endswith("_expanded"):
             continue
-        inputs, outputs = case.data_sets[0]
-        names = [given.name for given in case.model.graph.input]
-        if any(isinstance(given, list | None) for given in inputs):
+        if any(isinstance(given, list | None) for given in case.feeds.values()):
             continue
-        wire = Wire(case.model.SerializeToString())
-        shapes = {
-            name.encode(): guess_of(np.asarray(given).shape)
-            for name, given in zip(names, inputs, strict=False)
-        }
-        _, guesses = counted_graph(wire, Reader(wire).model(), shapes)
-        ops = {one.op_type for one in case.model.graph.node}
-        for guess, output in zip(guesses, outputs, strict=True):
+        wire = Wire(case.model)
+        shapes = {name.encode(): guess_of(np.shape(given)) for name, given in case.feeds.items()}
+        parsed = Reader(wire).model()
+        _, guesses = counted_graph(wire, parsed, shapes)
+        ops = {one.op for one in parsed.graph.nodes}
+        for guess, output in zip(guesses, case.expected.values(), strict=True):
             if guess.dims is None or not isinstance(output, np.ndarray | np.generic):
                 continue
             expected = np.asarray(output)

@@ -17,7 +17,7 @@ from p2pfleet.adapters.sandbox.replies import shapes_of
 from p2pfleet.adapters.sandbox.weights import ReadBlob
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
-from p2pfleet.core.model.needs import BATCHES
+from p2pfleet.core.model.needs import BATCHES, FULL_OPTIMIZATION
 from p2pfleet.ports.sandbox import (
     Backend,
     Execution,
@@ -51,7 +51,7 @@ TOY = Backend(
         SandboxProperty(name, False, "not enforced")
         for name in ("wall limit", "CPU limit", "memory limit")
     ),
-    accepts=frozenset({BATCHES}),
+    accepts=frozenset({BATCHES, FULL_OPTIMIZATION}),
     exact=False,
     open=open_toy,
 )
@@ -68,21 +68,23 @@ class ToySandbox(Sandbox):
         return SandboxReport(capability, (), "It confines nothing.", "Use it in tests.", TOY)
 
     async def start(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> ToyJob:
-        self.jobs.append(ToyJob(model, limits))
+        self.jobs.append(ToyJob(model, limits, options))
         return self.jobs[-1]
 
 
 class ToyJob(SandboxJob):
     """Cannot interrupt a call: freezing and killing take effect between calls."""
 
-    def __init__(self, model: bytes, limits: Limits) -> None:
-        self._bytes, self._limits = model, limits
+    def __init__(self, model: bytes, limits: Limits, options: RunOptions) -> None:
+        self._bytes, self._limits, self._full = model, limits, options.full_optimization
         self._thawed = trio.Event()
         self._thawed.set()
         self._dead = False
 
     async def load(self) -> None:
-        self._model = await self._call(lambda: Model(lambda: self._bytes, contrib_ops=False))
+        self._model = await self._call(
+            lambda: Model(lambda: self._bytes, contrib_ops=False, full_optimization=self._full)
+        )
 
     @property
     def signature(self) -> ModelSignature:
