@@ -110,7 +110,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    gc.freeze()  # keeps the collector off the imported modules and the collected tests
+    """Keep the collector off the imported modules and the collected tests."""
+    gc.freeze()
+
+
+def pytest_sessionstart() -> None:
     if settings().derandomize:
         # Hypothesis also draws the constants of whichever modules are imported, so its examples
         # would depend on what a worker ran before. There is no setting for this.
