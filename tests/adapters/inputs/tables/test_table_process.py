@@ -13,7 +13,7 @@ import pytest
 from pyarrow import parquet
 
 from p2pfleet.adapters.inputs.tables import grouping, process
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, for_caller
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 from tests.adapters.inputs.whole_file import read_input_file
 
@@ -109,3 +109,13 @@ def test_memory_does_not_grow_with_the_table(tmp_path: Path, suffix: str) -> Non
 
     print(f"{suffix}: {peaks[0]} MiB for 100,000 rows, {peaks[1]} MiB for 1,000,000")
     assert peaks[1] < peaks[0] + 24
+
+
+@pytest.mark.parametrize(("keywords", "word"), [(False, "--columns a"), (True, "columns='a'")])
+def test_the_reader_names_options_as_its_caller_does(tmp_path, keywords, word):
+    path = tmp_path / "wide.csv"
+    path.write_text("a,b\n1,2\n")
+    signature = ModelSignature((TensorSpec("x", "float32", (None, 1)),), ())
+    with for_caller(keywords=keywords), pytest.raises(P2pfleetError) as refused:
+        read_input_file(path, signature)
+    assert f"as in {word}." in refused.value.advice

@@ -1,0 +1,64 @@
+"""A toy task: score how well the texts in two columns match, with a model that has ``logits``."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import click
+
+from p2pfleet.adapters.inputs import Array
+from p2pfleet.adapters.inputs.row_index import ResultColumns, TaskResults
+from p2pfleet.cli.jobs.tasks import task_command
+from p2pfleet.cli.main import cli, main
+from p2pfleet.core.errors import usage_error
+from p2pfleet.jobs.tasks import JobBuilder, Task, register
+from p2pfleet.jobs.tasks.sources import BadItem
+from p2pfleet.jobs.tasks.texts import TextEncoder
+
+
+class JoinedTexts(TextEncoder):
+    def encode(self, items: Sequence[Any]) -> list[Array | BadItem]:
+        return super().encode([f"{left} {right}" for left, right in items])
+
+
+@register
+@dataclass(frozen=True)
+class Match(Task):
+    kind = "match"
+
+    left: str | None = None
+    right: str | None = None
+    threshold: float = 0.5
+
+    def prepare(self, job: JobBuilder) -> None:
+        graph = job.graph()
+        logits = graph.output("logits")
+        if logits is None:
+            raise usage_error(f"{graph.name} has no output 'logits'.", "Use a classifier.")
+        encoder = JoinedTexts(graph, job.model, max_tokens=None)
+        graph.finish(graph.add("Sigmoid", logits.name), "match", like=logits, width=None)
+        job.about["threshold"] = self.threshold
+        job.write_batches(graph, encoder, job.read({"left": self.left, "right": self.right}))
+
+    @staticmethod
+    def results(about: Mapping[str, Any]) -> TaskResults:
+        def columns(values: Array) -> ResultColumns:
+            scores = values[:, :1].ravel()
+            verdicts = ["yes" if score >= about["threshold"] else "no" for score in scores]
+            return {"match": scores, "verdict": [*verdicts]}
+
+        return TaskResults("match", columns)
+
+
+match = task_command(
+    "match",
+    "matches.csv",
+    "Score the pairs of texts in INPUTS.",
+    click.option("--left", metavar="NAME"),
+    click.option("--right", metavar="NAME"),
+    click.option("--threshold", default=0.5),
+)
+
+if __name__ == "__main__":
+    cli.add_command(match)
+    main()
