@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError
+from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError, option
 
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _REFUSED = {errno.EACCES, errno.EPERM}
@@ -79,20 +79,20 @@ def explain_os_error(error: OSError, path: Path) -> P2pfleetError:
     if error.errno in _FULL:
         return DiskTrouble(
             f"the disk that holds {path} is full (or your quota is used up).",
-            "Free some space there, or choose another --data-dir, and start again.",
+            f"Free some space there, or choose another {option('data_dir')}, and start again.",
             FREE_SPACE,
         )
     if error.errno == errno.EROFS:
         return DiskTrouble(
             f"the disk that holds {path} is mounted read-only.",
-            "Mount it for writing, or choose another --data-dir.",
+            f"Mount it for writing, or choose another {option('data_dir')}.",
             MOUNT_AGAIN,
         )
     if error.errno in _REFUSED:
         return P2pfleetError(
             f"{path} cannot be used: {error.strerror}.",
             "Check that the folder belongs to you and that its disk is not mounted read-only,"
-            " or choose another --data-dir.",
+            f" or choose another {option('data_dir')}.",
         )
     if error.errno == errno.EIO:
         return DiskTrouble(
@@ -103,7 +103,7 @@ def explain_os_error(error: OSError, path: Path) -> P2pfleetError:
         )
     reason = error.strerror or str(error)
     return P2pfleetError(
-        f"{path} cannot be used: {reason}.", "Fix that, or choose another --data-dir."
+        f"{path} cannot be used: {reason}.", f"Fix that, or choose another {option('data_dir')}."
     )
 
 

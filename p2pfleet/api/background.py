@@ -15,7 +15,7 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
 
 Resource = TypeVar("Resource")
 Result = TypeVar("Result")
@@ -123,7 +123,8 @@ class Background(Generic[Resource]):
 
     def _run(self) -> None:
         try:
-            trio.run(self._main)
+            with for_caller(keywords=True):
+                trio.run(self._main)
         except BaseException as raised:
             self._error = _plain(raised)
         finally:

@@ -28,15 +28,16 @@ import trio
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.api.background import Background
+from p2pfleet.api.errors import checked_terms, fresh
 from p2pfleet.api.files import Arrays, Model, named
 from p2pfleet.api.fit import TrainStep, Volunteers, step_of
 from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
 from p2pfleet.api.local import local_client
 from p2pfleet.api.pending import MapFutures, Parts, PendingUnit
 from p2pfleet.api.tasks import Classification, Completion, Status, TaskRows
-from p2pfleet.api.terms import Terms, checked_terms, in_python
+from p2pfleet.api.terms import Terms
 from p2pfleet.api.trio_client import Items, Job, KnownModel, TrioClient, open_client
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, for_caller
 from p2pfleet.jobs.results.error_bound import ErrorBound, error_bound_of
 from p2pfleet.jobs.submit.keywords import merged
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
@@ -234,7 +235,7 @@ class Client:
                     except P2pfleetError as error:
                         for unit in ahead:  # their futures will never be handed out
                             unit.cancel()
-                        told = in_python(error)
+                        told = fresh(error)
                         told.message = f"batch {number}: {told.message}"
                         raise told from None
                     if len(bundle) > largest:
@@ -711,11 +712,12 @@ class PublishedJob:
 
 @contextmanager
 def _in_python() -> Iterator[None]:
-    """Raises the sentence here, and not from the depths where it was found."""
+    """Name options as keywords, and raise errors with a traceback that ends here."""
     try:
-        yield
+        with for_caller(keywords=True):
+            yield
     except P2pfleetError as error:
-        raise in_python(error) from None
+        raise fresh(error) from None
 
 
 def _output_bytes(signature: ModelSignature, arrays: Arrays) -> int:

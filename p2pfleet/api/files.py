@@ -6,7 +6,6 @@ The node may be another process, so it reads them from disk when it publishes th
 from __future__ import annotations
 
 import os
-import re
 import secrets
 import shutil
 import threading
@@ -121,12 +120,11 @@ class Files:
         shutil.rmtree(folder, ignore_errors=True)
 
     def nameless(self, error: P2pfleetError) -> P2pfleetError:
-        """``error`` without the names of files that nobody but us has ever seen."""
-
-        ours = re.compile(
-            rf"{re.escape(str(self._folder))}{re.escape(os.sep)}\w+{re.escape(os.sep)}"
-        )
-        return P2pfleetError(ours.sub("", error.message), ours.sub("", error.advice), error.code)
+        """Return ``error`` without the temporary folders in its paths: the user never saw them."""
+        message, advice = error.message, error.advice
+        for folder in self._folder.iterdir():
+            message, advice = (text.replace(f"{folder}{os.sep}", "") for text in (message, advice))
+        return P2pfleetError(message, advice, error.code)
 
     @contextmanager
     def folder(self) -> Iterator[Path]:

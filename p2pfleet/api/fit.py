@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
+from p2pfleet.api.errors import UnitFailed
 from p2pfleet.api.files import Arrays, Model, model_bytes, write_arrays
-from p2pfleet.api.terms import UnitFailed
 from p2pfleet.api.trio_client import Job
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.ports.sandbox import ExecutionFault

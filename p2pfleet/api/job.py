@@ -14,9 +14,9 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.inputs import Array
+from p2pfleet.api.errors import UnitFailed, fresh
 from p2pfleet.api.files import Files
 from p2pfleet.api.link import Link
-from p2pfleet.api.terms import UnitFailed, for_python, in_python
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.extras import require
 from p2pfleet.jobs.results.answers import AnswerStream, JobNote, portions
@@ -80,12 +80,11 @@ class Progress:
     @classmethod
     def of(cls, view: Mapping[str, Any]) -> Progress:
         """Build a snapshot from ``view``, the node's description of a job."""
-        view = {**view, "reason": for_python(view["reason"])}
         return cls(**{name: view[name] for name in cls.__slots__})
 
     def __str__(self) -> str:
-        text = f"{self.settled} of {self.units} units settled"
-        for count, name in ((self.certified, "certified"), (self.failed, "failed")):
+        text = f"{self.settled} of {self.units} units done"
+        for count, name in ((self.certified, "awaiting checks"), (self.failed, "failed")):
             text += f", {count} {name}" if count else ""
         return f"{text}, {self.volunteers} volunteers ({self.state})"
 
@@ -305,7 +304,7 @@ class TrioJob:
                 "for volunteers indefinitely, create the client with volunteer_timeout_s=None.",
             )
         except P2pfleetError as error:
-            raise in_python(error) from None
+            raise fresh(error) from None
 
     async def _joined(self, join: Callable[[JobResults], T]) -> T:
         """Call ``join`` on the job's results in a thread, and turn its notes into warnings."""

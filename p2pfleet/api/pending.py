@@ -12,8 +12,8 @@ from concurrent.futures import CancelledError, Future
 from typing import Any
 
 from p2pfleet.adapters.inputs import Array
+from p2pfleet.api.errors import fresh
 from p2pfleet.api.job import UnitResult
-from p2pfleet.api.terms import in_python
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart
 
@@ -101,9 +101,9 @@ def _complete(future: Future[Outputs], outcome: Outcome) -> None:
         if isinstance(outcome, UnitResult):
             future.set_result(outcome.answer())
         elif isinstance(outcome, P2pfleetError):
-            future.set_exception(in_python(outcome))
+            future.set_exception(fresh(outcome))
     except P2pfleetError as error:
-        future.set_exception(in_python(error))
+        future.set_exception(fresh(error))
 
 
 class MapFutures(Generator[Future[Outputs], None, None]):

@@ -19,9 +19,9 @@ from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.output_spool import OutputSpools
 from p2pfleet.adapters.inputs.reading import Refused
 from p2pfleet.adapters.inputs.result_rows import FILE, NONE, JobInputs, Join
+from p2pfleet.api.errors import UnitFailed
 from p2pfleet.api.files import Files
 from p2pfleet.api.job import Progress, TrioJob, UnitResult
-from p2pfleet.api.terms import UnitFailed
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
 from p2pfleet.jobs.results.failures import failure_text

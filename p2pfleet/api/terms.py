@@ -1,54 +1,64 @@
-"""Job terms: the options of ``p2pfleet submit`` as validated keyword arguments."""
+"""Generated from ``SubmitRequest`` by ``python -m tests.docs.reference``. Do not edit."""
 
-from __future__ import annotations
-
-import re
 from collections.abc import Mapping, Sequence
-from typing import Any, TypedDict
-
-from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.submit.keywords import request_from
+from typing import TypedDict
 
 
 class Terms(TypedDict, total=False):
-    """Keyword options for a job. All are optional; ``p2pfleet submit --help`` lists the defaults.
+    """Keyword options for a job. All are optional.
 
     Attributes:
-        quorum: Volunteers that must agree on a unit (default 2). Excludes ``confidence``. 1 gives
-            the same error bound for about half the work, but lets errors through up to that bound.
-        confidence: Required probability that a result is right, from 0.5 to below 1.
-        assume_faulty: With ``confidence``, the assumed share of faulty volunteers (default 0.1).
-        replicas_max: Executions after which a unit without agreement fails.
-        exact: Compare outputs byte for byte. By default floats are compared within a tolerance.
-        tolerance: ``{"output": (absolute, relative)}`` sets tolerances by output. ``True`` is the
-            default; ``False`` means ``exact=True``.
-        audit: Share of units that the publisher re-executes before results settle (default 10 % of
-            a small job, falling to about the square root of a large one). With 0 there is no error
-            bound, and volunteers of every numeric class take part.
-        max_wrong: Instead of ``audit``, the largest error bound to accept, such as ``0.001`` or
-            ``"0.1%"``. It takes about ``4.3 / max_wrong`` audits for each job.
-        ringers: Number of units executed here in advance, as hidden tests of volunteers.
-        model_class: Category of work under which volunteers' reputation is recorded.
+        quorum: Number of volunteers that must agree on a unit (default: 2). 1 is the fast choice:
+            the audits give the same error bound for about half the work, but a broken machine's
+            errors get through up to that bound.
+        confidence: Instead of ``quorum``: the required probability that a unit is right, e.g.
+            0.999.
+        assume_faulty: With ``confidence``: the assumed fraction of faulty volunteers (default:
+            0.1).
+        replicas_max: Fail a unit after this many executions (default: twice the votes needed, plus
+            3).
+        exact: Compare outputs byte for byte (default: floats within a tolerance, integers exactly).
+            Floats then need volunteers of this machine's numeric class.
+        tolerance: Tolerances by output, as in ``{"y": (absolute, relative)}``. ``True`` is the
+            default; ``False`` means ``exact``.
+        audit: Fraction of units that the publisher re-executes to check the results (default: 10 %
+            up to 840 units, 84 units up to 4,200, 2 % up to 15,000, then 300 units or the square
+            root of the job if that is more). With 0, there is no error bound and volunteers of
+            every numeric class take part.
+        max_wrong: Instead of ``audit``: audit enough units for an error bound of at most this
+            share, e.g. 0.1% or 0.001. That takes about 4.3 / share audits, whatever the job's size.
+        ringers: Precompute this many hidden units here to test volunteers (default with
+            ``confidence``: 2 % of the units, at most 30 s of work; otherwise none).
+        model_class: Category of work. Volunteers' reputation is tracked per class. Default:
+            ``'any'``.
+        purpose: One short sentence on what the job is for. Volunteers see it and may choose by it.
+        subject: The job's field of research. One of astronomy, biology, chemistry, climate,
+            machine-learning, mathematics, medicine, physics, other. Default: ``'other'``.
+        licence: SPDX licence of the model and the results, e.g. CC-BY-4.0.
         memory_mb: Memory limit per unit, in MiB (default: fitted from a trial run, at least 512).
         cpu_s: CPU time limit per unit, in seconds (default: fitted, at least 60).
         output_mb: Output size limit per unit, in MiB (default: fitted, at least 64).
-        lease_s: Seconds for which a volunteer may hold a unit (default: fitted, at least 30).
-        window_s: Seconds that a volunteer waits for other commitments before revealing.
-        shards: Number of shards that the units are divided into.
-        batch: Number of units that are scheduled and sent together (default: up to 2 s of work).
-            1 turns batches off.
-        expires_h: Hours after which volunteers may drop the job.
-        priority: ``"low"``, ``"normal"`` or ``"high"``, relative to your other jobs.
-        deadline: When computing stops, such as ``"6h"`` or ``"2027-03-01T18:00"``.
-        budget: Maximum number of executions for the whole job.
-        strict: Refuse a job that would otherwise be published with a warning.
-        purpose: One line that tells volunteers what the job is for.
-        subject: Subject area, shown to volunteers.
-        licence: SPDX licence expression, shown to volunteers.
-        private: Encrypt inputs and outputs; a volunteer can read only the units that it runs.
-        volunteers: With ``private``, the peer ids that may run units.
-        key_delegate: With ``private``, the peer id of a volunteer that issues keys while the
-            publisher is offline. It can read all of the job's data.
+        lease_s: Seconds a volunteer may hold a unit without returning a result (default: fitted, at
+            least 30).
+        window_s: Seconds a volunteer waits for other commitments before revealing its result. Raise
+            it if volunteers differ in speed (default: 5).
+        shards: Number of shards, each computed by its own volunteers (default: one per 16 connected
+            volunteers, and more for a long job). Raise it if the network is larger than this node
+            sees.
+        batch: Number of units that are scheduled and sent together; each keeps its own result
+            (default: up to 2 s of work). 1 turns batches off.
+        expires_h: Hours until volunteers may discard the job (at most 30 days). Default: ``24.0``.
+        priority: Priority among your own jobs. It does not affect other publishers' jobs. One of
+            low, normal, high. Default: ``'normal'``.
+        deadline: Stop computing at this time and fail unfinished units: 6h, or 2027-03-01T18:00.
+        budget: Allow at most this many unit executions in the whole job; the remaining units then
+            fail.
+        strict: Treat warnings as errors, such as outputs that are sensitive to rounding.
+        private: Encrypt inputs and outputs (not the model) so that only a unit's volunteers can
+            read them. This machine distributes the keys, so units wait while it is offline.
+        volunteers: With ``private``: give keys only to these peer ids.
+        key_delegate: With ``private``: a volunteer that distributes keys while this machine is
+            offline, and can read all data. Its owner must run: p2pfleet work allow YOUR-PEER.
         resume: In ``publish``, continue an identical unfinished job instead of starting a new one.
     """
 
@@ -62,6 +72,9 @@ class Terms(TypedDict, total=False):
     max_wrong: float | str
     ringers: int
     model_class: str
+    purpose: str
+    subject: str
+    licence: str
     memory_mb: int
     cpu_s: float
     output_mb: int
@@ -74,50 +87,7 @@ class Terms(TypedDict, total=False):
     deadline: str
     budget: int
     strict: bool
-    purpose: str
-    subject: str
-    licence: str
     private: bool
     volunteers: Sequence[str]
     key_delegate: str
     resume: bool
-
-
-WORDS = frozenset(Terms.__annotations__)
-_OPTION = re.compile(r"--([a-z]+(?:-[a-z]+)*)")
-_AUDIT_VALUE = re.compile(r"--audit (?=[0-9])")
-_ARGUMENTS = {
-    "window": "window_s", "split": "split", "unit-seconds": "unit_seconds", "name": "name",
-    "data-dir": "data_dir", "columns": "columns", "column": "column", "top": "top",
-    "max-tokens": "max_tokens", "pooling": "pooling", "prefix": "prefix", "raw": "raw=True",
-    "temperature": "temperature", "top-p": "top_p", "seed": "seed", "system": "system",
-}  # fmt: skip
-
-
-def checked_terms(terms: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of ``terms``. Raises :class:`P2pfleetError` if they are invalid."""
-    request_from(terms)
-    return dict(terms)
-
-
-class UnitFailed(P2pfleetError):
-    """A unit has no result because volunteers could not run it or did not agree."""
-
-
-def in_python(error: P2pfleetError) -> P2pfleetError:
-    """The same error for somebody who writes Python: options are arguments here.
-
-    A new exception, so that its traceback begins where the program called us.
-    """
-    kind = UnitFailed if isinstance(error, UnitFailed) else P2pfleetError
-    return kind(for_python(error.message), for_python(error.advice), error.code)
-
-
-def for_python(text: str) -> str:
-    """Name the command line's options in ``text`` as keyword arguments."""
-
-    def argument(match: re.Match[str]) -> str:
-        word = match[1].replace("-", "_")
-        return word if word in WORDS else _ARGUMENTS.get(match[1], match[0])
-
-    return _OPTION.sub(argument, _AUDIT_VALUE.sub("audit=", text))

@@ -25,13 +25,14 @@ from p2pfleet.adapters.inputs.bundle_file import lent
 from p2pfleet.adapters.inputs.bundles import BundleEncoder
 from p2pfleet.adapters.inputs.tables import is_table, write_table_input
 from p2pfleet.api.batching import SubmitBatcher
+from p2pfleet.api.errors import checked_terms, fresh
 from p2pfleet.api.files import Arrays, Files, Model, named
 from p2pfleet.api.job import JobWarning, TrioJob
 from p2pfleet.api.link import EmbeddedLink, Link, open_link
 from p2pfleet.api.pending import Outputs, PendingUnit
 from p2pfleet.api.tasks import Classification, Completion, Status, TaskRows
-from p2pfleet.api.terms import Terms, checked_terms, for_python, in_python
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.api.terms import Terms
+from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
 from p2pfleet.jobs.results.error_bound import ErrorBound
 from p2pfleet.jobs.submit.keywords import check_complete, merged, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
@@ -243,8 +244,7 @@ class TrioClient:
         **terms: Unpack[Terms],
     ) -> Array:
         """Compute one embedding per text, exactly like :meth:`Client.embed`."""
-        with self._plain():
-            task = Embed(column, normalize, max_tokens, pooling, prefix)
+        task = Embed(column, normalize, max_tokens, pooling, prefix)
         return (await self._run_task(task, model, texts, progress, on_bound, terms)).embeddings()
 
     async def classify(
@@ -260,8 +260,7 @@ class TrioClient:
         **terms: Unpack[Terms],
     ) -> list[Classification]:
         """Find the labels of each text or picture, exactly like :meth:`Client.classify`."""
-        with self._plain():
-            task = Classify(column, top, max_tokens)
+        task = Classify(column, top, max_tokens)
         return (
             await self._run_task(task, model, items, progress, on_bound, terms)
         ).classifications()
@@ -283,8 +282,7 @@ class TrioClient:
         **terms: Unpack[Terms],
     ) -> list[Completion]:
         """Answer each prompt with a language model, exactly like :meth:`Client.generate`."""
-        with self._plain():
-            task = Generate(column, max_tokens, temperature, top_p, seed, system, raw)
+        task = Generate(column, max_tokens, temperature, top_p, seed, system, raw)
         rows = await self._run_task(task, model, prompts, progress, on_bound, terms)
         return await trio.to_thread.run_sync(rows.completions)
 
@@ -325,16 +323,16 @@ class TrioClient:
 
         def progress(count: int) -> None:
             trio.from_thread.check_cancelled()
-            status.update(f"{count:,} items read")
+            status.update(f"{count:,} rows read")
 
         try:
-            with self._plain(), self._files.folder() as folder:
+            with self._files.folder() as folder, self._plain():
                 prepare = partial(prepare_task, show_download=status.shown)
                 task_files = await trio.to_thread.run_sync(
                     prepare, task, model, items, folder, progress
                 )
                 rows = await trio.to_thread.run_sync(TaskRows, task_files.rows, self._files)
-                status.update(f"{task_files.count:,} items read; testing the first unit", now=True)
+                status.update(f"{task_files.count:,} rows read; testing the first unit", now=True)
                 answer = await self._ask_files(
                     "submit", task_files.model, [task_files.inputs], {"resume": True, **terms},
                     task_files.name,
@@ -344,8 +342,8 @@ class TrioClient:
             status.clear()
         job = self._job(answer)
         for text in (*task_files.notes, *job.notes):
-            status.note(for_python(text))
-        return job, rows, [for_python(text) for text in (*task_files.warnings, *job.warnings)]
+            status.note(text)
+        return job, rows, [*task_files.warnings, *job.warnings]
 
     async def _finish_task(
         self, job: TrioJob, rows: TaskRows, status: Status
@@ -374,7 +372,7 @@ class TrioClient:
         if isinstance(inputs, str | os.PathLike):
             inputs = [inputs]
         elif is_table(inputs):
-            with self._plain(), self._files.folder() as folder:
+            with self._files.folder() as folder, self._plain():
                 table = await trio.to_thread.run_sync(write_table_input, inputs, folder)
                 return await self._ask_files(method, path, [table], terms, name, job)
         if isinstance(inputs, np.ndarray):
@@ -441,8 +439,6 @@ class TrioClient:
                 partial(with_files, request, model, paths, **more or {})
             )
             answer: dict[str, Any] = await self._link.call(method, **request.params())
-        for kind in answer.keys() & {"warnings", "notes"}:
-            answer[kind] = [for_python(text) for text in answer[kind]]
         return answer
 
     def folder(self) -> AbstractContextManager[Path]:
@@ -459,7 +455,7 @@ class TrioClient:
         try:
             yield
         except P2pfleetError as error:
-            raise in_python(self._files.nameless(error)) from error
+            raise fresh(self._files.nameless(error)) from error
 
 
 @asynccontextmanager
@@ -489,14 +485,15 @@ async def open_client(
     usual = checked_terms(terms)
     timeout_s = patience_s if volunteer_timeout_s == VOLUNTEER_TIMEOUT_S else volunteer_timeout_s
     place = DataDir(_path(data_dir), _path(network))
-    async with open_link(place) as link:
-        files = await trio.to_thread.run_sync(Files, place.folder)
-        try:
-            async with trio.open_nursery() as nursery:
-                yield TrioClient(link, nursery, files, timeout_s, usual)
-                nursery.cancel_scope.cancel()
-        finally:
-            files.close()
+    with for_caller(keywords=True):
+        async with open_link(place) as link:
+            files = await trio.to_thread.run_sync(Files, place.folder)
+            try:
+                async with trio.open_nursery() as nursery:
+                    yield TrioClient(link, nursery, files, timeout_s, usual)
+                    nursery.cancel_scope.cancel()
+            finally:
+                files.close()
 
 
 def _callers_level() -> int:

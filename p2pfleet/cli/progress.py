@@ -71,25 +71,25 @@ class JobProgress:
         reason = job.get("reason", "") if not is_over(job) else ""
         if waiting and reason == waiting["summary"]:
             reason = ""
-        audits = ", plus audits" if job["certified"] else ""
+        audits = ", plus checks" if job["certified"] else ""
         facts = [
-            f"{int(job['certified'])} certified" if job["certified"] else "",
-            f"{int(job['contested'])} contested" if job["contested"] else "",
+            f"{int(job['certified'])} awaiting checks" if job["certified"] else "",
+            f"{int(job['contested'])} disputed" if job["contested"] else "",
             f"{int(job['failed'])} failed" if job["failed"] else "",
-            f"{int(job['running'])} replicas running" if job["running"] or not blocked else "",
+            f"{int(job['running'])} executions running" if job["running"] or not blocked else "",
             f"waiting ({blocked})" if blocked else f"{int(job['volunteers'])} volunteers",
             self.rate,
             f"about {duration(left)} left{audits}" if left is not None and done < units else "",
-            "auditing" if done == units and job.get("auditing") else "",
+            "checking" if done == units and job.get("auditing") else "",
         ]
         text = ", ".join(fact for fact in facts if fact) + (reason and f": {reason}")
         if self._bar is not None:
             if not self._bar.task_ids:
                 self._bar.add_task("", total=units)
-            text = f"{int(job['settled'])} settled, {text}"
+            text = f"{int(job['settled'])} done, {text}"
             self._bar.update(self._bar.task_ids[0], completed=done, description=text)
             return
-        line = f"{int(job['settled'])} of {units} units settled, {text}"
+        line = f"{int(job['settled'])} of {units} units done, {text}"
         if line != self._line and (now >= self._line_at or final == units):
             self._output.note(line)
             self._line = line

@@ -23,7 +23,7 @@ import p2pfleet
 from p2pfleet import Client, Job, P2pfleetError, UnitFailed, as_completed, open_client
 from p2pfleet.api import batching
 from p2pfleet.api.files import Files
-from p2pfleet.api.terms import Terms, in_python
+from p2pfleet.api.terms import Terms
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.jobs.submit.submission import SubmitRequest
 from tests.adapters.sandbox import models
@@ -258,7 +258,7 @@ def test_a_job_streams_its_results(client: Client) -> None:
     assert job.wait().over
     assert job.progress().settled == 3
     assert job.terms["quorum"] == 2
-    assert str(job.progress()) == "3 of 3 units settled, 1 volunteers (completed)"
+    assert str(job.progress()) == "3 of 3 units done, 1 volunteers (completed)"
 
 
 def test_an_estimate_publishes_nothing(client: Client, computer: LoneComputer) -> None:
@@ -369,9 +369,11 @@ def test_terms_that_mean_nothing_are_refused() -> None:
     assert set(Terms.__annotations__) == words - {"tolerances"} | {"exact"}
 
 
-def test_an_option_of_the_command_line_is_an_argument_here() -> None:
-    told = in_python(P2pfleetError("Raise --memory-mb.", "Or --window, --nothing-of-ours."))
-    assert str(told) == "Raise memory_mb. Or window_s, --nothing-of-ours."
+def test_errors_name_keywords_and_leave_the_callers_text_alone(client: Client) -> None:
+    told = sentence(client.publish, Job(DOUBLE, "--quorum.npz"))
+    assert "--quorum.npz" in told
+    told = sentence(client.publish, Job(DOUBLE, {"x": np.ones((4, 1), np.float32)}, split="x"))
+    assert "split='0:50'" in told
 
 
 # ---- the life of a client --------------------------------------------------------------------

@@ -56,7 +56,7 @@ def test_embed_returns_vectors_in_input_order_and_warns_of_gaps(
     assert job.draft.names[0] == "batch 000000, row 2"
     assert job.fetched, "or its disk space would never be reclaimed"
     told = capsys.readouterr().err
-    assert "5 items read" in told
+    assert "5 rows read" in told
     (bound,) = bounds
     assert (bound.units, bound.executed, bound.wrong_share_max) == (4, 4, 0)
     assert bound.sentence in told

@@ -50,22 +50,22 @@ def test_a_terminal_shows_a_bar_with_units_replicas_and_volunteers() -> None:
     assert code == 0, seen
     assert "Traceback" not in seen
     assert "36/36 units" in seen
-    assert "1 certified, 4 replicas running, 3 volunteers" in seen
+    assert "1 awaiting checks, 4 executions running, 3 volunteers" in seen
 
 
 def test_elsewhere_there_is_a_line_now_and_then() -> None:
     done = subprocess.run(
         [sys.executable, "-c", SHOW], capture_output=True, text=True, timeout=30, check=True
     )
-    assert "0 of 36 units settled, 1 certified" in done.stderr
-    assert "36 of 36 units settled" in done.stderr
+    assert "0 of 36 units done, 1 awaiting checks" in done.stderr
+    assert "36 of 36 units done" in done.stderr
 
 
 def test_the_bar_counts_results_that_wait_for_their_lot() -> None:
     code, seen = on_a_terminal(SHOW.replace("(0, 12, 36)", "(2,)").replace("fied=1", "fied=15"))
     assert code == 0, seen
     assert "17/36 units" in seen
-    assert "2 settled, 15 certified" in seen
+    assert "2 done, 15 awaiting checks" in seen
 
 
 def lines_of(monkeypatch, capsys, *states):
@@ -81,9 +81,9 @@ def test_the_time_left_follows_certified_results_through_a_long_lot(monkeypatch,
     states = [{"units": 60_000, "certified": count} for count in (0, 10_000, 60_000)]
     states[-1]["auditing"] = True
     _, second, last = lines_of(monkeypatch, capsys, *states)
-    assert second.startswith("0 of 60000 units settled, 10000 certified")
-    assert second.endswith("about 50 s left, plus audits")
-    assert last.endswith("auditing")
+    assert second.startswith("0 of 60000 units done, 10000 awaiting checks")
+    assert second.endswith("about 50 s left, plus checks")
+    assert last.endswith("checking")
 
 
 def test_the_reason_is_shown_while_the_job_waits(monkeypatch, capsys):

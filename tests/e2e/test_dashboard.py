@@ -252,7 +252,7 @@ def test_results_that_wait_for_their_lot_are_counted_apart(fleet, page):
         {**job, "left_s": 30},
     )
     assert text == "500 of 900 units · 100 final, 400 not yet final"
-    assert state.endswith("left, plus audits")
+    assert state.endswith("left, plus checks")
 
 
 def test_a_job_is_cancelled_and_retried_from_the_page(fleet, page):

@@ -109,7 +109,7 @@ def test_the_demos_of_the_readme(machine):
     assert install == ["make", "install"], "tests/packaging/test_release.py runs it"
     laptop = machine("laptop")
     told, address = type_in(laptop, demos)
-    assert "36 of 36 units settled" in told
+    assert "36 of 36 units done" in told
     assert shows_dashboard(laptop, address)
 
 

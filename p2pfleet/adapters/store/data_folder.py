@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, option
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
 
 _log = logging.getLogger(__name__)
@@ -80,20 +80,20 @@ def _check_version(folder: Path) -> None:
         raise P2pfleetError(
             f"{file} does not contain the data folder's layout version.",
             f"If it is a p2pfleet folder, write '{_LABEL}{LAYOUT_VERSION}' into that file; else"
-            " choose another --data-dir.",
+            f" choose another {option('data_dir')}.",
             ExitCode.DAMAGED,
         )
     if int(number) > LAYOUT_VERSION:
         raise P2pfleetError(
             f"data folder was written by a newer p2pfleet ({folder} has layout {number}, this"
             f" p2pfleet knows up to {LAYOUT_VERSION}).",
-            "Please upgrade p2pfleet, or choose another --data-dir.",
+            f"Please upgrade p2pfleet, or choose another {option('data_dir')}.",
             ExitCode.DAMAGED,
         )
     if int(number) < LAYOUT_VERSION:
         raise P2pfleetError(
             f"{folder} has layout {number}, which this p2pfleet can no longer read.",
-            "Choose another --data-dir, or an older p2pfleet.",
+            f"Choose another {option('data_dir')}, or an older p2pfleet.",
             ExitCode.DAMAGED,
         )
 
@@ -109,7 +109,7 @@ def _held(folder: Path, content: bytes) -> P2pfleetError:
         )
     return P2pfleetError(
         f"another node (pid {holder or 'unknown'}) is using {folder}.",
-        "Stop that node, or choose another --data-dir for this one.",
+        f"Stop that node, or choose another {option('data_dir')} for this one.",
     )
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfleet.adapters.store.blob_files import opened
-from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError
+from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError, option
 from p2pfleet.durable_file import (
     CHECK_DISK,
     FREE_SPACE,
@@ -262,7 +262,7 @@ def _check(connection: sqlite3.Connection, path: Path, kind: DatabaseKind) -> No
             raise P2pfleetError(
                 f"data folder was written by a newer p2pfleet ({path.name} has version {version},"
                 f" this p2pfleet knows up to {len(kind.migrations)}).",
-                "Please upgrade p2pfleet, or choose another --data-dir.",
+                f"Please upgrade p2pfleet, or choose another {option('data_dir')}.",
                 ExitCode.DAMAGED,
             )
         findings = connection.execute("PRAGMA quick_check(1)").fetchall()
@@ -307,14 +307,14 @@ def _explain(error: sqlite3.Error, path: Path, kind: DatabaseKind) -> P2pfleetEr
     if code == sqlite3.SQLITE_FULL:
         return DiskTrouble(
             f"the disk that holds {path} is full, so nothing more can be saved.",
-            "Free some space there, or choose another --data-dir, and start again.",
+            f"Free some space there, or choose another {option('data_dir')}, and start again.",
             FREE_SPACE,
         )
     if code in _REFUSED:
         return DiskTrouble(
             f"{path} cannot be written: {reason}.",
             "Check that the file and its folder belong to you and that the disk is not mounted"
-            " read-only, or choose another --data-dir.",
+            f" read-only, or choose another {option('data_dir')}.",
             MOUNT_AGAIN,
         )
     if code in _BUSY:

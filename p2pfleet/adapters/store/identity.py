@@ -19,7 +19,7 @@ from nacl.bindings import crypto_sign_seed_keypair
 from nacl.signing import SigningKey
 
 from p2pfleet.adapters.store.blob_files import opened
-from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.core.errors import ExitCode, P2pfleetError, option, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkTerms
 from p2pfleet.core.model.puzzle import fits
@@ -52,7 +52,7 @@ class Moved(P2pfleetError):
         super().__init__(
             f"the identity of {path.parent} ({peer}) was moved to another machine.",
             "Bring it back (there: p2pfleet identity export --move FILE; here: p2pfleet identity"
-            " import FILE), or choose another --data-dir.",
+            f" import FILE), or choose another {option('data_dir')}.",
             ExitCode.USAGE,  # a service is not to try again and again
         )
         self.peer = peer
@@ -83,8 +83,8 @@ def load_or_create_identity(
     if terms is not None and not fits(terms, peer_of(seed)):
         raise usage_error(
             f"the identity in {path} does not fit the network: its key was not made for it.",
-            "Each network needs its own identities: choose a new --data-dir, and a suitable key "
-            "is generated there.",
+            f"Each network needs its own identities: choose a new {option('data_dir')}, and a "
+            "suitable key is generated there.",
         )
     return seed
 
@@ -97,7 +97,7 @@ def load_identity(path: Path) -> bytes:
             raise usage_error(
                 f"there is no identity in {path.parent}.",
                 "Create one (p2pfleet init), import one (p2pfleet identity import FILE), or "
-                "choose another --data-dir.",
+                f"choose another {option('data_dir')}.",
             )
         return _load(path)
 
@@ -143,7 +143,8 @@ def _create(path: Path, seed: bytes) -> None:
         raise P2pfleetError(
             f"{path.parent} is on a file system without hard links, so the identity cannot be "
             "created safely there.",
-            "Choose another --data-dir, on a disk formatted for this system (ext4, xfs, btrfs).",
+            f"Choose another {option('data_dir')}, on a disk formatted for this system (ext4, xfs, "
+            "btrfs).",
         ) from error
     finally:
         fresh.unlink(missing_ok=True)
@@ -189,7 +190,7 @@ def _parse(path: Path, data: bytes) -> bytes:
         raise P2pfleetError(
             f"the identity file {path} has version {version[:20]!r}; this p2pfleet reads version"
             f" {_VERSION}.",
-            "Please upgrade p2pfleet, or choose another --data-dir.",
+            f"Please upgrade p2pfleet, or choose another {option('data_dir')}.",
             ExitCode.DAMAGED,
         )
     try:

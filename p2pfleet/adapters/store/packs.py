@@ -22,7 +22,7 @@ from p2pfleet.adapters.store.blob_files import BlobFiles, named_cid
 from p2pfleet.adapters.store.pack_index import BlobLocation, Member, PackIndex
 from p2pfleet.adapters.store.partial import FilePartial
 from p2pfleet.adapters.store.piece_file import size_in_pieces
-from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError
+from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError, option
 from p2pfleet.core.model.ids import (
     Cid,
     cid_from_sha256,
@@ -433,7 +433,7 @@ class FilePacks:
         return kind(
             f"only {free_bytes // _MEGABYTE} MB are free on the disk that holds {self._root}, and "
             f"{self._min_free_bytes // _MEGABYTE} MB must stay free.",
-            "Free some space there, or choose another --data-dir.",
+            f"Free some space there, or choose another {option('data_dir')}.",
         )
 
     def check_room(self) -> None:

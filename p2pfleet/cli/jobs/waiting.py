@@ -73,8 +73,9 @@ def outcome(job: Mapping[str, Any]) -> list[str]:
     if not job.get("counted", True):  # another publisher's job: this node saw only some votes
         lines = [f"{units} units ({job['state']})"]
     else:
-        counts = "".join(f", {job[key]} {key}" for key in ("certified", "failed") if job[key])
-        lines = [f"{job['settled']} of {units} units settled{counts} ({job['state']})"]
+        words = {"certified": "awaiting checks", "failed": "failed"}
+        counts = "".join(f", {job[key]} {word}" for key, word in words.items() if job[key])
+        lines = [f"{job['settled']} of {units} units done{counts} ({job['state']})"]
     lines += basis_lines(job)
     if job.get("reason"):
         lines.append(f"reason: {job['reason']}")

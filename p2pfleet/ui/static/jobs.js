@@ -12,7 +12,7 @@ export function jobState(job) {
   if (job.state === "active") {
     if (job.reason && !job.running) return ["paused", "Waiting"];
     if (job.done >= job.units) return ["busy", "Checking the results"];
-    return ["busy", job.left_s == null ? "Running" : `About ${duration(job.left_s)} left${job.certified ? ", plus audits" : ""}`];
+    return ["busy", job.left_s == null ? "Running" : `About ${duration(job.left_s)} left${job.certified ? ", plus checks" : ""}`];
   }
   if (job.state !== "completed") return ["idle", sentence(job.state).slice(0, -1)];
   return job.failed ? ["warning", `Done, ${count(job.failed, "unit")} failed`] : ["good", "Done"];

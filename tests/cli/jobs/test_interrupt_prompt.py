@@ -21,7 +21,7 @@ from p2pfleet.config.network_file import save_network
 from p2pfleet.core.errors import ExitCode
 from tests.cli.fake_node import DONE, JOB, NETWORK, FakeNode, job
 
-WAITING = "0 of 10 units settled"
+WAITING = "0 of 10 units done"
 TIMEOUT_S = 60.0
 
 # With a node of its own, which is a fake; or, as usual, through the one that runs.

@@ -148,7 +148,7 @@ def test_results_are_complete_when_the_last_retry_is(
     node.answers["results"] = lambda _: {"job": broken, "retry": {"job": retried}}
     shown = invoke("job", "results", JOB, "--output", "b")
     assert shown.exit_code == 0
-    assert "retried as cdcdcdcdcdcd: 2 of 2 units settled (completed)" in shown.stdout
+    assert "retried as cdcdcdcdcdcd: 2 of 2 units done (completed)" in shown.stdout
     retried["state"] = "active"
     again = invoke("job", "results", JOB, "--output", "c")
     assert again.exit_code == ExitCode.FAILED

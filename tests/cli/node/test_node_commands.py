@@ -171,7 +171,7 @@ def test_watching_ends_with_the_job(invoke: Invoke, node: FakeNode) -> None:
     result = invoke("job", "watch", JOB, "--json")
     assert result.exit_code == 0
     assert document(result) == DONE
-    assert "0 of 10 units settled" in result.stderr
+    assert "0 of 10 units done" in result.stderr
 
 
 def test_counts_that_this_node_cannot_know_are_not_shown_as_zero(
@@ -195,7 +195,7 @@ def test_watching_a_job_with_failed_units_says_which_and_why(
     )
     result = invoke("job", "watch", JOB)
     assert result.exit_code == ExitCode.FAILED
-    assert "9 of 10 units settled, 1 failed (completed)" in result.stdout
+    assert "9 of 10 units done, 1 failed (completed)" in result.stdout
     assert "unit 3 failed: memory" in result.stdout
 
 

@@ -69,7 +69,7 @@ def test_an_interrupted_search_leaves_no_process(tmp_path: Path) -> None:
         said, started = [], []
         for line in process.stderr:
             said.append(line)
-            if "units settled" in line:
+            if "units done" in line:
                 started = psutil.Process(process.pid).children(recursive=True)
                 os.killpg(process.pid, signal.SIGINT)
                 break

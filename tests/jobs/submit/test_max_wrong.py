@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from p2pfleet.api.terms import checked_terms
+from p2pfleet.api.errors import checked_terms
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.audit import AuditTally
