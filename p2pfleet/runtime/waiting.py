@@ -18,104 +18,78 @@ _WEIGHTS_ADVICE = (
     "'memory_mb = {memory_mb}' in node.toml, or use a smaller or quantised model."
 )
 
-# For each cause: the verb for one volunteer, the verb for several, the rest, and the remedy.
-_WORDS: dict[Cause, tuple[str, str, str, str]] = {
-    "working": ("takes", "take", "part", ""),
+_SINGULAR = {"s": "s", "has": "has", "is": "is"}
+_PLURAL = {"s": "", "has": "have", "is": "are"}
+# For each cause: what is said of its volunteers, and the remedy.
+_WORDS: dict[Cause, tuple[str, str]] = {
+    "working": ("take{s} part", ""),
     "memory": (
-        "allows",
-        "allow",
-        "at most {mib:,} MiB",
+        "allow{s} at most {mib:,} MiB",
         "The job asks for {memory_mb:,} MiB of memory for a unit. Use {use_memory}, with "
         "smaller units ({split}) if necessary, or ask the owners to raise memory_mb.",
     ),
     "cpu": (
-        "allows",
-        "allow",
-        "at most {seconds:,} s of processor time",
+        "allow{s} at most {seconds:,} s of processor time",
         "The job asks for {cpu_s:,g} s for a unit. Use {use_cpu}, with smaller units "
         "({split}) if necessary, or ask the owners to raise unit_cpu_s.",
     ),
     "output": (
-        "allows",
-        "allow",
-        "at most {mib:,} MiB of output",
+        "allow{s} at most {mib:,} MiB of output",
         "The job asks for {output_mb:,} MiB of output for a unit. Use {use_output}, with "
         "smaller units ({split}) if necessary.",
     ),
     "contrib_ops": (
-        "refuses",
-        "refuse",
-        "com.microsoft operators",
+        "refuse{s} com.microsoft operators",
         "Use an export of the model with standard operators only, or ask the owners to remove "
         "'contrib_ops = false' from node.toml.",
     ),
     "all_contrib_ops": (
-        "accepts",
-        "accept",
-        "only the reviewed com.microsoft operators",
+        "accept{s} only the reviewed com.microsoft operators",
         "Use an export of the model without the other operators, or ask the owners to set "
         "'contrib_ops = true' in node.toml.",
     ),
     "numeric_class": (
-        "has",
-        "have",
-        "another numeric class than this node",
+        "{has} another numeric class than this node",
         "The job's results depend on the processor, so this node can audit only volunteers of its "
         "own class. Publish from a machine like theirs, use a float32 model without {exact}, or "
         "submit the job with {no_audit}, which prints no error bound.",
     ),
     "version": (
-        "runs",
-        "run",
-        "a p2pfleet that is too old for this job",
+        "run{s} a p2pfleet that is too old for this job",
         "Ask the owners to upgrade. If the job needs volunteers of release 0.1.0, submit it again "
         "with {no_batch} while they are connected; its model must have only standard operators and "
         "at most 64 inputs and outputs.",
     ),
     "sandbox": (
-        "has",
-        "have",
-        "too weak a sandbox",
+        "{has} too weak a sandbox",
         "'p2pfleet doctor' on a volunteer says how to repair its sandbox; at grade C its owner can "
         "also add this node to trusted_publishers.",
     ),
     "runtime": (
-        "has",
-        "have",
-        "an older ONNX Runtime than the network requires",
+        "{has} an older ONNX Runtime than the network requires",
         "Ask the owners to upgrade p2pfleet.",
     ),
     "not_chosen": (
-        "is",
-        "are",
-        "not chosen for this private job",
+        "{is} not chosen for this private job",
         "Start the chosen volunteers, or name others with {volunteers}.",
     ),
     "distrusted": (
-        "is",
-        "are",
-        "excluded for wrong results",
+        "{is} excluded for wrong results",
         "'p2pfleet reputation' shows why volunteers are excluded.",
     ),
     "unavailable": (
-        "is",
-        "are",
-        "not available",
+        "{is} not available",
         "A volunteer is not available while it is paused, which is usual in the first minute after "
         "its start, or if it does not work for this publisher; 'p2pfleet status' on its machine "
         "says why.",
     ),
     "willing": (
-        "has",
-        "have",
-        "not joined yet",
+        "{has} not joined yet",
         "A volunteer that has not joined may still be downloading the model, lack disk space or "
         "skip the job's subject; 'p2pfleet work' on its machine says why.",
     ),
     "unknown": (
-        "reports",
-        "report",
-        "no limits",
+        "report{s} no limits",
         "Release 0.1.0 reports neither its limits nor a pause; 'p2pfleet status' on its machine "
         "says why it is idle.",
     ),
@@ -164,7 +138,7 @@ def waiting_view(
 
 def _described(group: Group, asked: Limits, published: bool, weights_bytes: int) -> tuple[str, str]:
     """Return a group's phrase and its remedy."""
-    one, several, rest, remedy = _WORDS[group.cause]
+    phrase, remedy = _WORDS[group.cause]
     count = len(group.peers)
     if group.cause == "willing" and not published:
         return f"{count} can take the job", ""
@@ -184,5 +158,5 @@ def _described(group: Group, asked: Limits, published: bool, weights_bytes: int)
         "no_batch": option("batch", 1),
         **{name: option(name) for name in ("split", "exact", "volunteers")},
     }
-    phrase = f"{count} {one if count == 1 else several} {rest}"
-    return phrase.format(**values), remedy.format(**values)
+    verbs = _SINGULAR if count == 1 else _PLURAL
+    return f"{count} {phrase.format(**values, **verbs)}", remedy.format(**values)

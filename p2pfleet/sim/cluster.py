@@ -48,7 +48,7 @@ class Cluster:
         self.network = Network(kernel, scenario.network)
         self.world = World(kernel, self.network, trace)
         self.world.sync_ms = scenario.disk.sync_ms
-        self.published: dict[JobId, Manifest] = {}
+        self.published = self.world.manifests
         self.machines = self.world.machines
         self._build()
 
@@ -140,7 +140,6 @@ class Cluster:
         self.world.batches.add(job, plan.options, plan.failing)
         self.world.divergent[job] = plan.divergent
         self.world.salts[job] = salt
-        self.world.manifests[job] = manifest
         if ringers is not None:
             machine.disk.ringers[job] = (ringers.secret, ringers.ringers)
             for ringer in ringers.ringers:

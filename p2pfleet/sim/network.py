@@ -28,23 +28,15 @@ LOOKUP_AGAIN_MS = 20_000
 
 
 class Station(Protocol):
-    """What the network needs to know of a machine."""
+    """What the network needs to know of a :class:`~p2pfleet.sim.machine.Machine`."""
 
     number: int
     peer: PeerId
 
     @property
-    def on(self) -> bool:
-        """Whether it runs."""
-        ...
-
-    def hear(self, event: ev.Event) -> None:
-        """Take in what came over the network."""
-        ...
-
-    def announced(self, source: PeerId, sealed: Sealed) -> bool:
-        """Take in a gossiped body; whether it is to be handed on."""
-        ...
+    def on(self) -> bool: ...
+    def hear(self, event: ev.Event) -> None: ...
+    def announced(self, source: PeerId, sealed: Sealed) -> bool: ...
 
 
 class Link:

@@ -8,7 +8,6 @@ import pytest
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core.state.job import intake
-from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.sim.machine import Behaviour
 from p2pfleet.sim.run import Outcome, simulate
 from p2pfleet.sim.story import Story
@@ -56,9 +55,9 @@ def test_a_frame_that_leaves_before_it_is_on_disk_is_seen(monkeypatch: pytest.Mo
 def test_a_count_that_is_no_sum_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
     honest = intake._revealed
 
-    def miscount(settlement: Settlement, *what: Any) -> None:
-        settlement.votes += 1
-        honest(settlement, *what)
+    def miscount(frame: Any, *what: Any) -> None:
+        frame.settlement.votes += 1
+        honest(frame, *what)
 
     monkeypatch.setattr(intake, "_revealed", miscount)
     assert "invariants" in found(simulate(world(), 1))

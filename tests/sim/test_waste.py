@@ -82,7 +82,7 @@ def test_small_jobs_begin_two_executions_a_unit_and_leave_no_volunteer_idle(begu
     assert len(begun) <= 2.05 * sum(sizes)
 
 
-def test_the_turns_of_a_slow_volunteer_are_stolen(begun):
+def test_the_units_assigned_to_a_slow_volunteer_are_stolen(begun):
     outcome = run(3, 60, [200, 300], LOOPBACK, slow=[{"name": "slow", "unit_ms": [3_000, 4_000]}])
     assert len(begun) <= 2.05 * 60
-    assert outcome.ended_ms - PUBLISHED_MS < 20_000, "its own 30 turns would take it 100 s"
+    assert outcome.ended_ms - PUBLISHED_MS < 20_000, "its own 30 units would take it 100 s"

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from operator import attrgetter
 
+import msgspec
+
 from p2pfleet.core.model.ids import FrameHash, Millis, PeerId
 from p2pfleet.core.rules import certificate as rule
 from p2pfleet.core.rules.admission import named_units
@@ -50,6 +52,17 @@ _ATTEMPT = attrgetter("attempt")
 _AT_ONCE = Millis(0)
 
 
+class _Intake(msgspec.Struct):
+    """What the entries of one frame share. ``changed`` says by unit whether to decide it again."""
+
+    settlement: Settlement
+    author: PeerId
+    now: Millis
+    corner: Corner | None
+    outcome: Outcome
+    changed: dict[int, bool]
+
+
 def apply(
     settlement: Settlement,
     frame: VerifiedFrame,
@@ -82,7 +95,7 @@ def apply(
     )
     if not overtaken:
         settlement.latest[author, shard] = place
-    changed: dict[int, bool] = {}
+    intake = _Intake(settlement, author, now, corner, outcome, {})
     settlement.heard[frame.hash] = Heard(author, place)
     grants = settlement.grants.get(author) or settlement.grants.setdefault(author, Grants())
     sharded = settlement.manifest.shards > 1
@@ -93,45 +106,45 @@ def apply(
         grants.widen()
     votes = len(settlement.answered.get(author, ()))
     if author in settlement.parked:
-        _unpark(settlement, author, outcome, now, changed, corner)
+        _unpark(intake)
     for index, entry in enumerate(frame.frame.entries):
         # Not by patterns, see rules.admission.
         if type(entry) is Claim:
             if not overtaken and not past:  # else its release may have arrived already
-                _claimed(settlement, author, entry.units, now, corner)
+                _claimed(intake, entry.units)
         elif type(entry) is Commit:
             if own:
-                _heard_first(settlement, author, place, entry)
+                _heard_first(intake, place, entry)
             known = settlement.commits[frame.hash, index] = Known(author, place, entry)
-            if not _committed(settlement, known, frame.hash, index, now, changed, corner, own):
-                _park(settlement, author, frame.hash, index, Parked(place, entry))
+            if not _committed(intake, known, frame.hash, index, own):
+                _park(intake, frame.hash, index, Parked(place, entry))
             if author in settlement.pending:
                 waiting = settlement.pending[author].pop((frame.hash, index), None)
                 if waiting is not None:
-                    _revealed(settlement, author, *waiting, outcome, now, changed)
+                    _revealed(intake, *waiting)
         elif type(entry) is Reveal:
-            _revealed(settlement, author, place, frame.hash, index, entry, outcome, now, changed)
+            _revealed(intake, place, frame.hash, index, entry)
         elif type(entry) is Release:
             for number in entry.units:
                 settlement.leases.abandon(author, number, now)
         elif type(entry) is Endorse:
             ref = VoteRef(frame.hash, index)
-            _endorsed(settlement, author, place, ref, entry, outcome, changed)
+            _endorsed(intake, place, ref, entry)
         elif type(entry) is Failure:
-            if not _failed(settlement, author, entry, now, changed, own):
-                _park(settlement, author, frame.hash, index, Parked(place, entry))
+            if not _failed(intake, entry, own):
+                _park(intake, frame.hash, index, Parked(place, entry))
         elif type(entry) is Draft:
             drafts.note(settlement, author, entry)
         elif type(entry) is Audit:
             unit = settlement.unit(entry.unit)
             if unit.audit is None:
                 unit.audit = (entry.digest, VoteRef(frame.hash, index))
-                changed[entry.unit] = True
+                intake.changed[entry.unit] = True
     if author in settlement.pending:
-        _no_commitment(settlement, frame.hash, author, outcome)
+        _no_commitment(intake, frame.hash)
     if len(settlement.answered.get(author, ())) > votes and counts(author):
         settlement.active_at = now
-    for number, voted in changed.items():
+    for number, voted in intake.changed.items():
         if decide and voted:
             decision.decide(settlement, number, now, counts, outcome)
         else:
@@ -154,35 +167,27 @@ def _granted(settlement: Settlement, author: PeerId, number: int, own: bool) -> 
     return False
 
 
-def _park(
-    settlement: Settlement, author: PeerId, frame: FrameHash, index: int, parked: Parked
-) -> None:
-    waiting = settlement.parked.setdefault(author, {})
+def _park(intake: _Intake, frame: FrameHash, index: int, parked: Parked) -> None:
+    waiting = intake.settlement.parked.setdefault(intake.author, {})
     if len(waiting) < PENDING_A_PEER:
         waiting[frame, index] = parked
 
 
-def _unpark(
-    settlement: Settlement,
-    author: PeerId,
-    outcome: Outcome,
-    now: Millis,
-    changed: dict[int, bool],
-    corner: Corner | None,
-) -> None:
+def _unpark(intake: _Intake) -> None:
     """Take in the author's parked entries whose claims have arrived."""
+    settlement, author = intake.settlement, intake.author
     waiting, grants = settlement.parked[author], settlement.grants[author]
     for key, parked in list(waiting.items()):
         entry = parked.entry
         if not any(map(grants.holds, named_units(entry))):
             continue
         if isinstance(entry, Failure):
-            whole = _failed(settlement, author, entry, now, changed, own=False)
+            whole = _failed(intake, entry, own=False)
         else:
             known = settlement.commits[key]
-            whole = _committed(settlement, known, *key, now, changed, corner, own=False)
+            whole = _committed(intake, known, *key, own=False)
             if parked.reveal is not None:
-                _revealed(settlement, author, *parked.reveal, outcome, now, changed)
+                _revealed(intake, *parked.reveal)
         if whole:
             del waiting[key]
     if not waiting:
@@ -199,13 +204,9 @@ def _full(settlement: Settlement, number: int, author: PeerId, now: Millis, corn
     return author not in others and corner(author, sorted(others))
 
 
-def _claimed(
-    settlement: Settlement,
-    author: PeerId,
-    units: tuple[int, ...],
-    now: Millis,
-    corner: Corner | None,
-) -> None:
+def _claimed(intake: _Intake, units: tuple[int, ...]) -> None:
+    settlement, author, now = intake.settlement, intake.author, intake.now
+    corner = intake.corner
     early = now < settlement.everybody_at
     allowed = []
     for number in units:
@@ -220,18 +221,11 @@ def _claimed(
         settlement.begun[number] = settlement.dirty[number] = True
 
 
-def _committed(
-    settlement: Settlement,
-    known: Known,
-    frame: FrameHash,
-    index: int,
-    now: Millis,
-    changed: dict[int, bool],
-    corner: Corner | None,
-    own: bool,
-) -> bool:
+def _committed(intake: _Intake, known: Known, frame: FrameHash, index: int, own: bool) -> bool:
     """Take in the commitments that have a claim; return whether all of them do."""
-    author, grants = known.author, settlement.grants[known.author]
+    settlement, author, now = intake.settlement, intake.author, intake.now
+    corner = intake.corner
+    grants = settlement.grants[author]
     # Only a claimed unit raises the allowance, not a further commitment to the same one.
     numbers = [item.unit for item in known.entry.items if own or grants.holds(item.unit)]
     grants.committed += len(numbers)
@@ -262,20 +256,19 @@ def _committed(
         unit.commits[author] = tuple(sorted((*mine, made), key=_ATTEMPT)) if mine else (made,)
         owed[number, item.attempt] = debt_at
         unit.revealing(author)
-        if failed or number not in changed:
-            changed[number] = failed  # a commitment alone decides nothing
+        if failed or number not in intake.changed:
+            intake.changed[number] = failed  # a commitment alone decides nothing
         if unit.state in ("open", "contested"):
             settlement.begun[number] = True
     return whole
 
 
-def _heard_first(
-    settlement: Settlement, author: PeerId, place: EntryPosition, entry: Commit
-) -> None:
+def _heard_first(intake: _Intake, place: EntryPosition, entry: Commit) -> None:
     """Replace an own commitment by an earlier one of the same attempt, which had been lost.
 
     Peers count the commitment that they heard first, so this node must do the same.
     """
+    settlement, author = intake.settlement, intake.author
     for item in entry.items:
         unit = settlement.unit(item.unit)
         mine = unit.commits.get(author, ())
@@ -296,16 +289,9 @@ def _heard_first(
 
 
 def _revealed(
-    settlement: Settlement,
-    author: PeerId,
-    place: EntryPosition,
-    frame: FrameHash,
-    index: int,
-    entry: Reveal,
-    outcome: Outcome,
-    now: Millis,
-    changed: dict[int, bool],
+    intake: _Intake, place: EntryPosition, frame: FrameHash, index: int, entry: Reveal
 ) -> None:
+    settlement, author, outcome = intake.settlement, intake.author, intake.outcome
     known = settlement.commits.get((entry.commit, entry.index))
     if known is None:
         named = settlement.heard.get(entry.commit)
@@ -329,7 +315,7 @@ def _revealed(
         unit = settlement.units.get(item.unit)
         if unit is None or author not in unit.commits:
             continue
-        changed[item.unit] = True
+        intake.changed[item.unit] = True
         committed: Committed | None = None
         for each in unit.commits.get(author, ()):
             if each.attempt == item.attempt:
@@ -368,60 +354,45 @@ def _revealed(
         settlement.answered.setdefault(author, {})[item.unit] = True
         unit.revealing(author)
         unit.failures.pop(author, None)
-        unit.latest_vote = now
+        unit.latest_vote = intake.now
         settlement.votes += 1
 
 
-def _no_commitment(
-    settlement: Settlement, frame: FrameHash, author: PeerId, outcome: Outcome
-) -> None:
+def _no_commitment(intake: _Intake, frame: FrameHash) -> None:
     """Report as faults the pending reveals that name a non-Commit entry of an arrived frame."""
-    waiting = settlement.pending[author]
+    author = intake.author
+    waiting = intake.settlement.pending[author]
     for key in [key for key in waiting if key[0] == frame]:
-        outcome.faults.append(PeerFault(author, waiting.pop(key)[0]))
+        intake.outcome.faults.append(PeerFault(author, waiting.pop(key)[0]))
     if not waiting:
-        del settlement.pending[author]
+        del intake.settlement.pending[author]
 
 
-def _endorsed(
-    settlement: Settlement,
-    author: PeerId,
-    place: EntryPosition,
-    ref: VoteRef,
-    entry: Endorse,
-    outcome: Outcome,
-    changed: dict[int, bool],
-) -> None:
-    unit = settlement.unit(entry.unit)
-    mine = unit.endorsed.setdefault(author, [])
+def _endorsed(intake: _Intake, place: EntryPosition, ref: VoteRef, entry: Endorse) -> None:
+    unit = intake.settlement.unit(entry.unit)
+    mine = unit.endorsed.setdefault(intake.author, [])
     earlier = next((each for each in mine if each.attempt == entry.attempt), None)
     if earlier is not None:
         same_incarnation = earlier.place.incarnation == place.incarnation
         if earlier.digest != entry.digest and same_incarnation:
-            outcome.faults.append(PeerFault(author, earlier.place))
+            intake.outcome.faults.append(PeerFault(intake.author, earlier.place))
     elif len(mine) < ATTEMPTS_A_PEER:
         mine.append(Endorsement(entry.attempt, entry.digest, entry.own, ref, place))
         mine.sort(key=lambda each: each.attempt)
-        changed[entry.unit] = True
+        intake.changed[entry.unit] = True
 
 
-def _failed(
-    settlement: Settlement,
-    author: PeerId,
-    entry: Failure,
-    now: Millis,
-    changed: dict[int, bool],
-    own: bool,
-) -> bool:
+def _failed(intake: _Intake, entry: Failure, own: bool) -> bool:
     """Take in a failure report; return whether it has a claim."""
+    settlement, author = intake.settlement, intake.author
     if not _granted(settlement, author, entry.unit, own):
         return False
     unit = settlement.unit(entry.unit)
     budget.executed(settlement, author, entry.unit)
     settlement.leases.release(author, entry.unit)
     fresh = author not in unit.commits and author not in unit.failures
-    if fresh and settlement.eligible_at(entry.unit, author, now) <= now:
+    if fresh and settlement.eligible_at(entry.unit, author, intake.now) <= intake.now:
         unit.failures[author] = entry.reason
         settlement.failed_by.setdefault(author, {})[entry.unit] = True
-        changed[entry.unit] = True
+        intake.changed[entry.unit] = True
     return True

@@ -12,14 +12,7 @@ from p2pfleet.core.rules.admission import named_units
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.codec import encode
-from p2pfleet.core.wire.messages import (
-    Claim,
-    Entry,
-    Frame,
-    Manifest,
-    OpenRingers,
-    Release,
-)
+from p2pfleet.core.wire.messages import Claim, Entry, Frame, Manifest, OpenRingers, Release
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 
 FLUSH_MS = 50

@@ -11,11 +11,7 @@ from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.state.job.outbox import by_shard
 from p2pfleet.core.state.job.shards import Shards
 from p2pfleet.core.state.voting.settlement import Settlement
-from p2pfleet.core.wire.messages import (
-    EXCLUDED_MAX,
-    Excluded,
-    Wanted,
-)
+from p2pfleet.core.wire.messages import EXCLUDED_MAX, Excluded, Wanted
 
 PARTICIPANTS_MAX = 256
 

@@ -45,10 +45,7 @@ from p2pfleet.core.state.node.handlers import (
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.job_registry import JobRegistry, worked_for
 from p2pfleet.core.state.node.repair import Repair
-from p2pfleet.core.state.node.rounds import (
-    counts,
-    custody_context,
-)
+from p2pfleet.core.state.node.rounds import counts, custody_context
 from p2pfleet.core.state.node.state import CUSTODY_BYTES, MODEL_BYTES, NodeState
 from p2pfleet.core.state.peers.membership import Membership
 from p2pfleet.core.state.peers.reputation import ReputationTable
@@ -109,9 +106,7 @@ class Node(NodeState):
         else:
             effects = [Report(*verdict)]
         if self.restored:
-            if (
-                self.pace.free_at() <= now
-            ):  # then flush all jobs, or the first would starve the others
+            if self.pace.free_at() <= now:  # flush all jobs, or the first would starve the others
                 for job in self.book.open.values():
                     if (at := job.outbox.flush_at) is not None and at <= now:
                         effects.extend(job.flush(self.me, self.incarnation))
@@ -257,10 +252,8 @@ class Node(NodeState):
             if job.joined and job.frame_sync.due_at is not None and job.frame_sync.due_at <= now:
                 wants: tuple[int, ...] = ()
                 if job.publisher is not None:
-                    counting = counts(job, self.standing)
-                    wants = job.publisher.wants(
-                        job.settlement, job.frame_sync.cursor, now, counting
-                    )
+                    counting, cursor = counts(job, self.standing), job.frame_sync.cursor
+                    wants = job.publisher.wants(job.settlement, cursor, now, counting)
                 effects.extend(job.participants.want(job.settlement, wants, here))
                 effects.extend(job.frame_sync.periodic(job, here, now))
             if job.aggregator.calls(now) != job.aggregator.calling:

@@ -11,13 +11,14 @@ from collections.abc import Collection
 
 import msgspec
 
+from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Report, Send
 from p2pfleet.core.errors import Reject
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.state.job.frames import DELIVERY_FRAMES_MAX, REPLY_FRAMES_MAX
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.job_registry import JOBS_MAX, JobRegistry
-from p2pfleet.core.wire.messages import AuthorPosition, Deliver, Follow, JobsSummary
+from p2pfleet.core.wire.messages import Deliver, Follow, JobsSummary
 
 ANSWER_EVERY_MS = 500
 ENDED_TOLD = 64
@@ -54,23 +55,19 @@ class Repair(msgspec.Struct):
         )
 
     def answer_jobs(
-        self,
-        book: JobRegistry,
-        peer: PeerId,
-        theirs_open: tuple[JobId, ...],
-        theirs_closed: tuple[JobId, ...],
-        now: Millis,
+        self, book: JobRegistry, theirs: ev.JobsSummaryReceived, now: Millis
     ) -> list[Effect]:
         """Send the manifests that a peer lacks, and the closures of jobs that it thinks open."""
+        peer = theirs.peer
         if not self._due(peer, _JOBS, now):
             return []
-        known = {*theirs_open, *theirs_closed}
+        known = {*theirs.open, *theirs.closed}
         effects: list[Effect] = [
             Send((peer,), Deliver(job.sealed.sealed))
             for job_id, job in sorted(book.open.items())
             if job_id not in known
         ]
-        for job_id in sorted(set(theirs_open)):
+        for job_id in sorted(set(theirs.open)):
             ended = book.ended.get(job_id)
             if ended is not None and ended.closure is not None:
                 effects.append(Send((peer,), Deliver(ended.closure)))
@@ -87,24 +84,14 @@ class Repair(msgspec.Struct):
         return [*log.missing(peer, request.positions, without=others)]
 
     def answer_frames(
-        self,
-        book: JobRegistry,
-        peer: PeerId,
-        job_id: JobId,
-        positions: tuple[AuthorPosition, ...],
-        snapshot: int,
-        now: Millis,
-        shard: int = 0,
-        serving: bool = True,
-        only: PeerId | None = None,
-        without: Collection[PeerId] = (),
+        self, book: JobRegistry, theirs: ev.FramesSummaryReceived, now: Millis
     ) -> list[Effect]:
         """Answer a peer's summary of a shard.
 
-        Send the frames that it lacks (of ``only`` one author, or ``without`` some), a newer trust
-        snapshot, and this node's summary if the peer is new in the shard. For an ended job send the
-        closure, and for an unknown one the list of known jobs.
+        Send the requested frames, a newer trust snapshot, and this node's summary if the peer is
+        new in the shard. For an ended job send the closure, and for an unknown one the known jobs.
         """
+        peer, job_id, shard, serving = theirs.peer, theirs.job, theirs.shard, theirs.serving
         job = book.open.get(job_id)
         if job is not None and shard >= job.manifest.shards:
             return [Report(peer, Reject("the summary names a shard that the job does not have"))]
@@ -120,13 +107,14 @@ class Repair(msgspec.Struct):
             )
             if news and job.joined and (job.takes(shard) or shard in job.logs):
                 effects.extend(job.frame_sync.tell(job, peer, shard, now, whole=False))
-            if job.snapshot is not None and job.snapshot.snapshot.number > snapshot:
+            if job.snapshot is not None and job.snapshot.snapshot.number > theirs.snapshot:
                 effects.append(Send((peer,), Deliver(job.snapshot.sealed)))
             if shard not in job.logs or not serving:  # a peer that has left wants no frames
                 return effects
             delivery = peer == job.manifest.publisher and job.shards.overdue_ms
             most = DELIVERY_FRAMES_MAX if delivery else REPLY_FRAMES_MAX
-            return [*effects, *job.logs[shard].missing(peer, positions, only, without, most)]
+            only, without = None if theirs.whole else job.shards.me, frozenset(theirs.direct)
+            return [*effects, *job.logs[shard].missing(peer, theirs.positions, only, without, most)]
         ended = book.ended.get(job_id)
         if ended is not None and ended.closure is not None:
             return [Send((peer,), Deliver(ended.closure))]

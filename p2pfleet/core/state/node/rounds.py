@@ -13,7 +13,7 @@ import msgspec
 
 from p2pfleet.core.effects import Effect, SaveReputationUpdates, SaveUnits
 from p2pfleet.core.model.ids import Millis, PeerId
-from p2pfleet.core.model.permission import FREE, Permission
+from p2pfleet.core.model.permission import Permission
 from p2pfleet.core.rules.effort import until
 from p2pfleet.core.rules.reputation import PROVED
 from p2pfleet.core.state.job.job import Job
@@ -48,12 +48,12 @@ class RoundContext(msgspec.Struct):
     sources: Callable[[], tuple[PeerId, ...]]
     volunteers: Callable[[], int]
     paused: bool
-    permission: Permission = FREE
-    willing: tuple[PeerId, ...] = ()
-    room: Callable[[int], bool] = lambda length: True
-    cpu_share: Callable[[Millis], float] = lambda now: 1.0
-    deadline_at: Millis | None = None
-    current: Callable[[PeerId], bool] = lambda peer: False
+    permission: Permission
+    willing: tuple[PeerId, ...]
+    room: Callable[[int], bool]
+    cpu_share: Callable[[Millis], float]
+    deadline_at: Millis | None
+    current: Callable[[PeerId], bool]
 
 
 def counts(job: Job, standing: ReputationTable) -> Callable[[PeerId], bool]:

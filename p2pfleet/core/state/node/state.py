@@ -15,7 +15,7 @@ from p2pfleet.core.state.node.directory import Directory
 from p2pfleet.core.state.node.job_registry import JobRegistry
 from p2pfleet.core.state.node.open_queue import OpenQueue
 from p2pfleet.core.state.node.repair import Repair
-from p2pfleet.core.state.node.rounds import RoundContext, last_lot
+from p2pfleet.core.state.node.rounds import RoundContext, counts, last_lot, rows
 from p2pfleet.core.state.peers.clock_skew import ClockSkew
 from p2pfleet.core.state.peers.membership import Membership
 from p2pfleet.core.state.peers.publisher_liveness import SIGN_MS
@@ -23,6 +23,7 @@ from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.state.peers.roster import Roster
 from p2pfleet.core.state.publisher.credit import CreditAccounts
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
+from p2pfleet.core.state.voting import decision
 from p2pfleet.core.wire.messages import Message, PeerRecord, Proof
 from p2pfleet.core.wire.verified import VerifiedSnapshot
 
@@ -162,6 +163,14 @@ class NodeState(msgspec.Struct):
             )
         )
 
+    def jobs_of(self, publisher: PeerId) -> list[Job]:
+        """Return the open jobs of a publisher."""
+        return [job for job in self.jobs.values() if job.manifest.publisher == publisher]
+
+    def decide_again(self, job: Job, numbers: list[int], now: Millis) -> list[Effect]:
+        """Decide units again, because some of their votes no longer count."""
+        return rows(job, decision.again(job.settlement, numbers, now, counts(job, self.standing)))
+
     def broadcast(self, message: Message, *excepted: PeerId) -> list[Effect]:
         """Send a message to the connected peers."""
         peers = tuple(peer for peer in self.membership.present() if peer not in excepted)
@@ -257,8 +266,7 @@ class NodeState(msgspec.Struct):
         A stranger may hold as much as it leaves free. If the owner named publishers, a quarter of
         the quota is reserved for them; each may hold up to half of the quota.
         """
-        jobs = [job for job in self.jobs.values() if job.manifest.publisher == publisher]
-        theirs = length + sum(job.custody.copies.used for job in jobs)
+        theirs = length + sum(job.custody.copies.used for job in self.jobs_of(publisher))
         free = self.custody_bytes - self.kept_bytes - length
         if self.consent.names(publisher):
             return free >= 0 and theirs <= self.custody_bytes // 2

@@ -14,11 +14,7 @@ import msgspec
 from p2pfleet.core.effects import Challenge, Effect
 from p2pfleet.core.model.ids import Digest, Millis, PeerId, cid_sha256
 from p2pfleet.core.state.replication.copies import LocalCopies
-from p2pfleet.core.state.replication.replicas import (
-    ABSENT_MAX,
-    CustodyContext,
-    ReplicaTable,
-)
+from p2pfleet.core.state.replication.replicas import ABSENT_MAX, CustodyContext, ReplicaTable
 
 CHALLENGE_MS = 60_000
 FIRST_CHALLENGE_MS = 5_000

@@ -14,10 +14,7 @@ import msgspec
 from p2pfleet.core.model.ids import Digest, Millis, PeerId
 from p2pfleet.core.rules.custody import COPIES, meant, place, wait_ms
 from p2pfleet.core.state.replication.copies import LocalCopies
-from p2pfleet.core.state.replication.replicas import (
-    CustodyContext,
-    ReplicaTable,
-)
+from p2pfleet.core.state.replication.replicas import CustodyContext, ReplicaTable
 from p2pfleet.core.state.voting.settlement import Settlement
 
 SHORT_MS = 4_000

@@ -10,11 +10,7 @@ from p2pfleet.core.effects import Effect, Withdraw
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.state.volunteer.answers import Counts
 from p2pfleet.core.state.voting.settlement import Settlement
-from p2pfleet.core.wire.messages import (
-    Claim,
-    Entry,
-    Release,
-)
+from p2pfleet.core.wire.messages import Claim, Entry, Release
 
 YOUNG_CLAIM_MS = 1_000
 SLOW_UNIT_MS = 2_000

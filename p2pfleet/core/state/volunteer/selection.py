@@ -15,10 +15,7 @@ from p2pfleet.core.state.volunteer.answers import Counts
 from p2pfleet.core.state.volunteer.assignments import Assignments, ExpectedWorkers, Picks
 from p2pfleet.core.state.voting import budget
 from p2pfleet.core.state.voting.settlement import Settlement
-from p2pfleet.core.wire.messages import (
-    AuthorPosition,
-    Manifest,
-)
+from p2pfleet.core.wire.messages import AuthorPosition, Manifest
 
 SCAN_UNITS = 4_096
 SCAN_OTHERS = 256

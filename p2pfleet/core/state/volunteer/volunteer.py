@@ -11,11 +11,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from p2pfleet.core.effects import (
-    Effect,
-    Execute,
-    OpenJob,
-)
+from p2pfleet.core.effects import Effect, Execute, OpenJob
 from p2pfleet.core.model.ids import Digest, FrameHash, Millis, PeerId
 from p2pfleet.core.rules import claims as rule
 from p2pfleet.core.rules.backoff import backoff
@@ -27,13 +23,7 @@ from p2pfleet.core.state.volunteer.selection import ClaimContext, UnitSelector
 from p2pfleet.core.state.voting import budget
 from p2pfleet.core.state.voting.leases import GIVE_UP_TRIES
 from p2pfleet.core.state.voting.settlement import Settlement
-from p2pfleet.core.wire.messages import (
-    Claim,
-    Commit,
-    Entry,
-    Failure,
-    Reveal,
-)
+from p2pfleet.core.wire.messages import Claim, Commit, Entry, Failure, Reveal
 
 OPEN_RETRY_MS = 2_000
 OPEN_RETRY_MAX_MS = 60_000

@@ -36,8 +36,8 @@ def on_opened(node: NodeState, event: ev.JobOpened, now: Millis) -> list[Effect]
     effects.extend(job.frame_sync.introduce(job, node.membership.present(), now))
     effects.extend(advance(node, job, now))
     node.openings.forgive(job.manifest.publisher)
-    for other in list(node.jobs.values()):  # they may have waited for this one
-        if other.manifest.publisher == job.manifest.publisher and other.waits_to_open:
+    for other in node.jobs_of(job.manifest.publisher):  # they may have waited for this one
+        if other.waits_to_open:
             effects.extend(advance(node, other, now))
     return effects
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from p2pfleet.core import events as ev
-from p2pfleet.core.effects import Effect, Send
+from p2pfleet.core.effects import Effect
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.state.node.state import NodeState
 
@@ -16,19 +14,13 @@ def on_jobs_record(node: NodeState, event: ev.JobsRecordReceived, now: Millis) -
     if not node.restored:
         node.directory.restored(event.record)
         return []
-    here = node.membership.present()
+    here, open_here = node.membership.present(), bool(node.jobs_of(publisher))
     effects = node.directory.received(
-        event.source,
-        event.record,
-        node.membership.terms,
-        here,
-        _open_of(node, publisher),
-        now,
-        node.wall_ms(now),
+        event.source, event.record, node.membership.terms, here, open_here, now, node.wall_ms(now)
     )
     unknown = [job for job in node.directory.named if not node.book.knows(job)]
-    if publisher == node.me and unknown and here:
-        effects.append(Send(here, node.repair.known_jobs(node.book)))
+    if publisher == node.me and unknown:
+        effects += node.broadcast(node.repair.known_jobs(node.book))
     return effects
 
 
@@ -37,21 +29,15 @@ def on_jobs_wanted(node: NodeState, event: ev.JobsWanted, now: Millis) -> list[E
     return node.broadcast(node.repair.known_jobs(node.book))
 
 
-def _open_of(node: NodeState, publisher: PeerId) -> bool:
-    return any(job.manifest.publisher == publisher for job in node.jobs.values())
-
-
-def _keeps_for(node: NodeState, publisher: PeerId) -> bool:
-    theirs = (job for job in node.jobs.values() if job.manifest.publisher == publisher)
-    return any(job.custody.copies.mine for job in theirs)
-
-
 def due(node: NodeState, now: Millis) -> list[Effect]:
     """Sign the own jobs record and republish records, where that is due."""
     own = [(job.id, job.manifest) for job in node.jobs.values() if job.own]
     wall_ms, terms = node.wall_ms(now), node.membership.terms
     effects = node.directory.sign(terms, own, node.book.tombstones, now, wall_ms)
-    keeps_for = partial(_keeps_for, node)
+
+    def keeps_for(publisher: PeerId) -> bool:
+        return any(job.custody.copies.mine for job in node.jobs_of(publisher))
+
     open_of = {job.manifest.publisher for job in node.jobs.values()}.__contains__
     agreed_ms = node.agreed_ms(now)
     return effects + node.directory.due(node.membership.here, keeps_for, open_of, now, agreed_ms)

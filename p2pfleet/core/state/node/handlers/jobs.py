@@ -86,10 +86,9 @@ def on_manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> lis
     if recalled:
         return [*room, *_recall(node, source, sealed, now)]
     job = new_job(node, sealed, own, now)
-    if own:
-        node.directory.changed(now)
     effects: list[Effect] = [*room, SaveJob(job.id, sealed.sealed, own)]
     if own:
+        node.directory.changed(now)
         effects.append(Gossip(sealed.sealed))
         snapshot = node.snapshots.get(sealed.manifest.trust.model_class)
         if snapshot is not None and snapshot.hash == sealed.manifest.trust.snapshot:
@@ -126,11 +125,7 @@ def on_refused(node: NodeState, event: ev.PeerRefused, now: Millis) -> list[Effe
     while len(node.refused) >= REFUSED_MAX:
         del node.refused[next(iter(node.refused))]
     node.refused[peer] = Millis(now + for_ms)
-    theirs = [job for job in node.jobs.values() if job.manifest.publisher == peer]
-    effects: list[Effect] = []
-    for job in theirs:
-        effects.extend(end(node, job, "refused", None, now))
-    return effects
+    return [effect for job in node.jobs_of(peer) for effect in end(node, job, "refused", None, now)]
 
 
 def on_wanted(node: NodeState, event: ev.WantedReceived, now: Millis) -> list[Effect]:
@@ -142,9 +137,7 @@ def on_wanted(node: NodeState, event: ev.WantedReceived, now: Millis) -> list[Ef
     wanted = shards.recalled(job, event.units, now)
     reopened = rows(job, job.settlement.ask(wanted))
     if job.settlement.excluded:  # their votes may be all that certifies a unit here
-        reopened += rows(
-            job, decision.again(job.settlement, wanted, now, counts(job, node.standing))
-        )
+        reopened += node.decide_again(job, wanted, now)
     job.volunteer.wanted(job.settlement, wanted)
     return [*reopened, *advance(node, job, now)]
 

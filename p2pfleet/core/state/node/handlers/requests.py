@@ -13,7 +13,7 @@ from p2pfleet.core.wire.messages import AuthorPosition, Offer, OfferWanted, Sync
 def on_jobs_summary(node: NodeState, event: ev.JobsSummaryReceived, now: Millis) -> list[Effect]:
     if not node.membership.here(event.peer):
         return []
-    return node.repair.answer_jobs(node.book, event.peer, event.open, event.closed, now)
+    return node.repair.answer_jobs(node.book, event, now)
 
 
 def on_frames_summary(
@@ -21,18 +21,7 @@ def on_frames_summary(
 ) -> list[Effect]:
     if not node.membership.here(event.peer):
         return []
-    return node.repair.answer_frames(
-        node.book,
-        event.peer,
-        event.job,
-        event.positions,
-        event.snapshot,
-        now,
-        event.shard,
-        event.serving,
-        None if event.whole else node.me,
-        frozenset(event.direct),
-    )
+    return node.repair.answer_frames(node.book, event, now)
 
 
 def on_sync(node: NodeState, event: ev.SyncRequested, now: Millis) -> list[Effect]:

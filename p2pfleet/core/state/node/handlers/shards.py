@@ -5,11 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from p2pfleet.core import events as ev
-from p2pfleet.core.effects import (
-    Effect,
-    PeerTarget,
-    Send,
-)
+from p2pfleet.core.effects import Effect, PeerTarget, Send
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules.shards import MATES_MAX, meeting_key
 from p2pfleet.core.state.job.job import Job

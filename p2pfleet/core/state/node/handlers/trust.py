@@ -101,8 +101,7 @@ def on_proof(node: NodeState, event: ev.ProofReceived, now: Millis) -> list[Effe
     effects += node.broadcast(Proof(first.sealed, second.sealed), event.source, author)
     for job in list(node.jobs.values()):
         numbers = sorted(job.settlement.answered.get(author, {}))
-        outcome = decision.again(job.settlement, numbers, now, counts(job, node.standing))
-        effects.extend(rows(job, outcome))
+        effects.extend(node.decide_again(job, numbers, now))
         effects.extend(advance(node, job, now))
     return effects
 

@@ -8,11 +8,11 @@ from p2pfleet.core.model.ids import Digest, Millis
 from p2pfleet.core.model.job import PLAIN
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.handlers.advance import advance
-from p2pfleet.core.state.node.rounds import counts, rows
+from p2pfleet.core.state.node.rounds import counts
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.publisher import verdicts
 from p2pfleet.core.state.publisher.executions import UNAVAILABLE, Fault
-from p2pfleet.core.state.voting import decision, drafts
+from p2pfleet.core.state.voting import drafts
 
 
 def on_news(node: NodeState, event: ev.EventBatch | ev.UnitNews, now: Millis) -> list[Effect]:
@@ -96,10 +96,8 @@ def _checked(node: NodeState, job: Job, event: ev.CommitmentsChecked, now: Milli
         job.settlement.touched[key[0]] = True
         if job.volunteer is not None:
             job.volunteer.answers.opened[key] = True
-    if not event.bad:
-        return []
     bad = sorted({number for number, _, _ in event.bad})
-    return rows(job, decision.again(job.settlement, bad, now, counts(job, node.standing)))
+    return node.decide_again(job, bad, now) if bad else []
 
 
 def on_compared(node: NodeState, event: ev.Compared, now: Millis) -> list[Effect]:
