@@ -1,4 +1,4 @@
-"""Each adversary does what its docstring says, and what the protocol has against it takes effect."""
+"""Each adversary does what its docstring says, and the protocol's defence against it works."""
 
 from __future__ import annotations
 

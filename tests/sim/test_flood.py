@@ -8,12 +8,13 @@ from p2pfleet.core.state.node.node import Node
 from p2pfleet.resources import resource_path
 from p2pfleet.sim.run import simulate
 from p2pfleet.sim.scenario import load_scenario
+from tests.sim.worlds import shipped
 
 
 def test_a_flood_keeps_a_publisher_out_unless_its_connection_counts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     flood = load_scenario(resource_path("testnet", "scenarios", "job-flood.toml"))
-    assert simulate(flood, 1).settled == 4
+    assert shipped("job-flood", 1).settled == 4
     monkeypatch.setattr(Node, "prefers", lambda *_: False)
     assert simulate(flood, 1).settled == 0

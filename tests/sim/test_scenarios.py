@@ -17,6 +17,7 @@ from p2pfleet.resources import resource_path
 from p2pfleet.sim.rates import wrong_rate
 from p2pfleet.sim.run import simulate
 from p2pfleet.sim.scenario import is_simulation, load_scenario
+from tests.sim.worlds import shipped
 
 PATHS = sorted(resource_path("testnet", "scenarios").glob("*.toml"))
 SIMULATIONS = {path.stem: path for path in PATHS if is_simulation(path)}
@@ -31,7 +32,7 @@ RUNS = sorted({(name, 1) for name in SIMULATIONS} | set(FAILED_ONCE))
 @pytest.mark.parametrize(("name", "seed"), RUNS)
 def test_what_a_scenario_says_must_hold_does(name: str, seed: int) -> None:
     scenario = load_scenario(SIMULATIONS[name])
-    outcome = simulate(scenario, seed)
+    outcome = shipped(name, seed)
     assert outcome.violations == ()
     rate = wrong_rate(scenario, [outcome])
     assert rate is None or rate.held is not False
@@ -70,7 +71,7 @@ def test_the_order_of_pythons_sets_changes_no_bit_of_a_trace(tmp_path: Path) -> 
     files = []
     for hash_seed in ("1", "2"):
         file = tmp_path / hash_seed
-        for name in ("honest", "liars"):
+        for name in ("everyone", "liars"):
             subprocess.run(
                 [
                     sys.executable,
@@ -94,9 +95,9 @@ def test_the_order_of_pythons_sets_changes_no_bit_of_a_trace(tmp_path: Path) -> 
 
 
 def test_another_seed_gives_another_trace() -> None:
-    scenario = load_scenario(resource_path("testnet", "scenarios", "honest.toml"))
-    first, again, other = (simulate(scenario, seed).trace for seed in (0, 0, 1))
-    assert first == again != other
+    scenario = load_scenario(SIMULATIONS["everyone"])
+    again, other = (simulate(scenario, seed).trace for seed in (1, 0))
+    assert shipped("everyone", 1).trace == again != other
 
 
 def test_units_of_volunteers_that_vanish_wait_for_no_lease() -> None:
@@ -104,7 +105,7 @@ def test_units_of_volunteers_that_vanish_wait_for_no_lease() -> None:
     (job,) = scenario.jobs
     (fault,) = scenario.faults
     for seed in (0, 1):
-        outcome = simulate(scenario, seed)
+        outcome = shipped("vanish", seed)
         assert outcome.violations == ()
         assert outcome.crashes >= 3
         assert outcome.ended_ms < 90_000 < min(job.lease_ms, fault.from_ms + fault.for_ms[0])

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
 
-from p2pfleet.sim.scenario import Scenario, parse_scenario
+from p2pfleet.resources import resource_path
+from p2pfleet.sim.run import Outcome, simulate
+from p2pfleet.sim.scenario import Scenario, load_scenario, parse_scenario
 
 
 def table(**changes: Any) -> dict[str, Any]:
@@ -26,3 +29,9 @@ def world(**changes: Any) -> Scenario:
 def with_adversary(kind: str, count: int = 1, **more: Any) -> list[dict[str, Any]]:
     """The machines of :func:`table` and some adversaries."""
     return [*table()["machines"], {"name": "x", "count": count, "adversary": kind, **more}]
+
+
+@cache
+def shipped(name: str, seed: int) -> Outcome:
+    """Run a shipped scenario once for all tests. Never call it while the code is patched."""
+    return simulate(load_scenario(resource_path("testnet", "scenarios", f"{name}.toml")), seed)

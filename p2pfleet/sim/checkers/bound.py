@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import msgspec
 
 from p2pfleet.core import effects as ef
@@ -14,9 +12,8 @@ from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.sim.checkers.checker import Checker
-
-if TYPE_CHECKING:
-    from p2pfleet.sim.machine import Machine
+from p2pfleet.sim.cluster import Cluster
+from p2pfleet.sim.machine import Machine
 
 IMPOSSIBLE = 1e-6
 """A bound may miss in one job of twenty, but not by so much that luck explains it this rarely."""
@@ -45,8 +42,8 @@ class Bound(Checker):
 
     name = "bound"
 
-    def __init__(self, *what: object) -> None:
-        super().__init__(*what)  # type: ignore[arg-type]
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
         self.printed: list[PrintedBound] = []
         self.hit: dict[JobId, int] = {}
 

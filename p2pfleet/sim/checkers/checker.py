@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core.events import Event
 from p2pfleet.core.model.ids import JobId
-
-if TYPE_CHECKING:
-    from p2pfleet.sim.cluster import Cluster
-    from p2pfleet.sim.machine import Machine
+from p2pfleet.sim.cluster import Cluster
+from p2pfleet.sim.machine import Machine
 
 VIOLATIONS_MAX = 20
 

@@ -7,7 +7,6 @@ when it is credited, independently of the publisher's credit accounts.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core.model.ids import FrameHash, JobId, PeerId
@@ -18,11 +17,10 @@ from p2pfleet.core.wire.messages import Certificate, Receipt, Sealed
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedReceipt
 from p2pfleet.sim.checkers.checker import Checker
+from p2pfleet.sim.cluster import Cluster
+from p2pfleet.sim.disk import StoredJob
+from p2pfleet.sim.machine import Machine
 from p2pfleet.sim.signatures import opened
-
-if TYPE_CHECKING:
-    from p2pfleet.sim.disk import StoredJob
-    from p2pfleet.sim.machine import Machine
 
 NAMED_MAX = 3
 
@@ -31,15 +29,14 @@ class Credit(Checker):
     """Watches what honest machines write down; ``moves`` are those of each publisher's jobs."""
 
     name = "credit"
+    looks_at = (ef.SaveFrame, ef.SaveReputationUpdates, ef.SaveEarnings, ef.SaveReceipt)
 
-    def __init__(self, *what: object) -> None:
-        super().__init__(*what)  # type: ignore[arg-type]
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
         self.moves: dict[JobId, dict[int, dict[PeerId, str]]] = {}
         self.uncommitted: dict[tuple[JobId, int, PeerId], bool] = {}
         self.authors: dict[JobId, dict[FrameHash, PeerId]] = {}
         self.numbers: dict[tuple[PeerId, JobId, PeerId], int] = {}
-
-    looks_at = (ef.SaveFrame, ef.SaveReputationUpdates, ef.SaveEarnings, ef.SaveReceipt)
 
     def synced(self, machine: Machine, write: ef.Write) -> None:
         if not machine.honest:

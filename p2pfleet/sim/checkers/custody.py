@@ -8,7 +8,6 @@ about the same time.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core.errors import Malformed
@@ -17,10 +16,9 @@ from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.sim.checkers.checker import Checker
+from p2pfleet.sim.cluster import Cluster
 from p2pfleet.sim.compute import packs_of
-
-if TYPE_CHECKING:
-    from p2pfleet.sim.machine import Machine
+from p2pfleet.sim.machine import Machine
 
 DEATHS = 2
 REPLICATED_MS = 90_000
@@ -31,13 +29,12 @@ class Custody(Checker):
     """Looks at every death; ``since`` is when each blob was first there to be kept."""
 
     name = "custody"
+    looks_at = (ef.SaveJob, ef.SaveUnits)
 
-    def __init__(self, *what: object) -> None:
-        super().__init__(*what)  # type: ignore[arg-type]
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
         self.since: dict[tuple[JobId, Digest], int] = {}
         self.deaths: list[tuple[int, Machine]] = []
-
-    looks_at = (ef.SaveJob, ef.SaveUnits)
 
     def synced(self, machine: Machine, write: ef.Write) -> None:
         now = self.cluster.kernel.now

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from p2pfleet.core import effects as ef
 from p2pfleet.core.state.voting.units import PRUNED
 from p2pfleet.core.wire.messages import Deliver
 from p2pfleet.core.wire.verified import VerifiedFrame
 from p2pfleet.sim.checkers.checker import Checker
+from p2pfleet.sim.cluster import Cluster
+from p2pfleet.sim.machine import Machine
 from p2pfleet.sim.signatures import unseal
-
-if TYPE_CHECKING:
-    from p2pfleet.sim.machine import Machine
 
 
 class Durability(Checker):
@@ -21,8 +18,8 @@ class Durability(Checker):
     name = "durability"
     looks_at = (ef.SaveJobsRecord,)
 
-    def __init__(self, *what: object) -> None:
-        super().__init__(*what)  # type: ignore[arg-type]
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
         self._records: dict[tuple[int, bytes], bool] = {}
 
     def synced(self, machine: Machine, write: ef.Write) -> None:

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from p2pfleet.core import effects as ef
 from p2pfleet.core.model.ids import FrameHash, JobId, PeerId
 from p2pfleet.core.rules.evidence import fault
 from p2pfleet.core.wire.verified import VerifiedFrame
 from p2pfleet.sim.checkers.checker import Checker
+from p2pfleet.sim.cluster import Cluster
+from p2pfleet.sim.machine import Machine
 from p2pfleet.sim.signatures import opened
-
-if TYPE_CHECKING:
-    from p2pfleet.sim.machine import Machine
 
 STORIES_UNSEEN_MAX = 8
 """A receiver hands on one vote in a few, chosen by a secret, and the network loses some: who lies
@@ -26,13 +23,12 @@ class Evidence(Checker):
     """Compares the frames of one number that honest machines have written down."""
 
     name = "evidence"
+    looks_at = (ef.SaveFrame,)
 
-    def __init__(self, *what: object) -> None:
-        super().__init__(*what)  # type: ignore[arg-type]
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
         self.frames: dict[Number, dict[FrameHash, VerifiedFrame]] = {}
         self.stories: dict[PeerId, list[int]] = {}
-
-    looks_at = (ef.SaveFrame,)
 
     def synced(self, machine: Machine, write: ef.Write) -> None:
         if not machine.honest:

@@ -7,7 +7,6 @@ job, so it runs on every 128th step of a machine and at the end.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
@@ -19,9 +18,8 @@ from p2pfleet.core.state.publisher.publisher import FETCHES_MAX
 from p2pfleet.core.state.voting.settlement import DECIDED
 from p2pfleet.core.state.voting.units import PRUNED, Unit
 from p2pfleet.sim.checkers.checker import Checker
-
-if TYPE_CHECKING:
-    from p2pfleet.sim.machine import Machine
+from p2pfleet.sim.cluster import Cluster
+from p2pfleet.sim.machine import Machine
 
 RECOUNT_STEPS = 128
 STATES = ("open", "certified", "contested", "settled", "failed")
@@ -32,8 +30,8 @@ class Invariants(Checker):
 
     name = "invariants"
 
-    def __init__(self, *what: object) -> None:
-        super().__init__(*what)  # type: ignore[arg-type]
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
         self._steps: dict[int, int] = {}
 
     def stepped(self, machine: Machine, event: ev.Event, effects: Sequence[ef.Effect]) -> None:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from p2pfleet.core import effects as ef
 from p2pfleet.core.errors import Malformed
-from p2pfleet.core.model.ids import Digest, FrameHash, JobId
+from p2pfleet.core.model.ids import Digest, JobId
 from p2pfleet.core.rules.certificate import check_certificate
 from p2pfleet.core.rules.reputation import CAUGHT
 from p2pfleet.core.wire.codec import decode
@@ -14,11 +12,10 @@ from p2pfleet.core.wire.messages import Certificate, Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedSnapshot
 from p2pfleet.sim.checkers.checker import Checker
-from p2pfleet.sim.compute import output_of, right_digest
-from p2pfleet.sim.signatures import opened, unseal
-
-if TYPE_CHECKING:
-    from p2pfleet.sim.machine import Machine
+from p2pfleet.sim.cluster import Cluster
+from p2pfleet.sim.compute import output_of
+from p2pfleet.sim.machine import Machine
+from p2pfleet.sim.signatures import opened
 
 
 class Safety(Checker):
@@ -29,14 +26,13 @@ class Safety(Checker):
     """
 
     name = "safety"
+    looks_at = (ef.SaveUnits,)
 
-    def __init__(self, *what: object) -> None:
-        super().__init__(*what)  # type: ignore[arg-type]
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
         self.settled: dict[tuple[JobId, int], ef.UnitRow] = {}
         self.digests: dict[tuple[JobId, int], Digest] = {}
         self.wrong: dict[tuple[JobId, int], bool] = {}
-
-    looks_at = (ef.SaveUnits,)
 
     def synced(self, machine: Machine, write: ef.Write) -> None:
         assert isinstance(write, ef.SaveUnits)
@@ -72,7 +68,7 @@ class Safety(Checker):
         self.digests[key] = certificate.digest
         if certificate.digest not in machine.disk.outputs.get(job, {}):
             self.violated(machine.name, "settled without its output", job, row.unit)
-        if not self._right(job, row.unit, certificate.digest):
+        if certificate.digest not in machine.right_digests(job, row.unit):
             before, batches = len(self.wrong), self.cluster.world.batches
             items = batches.options(job).items_of(row.unit)
             for place in sorted(batches.falsified(job, row.unit, certificate.digest)):
@@ -85,12 +81,6 @@ class Safety(Checker):
             allows = self.cluster.scenario.expect.allows
             if allows(before) and not allows(len(self.wrong)):
                 self.violated(machine.name, "a wrong result was settled", job, row.unit)
-
-    def _right(self, job: JobId, unit: int, digest: Digest) -> bool:
-        divergent = self.cluster.world.divergent[job]
-        salt = self.cluster.world.salts[job]
-        classes = sorted({kind.numeric_class for kind in self.cluster.scenario.machines})
-        return any(right_digest(salt, unit, each, divergent) == digest for each in classes)
 
     def _records(self) -> None:
         """No honest node has lost anything."""
@@ -117,18 +107,13 @@ class Safety(Checker):
     def _certificates(self, job: JobId, manifest: Manifest) -> None:
         """Every certificate holds, by the frames that its publisher kept."""
         machine = self.cluster.publisher(job)
-        frames: dict[FrameHash, VerifiedFrame] = {}
-        snapshots: dict[Digest, VerifiedSnapshot] = {}
         stored = machine.disk.jobs.get(job)
-        for sealed in () if stored is None else stored.snapshots.values():
-            known = opened(sealed, VerifiedSnapshot)
-            snapshots[known.hash] = known
-        for key, sealed in machine.disk.frames.items():
-            verified = unseal(sealed)
-            if key[0] == job and isinstance(verified, VerifiedFrame):
-                frames[verified.hash] = verified
-        units = machine.disk.jobs[job].units if job in machine.disk.jobs else {}
-        for number, row in sorted(units.items()):
+        if stored is None:
+            return
+        snapshots = {name: opened(one, VerifiedSnapshot) for name, one in stored.snapshots.items()}
+        kept = (one for key, one in machine.disk.frames.items() if key[0] == job)
+        frames = {frame.hash: frame for frame in (opened(one, VerifiedFrame) for one in kept)}
+        for number, row in sorted(stored.units.items()):
             if row.state == "settled":
                 certificate = decode(row.detail, Certificate, MAX_FRAME_BYTES)
                 output = output_of(certificate.digest)

@@ -49,6 +49,7 @@ from p2pfleet.core.wire.verified import VerifiedFrame
 
 PENDING_A_PEER = 256
 _ATTEMPT = attrgetter("attempt")
+_ORDER = attrgetter("incarnation", "sequence")
 _AT_ONCE = Millis(0)
 
 
@@ -89,10 +90,7 @@ def apply(
     shard = frame.frame.shard
     place = EntryPosition(frame.frame.incarnation, frame.frame.sequence, shard)
     last = settlement.latest.get((author, shard))
-    overtaken = last is not None and (place.incarnation, place.sequence) < (
-        last.incarnation,
-        last.sequence,
-    )
+    overtaken = last is not None and _ORDER(place) < _ORDER(last)
     if not overtaken:
         settlement.latest[author, shard] = place
     intake = _Intake(settlement, author, now, corner, outcome, {})
@@ -274,7 +272,7 @@ def _heard_first(intake: _Intake, place: EntryPosition, entry: Commit) -> None:
         mine = unit.commits.get(author, ())
         for other in [each for each in mine if each.attempt == item.attempt]:
             later = settlement.commits[other.frame, other.index].place
-            if (later.incarnation, later.sequence) <= (place.incarnation, place.sequence):
+            if _ORDER(later) <= _ORDER(place):
                 continue
             unit.commits[author] = tuple(each for each in mine if each is not other)
             settlement.owed.get(author, {}).pop((item.unit, item.attempt), None)

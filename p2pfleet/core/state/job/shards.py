@@ -44,6 +44,10 @@ CAUGHT_UP_MS = 1_000
 CATCH_UP_MS = 60_000
 CATCH_UP_MAX_MS = 120_000
 
+Groups = dict[int, dict[PeerId, bool]]
+"""Peers by shard."""
+ByPeer = dict[PeerId, list[int]]
+
 
 class Heard(msgspec.Struct, frozen=True, array_like=True):
     """A report on a shard: its volunteers, its undecided units, and the report's time."""
@@ -103,10 +107,10 @@ class Shards(msgspec.Struct):
     since: dict[int, Millis] = {}
     met: dict[int, Millis] = {}
     known: dict[int, bool] = {}
-    members: dict[int, dict[PeerId, bool]] = {}
-    holders: dict[int, dict[PeerId, bool]] = {}
-    serves: dict[PeerId, list[int]] = {}
-    holds: dict[PeerId, list[int]] = {}
+    members: Groups = {}
+    holders: Groups = {}
+    serves: ByPeer = {}
+    holds: ByPeer = {}
     heard: dict[int, Heard] = {}
     starving: dict[int, Millis] = {}
     recalled: dict[int, Millis] = {}
@@ -172,26 +176,14 @@ class Shards(msgspec.Struct):
             for shard in list(of.get(peer, ())):
                 self._drop(groups, of, peer, shard)
 
-    def _note(
-        self,
-        groups: dict[int, dict[PeerId, bool]],
-        of: dict[PeerId, list[int]],
-        peer: PeerId,
-        shard: int,
-        most: int,
-    ) -> None:
+    def _note(self, groups: Groups, of: ByPeer, peer: PeerId, shard: int, most: int) -> None:
         mine = of.setdefault(peer, [])
         mine.append(shard)
         while len(mine) > most:
             self._drop(groups, of, peer, mine[0])
 
     @staticmethod
-    def _drop(
-        groups: dict[int, dict[PeerId, bool]],
-        of: dict[PeerId, list[int]],
-        peer: PeerId,
-        shard: int,
-    ) -> None:
+    def _drop(groups: Groups, of: ByPeer, peer: PeerId, shard: int) -> None:
         group = groups.get(shard)
         if group is None or group.pop(peer, None) is None:
             return

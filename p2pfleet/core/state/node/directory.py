@@ -166,7 +166,5 @@ class Directory(msgspec.Struct):
 
     def deadline(self) -> Millis | None:
         """Return when the next record is to be signed or republished."""
-        put_at = min(self.put_at.values()) if self.put_at else None
-        if self.sign_at is None or put_at is None:
-            return put_at if self.sign_at is None else self.sign_at
-        return min(self.sign_at, put_at)
+        times = self.put_at.values()
+        return min(times if self.sign_at is None else [self.sign_at, *times], default=None)

@@ -109,8 +109,7 @@ def publisher_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
     if job.private is not None:
         salt, delegation = job.manifest.salt, job.private.delegation
         effects.extend(delegation.hand_over(job.id, salt, around.present, now))
-    if not job.custody.idle(now):
-        effects.extend(custody_round(job, around, now))
+    effects.extend(_custody_round(job, around, now))
     keepers, relayed = job.custody.table.sources, job.relay.routes.get(0, ())
     return effects + publisher.advance(settlement, now, around.present, keepers, relayed)
 
@@ -180,8 +179,9 @@ def custody_context(job: Job, around: RoundContext, now: Millis) -> CustodyConte
     )
 
 
-def custody_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
-    """Run a round of replication."""
+def _custody_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
+    if job.custody.idle(now):
+        return []
     entries, effects = job.custody.advance(custody_context(job, around, now))
     job.write(entries, now)
     return effects
@@ -284,10 +284,9 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         given, withdrawn = volunteer.leases.give_back(settlement, keyless)
         job.write(given, now)
         effects.extend(withdrawn)
-    if volunteer.assignments.barriers and not any(
-        map(job.outbox.unsent_claims, job.outbox.entries)
-    ):
-        effects.extend(volunteer.assignments.requests(job.id))
+    assignments, outbox = volunteer.assignments, job.outbox
+    if assignments.barriers and not any(map(outbox.unsent_claims, outbox.entries)):
+        effects.extend(assignments.requests(job.id))
     context = ClaimContext(
         now=now,
         counts=counting,
@@ -305,15 +304,12 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         has_frames=job.has_frames,
     )
     entries, more = volunteer.advance(settlement, context)
-    if volunteer.assignments.catching_up:
-        effects.extend(volunteer.assignments.requests(job.id))
-    if entries:
-        job.write(entries, now)
+    if assignments.catching_up:
+        effects.extend(assignments.requests(job.id))
+    job.write(entries, now)
     if more:
         effects.extend(drafts.attach(settlement, more, counting))
     if job.private is not None and not around.paused:
         job.private.begun(more)
         effects.extend(job.private.ask(settlement, volunteer.started(), now))
-    if not job.custody.idle(now):
-        effects.extend(custody_round(job, around, now))
-    return effects
+    return effects + _custody_round(job, around, now)

@@ -26,8 +26,7 @@ def look(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     here = node.membership.present()
     effects: list[Effect] = []
     for shard in left:
-        mates = job.participants.mates(shard, here)
-        if mates:
+        if mates := job.participants.mates(shard, here):
             effects.append(Send(mates, job.summary(shard)))
     for shard in joined:
         effects.extend(job.frame_sync.arrive(job, shard, here, now))
