@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from p2pfleet.adapters.sandbox.inside.admission.protobuf import varint
 from p2pfleet.cli.dev.local_publication import Published, collect, submit, wait_for_volunteers
 from p2pfleet.cli.jobs.session import with_running_node
 from p2pfleet.cli.progress import JobProgress
@@ -91,16 +92,8 @@ def enlarge_model(model: Path, target: Path, size: int, seed: int) -> None:
     table = bytes(letters[number % 64] for number in range(256))
     head = bytes([_DOC_STRING << 3 | 2])
     room = max(0, size - len(data) - len(head))
-    length = room - len(_varint(room))
+    length = room - len(varint(room))
     if length > 0:
         text = random.Random(seed).randbytes(length).translate(table)  # noqa: S311
-        data += head + _varint(length) + text
+        data += head + varint(length) + text
     target.write_bytes(data)
-
-
-def _varint(number: int) -> bytes:
-    found = bytearray()
-    while number > 0x7F:
-        found.append(number & 0x7F | 0x80)
-        number >>= 7
-    return bytes([*found, number])
