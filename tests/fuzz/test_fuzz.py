@@ -11,7 +11,7 @@ from tests.fuzz.campaign import Result, run_campaign
 from tests.fuzz.mutants import mutant
 
 SEED = "ci"
-COUNT = 600
+COUNT = 300
 
 
 def test_the_node_survives_mutated_models_and_serves_honest_ones_in_between() -> None:

@@ -7,7 +7,7 @@ import os
 import sys
 from collections import deque
 from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, aclosing, asynccontextmanager
 
 import msgspec
 import trio
@@ -49,15 +49,12 @@ async def open_sandbox(
             "Untrusted models can only be run on Linux.",
             "Run this node as a publisher, or volunteer from a Linux machine.",
         )
-    pool = SandboxPool(config or SandboxConfig(), SharedWeights(read))
-    try:
+    async with aclosing(SandboxPool(config or SandboxConfig(), SharedWeights(read))) as pool:
         try:
             await pool.open()
         except ServerGone as error:
             raise P2pfleetError(f"The sandbox does not start: {error}.", INSTALL_ADVICE) from error
         yield pool
-    finally:
-        await pool.aclose()
 
 
 LINUX = Backend(

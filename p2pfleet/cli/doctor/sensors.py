@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from p2pfleet.cli.doctor.finding import CheckContext, Finding
+from p2pfleet.cli.doctor.finding import CheckContext, Finding, Level
 from p2pfleet.cli.output import duration
 from p2pfleet.core.rules.energy.missing_sensors import lacking
 
@@ -18,20 +18,13 @@ def sensors(context: CheckContext) -> list[Finding]:
     config = context.config
     if config is None:
         return [Finding("sensors", "unknown", "nothing is configured yet")]
-    lacks = [
-        Finding("sensors", "problem" if context.volunteers else "warning", *_parted(sentence))
-        for sentence in unheard(config)
-    ]
+    level: Level = "problem" if context.volunteers else "warning"
+    lacks = [Finding("sensors", level, *sentence.split(". ", 1)) for sentence in unheard(config)]
     if lacks:
         return lacks
     names = ", ".join(map(source_name, config.sources)) or "local sensors"
     found = _silent(context)
     return found or [Finding("sensors", "ok", f"{names}; {_ages(context)}")]
-
-
-def _parted(sentence: str) -> tuple[str, str]:
-    seen, _, advice = sentence.partition(". ") if ". " in sentence else (sentence, "", "")
-    return seen, advice
 
 
 def _silent(context: CheckContext) -> list[Finding]:

@@ -122,9 +122,7 @@ class SharedMapping:
             return
         protection = _PROT_READ | (_PROT_WRITE if writable else 0)
         address = _libc.mmap(None, size, protection, _MAP_SHARED, fd, 0)
-        if address == _MAP_FAILED:
-            raise libc_error()
-        self._address = address
+        self._address = _checked(address, _MAP_FAILED)
         self.view = memoryview((ctypes.c_ubyte * size).from_address(address)).cast("B")
 
     def unmap(self) -> None:
@@ -135,15 +133,10 @@ class SharedMapping:
             self._size = 0
 
 
-def libc_error() -> OSError:
-    """What the C library says of the call that just failed."""
-    number = ctypes.get_errno()
-    return OSError(number, os.strerror(number))
-
-
-def _checked(result: int) -> int:
-    if result == -1:
-        raise libc_error()
+def _checked(result: int, failure: int | None = -1) -> int:
+    if result == failure:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
     return result
 
 

@@ -155,7 +155,7 @@ class Model:
     def run(self, bundle: memoryview, limit: int) -> Result:
         """The outputs for the input ``bundle``; they must fit ``limit`` bytes once written."""
         try:
-            entries = _entries(bundle, self._reader)
+            entries = self._reader.read(bundle)
             if entries is not self._checked:  # the reader repeats its list for a repeated layout
                 _check_inputs(self._expected(entries), self._unranked, entries)
                 self._checked = entries
@@ -165,6 +165,8 @@ class Model:
                 for name, dtype, shape, start, _ in entries
             }
             result = Result(self.outputs, self._call(feeds))
+        except BadBundle as error:
+            raise ModelError("input", f"not a canonical bundle: {error}") from None
         except ModelError:
             raise
         except Exception as error:
@@ -299,13 +301,6 @@ def _specs(role: str, nodes: list[Any]) -> tuple[Spec, ...]:
         )
         specs.append(Spec(node.name, _DTYPES[node.type], shape))
     return tuple(specs)
-
-
-def _entries(bundle: memoryview, reader: BundleReader) -> list[Entry]:
-    try:
-        return reader.read(bundle)
-    except BadBundle as error:
-        raise ModelError("input", f"not a canonical bundle: {error}") from None
 
 
 def _check_inputs(specs: tuple[Spec, ...], unranked: frozenset[str], entries: list[Entry]) -> None:

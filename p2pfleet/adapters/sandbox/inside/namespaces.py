@@ -14,7 +14,7 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple, NoReturn
+from typing import NoReturn
 
 from .kernel import PR_SET_NO_NEW_PRIVS, PR_SET_PDEATHSIG, call, detach, mount, prctl, unshare
 from .kernel import drop_capabilities as _drop_capabilities
@@ -151,16 +151,8 @@ def _step(name: str) -> Iterator[None]:
         raise Denied(name, error.strerror or str(error)) from error
 
 
-class Finding(NamedTuple):
-    """One thing about the isolation that was looked at from within."""
-
-    name: str
-    held: bool
-    detail: str
-
-
-def look_around() -> list[Finding]:
-    """What the first process of the new namespaces sees. Everything must hold."""
+def look_around() -> list[tuple[str, bool, str]]:
+    """Check the isolation from within: each look's name, whether it held, and what was seen."""
     findings = []
     looks: dict[str, Callable[[], tuple[bool, str]]] = {
         "own processes": _is_first,
@@ -173,7 +165,7 @@ def look_around() -> list[Finding]:
             held, detail = look()
         except OSError as error:
             held, detail = False, error.strerror or str(error)
-        findings.append(Finding(name, held, detail[:300]))
+        findings.append((name, held, detail[:300]))
     return findings
 
 

@@ -296,15 +296,11 @@ def _sparse_type(wire: Wire, start: int, stop: int, depth: int) -> Kind:
     return Kind("sparse_" + _tensor_type(wire, start, stop, depth).name, 0, None)
 
 
-def _other_type(name: str) -> Kind:
-    return Kind(name, 0, None)
-
-
 _TYPES: dict[int, Callable[[Wire, int, int, int], Kind]] = {
     10: _tensor_type,
     34: lambda wire, a, b, depth: _list_type("seq", wire, a, b, depth),
-    42: lambda _wire, _a, _b, _depth: _other_type("map"),
-    58: lambda _wire, _a, _b, _depth: _other_type("opaque"),
+    42: lambda _wire, _a, _b, _depth: Kind("map", 0, None),
+    58: lambda _wire, _a, _b, _depth: Kind("opaque", 0, None),
     66: _sparse_type,
     74: lambda wire, a, b, depth: _list_type("optional", wire, a, b, depth),
 }
