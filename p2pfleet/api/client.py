@@ -1,6 +1,6 @@
 """The synchronous client, for scripts, notebooks and asyncio.
 
-    with Client(network="lab.toml") as client:
+    with Client(network="network.toml") as client:
         future = client.submit("model.onnx", x=array)
         print(future.result()["y"])
 

@@ -1,6 +1,6 @@
 """The trio client, on which the synchronous ``Client`` is built.
 
-async with open_client(network="lab.toml") as client:
+async with open_client(network="network.toml") as client:
     outputs = await client.compute("model.onnx", x=array)
 """
 
