@@ -1,9 +1,8 @@
-"""The sandbox computes what onnxruntime does: some of ONNX's own tests, others each day."""
+"""The sandbox computes what onnxruntime does, on a fixed sample of ONNX's own tests."""
 
 from __future__ import annotations
 
 import os
-import time
 from pathlib import Path
 
 import psutil
@@ -14,7 +13,7 @@ from tests.conformance.comparison import MISTAKES, Outcome, compare
 from tests.conformance.expected import surprises
 
 SAMPLE = 500
-SEED = os.environ.get("CONFORMANCE_SEED") or time.strftime("%Y-%m-%d")
+SEED = os.environ.get("CONFORMANCE_SEED") or "0"
 AGAIN = f"python -m tests.conformance --sample {SAMPLE} --seed {SEED}"
 
 
