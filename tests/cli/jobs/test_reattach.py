@@ -21,32 +21,30 @@ from tests.cli.jobs.test_submit import EmbeddedNode, FakeApp
 
 
 @pytest.fixture
-def peers(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
+def known() -> list[dict[str, Any]]:
+    """The jobs in the data folder."""
+    return []
+
+
+@pytest.fixture
+def peers(home: Path, monkeypatch: pytest.MonkeyPatch, known: list[Any]) -> list[dict[str, Any]]:
     """The peers of a fake embedded node, which learns of its job only by asking them."""
     connected: list[dict[str, Any]] = [{"peer": OTHER, "software": "p2pfleet/0.1.0"}]
-    known: list[dict[str, Any]] = []
+    answers = {"estimate": ESTIMATE, "peers": connected, "jobs": known, "account": None}
+    usual = EmbeddedNode.call
 
-    async def recall(_: EmbeddedNode) -> None:
-        await trio.sleep(0.02)
-        known[:] = [DONE] if connected else []
-
-    async def estimate(_: EmbeddedNode, __: object) -> dict[str, Any]:
-        return ESTIMATE
-
-    async def account(_: EmbeddedNode, __: object) -> None:
-        await trio.lowlevel.checkpoint()
-
-    def find_job(_: EmbeddedNode, text: str) -> bytes:
-        if not any(one["id"].startswith(text) for one in known):
+    async def call(node: EmbeddedNode, method: str, **params: Any) -> Any:
+        if method == "recall":
+            await trio.sleep(0.02)
+            known[:] = known or [DONE] * len(connected)
+            return {}
+        if "job" in params and not any(one["id"].startswith(params["job"]) for one in known):
             raise P2pfleetError("The job is not known.", "", ExitCode.USAGE)
-        return bytes.fromhex(JOB)
+        return answers[method] if method in answers else await usual(node, method, **params)
 
-    for name, method in {
-        "recall": recall, "estimate": estimate, "peers": lambda _: connected,
-        "jobs": lambda _: known, "own_jobs": lambda _: (known, 0),
-        "find_job": find_job, "account": account,
-    }.items():  # fmt: skip
-        monkeypatch.setattr(EmbeddedNode, name, method, raising=False)
+    service = SimpleNamespace(views=lambda: known, own_jobs=lambda: (known, 0))
+    monkeypatch.setattr(EmbeddedNode, "call", call)
+    monkeypatch.setattr(EmbeddedNode, "job_service", service, raising=False)
     monkeypatch.setitem(sys.modules, "p2pfleet.node.app", FakeApp())
     monkeypatch.setattr(waiting, "POLL_S", 0.01)
     monkeypatch.setattr(reattach, "SETTLE_S", 0.0)
@@ -94,26 +92,28 @@ def test_without_peers_there_are_no_results(
 
 
 def test_a_stored_job_that_has_ended_needs_no_peers(
-    invoke: Invoke, peers: list[Any], monkeypatch: pytest.MonkeyPatch
+    invoke: Invoke, peers: list[Any], known: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def forbidden(_: EmbeddedNode) -> None:
-        raise AssertionError("the command waits for the network")
+    usual = EmbeddedNode.call
 
-    monkeypatch.setattr(EmbeddedNode, "peers", forbidden)
-    monkeypatch.setattr(EmbeddedNode, "own_jobs", lambda _: ([DONE], 0))
-    monkeypatch.setattr(EmbeddedNode, "find_job", lambda *_: bytes.fromhex(JOB))
-    monkeypatch.setattr(EmbeddedNode, "job", lambda *_: DONE)
+    async def call(node: EmbeddedNode, method: str, **params: Any) -> Any:
+        assert method not in ("peers", "recall"), "the command waits for the network"
+        return await usual(node, method, **params)
+
+    known.append(DONE)
+    monkeypatch.setattr(EmbeddedNode, "call", call)
+    monkeypatch.setattr(sys.modules["p2pfleet.node.app"], "states", [DONE])
     for words in (("list",), ("show", JOB), ("watch", JOB), ("results", JOB, "--output", "out")):
         result = invoke("job", *words)
         assert result.exit_code == ExitCode.OK, result.output
 
 
 def test_an_active_job_is_shown_and_cancelled_while_the_network_is_unreachable(
-    invoke: Invoke, peers: list[Any], monkeypatch: pytest.MonkeyPatch
+    invoke: Invoke, peers: list[Any], known: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     peers.clear()
     monkeypatch.setattr(reattach, "CONNECT_S", 0.05)
-    monkeypatch.setattr(EmbeddedNode, "find_job", lambda *_: bytes.fromhex(JOB))
+    known.append(job())
     monkeypatch.setattr(sys.modules["p2pfleet.node.app"], "states", [job()])
     shown = invoke("job", "show", JOB, "--json")
     assert document(shown)["state"] == "active"

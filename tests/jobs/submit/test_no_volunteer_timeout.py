@@ -12,7 +12,7 @@ from p2pfleet.cli.hints import with_place
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core import events as ev
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, for_caller
 from p2pfleet.core.state.publisher.stalls import Stranded
 from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout
 from p2pfleet.node.data_dir import DataDir
@@ -53,7 +53,8 @@ def test_a_job_without_volunteers_of_its_class_names_the_option(capsys) -> None:
         progress.update(found)
     assert capsys.readouterr().err.count("--audit 0 accepts other classes") == 1
     assert "--audit 0, which prints no error bound" in error_of(found)
-    assert "audit=0 accepts other classes" in Progress.of(found).reason
+    with for_caller(keywords=True):
+        assert "audit=0 accepts other classes" in Progress.of(view(bench, job)).reason
 
 
 def test_retrying_a_stranded_unit_does_not_count_as_auditing() -> None:
