@@ -107,9 +107,13 @@ class Background(Generic[Resource]):
             thread = self._thread
         if thread is None or self._process != os.getpid():
             return
-        self._soon(self._everything.cancel)
+        self._soon(self._cancel)
         if thread is not threading.current_thread():
             thread.join(timeout_s)
+
+    def _cancel(self) -> None:
+        # An open resource closes in order: a client's last calls need a node that still runs.
+        (self._everything if self._nursery is None else self._nursery.cancel_scope).cancel()
 
     def _soon(self, function: Callable[[], object]) -> bool:
         """Whether the event loop will call it."""
