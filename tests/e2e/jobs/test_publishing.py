@@ -522,7 +522,7 @@ async def test_of_a_private_job_nothing_is_written_down_but_what_its_keys_open(
     [
         ({"private": True, "shards": 2}, "cannot be split"),
         ({"volunteers": ("x",)}, "only to a private job"),
-        ({"private": True, "volunteers": ("x",)}, "invalid peer id"),
+        ({"private": True, "volunteers": ("x",)}, "not a peer id"),
         ({"private": True, "volunteers": (peer_text(PeerId(bytes(32))),)}, "names only 1"),
     ],
 )
@@ -581,7 +581,7 @@ async def test_long_units_have_no_ringers_unless_they_are_asked_for(
 
 @guarded
 async def test_a_class_without_a_name_is_refused_before_the_model_is_read(tmp_path: Path) -> None:
-    with pytest.raises(P2pfleetError, match="cannot be published"):
+    with pytest.raises(P2pfleetError, match="not a valid model class"):
         await prepared(tmp_path, b"no model", {"x": ROWS}, model_class="")
 
 
