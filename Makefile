@@ -80,6 +80,8 @@ $(VENV)/.stamp: $(VENV)/.tools requirements/dev.txt pyproject.toml
 	@# the types of trio itself.
 	rm -rf $(VENV)/lib/python3*/site-packages/trio-stubs
 	$(UV) pip install --quiet --python $(BIN)/python --no-deps --no-build-isolation --editable .
+	@# Sandboxes write no bytecode, so each would compile its modules again.
+	$(BIN)/python -m compileall -q p2pfleet
 	@touch $@
 
 fetch: $(VENV)/.stamp
@@ -136,7 +138,7 @@ test: $(VENV)/.stamp
 	tests=$$?; wait $$lint; lint=$$?; cat build/lint.log; [ $$lint -eq 0 ] && [ $$tests -eq 0 ]
 
 # The simulations take the time that the downloads and the waiting tests leave. The last group runs
-# alone, because it tests sandboxes at idle priority.
+# alone, because it tests the limits and the priority of sandboxes.
 test-rest: $(VENV)/.stamp
 	@mkdir -p build
 	{ nice -n 19 $(PYTEST) --group simulated -n 2 --dist worksteal $(SIMULATED) $(ARGS) \
@@ -145,7 +147,7 @@ test-rest: $(VENV)/.stamp
 	$(call group,waiting -n 3 $(BY_FILE) $(WAITING) --ignore=tests/e2e/test_main_job.py); \
 	tests=$$?; wait $$simulated; simulated=$$?; cat build/simulated.log; \
 	[ $$simulated -eq 0 ] && [ $$tests -eq 0 ]
-	$(call group,rest -n 2 $(BY_FILE) $(call ignoring,$(QUICK) $(SIMULATED) $(WAITING)))
+	$(call group,rest -n 3 $(BY_FILE) $(call ignoring,$(QUICK) $(SIMULATED) $(WAITING)))
 
 test-all: test test-rest
 

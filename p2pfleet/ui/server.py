@@ -73,6 +73,7 @@ async def _running(app: Any, config: Config) -> AsyncIterator[None]:
     async with trio.open_nursery() as nursery:
         await nursery.start(partial(serve, app, config, mode="asgi"))
         yield
+        nursery.cancel_scope.cancel()
 
 
 def _token() -> str:

@@ -2,6 +2,7 @@
 
 import re
 import socket
+import threading
 from pathlib import Path
 
 import httpx
@@ -150,3 +151,11 @@ def test_the_manual_lists_every_metric():
     manual = (Path(__file__).parents[2] / "docs" / "dashboard.md").read_text()
 
     assert set(re.findall(r"`p2pfleet_(\w+)`", manual)) == METRICS.keys()
+
+
+def test_the_server_ends_with_its_block(tmp_path):
+    before = set(threading.enumerate())
+    with serving(Fleet(tmp_path)):
+        (thread,) = (one for one in set(threading.enumerate()) - before if one.name == "dashboard")
+    thread.join(60)
+    assert not thread.is_alive()
