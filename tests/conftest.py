@@ -58,6 +58,7 @@ LONGEST = (
     "api/test_client.py",
     "e2e/test_documented_commands.py",
     "packaging/test_release.py",
+    "e2e/jobs/test_private_jobs.py",
     "e2e/jobs/test_hostile_models.py",
     "e2e/network/test_testnet_run.py",
     "e2e/test_api.py",

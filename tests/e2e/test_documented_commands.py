@@ -150,13 +150,16 @@ def test_a_closed_network_from_nothing_to_verified_results_and_its_members(machi
     (unit,) = type_in(first, *page["As a service"], printing)
     assert str(first.folder) in unit
 
-    peer = fourth.type("init", "--profile", "publisher")["peer"]
+    network = first.folder / "network.toml"
+    peer = fourth.type("init", "--profile", "publisher", "--network", network)["peer"]
     *_, listed, removed = type_in(first, *page["Closed networks"], {"12D3Koo...": [peer]})
     assert (peer in listed, "LAB-PC-7" in listed, "LAB-PC-7" in removed) == (True, True, True)
 
 
 def test_an_open_network_takes_a_participant(machine):
-    type_in(machine("server"), *blocks(NETWORKS)["Open networks"])
+    # The default puzzle takes a random time of up to a minute for each key.
+    easy = {"our-network": ["our-network", "--puzzle-bits", "8"]}
+    type_in(machine("server"), *blocks(NETWORKS)["Open networks"], easy)
     prose = re.search(r"Each participant runs `(.+?)`.*?`(.+?)`", NETWORKS.read_text(), re.DOTALL)
     _, node = type_in(machine("participant"), map(shlex.split, prose.groups()))
     assert "/tcp/4741/p2p/" in Path("open.toml").read_text()
