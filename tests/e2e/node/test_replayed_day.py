@@ -6,6 +6,7 @@ import contextlib
 import json
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -172,16 +173,25 @@ def publish(net: SmallNetwork, folder: Path) -> str:
 
 def live_through(folder: Path, day: Path, wanted: list[Turn], latency) -> dict[str, Any]:
     """A job after the other, while the car's day goes by; then everything has to hold."""
-    with small_network(folder / "net") as net:
+    with small_network(folder / "net") as net, ThreadPoolExecutor(1) as pool:
         home = net.volunteer(HOME)
         jobs = [publish(net, folder)]
         car = net.volunteer(CAR % (day, RATE))
         before = net.records().get(car.peer, (0, 0))
         watch = Watch(car)
 
-        def over() -> bool:
+        def keep_busy() -> None:
             if net.owner.client.call("job", job=jobs[-1])["state"] != "active":
                 jobs.append(publish(net, folder))
+
+        # In a thread: publishing can take longer than a short pause of the car lasts.
+        publishing = pool.submit(keep_busy)
+
+        def over() -> bool:
+            nonlocal publishing
+            if publishing.done():
+                publishing.result()
+                publishing = pool.submit(keep_busy)
             watch.look()
             (source,) = [
                 one for one in car.status()["energy"]["sources"] if one["name"] == "replay"
@@ -189,6 +199,7 @@ def live_through(folder: Path, day: Path, wanted: list[Turn], latency) -> dict[s
             return not source["connected"]
 
         wait_until("the recorded day is over", over, 400)
+        publishing.result()
         found = decided(car)
         executed = car.status()["executed"]
         as_it_has_to_be(found, wanted, latency)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
@@ -266,13 +267,14 @@ async def test_a_node_that_was_stopped_goes_on_with_the_pieces_that_are_missing(
         token = trio.lowlevel.current_trio_token()
         with trio.CancelScope() as scope:
             pieces = partial.pieces()
-            write = pieces.write
+            write, one_at_a_time = pieces.write, threading.Lock()
 
             def counted(piece: int, data: Any) -> bool:
-                if sum(pieces.held()) == 5:
-                    trio.from_thread.run_sync(scope.cancel, trio_token=token)
-                    raise StreamFailed("stopped")
-                return write(piece, data)
+                with one_at_a_time:  # two threads could step from four pieces to six
+                    if sum(pieces.held()) < 5:
+                        return write(piece, data)
+                trio.from_thread.run_sync(scope.cancel, trio_token=token)
+                raise StreamFailed("stopped")
 
             pieces.write = counted  # type: ignore[method-assign]
             await b.bulk.fetch(partial, [a.peer])
