@@ -10,12 +10,19 @@ import onnx
 import pytest
 from onnx import TensorProto, helper
 
+from p2pfleet.adapters.control import client as control
 from tests.e2e import small_network as small
 from tests.e2e.local import finished, inputs, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 UNITS, MANY = 12, 200
+
+
+@pytest.fixture(autouse=True)
+def old_jobs_can_be_listed(monkeypatch):
+    """The client asks no other release for its jobs. The tests read only their ids and states."""
+    monkeypatch.setattr(control, "STABLE_METHODS", (*control.STABLE_METHODS, "jobs"))
 
 
 def model(path: Path, operator: str, domain: str = "", outputs: int = 1) -> Path:
