@@ -49,8 +49,7 @@ def fit_here(
 ) -> Fitted:
     """Train like :meth:`Client.fit`, but in this process and without a network.
 
-    It runs the same model as volunteers do, so processors that round alike give identical results,
-    unless ``exact=True`` or older volunteers make the job use a lower optimisation level.
+    It runs the model as volunteers do, so processors that round alike give identical results.
 
     Args:
         train_step: The result of ``export.train_step``, or an equivalent ONNX model.
@@ -67,7 +66,7 @@ def fit_here(
     from p2pfleet.jobs.submit.local_model import LocalModel  # imports onnxruntime
 
     def compute(model: bytes, units: Mapping[int, Arrays], number: int) -> list[Arrays]:
-        own = LocalModel(model, full_optimization=True)
+        own = LocalModel(model)
         try:
             return [own.run(arrays) for arrays in units.values()]
         except ExecutionFault as fault:
@@ -79,11 +78,18 @@ def fit_here(
     return fit(step_of(train_step, params), dataset, Plan(**plan), compute)
 
 
-class Volunteers:
-    """Have rounds computed by volunteers. What is published lies in ``folder``.
+class _RoundJob(Job):
+    """A round. Its optimisation level is fixed, so it equals :func:`fit_here` on any terms."""
 
-    ``kept``: there is a checkpoint, from which somebody may go on. So a round that is interrupted
-    goes on without us, and the first one may be under way already.
+    def _fields(self) -> dict[str, Any]:
+        return {"full_optimization": False}
+
+
+class Volunteers:
+    """Compute rounds on volunteers, from files that it writes to ``folder``.
+
+    With ``kept`` there is a checkpoint: an interrupted round then keeps running, and the first
+    round may be one that an earlier call published.
     """
 
     def __init__(
@@ -109,7 +115,7 @@ class Volunteers:
         path.write_bytes(model)
         inputs = [_written(self._folder / f"{unit:06d}.npz", units[unit]) for unit in units]
         own = {**self._terms, "resume": self._kept and not self._begun}
-        job = self._publish(Job(path, inputs, name=f"{self._name}, round {number}", **own))
+        job = self._publish(_RoundJob(path, inputs, name=f"{self._name}, round {number}", **own))
         self._begun = True
         self.forget()  # not before: both rounds have the same data, which are on the disk once
         try:
@@ -130,7 +136,7 @@ class Volunteers:
         return [found[index] for index in range(len(units))]
 
     def forget(self) -> None:
-        """Whoever trains has made the step of the last round: nobody needs it any more."""
+        """Remove the job of the last round, whose gradients have been applied."""
         last, self._last = self._last, None
         if last is not None:
             with suppress(P2pfleetError):

@@ -45,7 +45,6 @@ from p2pfleet.ports.sandbox import ModelSignature
 
 _PATHS = (str, os.PathLike)
 _LIMITS = ("memory_mb", "cpu_s", "output_mb")
-_CUT = ("split", "unit_seconds", "columns")
 
 AnyPath = str | os.PathLike[str]
 
@@ -98,6 +97,10 @@ class Job:
         self.columns = columns
         self.name = name
         self.terms: Mapping[str, Any] = checked_terms(terms)
+
+    def _fields(self) -> dict[str, Any]:
+        """Return the fields of the ``SubmitRequest`` that are not terms."""
+        return {"split": self.split, "unit_seconds": self.unit_seconds, "columns": self.columns}
 
 
 class KnownModel:
@@ -427,10 +430,10 @@ class TrioClient:
         inputs: Sequence[str | os.PathLike[str]],
         terms: Mapping[str, Any],
         name: str | None,
-        cut: Job | None = None,
+        job: Job | None = None,
         more: Mapping[str, Any] | None = None,
     ) -> dict[str, Any]:
-        fields = {} if cut is None else {word: getattr(cut, word) for word in _CUT}
+        fields = {} if job is None else job._fields()
         paths = list(map(_expanded, inputs))
         with self._plain():
             request = request_from(terms, name=name, **fields)

@@ -56,6 +56,7 @@ def test_volunteers_learn_what_one_process_learns(
     assert [one.name for one in manifests] == [f"line, round {number}" for number in range(1, 5)]
     assert {type(one.comparison).__name__ for one in manifests} == {"Tolerance"}
     assert len({one.model for one in manifests}) == 4
+    assert not any(job.draft.options.full_optimization for job in computers[0].jobs.values())
 
 
 def test_data_that_are_used_in_every_round_travel_once(

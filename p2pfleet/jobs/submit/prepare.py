@@ -274,7 +274,8 @@ class _Preparation:
     ) -> None:
         """Load the model as volunteers will, store it, and find the unit size if asked to."""
         request = self.request
-        full = not request.exact and audience.gains(FULL_OPTIMIZATION_GAIN, self.stop)
+        allowed = request.full_optimization and not request.exact
+        full = allowed and audience.gains(FULL_OPTIMIZATION_GAIN, self.stop)
         options = generation.trial_options(request) or RunOptions(full_optimization=full)
         options = replace(options, weights=self.weights)
         bench = self.bench = FittingBench(self.model, request, sandbox, most, options)

@@ -78,6 +78,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         units: For a retry, the units to keep, in ascending order.
         decoding: Makes this a generation job, whose inputs are prompts.
         tolerances: Tolerances for single outputs.
+        full_optimization: Whether the job may use onnxruntime's highest optimisation level.
 
     Raises:
         P2pfleetError: A term is out of range, or two contradict each other.
@@ -93,6 +94,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     units: tuple[int, ...] = ()
     decoding: Decoding | None = None
     tolerances: tuple[OutputTolerance, ...] = ()
+    full_optimization: bool = True
 
     # fmt: off
     quorum: Annotated[int | None, Term(
