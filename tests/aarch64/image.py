@@ -7,15 +7,15 @@ from __future__ import annotations
 import base64
 import compileall
 import hashlib
-import io
 import os
 import py_compile
 import shutil
 import subprocess
 import sys
-import tarfile
 import tempfile
 from pathlib import Path
+
+from tests.archives import extract
 
 CHECKOUT = Path(__file__).parents[2]
 CACHE = CHECKOUT / ".cache" / "aarch64"
@@ -77,8 +77,7 @@ def boot(script: str, out: Path, kernel_options: str = "") -> None:
     log, *results = console.split("RESULTS")
     print(log)
     assert len(results) == 2, "the guest did not finish"
-    with tarfile.open(fileobj=io.BytesIO(base64.b64decode(results[0]))) as archive:
-        archive.extractall(out, filter="data")
+    extract(base64.b64decode(results[0]), out)
 
 
 def _metadata() -> Path:

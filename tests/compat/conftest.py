@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import io
 import subprocess
-import tarfile
 from pathlib import Path
 
 import pytest
+
+from tests.archives import extract
 
 RELEASES = {"0.1.0": "163c5ea", "0.2.0": "14400b0"}
 
@@ -20,6 +20,5 @@ def old(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
     archive = subprocess.run(
         ["git", "archive", commit], cwd=Path(__file__).parents[2], capture_output=True, check=True
     )
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(folder, filter="data")
+    extract(archive.stdout, folder)
     return folder

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import tarfile
 import time
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from p2pfleet.cli.main import cli
+from tests.archives import extract
 
 DATA = Path(__file__).parent / "data"
 
@@ -31,8 +31,7 @@ class Release:
     def unpack(self, to: Path) -> None:
         """Extract the data folders and any results. A node in them stays on loopback."""
         for file in self.files.glob("*.tar.xz"):
-            with tarfile.open(file) as archive:
-                archive.extractall(to, filter="data")
+            extract(file.read_bytes(), to)
         for config in to.glob("*/node.toml"):
             config.parent.chmod(0o700)
             text = re.sub(r"(?m)^(listen|mdns) =.*$", "", config.read_text())

@@ -174,7 +174,7 @@ def test_ci_runs_make_test_and_forbids_skips(tmp_path: Path) -> None:
     desk = _run(tmp_path / "bin", "bash", script, CI="", PATH=path)
 
     assert os.access(CHECKOUT / ".ci" / "run", os.X_OK)
-    assert ci.stdout.splitlines()[-1] == f"make in {tmp_path}: test test-rest ARGS=--forbid-skips"
+    assert f"make in {tmp_path}: test test-rest ARGS=--forbid-skips PYTHON=/usr/bin/" in ci.stdout
     assert desk.stdout == f"make in {tmp_path}: test test-rest\n"
     assert (ci.returncode, desk.returncode) == (7, 7)
 
