@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 
 from p2pfleet import Client
-from p2pfleet.api.job import TrioJob
+from p2pfleet.jobs.results.answers import AnswerStream
 
 pytestmark = [pytest.mark.long, pytest.mark.e2e]
 
@@ -65,14 +65,13 @@ def test_minilm_matches_sentence_transformers(
     client: Client, answers: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes: dict[int, int] = {}
-    ask = TrioJob._answers
+    read = AnswerStream.read
 
-    async def counting(job: TrioJob, units: Any) -> Any:
-        found = await ask(job, units)
-        sizes.update({answer.unit: answer.length for answer in found})
-        return found
+    def counting(stream: AnswerStream, answer: Any, *others: Any) -> Any:
+        sizes[answer.unit] = answer.length
+        return read(stream, answer, *others)
 
-    monkeypatch.setattr(TrioJob, "_answers", counting)
+    monkeypatch.setattr(AnswerStream, "read", counting)
     found = client.embed("hf:Xenova/all-MiniLM-L6-v2", answers["sentences"])
     assert found.shape == (2000, 384)
     np.testing.assert_allclose(np.linalg.norm(found, axis=1), 1, atol=1e-5)
@@ -80,7 +79,7 @@ def test_minilm_matches_sentence_transformers(
     per_row = sum(sizes.values()) / len(found)
     print(f"lowest cosine {cosines.min():.7f}; {per_row:.1f} bytes a row; {len(sizes)} units")
     assert cosines.min() > 0.9999
-    assert per_row < 1.05 * 384 * 4
+    assert 384 * 4 <= per_row < 1.05 * 384 * 4
 
 
 @pytest.mark.parametrize("exporter", ["torch", "optimum"])
