@@ -6,17 +6,17 @@ from collections.abc import Iterable
 from random import Random
 from typing import Any
 
-from hypothesis import assume, given, settings
+from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 
 from p2pfleet.core.model.ids import FrameHash, sha256
 from p2pfleet.core.model.job import FixedQuorum, StopRule
 from p2pfleet.core.rules import certificate as rule
 from p2pfleet.core.rules.certificate import Ballot, check_certificate
+from p2pfleet.core.rules.commitment import seed_hash
 from p2pfleet.core.rules.evidence import fault
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedFrame
-from tests.core.samples import PAULA
 from tests.properties.naive_certificate import (
     CHANCE,
     CHECKS,
@@ -29,6 +29,7 @@ from tests.properties.naive_certificate import (
     Cast,
     World,
     a_certificate,
+    a_world,
     naive_check,
     naive_closed,
     naive_holds,
@@ -191,18 +192,26 @@ def test_honest_frames_prove_nothing_against_their_authors(world: World, chance:
 
 
 def _contradicts(world: World, frame: VerifiedFrame) -> bool:
-    entry = frame.frame.entries[0]
-    return isinstance(entry, ms.Reveal) and not Cast(world, UNIT, ms.VoteRef(frame.hash, 0)).valid
+    reveal = frame.frame.entries[0]
+    if not isinstance(reveal, ms.Reveal):
+        return False
+    entries = world.frames[reveal.commit].frame.entries
+    named = entries[reveal.index] if reveal.index < len(entries) else None
+    if not isinstance(named, ms.Commit) or named.seed_hash != seed_hash(reveal.seed):
+        return True
+    units = [[(item.unit, item.attempt) for item in each.items] for each in (named, reveal)]
+    return units[0] != units[1]
 
 
 @settings(max_examples=200)
 @given(WORLDS)
+@example(a_world(FixedQuorum(1, 1), Random(16867)))  # the publisher contradicts itself
 def test_a_lying_reveal_and_its_commitment_prove_a_fault(world: World) -> None:
     for frame in list(world.frames.values()):
         entry = frame.frame.entries[0]
-        if isinstance(entry, ms.Reveal) and _contradicts(world, frame):
+        if isinstance(entry, ms.Reveal):
             commits = world.frames[entry.commit]
-            if commits.author == frame.author != PAULA:
+            if commits.author == frame.author and _contradicts(world, frame):
                 assert "reveal" in fault(frame, commits)
                 assert "reveal" in fault(commits, frame)
             else:
