@@ -26,7 +26,10 @@ ROWS_A_UNIT = 6  # six executions for each volunteer; with fewer, a job is only 
 SHARDS = VOLUNTEERS // 16  # as many as a publisher takes that expects so many
 # All share two processors: each connection has its price, and who waits for its turn is silent.
 SETTINGS = "peers = 6\npatience = 10\n"
-UNIT_S = 20.0  # as if each had a processor of its own; six digits alone take a millisecond
+# Volunteers wait this long for each unit, as if they computed. With 20 s, the nodes' messages alone
+# saturate two cores: they arrive late, leases lapse, and the retries keep the cores saturated.
+UNIT_S = 60.0
+LEASE_S = 3 * UNIT_S  # what the trial would fit if it took as long
 HOUR_S = 3600.0
 EXECUTIONS_A_UNIT = 2.5
 
@@ -60,6 +63,7 @@ def test_a_researcher_has_a_job_done_by_a_hundred_volunteers_within_the_hour(
                     {"image": images},
                     split=f"0:{ROWS_A_UNIT}",
                     batch=1,
+                    lease_s=LEASE_S,
                     shards=SHARDS,  # else the 50 count with whom it is connected
                 )
             )
