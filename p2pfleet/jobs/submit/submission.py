@@ -65,11 +65,11 @@ def lease_ms(request: SubmitRequest) -> int:
 def comparable(request: SubmitRequest) -> dict[str, Any]:
     """Return a request's fields as release 0.1.0 stored them, to compare two requests.
 
-    A limit that is not given has its old default. The path of the row index is left out, and so are
-    ``columns``, ``batch``, ``decoding`` and ``max_wrong`` unless they are used.
+    A limit that is not given has its old default. ``rows`` and ``full_optimization`` are left out,
+    and so are ``columns``, ``batch``, ``decoding`` and ``max_wrong`` unless they are used.
     """
     fields: dict[str, Any] = msgspec.to_builtins(msgspec.structs.asdict(request))
-    del fields["rows"]
+    del fields["rows"], fields["full_optimization"]
     for newer in ("columns", "batch", "decoding", "max_wrong"):
         if fields[newer] is None:
             del fields[newer]
