@@ -8,9 +8,9 @@ from __future__ import annotations
 import os
 import threading
 import weakref
-from collections.abc import Awaitable, Callable
-from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Awaitable, Callable, Collection
+from concurrent.futures import Future, wait
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Generic, TypeVar
 
 import trio
@@ -21,6 +21,26 @@ Resource = TypeVar("Resource")
 Result = TypeVar("Result")
 
 CLOSE_TIMEOUT_S = 30.0
+WAKE_S = 0.2
+"""The longest wait on a lock. A signal that comes just before one, or goes to another thread, does
+not end the wait, and Python handles it only afterwards."""
+
+
+class InterruptibleFuture(Future[Result]):
+    """A future whose ``result`` always ends on Ctrl-C."""
+
+    def result(self, timeout: float | None = None) -> Result:
+        """Return the result, like ``Future.result``."""
+        while timeout is None and not self.done():
+            with suppress(TimeoutError):
+                self.exception(WAKE_S)
+        return super().result(timeout)
+
+
+def wait_for_all(futures: Collection[Future[Any]]) -> None:
+    """Wait until all futures are done, or for Ctrl-C."""
+    while futures:
+        futures = wait(futures, WAKE_S).not_done
 
 
 class Background(Generic[Resource]):
@@ -34,7 +54,7 @@ class Background(Generic[Resource]):
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._process = os.getpid()
-        self._opened: Future[Resource] = Future()
+        self._opened: Future[Resource] = InterruptibleFuture()
         self._waiting: set[Future[Any]] = set()
         self._token: trio.lowlevel.TrioToken | None = None
         self._nursery: trio.Nursery | None = None
@@ -68,7 +88,7 @@ class Background(Generic[Resource]):
     def call(self, function: Callable[..., Awaitable[Result]], *args: Any) -> Result:
         """What ``await function(*args)`` gives over there. An interruption here cancels it."""
         self.resource()
-        answer: Future[Result] = Future()
+        answer: Future[Result] = InterruptibleFuture()
         scope = trio.CancelScope()
 
         async def carry() -> None:
@@ -91,9 +111,9 @@ class Background(Generic[Resource]):
                 answer.set_exception(self._why())
 
         self._waiting.add(answer)
-        if not self._soon(begin):
-            raise self._why()
         try:
+            if not self._soon(begin):
+                raise self._why()
             return answer.result()
         except BaseException:
             if not answer.done():

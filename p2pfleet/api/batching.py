@@ -10,11 +10,11 @@ import math
 import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 
 import trio
 
+from p2pfleet.api.background import InterruptibleFuture
 from p2pfleet.api.job import TrioJob
 from p2pfleet.api.pending import Outcome, PendingUnit
 from p2pfleet.core.errors import P2pfleetError
@@ -169,7 +169,7 @@ class SubmitBatcher:
         calls = {
             id(unit.parts): unit.parts for unit in undecided.values() if unit.parts is not None
         }
-        parts = {call: Future[JobPart]() for call in calls}
+        parts = {call: InterruptibleFuture[JobPart]() for call in calls}
         for call, part in parts.items():
             calls[call].append(part)
         delivered: Counter[tuple[int, str]] = Counter()

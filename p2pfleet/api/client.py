@@ -16,7 +16,7 @@ import warnings
 import weakref
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sized
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -27,7 +27,7 @@ import numpy as np
 import trio
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.api.background import Background
+from p2pfleet.api.background import Background, wait_for_all
 from p2pfleet.api.errors import checked_terms, fresh
 from p2pfleet.api.files import Arrays, Model, named
 from p2pfleet.api.fit import TrainStep, Volunteers, step_of
@@ -150,7 +150,7 @@ class Client:
         """Close, but first wait for all futures, as an executor does; not after an exception."""
         try:
             if kind is None:
-                wait([unit.future() for unit in list(self._owed)])
+                wait_for_all([unit.future() for unit in list(self._owed)])
         finally:
             self.close()
 
@@ -255,7 +255,7 @@ class Client:
                     fill()
 
         def bound() -> ErrorBound:
-            wait([unit.future() for unit in list(owed) if unit.parts is parts])
+            wait_for_all([unit.future() for unit in list(owed) if unit.parts is parts])
             return error_bound_of([part.result() for part in parts])
 
         fill()

@@ -12,6 +12,7 @@ from concurrent.futures import CancelledError, Future
 from typing import Any
 
 from p2pfleet.adapters.inputs import Array
+from p2pfleet.api.background import InterruptibleFuture
 from p2pfleet.api.errors import fresh
 from p2pfleet.api.job import UnitResult
 from p2pfleet.core.errors import P2pfleetError
@@ -52,7 +53,7 @@ class PendingUnit:
         with _lock:
             if self._future is not None:
                 return self._future
-            future = self._future = Future[Outputs]()
+            future = self._future = InterruptibleFuture()
             outcome = self._outcome
         if outcome is None:
             future.add_done_callback(self._done)
