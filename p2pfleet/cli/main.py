@@ -6,6 +6,7 @@ status`` starts quickly.
 
 from __future__ import annotations
 
+import gc
 import importlib
 import os
 import sys
@@ -209,6 +210,9 @@ def cli() -> None:
 
 def main() -> NoReturn:
     """What the ``p2pfleet`` script calls."""
+    # Imports and frames make thousands of objects that need no collector. A program that uses
+    # p2pfleet as a library keeps its own settings.
+    gc.set_threshold(10_000, 4, 8)
     try:
         cli.main()
     except SystemExit as end:

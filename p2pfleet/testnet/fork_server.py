@@ -38,7 +38,7 @@ MODULES: Final = (
     "p2pfleet.node.app",
     "p2pfleet.cli.node.run",
     "p2pfleet.cli.dev.testnet",
-    "p2pfleet.adapters.network.host",
+    "p2pfleet.adapters.network.lifecycle",
     "libp2p",
     "libp2p.kad_dht.kad_dht",
     "libp2p.pubsub.gossipsub",
@@ -281,8 +281,11 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     getproctitle()  # finds the place for titles while nothing has moved the environment
     gc.disable()
+    from p2pfleet.adapters.network.lazy_imports import UNUSED_BY_LIBP2P, postponed
+
     for name in (*MODULES, *sys.argv[2:]):
-        importlib.import_module(name)
+        with postponed(*UNUSED_BY_LIBP2P):
+            importlib.import_module(name)
     gc.collect()
     gc.freeze()  # the collector would write into every page that is shared
     gc.enable()

@@ -9,6 +9,10 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
+# libp2p's automatic certificates, which nothing here uses, import two HTTP clients: a quarter of
+# the time that a node takes to start, and 11 MB.
+UNUSED_BY_LIBP2P = ("httpx", "requests")
+
 
 @contextmanager
 def postponed(*names: str) -> Iterator[None]:

@@ -90,7 +90,7 @@ def run_node(
     log_to_stderr("debug" if output.debug else config.log_level)
 
     async def serve(node: RunningNode) -> None:
-        _tune_gc()
+        gc.freeze()
         _announce(output, config, node)
         await trio.sleep_forever()
 
@@ -118,15 +118,6 @@ def run_node(
             "No data is lost. If this happens again, report it with the end of the node's log.",
         )
     output.note("stopped")
-
-
-def _tune_gc() -> None:
-    """Collect garbage less often: a frame makes thousands of objects that refcounting frees.
-
-    Only for a dedicated node process. A user's program keeps its own settings.
-    """
-    gc.freeze()
-    gc.set_threshold(10_000, 4, 8)
 
 
 def _announce(output: Output, config: NodeConfig, node: RunningNode) -> None:

@@ -182,7 +182,7 @@ def starving(volunteer: Volunteer) -> Iterator[list[int]]:
     done = threading.Event()
 
     def starve() -> None:
-        while not done.wait(0.005):
+        while not done.wait(0.02):
             for child in volunteer.children():
                 with suppress(OSError, psutil.NoSuchProcess):
                     if child.pid not in starved and run_s(child) > 0.12:
