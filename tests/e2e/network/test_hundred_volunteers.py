@@ -26,8 +26,8 @@ ROWS_A_UNIT = 6  # six executions for each volunteer; with fewer, a job is only 
 SHARDS = VOLUNTEERS // 16  # as many as a publisher takes that expects so many
 # All share two processors: each connection has its price, and who waits for its turn is silent.
 SETTINGS = "peers = 6\npatience = 10\n"
-# Volunteers wait this long for each unit, as if they computed. With 20 s, the nodes' messages alone
-# saturate two cores: they arrive late, leases lapse, and the retries keep the cores saturated.
+# Volunteers wait this long for each unit, as if they computed. The nodes alone saturate two cores,
+# so messages arrive late. With 20 s, leases then lapse, and the retries add to the load.
 UNIT_S = 60.0
 LEASE_S = 3 * UNIT_S  # what the trial would fit if it took as long
 HOUR_S = 3600.0
