@@ -281,10 +281,10 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     getproctitle()  # finds the place for titles while nothing has moved the environment
     gc.disable()
-    from p2pfleet.adapters.network.lazy_imports import UNUSED_BY_LIBP2P, postponed
+    from p2pfleet.adapters.network.lazy_imports import AUTOTLS_IMPORTS, postponed
 
     for name in (*MODULES, *sys.argv[2:]):
-        with postponed(*UNUSED_BY_LIBP2P):
+        with postponed(*AUTOTLS_IMPORTS):
             importlib.import_module(name)
     gc.collect()
     gc.freeze()  # the collector would write into every page that is shared

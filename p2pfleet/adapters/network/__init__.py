@@ -11,7 +11,7 @@ from functools import partial
 from typing import Protocol
 
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.lazy_imports import UNUSED_BY_LIBP2P, postponed
+from p2pfleet.adapters.network.lazy_imports import AUTOTLS_IMPORTS, postponed
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.ports.bulk import BlobGate, BlobReader, Bulk
 from p2pfleet.ports.clock import Clock
@@ -25,7 +25,7 @@ from p2pfleet.ports.network import (
     Validator,
 )
 
-with postponed(*UNUSED_BY_LIBP2P):
+with postponed(*AUTOTLS_IMPORTS):
     from p2pfleet.adapters.network.names import defer_library_resolver
 
 __all__ = ["NetworkConfig", "OpenNetwork", "open_network"]
@@ -98,7 +98,7 @@ def open_network(
     closes every connection within two seconds, also under cancellation; after that ``events`` ends.
     ``records`` judges values of the DHT; without it none is stored here.
     """
-    with postponed(*UNUSED_BY_LIBP2P):
+    with postponed(*AUTOTLS_IMPORTS):
         from p2pfleet.adapters.network.host import Host
         from p2pfleet.adapters.network.lifecycle import open_host
 

@@ -11,7 +11,7 @@ from typing import Any
 
 # libp2p's automatic certificates, which nothing here uses, import two HTTP clients: a quarter of
 # the time that a node takes to start, and 11 MB.
-UNUSED_BY_LIBP2P = ("httpx", "requests")
+AUTOTLS_IMPORTS = ("httpx", "requests")
 
 
 @contextmanager

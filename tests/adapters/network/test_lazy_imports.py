@@ -28,3 +28,22 @@ def test_libp2p_comes_without_its_http_clients_until_they_are_used() -> None:
         [sys.executable, "-c", SCRIPT], capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stderr
+
+
+FORK_SERVER = """
+import socket, sys
+from p2pfleet.testnet import fork_server
+ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+ours.close()  # the server returns when it has loaded its modules
+sys.argv[1:] = [str(theirs.detach())]
+fork_server.main()
+assert "p2pfleet.adapters.network.host" in sys.modules
+assert not {"httpx", "requests"} & sys.modules.keys()
+"""
+
+
+def test_the_testnet_fork_server_loads_the_network_without_the_http_clients() -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", FORK_SERVER], capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stderr
