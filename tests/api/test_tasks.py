@@ -53,13 +53,22 @@ def test_embed_returns_vectors_in_input_order_and_warns_of_gaps(
     np.testing.assert_allclose(found, [*VECTORS, [np.nan] * 4], atol=1e-5)
     job = computers[0].new_jobs[-1]
     assert (job.draft.manifest.name, job.draft.terms()["quorum"]) == ("embed tiny", 3)
-    assert job.draft.names[0] == "batch 000000, row 2"
+    assert job.draft.names[0] == "call 000000, row 2"
     assert job.fetched, "or its disk space would never be reclaimed"
     told = capsys.readouterr().err
     assert "5 rows read" in told
     (bound,) = bounds
     assert (bound.units, bound.executed, bound.wrong_share_max) == (4, 4, 0)
     assert bound.sentence in told
+
+
+def test_an_unfinished_job_of_0_2_0_gets_its_units_again(
+    client: Client, computers: list[LoneComputer], model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = "batch 000000, row 2"
+    monkeypatch.setattr("p2pfleet.api.trio_client.first_unit_names", lambda data_dir: {first})
+    np.testing.assert_allclose(client.embed(model, TEXTS), VECTORS, atol=1e-5)
+    assert computers[0].new_jobs[-1].draft.names[0] == first
 
 
 def test_a_failed_unit_is_reported_and_the_others_are_kept(client: Client, model: Path) -> None:

@@ -157,11 +157,15 @@ def check_database(path: Path, kind: DatabaseKind) -> None:
             return
         _check_head(path, kind)
         path.open("r+b").close()
-        # Unless it is immutable, even a reader leaves a log and its index beside the file.
-        mode = "mode=ro" if log_path(path).exists() else "immutable=1"
-    uri = f"{path.absolute().as_uri()}?{mode}"
-    with _explained(path, kind), closing(sqlite3.connect(uri, uri=True)) as connection:
+    with _explained(path, kind), closing(read_only(path)) as connection:
         _check(connection, path, kind)
+
+
+def read_only(path: Path) -> sqlite3.Connection:
+    """Connect to a database that a node may be using, without changing or migrating it."""
+    # Unless it is immutable, even a reader leaves a log and its index beside the file.
+    mode = "mode=ro" if os.path.exists(log_path(path)) else "immutable=1"
+    return sqlite3.connect(f"{path.absolute().as_uri()}?{mode}", uri=True)
 
 
 def insert_rows(

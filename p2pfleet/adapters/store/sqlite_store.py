@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+import sqlite3
 from collections.abc import Sequence
+from contextlib import closing, suppress
 from itertools import starmap
 from pathlib import Path
 from typing import Annotated, Any
@@ -11,7 +13,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from p2pfleet.adapters.store.database import Database
+from p2pfleet.adapters.store.database import Database, read_only
 from p2pfleet.adapters.store.energy_ledger import SqliteEnergyLedger
 from p2pfleet.adapters.store.schema import STORE
 from p2pfleet.adapters.store.store_writes import SeedData, carry_out
@@ -44,6 +46,18 @@ _Credit = Annotated[int, Meta(ge=1)]
 
 _sealed_decoder = msgspec.msgpack.Decoder(Sealed)
 _seed_decoder = msgspec.msgpack.Decoder(SeedData)
+
+
+def active_own_jobs(path: Path) -> list[JobId]:
+    """Return the unfinished jobs that the store's node published, whether or not it is running.
+
+    A missing or unreadable store has none: the node reports what is wrong when it opens the store.
+    """
+    if path.is_file():
+        with suppress(sqlite3.Error), closing(read_only(path)) as connection:
+            rows = connection.execute("SELECT job FROM jobs WHERE own AND state = 'active'")
+            return [JobId(job) for (job,) in rows]
+    return []
 
 
 class SqliteStore:

@@ -86,6 +86,7 @@ def _run(
     options: dict[str, Any],
 ) -> int:
     """Publish a task. ``options`` are its own and those of the job."""
+    from p2pfleet.jobs.results.unfinished import first_unit_names
     from p2pfleet.jobs.tasks import prepare_task, task_class
 
     make = task_class(kind)
@@ -113,7 +114,8 @@ def _run(
         # Until the first row, a download shows its own progress.
         with output.while_busy(lambda: f"preparing: {read:,} rows read" if read else ""):
             source = inputs[0] if len(inputs) == 1 else list(inputs)
-            prepared = prepare_task(task, model, source, folder, count)
+            unfinished = first_unit_names(data_dir)
+            prepared = prepare_task(task, model, source, folder, count, unfinished=unfinished)
         if request.strict and prepared.warnings:
             raise P2pfleetError(
                 " ".join(prepared.warnings), "Nothing was published, because of --strict."

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -15,6 +15,7 @@ from p2pfleet.adapters.inputs.tables import Table
 from p2pfleet.adapters.models import ModelSource, read_parts, write_weights
 from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.core.model.job import MAX_UNITS
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk, read_source
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 
 MIN_UNITS = 8
 """A window is cut into at least this many units, so that several volunteers share a small job."""
+SMALL_UNITS_MAX = MAX_UNITS // 2
+"""Further units are large ones, so that the rows of a very large job fit into ``MAX_UNITS``."""
 WINDOW_BYTES = 64 * 2**20
 
 Place = tuple[int, int] | BadItem
@@ -73,8 +76,12 @@ class Encoder(Protocol):
         """Return each value as an array whose first axis is its length, or its fault."""
         ...
 
-    def rows_per_unit(self, longest: Array) -> int:
-        """Return how many rows a unit may have if ``longest`` is its longest."""
+    def rows_per_unit(self, longest: Array, large: bool) -> int:
+        """Return how many rows a unit may have if ``longest`` is its longest.
+
+        A unit is sized for the processor's cache. A ``large`` one takes a few seconds; it must keep
+        the size that it had in release 0.2.0, or the jobs of that release cannot be resumed.
+        """
         ...
 
     def can_join(self, longest: Array, row: Array) -> bool:
@@ -93,6 +100,8 @@ class Encoder(Protocol):
 class JobBuilder:
     """What :meth:`Task.prepare` reads from and writes to. It writes into ``folder``.
 
+    ``unfinished`` has the name of the first unit of each job that this one may resume.
+
     Attributes:
         model: The published model and its configuration files.
         about: What the task needs to read its results, as JSON values. Complete it before adding
@@ -104,7 +113,12 @@ class JobBuilder:
     """
 
     def __init__(
-        self, model: ModelSource, source: object, folder: Path, progress: Callable[[int], None]
+        self,
+        model: ModelSource,
+        source: object,
+        folder: Path,
+        progress: Callable[[int], None],
+        unfinished: Collection[str] = (),
     ) -> None:
         self.model = model
         self.about: dict[str, Any] = {}
@@ -114,6 +128,7 @@ class JobBuilder:
         self.count = self._failed = self._units = 0
         self._source, self._folder, self._progress = source, folder, progress
         self._onnx = model.onnx
+        self._unfinished, self._as_0_2_0 = unfinished, False
         self._first_fault, self._takes = "", "texts"
         self._open = ExitStack()
 
@@ -212,12 +227,15 @@ class JobBuilder:
     ) -> None:
         usable = {at: row for at, row in enumerate(rows) if not isinstance(row, BadItem)}
         places: list[Place] = [row if isinstance(row, BadItem) else (0, 0) for row in rows]
-        for group in _groups(usable, graph, encoder):
+        if usable and not self._units:
+            # Only equal units resume a job, and release 0.2.0 made large ones, called "batch".
+            first = next(_groups(usable, graph, encoder, large=True))
+            self._as_0_2_0 = self._name("batch", first) in self._unfinished
+        large = self._as_0_2_0 or self._units >= SMALL_UNITS_MAX
+        for group in _groups(usable, graph, encoder, large):
             filler = group[-1:] * (-len(group) % (graph.batch or 1))
             arrays = encoder.batch([usable[at] for at in group + filler])
-            # Messages show the name, and the fingerprint that resumes a job includes it.
-            name = f"batch {self._units:06d}, row {self.count + min(group) + 1}"
-            name += f" and {len(group) - 1} more" if len(group) > 1 else ""
+            name = self._name("batch" if self._as_0_2_0 else "call", group)
             unit = self.add_unit(bundle_from_arrays(arrays, graph.signature), name)
             for offset, at in enumerate(group):
                 places[at] = unit, offset
@@ -226,8 +244,15 @@ class JobBuilder:
             self.add_rows(chunk, places[start : start + chunk.columns.num_rows])
             start += chunk.columns.num_rows
 
+    def _name(self, word: str, group: Sequence[int]) -> str:
+        """Name the next unit. Messages show the name, and the job's fingerprint includes it."""
+        name = f"{word} {self._units:06d}, row {self.count + min(group) + 1}"
+        return f"{name} and {len(group) - 1} more" if len(group) > 1 else name
 
-def _groups(rows: Mapping[int, Array], graph: Graph, encoder: Encoder) -> Iterator[list[int]]:
+
+def _groups(
+    rows: Mapping[int, Array], graph: Graph, encoder: Encoder, large: bool
+) -> Iterator[list[int]]:
     """Group rows from the longest down. A full group is a multiple of a fixed batch size."""
     share, step = -(-len(rows) // MIN_UNITS), graph.batch or 1
     group: list[int] = []
@@ -237,7 +262,7 @@ def _groups(rows: Mapping[int, Array], graph: Graph, encoder: Encoder) -> Iterat
             yield group
             group = []
         if not group:
-            room = min(share, encoder.rows_per_unit(rows[at]))
+            room = min(share, encoder.rows_per_unit(rows[at], large))
             room = graph.most_rows or max(step, room - room % step)
         group.append(at)
     if group:

@@ -24,7 +24,9 @@ from p2pfleet.system import usable_cores
 INPUT = "pictures"
 MAX_PIXELS = 120_000_000
 MAX_FILE_BYTES = 256 * 2**20
-UNIT_PIXELS = 16 * 224**2
+UNIT_PIXELS = 224**2
+"""One picture of the usual size: the activations of more do not stay in the processor's cache."""
+LARGE_UNIT_PIXELS = 16 * 224**2
 """About two seconds and 300 MiB for ResNet-50."""
 THREADS = min(4, usable_cores())
 # Not every format that Pillow knows: for EPS it would run Ghostscript on the file.
@@ -55,8 +57,8 @@ class PictureEncoder(Encoder):
                 "Export the model for that size, or correct preprocessor_config.json.",
             )
         self._mode = "RGB" if channels == 3 else "L"
-        self._rows = max(1, UNIT_PIXELS // (config.crop[0] * config.crop[1]))
-        self.window = 8 * self._rows
+        self._pixels = config.crop[0] * config.crop[1]
+        self.window = 8 * max(1, LARGE_UNIT_PIXELS // self._pixels)
         self._input = INPUT if old.name != INPUT else f"{INPUT}_uint8"
         graph.free(self._input)
         values = graph.add("Mul", graph.cast(self._input), graph.constant(config.scale))
@@ -84,9 +86,9 @@ class PictureEncoder(Encoder):
         except BadItem as fault:
             return BadItem(str(fault))  # without the traceback, which holds the pixels
 
-    def rows_per_unit(self, longest: Array) -> int:
+    def rows_per_unit(self, longest: Array, large: bool) -> int:
         """Return how many pictures a unit may have."""
-        return self._rows
+        return max(1, (LARGE_UNIT_PIXELS if large else UNIT_PIXELS) // self._pixels)
 
     def batch(self, rows: Sequence[Array]) -> dict[str, Array]:
         """Return the model's input for ``rows``."""

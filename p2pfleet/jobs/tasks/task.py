@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import pkgutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from importlib import import_module
 from numbers import Integral
 from pathlib import Path
@@ -74,6 +74,7 @@ def prepare_task(
     progress: Callable[[int], None] = lambda rows: None,
     *,
     show_download: bool = True,
+    unfinished: Collection[str] = (),
 ) -> PreparedTask:
     """Write the model, units and row index of a task. Equal arguments give equal files.
 
@@ -85,6 +86,8 @@ def prepare_task(
         folder: An empty folder to write into.
         progress: Called with the number of rows read so far.
         show_download: Show the progress of a model's download on standard error.
+        unfinished: The name of the first unit of each of the publisher's unfinished jobs. If
+            release 0.2.0 started this one, it gets that release's units, so that it is resumed.
 
     Returns:
         The files to publish as an ordinary job.
@@ -99,7 +102,7 @@ def prepare_task(
         found = resolve_model(model, progress=show_download)
     except NotOnnx as error:
         raise NotOnnx(error.message, error.exportable, task.export_as) from None
-    return JobBuilder(found, source, folder, progress).build(task.kind, task.prepare)
+    return JobBuilder(found, source, folder, progress, unfinished).build(task.kind, task.prepare)
 
 
 def check_count(name: str, value: object) -> None:

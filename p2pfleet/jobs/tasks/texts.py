@@ -27,9 +27,11 @@ DEFAULT_TOKENS = 512
 """The limit of a model that states none."""
 DEFAULT_MAX_TOKENS = 2048
 """Attention's memory grows with the square of the length: longer texts need ``--max-tokens``."""
-UNIT_MULTIPLICATIONS = 5 * 10**10
-"""About three seconds on one core."""
+UNIT_MULTIPLICATIONS = 5 * 10**9
+"""Light models get more than ``UNIT_TOKENS_MIN`` tokens, so that a call outweighs its overhead."""
+LARGE_UNIT_MULTIPLICATIONS = 5 * 10**10
 UNIT_TOKENS_MIN, UNIT_TOKENS_MAX = 512, 4096
+"""With 512 tokens, a layer's activations stay in the processor's cache (``docs/tasks.md``)."""
 UNIT_ATTENTION = 4 * 512**2
 """Token pairs per unit: about 150 MiB of attention scores in a model with 12 heads."""
 
@@ -67,8 +69,7 @@ class TextEncoder(Encoder):
             )
         self._prefix = prefix
         self._truncated = 0
-        tokens = UNIT_MULTIPLICATIONS // max(1, graph.weights())
-        self._unit_tokens = min(max(tokens, UNIT_TOKENS_MIN), UNIT_TOKENS_MAX)
+        self._weights = max(1, graph.weights())
         config, settings, sentence = (
             read_json(source, f"{name}config.json") for name in ("", "tokenizer_", "sentence_bert_")
         )
@@ -136,10 +137,12 @@ class TextEncoder(Encoder):
                 found[at] = tokens
         return [found[at] for at in range(len(items))]
 
-    def rows_per_unit(self, longest: Array) -> int:
+    def rows_per_unit(self, longest: Array, large: bool) -> int:
         """Return how many rows a unit may have if ``longest`` is its longest."""
         length = self._length or len(longest)
-        return max(1, min(self._unit_tokens // length, UNIT_ATTENTION // length**2))
+        tokens = (LARGE_UNIT_MULTIPLICATIONS if large else UNIT_MULTIPLICATIONS) // self._weights
+        tokens = min(max(tokens, UNIT_TOKENS_MIN), UNIT_TOKENS_MAX)
+        return max(1, min(tokens // length, UNIT_ATTENTION // length**2))
 
     def can_join(self, longest: Array, row: Array) -> bool:
         """Whether ``row`` may share a unit with ``longest``: without a mask, nothing is padded."""

@@ -31,7 +31,10 @@ def prepared(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...
     """The arguments of each call of a fake ``prepare_task``."""
     calls: list[tuple[Any, ...]] = []
 
-    def prepare(task: object, model: str, source: object, folder: Path, _: object) -> PreparedTask:
+    def prepare(
+        task: object, model: str, source: object, folder: Path, _: object, unfinished: object
+    ) -> PreparedTask:
+        assert unfinished == {home}
         calls.append((task, model, source))
         (folder / "units").mkdir()
         for name in ("task.onnx", "units/0.npz", "rows.arrow"):
@@ -41,6 +44,7 @@ def prepared(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...
         return PreparedTask(model_file, units, rows, "mini", 3, (), (UNREADABLE,), 1, 1)
 
     monkeypatch.setattr("p2pfleet.jobs.tasks.prepare_task", prepare)
+    monkeypatch.setattr("p2pfleet.jobs.results.unfinished.first_unit_names", lambda _: {home})
     Path("texts.csv").write_text("text\na\n")
     return calls
 

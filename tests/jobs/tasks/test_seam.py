@@ -167,22 +167,23 @@ PICTURES = [np.full((8, 8, 3), number, np.uint8) for number in range(20)]
 
 
 @pytest.mark.parametrize(
-    ("task", "rows", "model", "inputs"),
+    ("task", "rows", "first", "model", "inputs"),
     [
-        (Embed(), TEXTS, "07a3beb60b075da1", "6988aa4360596856"),
-        (Classify(), TEXTS, "e5181c2accb022a8", "6988aa4360596856"),
-        (Classify(), PICTURES, "b7220e16ba1fce88", "f46ef3f5c745caab"),
+        (Embed(), TEXTS, "row 4 and 4 more", "07a3beb60b075da1", "6988aa4360596856"),
+        (Classify(), TEXTS, "row 4 and 4 more", "e5181c2accb022a8", "6988aa4360596856"),
+        (Classify(), PICTURES, "row 1 and 1 more", "b7220e16ba1fce88", "f46ef3f5c745caab"),
     ],
 )
 def test_a_job_that_0_2_0_started_keeps_the_fingerprint_that_resumes_it(
-    tmp_path: Path, task: Task, rows: list[object], model: str, inputs: str
+    tmp_path: Path, task: Task, rows: list[object], first: str, model: str, inputs: str
 ) -> None:
     """The hashes are those of release 0.2.0, which wrote one .npz file for each unit."""
     if rows is PICTURES:
         folder = picture_model(tmp_path / "tiny", batch=2)
     else:
         folder = text_model(tmp_path / "tiny", pooled="logits" * isinstance(task, Classify))
-    files, marks = prepare_task(task, folder, rows, tmp_path), Fingerprint()
+    files = prepare_task(task, folder, rows, tmp_path, unfinished={f"batch 000000, {first}"})
+    marks = Fingerprint()
     for name, bundle in read_bundles(files.inputs):
         marks.add(name, bundle)
     assert hashlib.sha256(files.model.read_bytes()).hexdigest()[:16] == model

@@ -90,15 +90,18 @@ def text_model(
     return write(folder, {"tokenizer.json": tokenizer, "config.json": config})
 
 
-def picture_model(folder: Path, *, batch: int | str = "batch", opset: int = 17) -> Path:
-    """The logits are the means of the three normalised channels of 8 x 8 pixels."""
+def picture_model(
+    folder: Path, *, batch: int | str = "batch", opset: int = 17, side: int = 8
+) -> Path:
+    """The logits are the means of the three normalised channels of ``side`` x ``side`` pixels."""
     nodes = [
         node("GlobalAveragePool", ["pixel_values"], ["pictures"]),
         node("Flatten", ["pictures"], ["logits"]),
     ]
-    inputs = [info("pixel_values", TensorProto.FLOAT, [batch, 3, 8, 8])]
+    inputs = [info("pixel_values", TensorProto.FLOAT, [batch, 3, side, side])]
     _save(folder, opset, nodes, inputs, [info("logits", TensorProto.FLOAT, [batch, 3])])
-    return write(folder, {"config.json": COLOURS, "preprocessor_config.json": STEPS})
+    steps = STEPS if side == 8 else {**STEPS, "size": side, "crop_size": side}
+    return write(folder, {"config.json": COLOURS, "preprocessor_config.json": steps})
 
 
 def tokens_of(text: str) -> Array:
