@@ -183,8 +183,9 @@ sim: $(VENV)/.stamp
 # What people would use instead lives in environments of its own.
 PEERS := .cache/peers
 HIVEMIND := .cache/hivemind
+EMBEDDERS := .cache/embedders
 
-peers: $(PEERS)/.stamp $(HIVEMIND)/.stamp
+peers: $(PEERS)/.stamp $(HIVEMIND)/.stamp $(EMBEDDERS)/.stamp
 
 $(PEERS)/.stamp: $(VENV)/.stamp requirements/peers.txt
 	$(UV) venv --quiet --clear --python $(BIN)/python $(PEERS)
@@ -197,6 +198,12 @@ $(HIVEMIND)/.stamp: $(VENV)/.stamp
 	$(BIN)/python -m venv $(HIVEMIND)
 	$(HIVEMIND)/bin/python -m pip install --quiet hivemind==1.1.12 torch==2.13.0 \
 	    $$(grep -oE '^(onnxruntime|numpy)==[^ ]+' requirements/release.txt)
+	@touch $@
+
+$(EMBEDDERS)/.stamp: $(VENV)/.stamp
+	$(BIN)/python -m venv $(EMBEDDERS)
+	$(EMBEDDERS)/bin/python -m pip install --quiet fastembed==0.10.0 sentence-transformers==6.3.0 \
+	    torch==2.13.0 $$(grep -oE '^(onnxruntime|numpy)==[^ ]+' requirements/release.txt)
 	@touch $@
 
 # Exit code 1 if a target is missed. The result is kept in tests/bench/results/bench.json.
@@ -257,5 +264,5 @@ release: $(VENV)/.stamp
 clean:
 	rm -rf $(VENV) dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache \
 	    .cache/interop-js .cache/debian .cache/peers .cache/hivemind .cache/turbo-seti .cache/torch .cache/p2pfleet \
-	    .cache/aarch64 .cache/wheels .cache/bench .cache/generation
+	    .cache/aarch64 .cache/wheels .cache/bench .cache/generation .cache/embedders
 	find $(wildcard p2pfleet tests testnet protocol) -name __pycache__ -type d -prune -exec rm -rf {} +

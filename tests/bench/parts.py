@@ -28,6 +28,7 @@ from p2pfleet import Client, Job
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.cluster import HERE, PROGRAM, LocalNetwork, Seat
+from tests.bench.embedders import EMBEDDERS, PEERS_PYTHON
 
 LOOK_EVERY_S = 0.02
 START_PATIENCE_S = 60.0
@@ -169,6 +170,32 @@ def generation(setting: Setting) -> list[Row]:
     ]
 
 
+def embedding(setting: Setting) -> list[Row]:
+    """Sentences through MiniLM, beside the libraries that people would use instead."""
+    if not PEERS_PYTHON.exists():
+        raise P2pfleetError("fastembed and sentence-transformers are not installed (make peers)")
+    count = setting.sized(5_000, 40)
+    found = _measured(setting, "embedding", count)
+    rounds = {key: tuple(each[key] for each in found) for key in found[0]}
+    rates = {name: Series(f"{name}, sentences/s", rounds[name]) for name in ("sandbox", *EMBEDDERS)}
+    what = "embedding: sentences a second in the sandbox over fastembed"
+    over = ratios(rounds["sandbox"], rounds["fastembed"])
+    limit = rates.pop("plain onnxruntime")
+    rows = [Row(what, over, Target(1.3, True, CPU_NOISE), limit, tuple(rates.values()))]
+    for terms, most in (("default terms", 1.8), ("quorum 1", 1.0)):
+        shares = (key for key in rounds if key.startswith(f"{terms}: "))
+        rows.append(
+            Row(
+                f"embedding, {terms}: cost of {count:,} checked sentences over fastembed",
+                ratios(rounds[terms], rounds["fastembed_s"]),
+                Target(most, False, CPU_NOISE),
+                Series("fastembed, s", rounds["fastembed_s"]),
+                tuple(Series(f"{key.partition(': ')[2]}, s", rounds[key]) for key in shares),
+            )
+        )
+    return rows
+
+
 def million(setting: Setting) -> list[Row]:
     """One job of a million items: its memory, and whether its end costs more than its beginning."""
     items = setting.sized(1_000_000, 20_000)
@@ -304,6 +331,7 @@ PARTS: dict[str, Callable[[Setting], list[Row]]] = {
     "minilm": minilm,
     "confidence": confidence,
     "call": call,
+    "embedding": embedding,
     "data": data,
     "generation": generation,
     "million": million,
