@@ -20,6 +20,7 @@ from p2pfleet.config.addresses import (
     on_loopback,
 )
 from p2pfleet.config.energy import checked_energy
+from p2pfleet.config.machine_share import MAX_SLOTS, UNIT_MB, Megabytes, default_settings
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network
 from p2pfleet.config.sections import read_section
 from p2pfleet.config.toml_file import ConfigError, Mistakes, checked, checked_peers, read_toml
@@ -78,7 +79,8 @@ class NodeConfig(msgspec.Struct, frozen=True):
     bootstrap: tuple[str, ...]
     roles: tuple[str, ...]
     slots: int
-    memory_mb: int = 2048
+    memory_mb: int = UNIT_MB
+    total_memory_mb: int | None = None
     disk_mb: int = DISK_MB
     custody_mb: int = DISK_MB // 4
     unit_cpu_s: int = 3600
@@ -114,6 +116,12 @@ class NodeConfig(msgspec.Struct, frozen=True):
         return "auto" if self.upnp_told and not self.network.parameters.testnet else "off"
 
     @property
+    def units_memory_mb(self) -> int:
+        """The most that the memory limits of the running units add up to."""
+        each_full = self.slots * self.memory_mb
+        return min(each_full, self.total_memory_mb or each_full)
+
+    @property
     def unit_limits(self) -> Limits:
         """What one unit may use at most, whatever its job asks for."""
         memory_bytes = self.memory_mb * 2**20
@@ -137,8 +145,9 @@ NODE_KEYS: dict[str, Any] = {
     "timeout_multiplier": Annotated[int, Meta(ge=1, le=20)],
     "patience": Annotated[int, Meta(ge=1, le=20)],  # alias of timeout_multiplier
     "roles": Annotated[tuple[Role, ...], Meta(min_length=1, max_length=3)],
-    "slots": Annotated[int, Meta(ge=0, le=1024)],
-    "memory_mb": Annotated[int, Meta(ge=64, le=2**20)],
+    "slots": Annotated[int, Meta(ge=0, le=MAX_SLOTS)],
+    "memory_mb": Megabytes,
+    "total_memory_mb": Megabytes,
     "disk_mb": Annotated[int, Meta(ge=64, le=2**30)],
     "custody_mb": Annotated[int, Meta(ge=0, le=2**30)],
     "unit_cpu_s": Annotated[int, Meta(ge=1, le=24 * 3600)],
@@ -169,12 +178,14 @@ def load_config(
     roles: Sequence[str] | None = None,
     slots: int | None = None,
     read_sections: SectionReader | None = None,
+    sized: bool = False,
 ) -> NodeConfig:
     """The configuration in ``file``, overridden by what the other arguments give.
 
     Without ``file`` it is ``node.toml`` of the data folder; where that is missing, the defaults of
-    a volunteer at home. The network comes from ``network``, else from the file that the
-    configuration names (relative to itself), else from ``network.toml`` of the data folder.
+    a volunteer at home. Outside testnets, these and a ``sized`` file get their cores
+    and memory from :func:`default_settings`. The network comes from ``network``, else from the file
+    that the configuration names (relative to itself), else the data folder's ``network.toml``.
     ``bootstrap`` adds addresses, everything else replaces. Without ``read_sections`` the sections
     about telemetry are passed over. Raises :class:`ConfigError` with every mistake, or
     :class:`P2pfleetError` when a file is missing or unreadable.
@@ -196,6 +207,10 @@ def load_config(
         check_addresses(given, "command line", check, mistakes)
 
     chosen = tuple(dict.fromkeys(values.get("roles", ("volunteer",)) if roles is None else roles))
+    found = _find_network(file, folder, network, values.get("network"), mistakes)
+    donates = found is not None and not found.parameters.testnet and "volunteer" in chosen
+    if donates and (file is None or sized):
+        values |= default_settings(folder)
     asked = values.get("slots") if slots is None else slots
     if roles is not None and slots is None and "volunteer" not in chosen:
         asked = 0  # the command decides; what the file says of volunteering does not apply
@@ -208,6 +223,13 @@ def load_config(
     elif asked == 0 and "volunteer" in chosen:
         mistakes.add("slots", "a volunteer needs at least 1; to run nothing, remove the role")
 
+    unit_mb = values.get("memory_mb", UNIT_MB)
+    if unit_mb > values.get("total_memory_mb", unit_mb):
+        mistakes.add(
+            "total_memory_mb",
+            f"{values['total_memory_mb']} MiB is less than memory_mb ({unit_mb} MiB); raise it or "
+            "lower memory_mb",
+        )
     disk_mb = values.get("disk_mb", DISK_MB)
     custody_mb = values.get("custody_mb", disk_mb // 4)
     if custody_mb > disk_mb:
@@ -221,16 +243,21 @@ def load_config(
     sources = () if read_sections is None else read_sections(sections, origin, mistakes)
     work = checked_work(values.get("work", {}), mistakes)
     trusted = checked_peers(values.get("trusted_publishers", ()), "trusted_publishers", mistakes)
-    found = _find_network(file, folder, network, values.get("network"), mistakes)
     section = values.get("energy", {})
-    if found is not None and not found.parameters.testnet and "volunteer" in chosen:
+    if donates:
         section = _based(section, file, mistakes)
     energy, departures = checked_energy(section, values.get("cpu_percent", 100), mistakes)
-    if mistakes.found or found is None:
+    if mistakes.found:
         raise ConfigError(
             str(file) if file else "the command line",
             mistakes.found,
             "Fix the settings, then run 'p2pfleet config check'.",
+        )
+    if found is None:
+        raise usage_error(
+            f"{folder} has not joined a network yet.",
+            f"Run: p2pfleet init --network FILE --data-dir {shlex.quote(str(folder))}"
+            "   or pass --network.",
         )
     return NodeConfig(
         data_dir=folder,
@@ -253,6 +280,7 @@ def load_config(
             key: values[key]
             for key in (
                 "memory_mb",
+                "total_memory_mb",
                 "disk_mb",
                 "unit_cpu_s",
                 "cpu_percent",
@@ -324,12 +352,4 @@ def _find_network(
         if not path.exists():
             mistakes.add("network", f"there is no file {path}")
             return None
-    if not path.exists():
-        if mistakes.found:
-            return None
-        raise usage_error(
-            f"{folder} has not joined a network yet.",
-            f"Run: p2pfleet init --network FILE --data-dir {shlex.quote(str(folder))}"
-            "   or pass --network.",
-        )
-    return load_network(path)
+    return load_network(path) if path.exists() else None

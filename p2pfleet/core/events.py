@@ -470,10 +470,13 @@ class InputsKnown(_Event, frozen=True, tag="InputsKnown"):
 
 
 class JobOpened(_Event, frozen=True, tag="JobOpened"):
-    """Model and table are here and match the manifest. An own job runs ``slots`` at once."""
+    """Model and table are here and match the manifest.
+
+    ``slots`` is how many of the job's units fit into the memory at once, if the runtime knows.
+    """
 
     job: JobId
-    slots: int = 1
+    slots: int | None = None
 
 
 class JobUnavailable(_Event, frozen=True, tag="JobUnavailable"):

@@ -304,6 +304,7 @@ async def _running(
             secret_of=signer.job_secret,
             declared_outputs=declared_outputs,
             slots=config.slots,
+            memory_bytes=config.units_memory_mb * 2**20 if config.total_memory_mb else None,
             own_cores=usable_cores(),
             own_memory_bytes=memory_for_own_jobs(),
             cpu_percent=config.cpu_percent,

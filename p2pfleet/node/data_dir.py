@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from p2pfleet.config.machine_share import default_settings
 from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
 from p2pfleet.config.node_file import NODE_FILE, default_data_dir
 from p2pfleet.config.toml_file import write_file
@@ -22,6 +23,7 @@ from p2pfleet.core.model.network import (
     NetworkParameters,
 )
 from p2pfleet.core.model.puzzle import DEFAULT_BITS
+from p2pfleet.resources import resource_path
 
 PROFILES = ("vehicle", "volunteer", "publisher", "bootstrap")
 DEFAULT_NETWORK = NetworkFile(
@@ -122,28 +124,35 @@ def join_network(folder: Path, network: NetworkFile) -> None:
 def set_up(
     folder: Path, profile: str, network: NetworkFile, settings: Mapping[str, Any] | None = None
 ) -> None:
-    """Make ``folder`` a data folder of ``network``, configured from ``profile``.
+    """Make ``folder`` a data folder of ``network``, configured by :func:`profile_text`.
 
-    ``settings`` replace the profile's lines for those keys, commented out or not. The configuration
-    is written last, so that an interrupted setup can be repeated.
+    The configuration is written last, so that an interrupted setup can be repeated.
 
     Raises:
         P2pfleetError: The folder already has a configuration.
     """
-    from p2pfleet.resources import resource_path
-
     if (folder / NODE_FILE).exists():
         raise P2pfleetError(
             f"{folder} is already set up.",
             f"Edit {folder / NODE_FILE}, or choose another {option('data_dir')}.",
         )
+    text = profile_text(folder, profile, settings)
+    join_network(folder, network)
+    write_file(folder / NODE_FILE, text)
+
+
+def profile_text(folder: Path, profile: str, settings: Mapping[str, Any] | None = None) -> str:
+    """Return the ``node.toml`` of ``profile``; a volunteer's has its share of this machine.
+
+    ``settings`` replace the profile's lines for those keys, commented out or not.
+    """
     text = resource_path("nodes", profile, NODE_FILE).read_text(encoding="utf-8")
-    for key, value in (settings or {}).items():
+    share = default_settings(folder) if profile == "volunteer" else {}
+    for key, value in {**share, **(settings or {})}.items():
         line = re.search(rf"^(# )?{key} = .*$", text, re.MULTILINE)
         assert line is not None
         text = f"{text[: line.start()]}{key} = {json.dumps(value)}{text[line.end() :]}"
-    join_network(folder, network)
-    write_file(folder / NODE_FILE, text)
+    return text
 
 
 def ready_folder(place: DataDir) -> None:
@@ -175,10 +184,13 @@ def make_folder(folder: Path) -> None:
         ) from error
 
 
+def is_volunteer_profile(file: Path | None) -> bool:
+    """Whether ``file`` is the built-in volunteer profile, which is sized for the machine."""
+    return file == resource_path("nodes", "volunteer", NODE_FILE)
+
+
 def profile_file(profile: str) -> Path:
     """Resolve ``--profile``, which is a path or one of ``PROFILES``."""
-    from p2pfleet.resources import resource_path
-
     if profile in PROFILES and not Path(profile).is_file():
         return resource_path("nodes", profile, NODE_FILE)
     return Path(profile)

@@ -147,6 +147,7 @@ class NodeService:
             "limits": {
                 "threads": node.slots,
                 "memory_mb": self.config.memory_mb,
+                "total_memory_mb": self.config.units_memory_mb,
                 "cpu_percent": self.executor.cpu_percent,
                 "disk_mb": self.config.disk_mb,
                 "custody_mb": self.config.custody_mb,

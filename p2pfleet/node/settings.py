@@ -9,6 +9,7 @@ from typing import Any
 import trio
 from msgspec.structs import replace
 
+from p2pfleet.config.machine_share import default_settings
 from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.config.toml_file import read_toml
 from p2pfleet.core.errors import usage_error
@@ -82,7 +83,9 @@ class Settings:
             text, _ = read_toml(self._file)
         else:  # write down the defaults that apply without a file
             base = "none" if config.network.parameters.testnet else "home"
-            text = f'[energy]\nbased_on = "{base}"\n'
+            share = default_settings(config.data_dir) if config.total_memory_mb else {}
+            text = "".join(f"{key} = {value}\n" for key, value in share.items())
+            text += f'[energy]\nbased_on = "{base}"\n'
         load = partial(
             load_config,
             data_dir=config.data_dir,

@@ -240,7 +240,7 @@ class Compute:
             if packs:
                 options = self.batches.options(job)
                 self.host.tell(ev.InputsKnown(job, told_of(packs), needs=needs, options=options))
-            self.host.tell(ev.JobOpened(job, self.host.kind.cores))
+            self.host.tell(ev.JobOpened(job, self.host.kind.cores if own else None))
 
     def _fetched(self, effect: ef.Fetch) -> None:
         job, ref = effect.job, effect.ref

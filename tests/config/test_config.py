@@ -274,13 +274,13 @@ def test_the_profiles_hold_no_mistake(folder: Path) -> None:
 
 def test_a_commented_default_in_a_profile_is_the_default(folder: Path) -> None:
     """The profiles promise that a line with '#' shows the default; in sections it is an example."""
-    plain = load_config(None, data_dir=folder)
+    plain, examples = load_config(None, data_dir=folder), ("# bootstrap =", "# total_memory_mb =")
     for profile in ("vehicle", "volunteer", "publisher", "bootstrap"):
         text = resource_path("nodes", profile, "node.toml").read_text(encoding="utf-8")
         shown = [
             line.removeprefix("# ")
             for line in text.partition("\n[")[0].splitlines()
-            if line.startswith("# ") and " = " in line and "bootstrap =" not in line
+            if line.startswith("# ") and " = " in line and not line.startswith(examples)
         ]
         assert shown
         config = configured(folder, "\n".join(shown))

@@ -112,7 +112,7 @@ class Bench:
         """Open a job whose blobs are here."""
         self.act(OpenJob(job, manifest, ()))
         assert (await self.next(InputsKnown)).job == job
-        assert await self.next(JobOpened) == JobOpened(job)
+        assert (await self.next(JobOpened)).job == job
 
 
 @asynccontextmanager

@@ -282,7 +282,7 @@ def test_everything_under_way_ends_with_the_power() -> None:
 def executed_at(machine: Machine, units: int) -> list[int]:
     """When each of the first ``units`` units was done, in milliseconds from the order."""
     opened = machine.after(ef.OpenJob(machine.job, machine.manifest, ()))
-    assert opened == [ev.JobOpened(machine.job)]
+    assert [(type(one), one.job) for one in opened] == [(ev.JobOpened, machine.job)]
     begun = machine.kernel.now
     done = machine.after(*(ef.Execute(machine.job, unit, ()) for unit in range(units)))
     assert all(isinstance(event, ev.UnitExecuted) for event in done)
@@ -304,7 +304,7 @@ def test_own_units_wait_for_no_strangers_unit_and_are_withdrawn_like_them() -> N
     for job, manifest in ((machine.job, machine.manifest), (own.job, own.manifest)):
         machine.disk.models[job] = True
         machine.disk.inputs[job] = dict.fromkeys(range(8), True)
-        assert machine.after(ef.OpenJob(job, manifest, ())) == [ev.JobOpened(job)]
+        assert [type(one) for one in machine.after(ef.OpenJob(job, manifest, ()))] == [ev.JobOpened]
     orders = [ef.Execute(job, unit, ()) for unit in range(2) for job in (machine.job, own.job)]
     for order in orders:
         machine.compute.act(order)

@@ -78,8 +78,10 @@ def memory(context: CheckContext) -> Finding:
     total_mb = usable_memory(_pid(context)).total // MIB
     config = context.config
     slots, unit_mb = (1, 2048) if config is None else (config.slots, config.memory_mb)
+    all_mb = unit_mb if config is None else config.units_memory_mb
     seen = f"{total_mb} MiB; a unit may use {unit_mb} MiB, {slots} at a time"
-    if slots * unit_mb <= total_mb * 0.9:
+    seen += f" within {all_mb} MiB" if all_mb < slots * unit_mb else ""
+    if all_mb <= total_mb * 0.9:
         if memory_limits_ignored():
             return Finding(
                 "memory", "warning",
@@ -88,11 +90,9 @@ def memory(context: CheckContext) -> Finding:
                 "cgroup_enable=memory to /boot/firmware/cmdline.txt and reboot.",
             )  # fmt: skip
         return Finding("memory", "ok", seen)
-    return Finding(
-        "memory", "warning", seen,
-        f"Lower memory_mb in node.toml to {max(64, int(total_mb * 0.8) // slots)}, or use fewer "
-        "slots.",
-    )  # fmt: skip
+    room_mb = max(64, int(total_mb * 0.8))
+    keys = "total_memory_mb" if unit_mb <= room_mb else "memory_mb and total_memory_mb"
+    return Finding("memory", "warning", seen, f"Set {keys} in node.toml to {room_mb}.")
 
 
 def cores(context: CheckContext) -> Finding:

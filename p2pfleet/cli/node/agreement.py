@@ -11,6 +11,7 @@ import shlex
 import sys
 import textwrap
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -20,17 +21,18 @@ import msgspec
 from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes
+from p2pfleet.config.machine_share import AGREEMENT_FILE, MachineShare
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.node.data_dir import DataDir, folder_option
+from p2pfleet.system import usable_cores, usable_memory
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.store import JsonFile
 
 VERSION: Final = 1
 """Increase when the terms change in substance: every volunteer is then asked again."""
-AGREEMENT_FILE: Final = "agreement.json"
 IP_NOTE: Final = "Other peers see this machine's IP address."
 UPNP_NOTE: Final = (
     "The node may ask your router to forward two ports to it while it runs (UPnP); 'upnp = false' "
@@ -46,6 +48,8 @@ class Agreement(msgspec.Struct, frozen=True):
         told: The owner was told that peers see this machine's address.
         upnp: The text or notice mentioned UPnP. If it did not, the answer holds, but no port is
             mapped by default.
+        share: The cores and the memory that the text named, if there was a total for the memory.
+            They apply to a folder without ``node.toml``; ``None`` means one slot.
     """
 
     version: int = 0
@@ -54,6 +58,7 @@ class Agreement(msgspec.Struct, frozen=True):
     at_ms: int = 0
     told: bool = False
     upnp: bool = False
+    share: MachineShare | None = None
 
 
 def agreement_text(config: NodeConfig) -> list[str]:
@@ -67,6 +72,10 @@ def agreement_text(config: NodeConfig) -> list[str]:
     rows = {
         "What runs": "ONNX models and data from people you do not know. They run in a kernel "
         "sandbox with no access to files, the network or other programs. No sandbox is perfect.",
+        "Cores": f"Up to {config.slots} of the {usable_cores()} available, at the lowest priority "
+        "('slots' in node.toml).",
+        "Memory": f"Up to {config.units_memory_mb:,} of {usable_memory().total // 2**20:,} MiB for "
+        "running models ('total_memory_mb' in node.toml), plus the node and its buffers.",
         "Power": f"About {watts:.0f} W extra while computing ({source}){awake}: "
         f"{(watts + config.meter.awake_w) * 24 / 1000:.2g} kWh for a full day. node.toml sets "
         "when it may compute.",
@@ -116,7 +125,7 @@ def settle_agreement(output: Output, config: NodeConfig, agree: bool) -> None:
     if known.version == 0 and (agree or config.agreed):
         for line in agreement_text(config):
             output.note(line)
-        _save(config.data_dir, _accepted(how))
+        _save(config.data_dir, _accepted(config, how))
         output.note(f"agreed by {how}")
         return
     where = folder_option(config.data_dir)
@@ -144,7 +153,7 @@ def ask(output: Output, config: NodeConfig) -> bool:
         output.note(line)
     if not click.confirm("Do you agree?", default=False, err=True):
         return False
-    _save(config.data_dir, _accepted("terminal"))
+    _save(config.data_dir, _accepted(config, "terminal"))
     return True
 
 
@@ -205,7 +214,7 @@ def accept(output: Output, place: DataDir, yes: bool) -> None:
     """Read and accept the volunteer agreement."""
     config = _config(place)
     if yes:
-        _save(config.data_dir, _accepted("--agree"))
+        _save(config.data_dir, _accepted(config, "--agree"))
     elif not _asks(output):
         raise usage_error(
             "there is no terminal for the prompt.",
@@ -227,7 +236,10 @@ def withdraw(output: Output, place: DataDir) -> None:
     The node hands its units back before it exits, so it loses no reputation. No files are deleted.
     """
     folder = place.folder
-    _save(folder, Agreement(VERSION, False, "terminal", _now_ms(), told=True))
+    share = None
+    with suppress(P2pfleetError):  # a damaged file must not prevent a withdrawal
+        share = _file(folder).load().share
+    _save(folder, Agreement(VERSION, False, "terminal", _now_ms(), told=True, share=share))
     client = client_of(place)
     stopped = client.alive() and client.call("status")["slots"] > 0
     if stopped:
@@ -238,8 +250,11 @@ def withdraw(output: Output, place: DataDir) -> None:
     output.result({"agreed": False, "stopped": stopped}, lines)
 
 
-def _accepted(how: Literal["terminal", "--agree", "node.toml"]) -> Agreement:
-    return Agreement(VERSION, True, how, _now_ms(), told=True, upnp=True)
+def _accepted(config: NodeConfig, how: Literal["terminal", "--agree", "node.toml"]) -> Agreement:
+    share = None
+    if config.slots and config.total_memory_mb is not None:
+        share = MachineShare(config.slots, config.memory_mb, config.total_memory_mb)
+    return Agreement(VERSION, True, how, _now_ms(), told=True, upnp=True, share=share)
 
 
 def _config(place: DataDir) -> NodeConfig:

@@ -11,7 +11,7 @@ from p2pfleet.config.energy import energy_document
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.config.work import work_document
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.node.data_dir import DataDir, profile_file
+from p2pfleet.node.data_dir import DataDir, is_volunteer_profile, profile_file
 
 
 @click.group()
@@ -30,7 +30,11 @@ def check(output: Output, place: DataDir, profile: str | None) -> None:
     from p2pfleet.node.telemetry_setup import read_sources, source_name, unheard
 
     found = load_config(
-        file, data_dir=place.folder, network=place.network, read_sections=read_sources
+        file,
+        data_dir=place.folder,
+        network=place.network,
+        read_sections=read_sources,
+        sized=is_volunteer_profile(file),
     )
     warnings = unheard(found)
     document = config_document(found)

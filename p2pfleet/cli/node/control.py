@@ -90,9 +90,11 @@ def works_on_text(jobs: list[dict[str, Any]]) -> str:
 
 def limits_text(limits: dict[str, Any]) -> str:
     """Describe the resources that the owner grants."""
+    total_mb = limits.get("total_memory_mb")  # a running node of an older release has none
+    within = f" within {total_mb} MiB" if total_mb else ""
     return (
         f"{limits['memory_mb']} MiB and {limits['unit_cpu_s']} s per unit, {limits['threads']} at "
-        f"a time, {limits['cpu_percent']} % of the time, {limits['disk_mb']} MiB of disk "
+        f"a time{within}, {limits['cpu_percent']} % of the time, {limits['disk_mb']} MiB of disk "
         f"({limits['disk_used_mb']:g} used), {limits['custody_mb']} MiB of that for spare copies "
         f"of other people's job data ({limits['custody_used_mb']:g} used)"
     )

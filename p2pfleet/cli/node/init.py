@@ -21,6 +21,7 @@ from p2pfleet.node.data_dir import (
     DataDir,
     folder_option,
     join_network,
+    profile_text,
     remembered_network,
     set_up,
 )
@@ -44,6 +45,7 @@ agree_option = click.option(
 def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
     """Set up a data folder: identity, network and configuration.
 
+    The volunteer profile gets all cores but one and half of the memory; change that in node.toml.
     For a volunteer, this shows the volunteer agreement and asks you to accept it. With --network,
     the folder joins that network. The identity is created once and never replaced; back it up.
     """
@@ -94,12 +96,11 @@ def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
 
 def _only_joined(folder: Path) -> bool:
     """Whether ``node.toml`` is the unedited default of 'network join', which init may replace."""
-    from p2pfleet.resources import resource_path
     from p2pfleet.runtime.crypto.membership import ADMISSION_FILE
 
-    file, default = folder / NODE_FILE, resource_path("nodes", "volunteer", NODE_FILE)
+    file = folder / NODE_FILE
     joined = (folder / ADMISSION_FILE).exists() and file.is_file()
-    return joined and file.read_bytes() == default.read_bytes()
+    return joined and file.read_bytes() == profile_text(folder, "volunteer").encode()
 
 
 def finish_setup(output: Output, folder: Path, profile: str, agree: bool) -> None:

@@ -7,11 +7,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
-from p2pfleet.node.data_dir import DataDir, profile_file
+from p2pfleet.node.data_dir import DataDir, is_volunteer_profile, profile_file
 
 if TYPE_CHECKING:
     from p2pfleet.config.preferences import OwnerPreferences
@@ -64,6 +65,7 @@ def preview(
     """
     from p2pfleet.adapters.telemetry.recorded_lines import moments
     from p2pfleet.cli.picture_file import check_picture, save_picture
+    from p2pfleet.config.machine_share import default_settings
     from p2pfleet.config.preferences import load_preferences
     from p2pfleet.energy.preview.replay import preview as previewed
     from p2pfleet.energy.preview.summary import headline, preview_view
@@ -73,6 +75,9 @@ def preview(
     own = place.folder / "node.toml"
     chosen = profile_file(profile) if profile else own if own.exists() else None
     preferences = load_preferences(chosen, changes)
+    if chosen is None or is_volunteer_profile(chosen):
+        slots = default_settings(place.folder).get("slots", 1)
+        preferences = msgspec.structs.replace(preferences, slots=slots)
     paths = _days(days, place)
     pace = _pace(place, preferences)
     found = previewed(moments(paths), preferences, pace)

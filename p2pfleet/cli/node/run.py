@@ -19,7 +19,13 @@ from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.node.data_dir import DataDir, folder_option, join_network, profile_file
+from p2pfleet.node.data_dir import (
+    DataDir,
+    folder_option,
+    is_volunteer_profile,
+    join_network,
+    profile_file,
+)
 from p2pfleet.node.logs import log_to_stderr
 from p2pfleet.node.signals import Interruptions
 
@@ -60,14 +66,16 @@ def run(
     """
     from p2pfleet.node.telemetry_setup import read_sources
 
+    file = profile_file(profile) if profile else None
     config = load_config(
-        profile_file(profile) if profile else None,
+        file,
         data_dir=place.folder,
         network=place.network,
         listen=listen,
         bootstrap=bootstrap,
         slots=slots,
         read_sections=read_sources,
+        sized=is_volunteer_profile(file),
     )
     if place.network is not None or not (config.data_dir / NETWORK_FILE).exists():
         join_network(config.data_dir, config.network)

@@ -46,7 +46,7 @@ def unit_text(config: NodeConfig, python: Path, *, system: bool, user: str | Non
         "ExecStart": f"{_quoted(str(python))} -P -m p2pfleet.cli.main run",
     }
     if config.slots:
-        changes["MemoryMax"] = f"{config.slots * config.memory_mb + _NODE_MB}M"
+        changes["MemoryMax"] = f"{config.units_memory_mb + _NODE_MB}M"
         changes["TasksMax"] = str(448 + 64 * config.slots)
     if not system:
         changes["WantedBy"] = "default.target"

@@ -91,7 +91,7 @@ class Executor:
     """Runs other publishers' units in at most ``slots`` children, and own units in further ones.
 
     Args:
-        sandbox: Runs other publishers' models.
+        sandbox: Runs other publishers' models, in children that share ``memory_bytes`` if given.
         own: Runs the models of jobs that ``me`` published, in up to ``own_cores`` children that
             share ``own_memory_bytes``.
         carry_out: Like ``submit``, but waits until the core has handled the event.
@@ -117,6 +117,7 @@ class Executor:
         secret_of: SecretOf,
         declared_outputs: ReadOutputs,
         slots: int,
+        memory_bytes: int | None = None,
         own_cores: int = 1,
         own_memory_bytes: int = 0,
         cpu_percent: int = 100,
@@ -138,7 +139,7 @@ class Executor:
         self._secret_of = secret_of
         self.key_box = KeyBox()
         self._governor = Governor(cpu_percent)
-        self._children = WorkerPool(sandbox, slots, self._governor, fair_share)
+        self._children = WorkerPool(sandbox, slots, self._governor, fair_share, memory_bytes)
         # The owner's limits apply only to work for others: an own job must settle during a pause
         # too.
         unlimited = Governor()
@@ -354,7 +355,7 @@ class Executor:
             self._checkers[effect.job] = ItemChecker(pipeline, self._packs, self._outputs)
         packs = await trio.to_thread.run_sync(packs_known, effect.job, manifest, units)
         await self._submit(packs)
-        await self._submit(JobOpened(effect.job, pipeline.slots if own else 1))
+        await self._submit(JobOpened(effect.job, pipeline.slots))
 
     async def fetch(self, job: JobId, ref: BlobRef, sources: Sequence[PeerId]) -> None:
         """Download a range to disk and pin it for the job. Raises BlobNotFound, P2pfleetError."""

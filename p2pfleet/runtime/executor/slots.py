@@ -80,7 +80,7 @@ class Slots:
     async def slot(
         self, publisher: PeerId, job: JobId, size: Fraction | int = 1
     ) -> AsyncIterator[Slot]:
-        """Wait for a slot for one unit, which counts as ``size`` slots."""
+        """Wait for a slot for one unit, which occupies and is charged for ``size`` slots."""
         self.fair_share.enter(publisher)
         try:
             await self._acquire(publisher, _Waiter(job, size))
@@ -89,7 +89,7 @@ class Slots:
             try:
                 yield slot
             finally:
-                self.fair_share.end(run, slot.used_ms)
+                self.fair_share.end(run, slot.used_ms * size)
                 self._free += size
                 self._grant()
         finally:

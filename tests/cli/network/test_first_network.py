@@ -23,6 +23,7 @@ from p2pfleet.core.wire.messages import Acceptance
 from p2pfleet.runtime.crypto.membership import read_admission, read_invitation
 from tests.cli.conftest import Invoke
 from tests.cli.fake_node import serving
+from tests.cli.node.test_machine_share import machine
 
 Run = Callable[..., Any]
 DEVICES = {
@@ -133,12 +134,16 @@ def test_the_invitation_of_a_running_owner_has_its_addresses_without_add_bootstr
         assert read_invitation(done("invite", "lab.toml")["invitation"]).network.bootstrap == (lan,)
 
 
-def test_init_may_follow_join_until_the_configuration_is_edited(invoke: Invoke, done: Run) -> None:
+def test_init_may_follow_join_until_the_configuration_is_edited(
+    invoke: Invoke, done: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine(monkeypatch, cores=4, gib=16)
     text = done("new", "lab")["invitation"]
     for name in ("plain", "edited"):
-        done("join", text, "--data-dir", name)
+        done("join", text, "--data-dir", name, "--agree")
+    assert load_config(None).slots == load_config(None, data_dir=Path("plain")).slots == 3
     edited = Path("edited/node.toml")
-    edited.write_text(edited.read_text().replace("slots = 1", "slots = 2"))
+    edited.write_text(edited.read_text().replace("slots = 3", "slots = 2"))
     assert invoke("init", "--profile", "publisher", "--data-dir", "plain").exit_code == 0
     assert load_config(None, data_dir=Path("plain")).roles == ("publisher",)
     assert "already set up" in invoke("init", "--data-dir", "edited").stderr

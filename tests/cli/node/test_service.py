@@ -61,7 +61,7 @@ def test_a_user_unit_is_written_started_and_removed(
         "loginctl enable-linger",
     ]
     config = home / "node.toml"
-    config.write_text(config.read_text().replace("slots = 1", "slots = 4"))
+    config.write_text('slots = 4\n[energy]\nbased_on = "none"\n')
     assert invoke("service", "install", "--user").exit_code == 0
     assert "MemoryMax=10240M" in unit.read_text()
     assert document(invoke("service", "uninstall", "--user", "--json"))["removed"]

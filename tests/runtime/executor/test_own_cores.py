@@ -108,6 +108,13 @@ async def test_an_own_job_is_opened_with_the_slots_that_its_memory_allows(packs,
         assert await opened(there, job_of(packs, b"x", publisher=ME, limits=limits)) == slots
 
 
+@pytest.mark.parametrize(("limits", "slots"), [(LIMITS, 4), (LARGE, 2)])
+@guarded()
+async def test_so_is_the_job_of_another_publisher(packs, limits, slots):
+    async with bench(packs, slots=4, memory_bytes=7 * MEMORY) as there:
+        assert await opened(there, job_of(packs, b"x", limits=limits)) == slots
+
+
 @guarded()
 async def test_a_job_that_is_shorter_than_a_load_gets_one_child(packs, monkeypatch):
     monkeypatch.setattr("p2pfleet.runtime.executor.slots.LEAST_LOAD_S", 1e6)

@@ -43,6 +43,16 @@ def test_ten_jobs_of_one_publisher_get_half_of_what_one_with_twice_the_weight_ge
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
+def test_a_unit_that_takes_the_memory_of_all_slots_is_charged_for_all() -> None:
+    async def main() -> None:
+        slots = Slots(4, FairShare(), lambda: ())
+        async with slots.slot(PAULA, job(1), 4):
+            await trio.sleep(1)
+        assert slots.fair_share.accounts[PAULA].used_ms == pytest.approx(4_000)
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
 def test_nobody_pays_for_the_time_in_which_children_stand_still() -> None:
     async def main() -> None:
         slots = Slots(1, FairShare(), lambda: ())

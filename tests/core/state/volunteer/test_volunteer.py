@@ -204,6 +204,14 @@ def test_who_finishes_goes_on_with_what_it_holds_and_begins_nothing() -> None:
     assert executed_units(bench.tell(ev.PermissionChanged(FREE))) != []
 
 
+def test_units_are_claimed_for_the_slots_that_the_memory_allows() -> None:
+    bench = Bench(slots=4)
+    bench.meet(PAULA)
+    bench.tell(ev.ManifestReceived(PAULA, SAMPLE))
+    told = bench.tell(ev.JobOpened(SAMPLE.job, slots=1)) + bench.wait(2_000)
+    assert len(executed_units(told)) == 2
+
+
 def test_before_a_departure_only_units_are_claimed_that_will_be_done_by_then() -> None:
     bench = Bench()
     bench.meet(PAULA)

@@ -20,12 +20,13 @@ def on_opened(node: NodeState, event: ev.JobOpened, now: Millis) -> list[Effect]
     job_id = event.job
     job = node.jobs.get(job_id)
     if job is not None and job.publisher is not None:
-        job.publisher.judge.executions.job_opened(event.slots)
+        job.publisher.judge.executions.job_opened(event.slots or 1)
         return advance(node, job, now)
     if job is not None:
         node.openings.end(job.manifest.publisher, job_id)
     if job is None or job.volunteer is None:
         return []
+    job.volunteer.slots = event.slots or node.slots
     effects = job.volunteer.opened_job(job.settlement, now, node.sources(job))
     effects.extend(models.make_room(node, job, now))
     if not job.joined:

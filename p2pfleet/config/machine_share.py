@@ -1,0 +1,65 @@
+"""The cores and the memory that a volunteer gets when its owner has not chosen any."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from p2pfleet.system import usable_cores, usable_memory
+
+AGREEMENT_FILE: Final = "agreement.json"
+MAX_SLOTS: Final = 1024
+UNIT_MB: Final = 2048
+SMALL_UNIT_MB: Final = 512
+"""The lowest memory limit that publishers fit to a job."""
+
+Megabytes = Annotated[int, Meta(ge=64, le=2**20)]
+
+
+class MachineShare(msgspec.Struct, frozen=True):
+    """Values for the ``node.toml`` keys of the same names."""
+
+    slots: Annotated[int, Meta(ge=1, le=MAX_SLOTS)]
+    memory_mb: Megabytes
+    total_memory_mb: Megabytes
+
+
+class _Answer(msgspec.Struct, frozen=True):
+    """The part of the stored agreement that says what it covers."""
+
+    version: int = 0
+    share: MachineShare | None = None
+
+
+def share_of(cores: int, memory_mb: int) -> MachineShare:
+    """Return all cores but one, and half of the memory.
+
+    A small machine gives up to three quarters of its memory, so that a usual unit fits. There are
+    no more slots than small units fit into the memory.
+    """
+    total_mb = max(memory_mb // 2, min(UNIT_MB, memory_mb * 3 // 4))
+    total_mb = min(max(64, total_mb // 64 * 64), 2**20)
+    slots = max(1, min(cores - 1, total_mb // SMALL_UNIT_MB, MAX_SLOTS))
+    return MachineShare(slots, min(UNIT_MB, total_mb), total_mb)
+
+
+def default_settings(folder: Path) -> dict[str, int]:
+    """Return the settings of a volunteer in ``folder`` that replace those of the profile.
+
+    Once the owner has answered the agreement, they are the ones that its text named, so that
+    neither an upgrade nor a larger machine makes the node use more. Until then they suit the cores
+    and the memory that this process may use.
+    """
+    try:
+        answer = msgspec.json.decode((folder / AGREEMENT_FILE).read_bytes(), type=_Answer)
+    except FileNotFoundError:
+        answer = _Answer()
+    except (OSError, msgspec.DecodeError):
+        return {}  # reported when the node asks for consent
+    share = answer.share
+    if not answer.version:
+        share = share_of(usable_cores(), usable_memory().total // 2**20)
+    return {} if share is None else msgspec.structs.asdict(share)
