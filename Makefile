@@ -259,7 +259,7 @@ release: $(VENV)/.stamp
 	$(BIN)/python -m hatchling build --target wheel
 	cp requirements/release.txt dist/requirements.txt
 	cp requirements/overrides.txt dist/
-	@echo 'To install: uv pip install --overrides dist/overrides.txt dist/p2pfleet-*.whl'
+	@echo 'To install: uv pip install --compile-bytecode --overrides dist/overrides.txt dist/p2pfleet-*.whl'
 
 clean:
 	rm -rf $(VENV) dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache \

@@ -222,6 +222,7 @@ def main() -> NoReturn:
             sys.stdout.flush()
             sys.stderr.flush()
             os._exit(end.code if isinstance(end.code, int) else ExitCode.FAILED)
+        gc.freeze()  # the interpreter would walk every object several times before it exits
         raise
 
 

@@ -70,6 +70,8 @@ class NodeConfig(msgspec.Struct, frozen=True):
         upnp_told: The owner has seen the notice about UPnP; not settable in a file.
         slow_s: Extra seconds for which a testnet node holds each unit; not settable in a file.
         foreground: A testnet node runs units at normal priority; not settable in a file.
+        beside: The data folder of a testnet's publisher, whose models this node links instead of
+            downloading them; not settable in a file.
         file: The configuration file that was read, if any.
     """
 
@@ -106,6 +108,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     sources: tuple[Any, ...] = ()
     slow_s: float = 0.0
     foreground: bool = False
+    beside: Path | None = None
     file: Path | None = None
 
     @property

@@ -314,6 +314,7 @@ async def _running(
             metering=metering,
             fair_share=fair_share,
             is_quantised=is_quantised,
+            link_blob=partial(packs.link_from, config.beside / "packs") if config.beside else None,
             accepts=accepts,
         )
         consent = Consent(
@@ -391,7 +392,12 @@ async def _running(
         timeline = Timeline(config, driver.node, controller, sources.clock, disk)
         body, spare = trio.CancelScope(), SpareBench(nursery)
         prepare_job = partial(
-            prepare, packs=packs, sandbox=executors.own, secret_of=signer.job_secret, spare=spare
+            prepare,
+            packs=packs,
+            sandbox=executors.own,
+            secret_of=signer.job_secret,
+            spare=spare,
+            adopt=executor.adopt,
         )
         jobs = JobService(
             config=config,

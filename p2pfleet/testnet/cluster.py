@@ -13,6 +13,7 @@ import shlex
 import signal
 import socket
 import subprocess
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -47,6 +48,8 @@ PEERS_WANTED = 4
 BEGIN_AT_ONCE = 6 * usable_cores()
 STOP_TIMEOUT_S = 10.0
 _LOOK_EVERY_S = 0.2
+_LOOK_S_A_NODE = 0.02
+_PUBLISHER = ["--slots", "0", "--while-stdin"]
 _ASK_TIMEOUT_S = 10.0
 _TAIL_LINES = 8
 _TAIL_BYTES = 8192
@@ -99,6 +102,7 @@ class LocalNetwork:
         self.directory = directory.expanduser().absolute()
         self._note = note
         self._starter = ForkServer()
+        self._abandoned = threading.Event()
         self._children: dict[int, subprocess.Popen[bytes] | ForkedProcess] = {}
         self._commands: dict[int, list[str]] = {}
         self.nodes: tuple[NodeRecord, ...] = self._load()
@@ -128,6 +132,7 @@ class LocalNetwork:
         peers: int = PEERS_WANTED,
         slow_s: float = 0.0,
         foreground: bool = False,
+        publisher: bool = False,
     ) -> None:
         """Start ``nodes`` volunteers, the last ``liars`` of them lying; return when all are up and
         each sees ``peers`` others.
@@ -136,7 +141,9 @@ class LocalNetwork:
         name, same identities. ``while_we_live`` ends the nodes with this process, however it
         ends. ``seats`` says where they run, if not on the loopback device. Each unit takes
         ``slow_s`` longer than it has to. ``foreground`` runs units at normal priority, for a user
-        who waits for them. Whatever goes wrong, everything that was started is stopped again.
+        who waits for them. ``publisher`` makes node 0 a publisher instead: only it has to see the
+        others, and they link its models instead of downloading them. Whatever goes wrong,
+        everything that was started is stopped again.
         """
         seats = seats or (HERE,) * nodes
         with self._locked():
@@ -161,7 +168,11 @@ class LocalNetwork:
                         usable_memory().available * 3 // 4 // (nodes * max(1, slots) + 1) >> 20
                     )
                     options += ["--foreground", "--memory-mb", str(share_mb)]
-                self._start(0, liars >= nodes, interruptions, options, first)
+                options += ["--beside", str(self.folder(0))] if publisher else []
+                if publisher:
+                    self._start(0, False, interruptions, _PUBLISHER, first, "publisher")
+                else:
+                    self._start(0, liars >= nodes, interruptions, options, first)
                 self._wait_until_up(1, 0, time.monotonic() + 120)
                 bootstrap = NetworkFile(
                     network.parameters, tuple(node.address for node in self.nodes)
@@ -172,18 +183,29 @@ class LocalNetwork:
                     liar = number >= nodes - liars
                     self._start(number, liar, interruptions, options, seats[number])
                     self._wait_until_few_begin(deadline)
-                self._wait_until_up(nodes, min(nodes - 1, peers), deadline)
+                self._wait_until_up(nodes, 1 if publisher else min(nodes - 1, peers), deadline)
+                while publisher and time.monotonic() < deadline:
+                    if self._is_ready(0, nodes - 1):
+                        break
+                    self._pause()
             except BaseException:
                 with interruptions.held():
                     self._stop()
                 raise
 
+    def abandon(self) -> None:
+        """Make an :meth:`up` in another thread fail soon."""
+        self._abandoned.set()
+
+    def _pause(self) -> None:
+        if self._abandoned.wait(min(_LOOK_EVERY_S, _LOOK_S_A_NODE * len(self.nodes))):
+            raise P2pfleetError("the local network is no longer needed.")
+
     def add_publisher(self, interruptions: Interruptions, seat: Seat = HERE) -> int:
         """Start one more node, which publishes and ends with this process; its number."""
         number = len(self.nodes)
         with self._locked():
-            options = ["--slots", "0", "--while-stdin"]
-            self._start(number, False, interruptions, options, seat, "publisher")
+            self._start(number, False, interruptions, _PUBLISHER, seat, "publisher")
             self._wait_until_up(number + 1, 0, time.monotonic() + 120)
         return number
 
@@ -253,7 +275,7 @@ class LocalNetwork:
             begin = [node for node in self.nodes if not node.peer]
             if len(begin) < BEGIN_AT_ONCE:
                 return
-            time.sleep(_LOOK_EVERY_S)
+            self._pause()
             self._ask_how(begin)
 
     def _wait_until_up(self, nodes: int, peers: int, deadline: float) -> None:
@@ -277,7 +299,7 @@ class LocalNetwork:
                     f"the log of node {late} ends:\n{self._tail(late)}\n",
                     f"See {self.log(late)}, or try fewer nodes: this machine may be too busy.",
                 )
-            time.sleep(_LOOK_EVERY_S)
+            self._pause()
 
     def _ask_how(self, nodes: Sequence[NodeRecord]) -> list[int]:
         """How many others each of those sees that answer; learns which peer it is and where."""

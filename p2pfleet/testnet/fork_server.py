@@ -281,12 +281,14 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     getproctitle()  # finds the place for titles while nothing has moved the environment
     gc.disable()
+    with contextlib.suppress(ImportError, AttributeError):
+        # dnspython would import an HTTP client for DNS over HTTPS, which nodes do not use.
+        importlib.import_module("dns._features").force("doh", False)
     from p2pfleet.adapters.network.lazy_imports import AUTOTLS_IMPORTS, postponed
 
     for name in (*MODULES, *sys.argv[2:]):
         with postponed(*AUTOTLS_IMPORTS):
             importlib.import_module(name)
-    gc.collect()
     gc.freeze()  # the collector would write into every page that is shared
     gc.enable()
     order = _serve(socket.socket(fileno=int(sys.argv[1])))

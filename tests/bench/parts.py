@@ -119,7 +119,7 @@ def data(setting: Setting) -> list[Row]:
     ]
 
 
-def _measured(setting: Setting, module: str, *arguments: object) -> list[dict[str, float]]:
+def _measured(setting: Setting, module: str, *arguments: object) -> list[dict[str, Any]]:
     """Run a module once in each round, and return the figures that it prints."""
     found = []
     for turn in range(setting.rounds):
@@ -324,6 +324,15 @@ def start(setting: Setting) -> list[Row]:
     return [Row(what, tuple(times), Target(5, False, WALL_NOISE))]
 
 
+def local(setting: Setting) -> list[Row]:
+    """The whole command for a few rows with the model cached, beside that of release 0.2.0."""
+    (found,) = _measured(replace(setting, rounds=1), "local_start", setting.rounds)
+    ours, release = tuple(found["ours_s"]), tuple(found["release_s"])
+    what = "embed --local, 20 rows: wall time over that of 0.2.0"
+    beside = (Series("now, s", ours), Series("0.2.0, s", release))
+    return [Row(what, ratios(ours, release), Target(0.5, False, WALL_NOISE), peers=beside)]
+
+
 # ---- all of them ---------------------------------------------------------------------------------
 
 PARTS: dict[str, Callable[[Setting], list[Row]]] = {
@@ -340,4 +349,5 @@ PARTS: dict[str, Callable[[Setting], list[Row]]] = {
     "paused": partial(idle_node, paused=True),
     "commands": commands,
     "start": start,
+    "local": local,
 }

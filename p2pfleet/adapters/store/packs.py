@@ -151,6 +151,26 @@ class FilePacks:
             self._live[name] = partial
             return partial
 
+    def link_from(self, other: Path, ref: BlobRef) -> None:
+        """Keep a blob of the store in the folder ``other`` as a hard link.
+
+        Its hash is checked when it is read. Does nothing if the blob is here already, or cannot be
+        linked.
+        """
+        cid = cid_from_sha256(ref.sha256)
+        source = other / self._files.path_of(cid).relative_to(self._root)
+        path = self._partial_folder / f"{cid_text(cid)}.link"
+        with suppress(OSError, P2pfleetError):
+            if self.has(cid) or source.stat().st_size != ref.length:
+                return
+            path.hardlink_to(source)
+            try:
+                self._resize(path, ref.length)
+                self._keep_arrived(path, cid, ref.length)
+            finally:
+                self._resize(path, 0)
+                path.unlink(missing_ok=True)
+
     # ---- looking up --------------------------------------------------------------------------
 
     def locate(self, cid: Cid) -> tuple[Path, int, int] | None:

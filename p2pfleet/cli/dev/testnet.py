@@ -135,6 +135,7 @@ def down(output: Output, directory: Path | None) -> None:
 @click.option("--slow", "slow_s", type=float, default=0.0)
 @click.option("--foreground", is_flag=True)
 @click.option("--memory-mb", type=int, default=0)
+@click.option("--beside", type=click.Path(path_type=Path))
 @click.option("--while-stdin", is_flag=True)
 @common
 @click.pass_obj
@@ -149,6 +150,7 @@ def node(
     slow_s: float,
     foreground: bool,
     memory_mb: int,
+    beside: Path | None,
     while_stdin: bool,
 ) -> None:
     """Run one testnet node. Only this command can start a lying node."""
@@ -170,7 +172,11 @@ def node(
         raise usage_error(f"{network} is not a testnet.", "Run a node with: p2pfleet run")
     join_network(config.data_dir, config.network)
     config = msgspec.structs.replace(
-        config, slow_s=slow_s, foreground=foreground, memory_mb=max(memory_mb, config.memory_mb)
+        config,
+        slow_s=slow_s,
+        foreground=foreground,
+        beside=beside,
+        memory_mb=max(memory_mb, config.memory_mb),
     )
     run_node(output, config, liar=liar, while_stdin=while_stdin)
 

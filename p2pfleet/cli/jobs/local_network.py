@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
+import signal
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -11,25 +14,24 @@ from typing import TYPE_CHECKING
 from p2pfleet.cli.hints import without_folder_commands
 from p2pfleet.cli.jobs.destination import Destination, unused_path
 from p2pfleet.cli.jobs.saving import Saved, save_results, saved_lines
-from p2pfleet.cli.jobs.session import with_embedded_node
+from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.output import Output
-from p2pfleet.config.network_file import load_network
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.jobs.submit.request import VOLUNTEER_MEMORY_MB, SubmitRequest
-from p2pfleet.node.data_dir import DataDir, join_network, make_folder
+from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system import usable_cores, usable_memory
-from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.temporary import temporary_network
 
 if TYPE_CHECKING:
     from p2pfleet.api.link import Link
 
 MAX_VOLUNTEERS = 4
-"""More cores become more slots: every further node costs memory and a copy of the job's data."""
+SLOTS_A_VOLUNTEER = 8
+"""Up to this, more cores become more slots: every further node costs time and memory."""
 CONFIDENCE_VOLUNTEERS = 6
 """With ``--confidence``, unknown volunteers need several votes for each unit."""
 DISK_MB = 2**20
@@ -39,41 +41,55 @@ DISK_MB = 2**20
 def network_size(request: SubmitRequest, cores: int, memory_mb: int) -> tuple[int, int]:
     """Return the number of volunteers, and of slots for each, that suit a job and a machine."""
     votes = CONFIDENCE_VOLUNTEERS if request.confidence else request.least_votes
-    parallel = min(cores, memory_mb // (request.memory_mb or VOLUNTEER_MEMORY_MB))
-    volunteers = max(votes, min(parallel, MAX_VOLUNTEERS))
-    return volunteers, max(1, parallel // volunteers)
+    fit = memory_mb // (request.memory_mb or VOLUNTEER_MEMORY_MB)
+    volunteers = max(votes, min(math.ceil(min(cores, fit) / SLOTS_A_VOLUNTEER), MAX_VOLUNTEERS))
+    return volunteers, max(1, min(math.ceil(cores / volunteers), fit // volunteers))
 
 
 @contextmanager
-def temporary_place(interruptions: Interruptions) -> Iterator[tuple[DataDir, LocalNetwork]]:
-    """Yield a temporary data folder and network. Errors suggest no command that needs them."""
-    with temporary_network("local", interruptions, lambda _: None) as (folder, network):
-        try:
-            yield DataDir(folder / "publisher", None), network
-        except P2pfleetError as error:
-            error.advice = without_folder_commands(error.advice)
-            raise
+def temporary_place(
+    interruptions: Interruptions, request: SubmitRequest
+) -> Iterator[tuple[DataDir, Callable[[Output], None]]]:
+    """Start a publisher and volunteers that suit ``request``, while the block prepares the job.
 
+    Errors in the block suggest no command that needs the network or its folders.
 
-def start_volunteers(
-    output: Output,
-    interruptions: Interruptions,
-    place: DataDir,
-    network: LocalNetwork,
-    request: SubmitRequest,
-) -> None:
-    """Start volunteers that suit ``request``, and make ``place`` join their network."""
+    Yields:
+        The publisher's data folder, and a function that waits until the nodes are connected.
+    """
     memory_mb = usable_memory().total // 2**20
     volunteers, slots = network_size(request, usable_cores(), memory_mb)
     # The user owns these volunteers, so they accept any job that the machine can hold.
     unit_mb = min(2**20, max(memory_mb, VOLUNTEER_MEMORY_MB, request.memory_mb or 0))
     limits = f"memory_mb = {unit_mb}\nunit_cpu_s = 86400\ndisk_mb = {DISK_MB}\nmdns = false\n"
-    for folder in (place.folder, *map(network.folder, range(volunteers))):
-        make_folder(folder)
-        write_file(folder / NODE_FILE, limits)
-    output.note(f"starting a temporary network of {volunteers} volunteers on this machine")
-    network.up(volunteers, 0, interruptions, slots=slots, while_we_live=True, foreground=True)
-    join_network(place.folder, load_network(network.network_file))
+    with temporary_network("local", interruptions, lambda _: None) as (_, network):
+        for folder in map(network.folder, range(volunteers + 1)):
+            make_folder(folder)
+            write_file(folder / NODE_FILE, limits)
+        starter = ThreadPoolExecutor(1)
+
+        def wait(output: Output) -> None:
+            some = f"{volunteers} volunteers" if volunteers > 1 else "1 volunteer"
+            output.note(f"starting a temporary network of {some} on this machine")
+            started.result()
+
+        try:
+            with interruptions.held():
+                # Signals reach only the main thread, so the other one has nothing to defer.
+                started = starter.submit(
+                    network.up, volunteers + 1, 0, Interruptions(),
+                    slots=slots, while_we_live=True, foreground=True, publisher=True,
+                )  # fmt: skip
+            yield DataDir(network.folder(0), None), wait
+        except P2pfleetError as error:
+            error.advice = without_folder_commands(error.advice)
+            raise
+        finally:
+            with interruptions.held():
+                network.abandon()
+                starter.shutdown()
+                for node in network.nodes:  # their folders are deleted, so nothing needs saving
+                    network.signal(node.number, signal.SIGKILL)
 
 
 def rescue_results(output: Output, place: DataDir, job: str, to: Destination) -> None:
@@ -104,7 +120,7 @@ def rescue_results(output: Output, place: DataDir, job: str, to: Destination) ->
         return []
 
     with suppress(P2pfleetError):  # the error that brought us here is the one to report
-        for saved in with_embedded_node(output, place, body, ""):
+        for saved in with_job_node(output, place, body):
             output.note(
                 f"saved the {saved.job['settled']} of {saved.job['units']} units that were done"
             )

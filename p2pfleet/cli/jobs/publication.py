@@ -183,7 +183,7 @@ def publish(
             raise
         watch = command(place, "job", "watch", submission.job[:12])
         message, code = "interrupted.", ExitCode.INTERRUPTED
-        advice = f"The job continues on the node: {watch}"
+        advice = "" if submission.local else f"The job continues on the node: {watch}"
     except P2pfleetError as error:
         if not submission.job:
             raise

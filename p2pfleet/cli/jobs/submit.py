@@ -167,10 +167,10 @@ def launch(
         if local:
             from p2pfleet.cli.jobs import local_network
 
-            place, network = held.enter_context(local_network.temporary_place(interruptions))
+            place, up = held.enter_context(local_network.temporary_place(interruptions, request))
         request = source.prepare(held, place.folder, request, submission)
         if local:
-            local_network.start_volunteers(output, interruptions, place, network, request)
+            up(output)
         if dry_run:
             return show_estimate(output, place, request.params())
         timeout_s = LOCAL_TIMEOUT_S if local else VOLUNTEER_TIMEOUT_S

@@ -6,7 +6,6 @@ defaults in the help with theirs.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -67,13 +66,16 @@ def task_command(
     def run(
         output: Output, /, place: DataDir, model: str, inputs: tuple[Path, ...], **given: Any
     ) -> int:
-        return _run(output, place, kind, model, inputs, Path(default), given)
+        own = {name: given.pop(name) for name in names}
+        return _run(output, place, kind, model, inputs, Path(default), own, given)
 
     model = click.argument("model", metavar="MODEL")
     inputs = click.argument("inputs", type=click.Path(path_type=Path), nargs=-1, required=True)
     for option in reversed((model, inputs, *options)):
         option(run)
-    return click.command(kind, PublishingCommand, help=text, epilog=_EPILOG)(run)
+    command = click.command(kind, PublishingCommand, help=text, epilog=_EPILOG)(run)
+    names = [str(one.name) for one in command.params[2 : 2 + len(options)]]
+    return command
 
 
 def _run(
@@ -83,14 +85,10 @@ def _run(
     model: str,
     inputs: tuple[Path, ...],
     default: Path,
+    own: dict[str, Any],
     options: dict[str, Any],
 ) -> int:
-    """Publish a task. ``options`` are its own and those of the job."""
-    from p2pfleet.jobs.results.unfinished import first_unit_names
-    from p2pfleet.jobs.tasks import prepare_task, task_class
-
-    make = task_class(kind)
-    task = make(**{name: options.pop(name) for name in inspect.signature(make).parameters})
+    """Publish a task with its ``own`` options and the ``options`` of the job."""
     to = options["to"]
     if to is not None and to.suffix.lower() in _OTHER_FORMATS and not to.is_dir():
         raise usage_error(
@@ -102,6 +100,11 @@ def _run(
     def prepare(
         held: ExitStack, data_dir: Path, request: SubmitRequest, submission: Submission
     ) -> SubmitRequest:
+        # Imported only now, so that the nodes of --local start meanwhile.
+        from p2pfleet.jobs.results.unfinished import first_unit_names
+        from p2pfleet.jobs.tasks import prepare_task, task_class
+
+        task = task_class(kind)(**own)
         make_folder(data_dir)
         folder = held.enter_context(scratch_folder(data_dir))
         read = 0

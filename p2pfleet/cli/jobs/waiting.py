@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from p2pfleet.api.link import Link
 
 POLL_S = 0.25
+EARLY_POLLS = 100
+"""A job's first polls are five times as frequent, so that a short job's end is seen at once."""
 
 
 async def poll(link: Link, done: Callable[[Any], bool], method: str, **params: Any) -> Any:
@@ -53,6 +55,7 @@ async def wait_for_job(
 
         tokens = TokenRate(link.call, job)
     with JobProgress(output) as progress:
+        polls = 0
         while True:
             state: dict[str, Any] = await link.call("job", job=job)
             if tokens is not None:
@@ -64,7 +67,8 @@ async def wait_for_job(
                 timeout.check(state, advice)
             except P2pfleetError as late:
                 raise CommandFailed(late.message, late.advice, late.code, {"job": state}) from late
-            await trio.sleep(POLL_S)
+            polls += 1
+            await trio.sleep(POLL_S / 5 if polls < EARLY_POLLS else POLL_S)
 
 
 def outcome(job: Mapping[str, Any]) -> list[str]:

@@ -65,7 +65,8 @@ def config_document(found: NodeConfig) -> dict[str, object]:
     document["patience"] = found.timeout_multiplier  # a stable --json field
     document["data_dir"] = str(found.data_dir)
     document["energy"] = energy_document(found.energy, found.departures)
-    del document["departures"], document["sources"], document["file"], document["foreground"]
+    for internal in ("departures", "sources", "file", "foreground", "beside"):
+        del document[internal]
     document["meter"] = msgspec.structs.asdict(found.meter)
     document["work"] = work_document(found.work)
     document["trusted_publishers"] = tuple(map(peer_text, found.trusted_publishers))

@@ -22,6 +22,7 @@ from p2pfleet.jobs.submit.request import VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB, S
 from p2pfleet.jobs.submit.ringers import Bench
 from p2pfleet.jobs.submit.submission import LEAST_LIMITS, limits_of
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, Sandbox, SandboxJob
+from p2pfleet.runtime.executor.worker_pool import WarmChild
 from p2pfleet.system import usable_memory
 
 T = TypeVar("T")
@@ -73,10 +74,12 @@ class FittingBench(Bench):
         self._ceiling = min(most.memory_bytes, spare_memory())
         self._load = self._loaded
         self._running: Limits | None = None
+        self._warm: WarmChild | None = None
+        self._released = False
         self.limits = limits_of(request)
         self.usage = Usage(weights_bytes=options.weights_bytes)
         self.exceeded: list[Resource] = []
-        if not OUTPUT.given(request):
+        if not OUTPUT.given(request) and request.unit_seconds is not None:
             self._raise(OUTPUT)
         if not CPU.given(request) and request.unit_seconds is not None:
             self.allow_time(round(request.unit_seconds * CPU.margin * 1000))
@@ -98,10 +101,21 @@ class FittingBench(Bench):
         if other is not None and other._loaded_with() == self._loaded_with():
             self.child, self.limits, self._running = other.child, other.limits, other.limits
             self._ceiling, self.exceeded = other._ceiling, other.exceeded
+            self._warm = other._warm
             return
         if other is not None:
             other.kill()
         self.child = await self._loaded()
+
+    def release(self) -> WarmChild | None:
+        """Give up the child if it is alive. The caller must kill it; the bench is used no more."""
+        self._released = self.child.peak_memory() is not None
+        return self._warm if self._released else None
+
+    def kill(self) -> None:
+        """End the child, unless it was released; idempotent."""
+        if not self._released:
+            super().kill()
 
     def _loaded_with(self) -> tuple[object, ...]:
         request = self._request
@@ -188,13 +202,15 @@ class FittingBench(Bench):
 
     async def _loaded(self) -> SandboxJob:
         while True:
+            began = trio.current_time()
             try:
                 child = await self._sandbox.load(self._model, self.limits, self.options)
             except ExecutionFault as fault:
                 if fault.kind != "memory" or not self._raise(MEMORY):
                     raise
             else:
-                self._running = self.limits
+                self._running, load_s = self.limits, trio.current_time() - began
+                self._warm = WarmChild(child, self.limits, self.options, load_s)
                 child.peak_memory()
                 return child
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import secrets
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -79,6 +80,7 @@ from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, Sandbox
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.unit_keys import SecretOf
+from p2pfleet.runtime.executor.worker_pool import WarmChild
 
 __all__ = ["Pin", "PreparedJob", "SubmitRequest", "prepare", "read_signature"]
 
@@ -159,6 +161,7 @@ async def prepare(
     stored: StoredUnits | None = None,
     survey: Survey | None = None,
     spare: SpareBench | None = None,
+    adopt: Callable[[Manifest, UnitTable, bytes, WarmChild], None] | None = None,
 ) -> PreparedJob:
     """Read, check and store a job's model and inputs, and fit its limits.
 
@@ -173,6 +176,7 @@ async def prepare(
         stored: For a retry, the model and inputs to use instead of the request's files.
         survey: Tells who is connected, of the chosen volunteers if there are any.
         spare: May have a child with the model loaded.
+        adopt: Takes over the trial's child, so that audits need not load the model again.
 
     Returns:
         The job, with the trial's warnings and notes.
@@ -194,7 +198,13 @@ async def prepare(
     with ExitStack() as cleanup:
         await job.read_model(stored)
         audience = Audience() if survey is None else await survey(job.stop, job.chosen)
-        await job.load(sandbox, audience, most, stored, spare, cleanup)
+        storing = cleanup.enter_context(ThreadPoolExecutor(1)).submit(job.keep, job.model)
+        try:
+            await job.load(sandbox, audience, most, stored, spare, cleanup)
+        finally:
+            with trio.CancelScope(shield=True):  # the caller releases the pins afterwards
+                await trio.to_thread.run_sync(storing.exception)
+        job.cid = storing.result()
         reading = partial(InputFiles, job.request, job.bench.child.signature, rows)
         if unfinished:
             await trio.to_thread.run_sync(_find_same, reading(), job.request, job.cid, unfinished)
@@ -207,7 +217,9 @@ async def prepare(
         ringers = await job.trial.ringers(
             job.request, packs, job.table, job.names, job.keep, job.lock
         )
-    manifest = await job.manifest(network, publisher, snapshot, ringers.hash)
+        manifest = await job.manifest(network, publisher, snapshot, ringers.hash)
+        if adopt is not None and (warm := job.bench.release()) is not None:
+            adopt(manifest, job.table, job.model, warm)
     weights = (blob.cid for blob in job.weights)
     return PreparedJob(
         manifest,
@@ -229,6 +241,8 @@ async def prepare(
 
 class _Preparation:
     """The steps of :func:`prepare`, in their order. Each sets attributes that later ones read."""
+
+    cid: Cid
 
     def __init__(
         self, request: SubmitRequest, packs: Packs, pin: Pin, secret_of: SecretOf, wall_ms: int
@@ -272,7 +286,7 @@ class _Preparation:
         spare: SpareBench | None,
         cleanup: ExitStack,
     ) -> None:
-        """Load the model as volunteers will, store it, and find the unit size if asked to."""
+        """Load the model as volunteers will, and find the unit size if asked to."""
         request = self.request
         allowed = request.full_optimization and not request.exact
         full = allowed and audience.gains(FULL_OPTIMIZATION_GAIN, self.stop)
@@ -299,7 +313,6 @@ class _Preparation:
             found = await sized(request, bench, bench.child.signature)
             self.request = replace(request, split=found.split)
             self.notes.append(found.note)
-        self.cid = await trio.to_thread.run_sync(self.keep, self.model)
 
     async def try_and_pack(
         self,

@@ -37,6 +37,7 @@ from p2pfleet.core.model.ids import (
     PeerId,
     cid_from_sha256,
     cid_sha256,
+    sha256,
 )
 from p2pfleet.core.model.job import BlobRef, Exact, PrivateTable, UnitTable
 from p2pfleet.core.model.needs import DEFAULT_ACCEPTS
@@ -44,6 +45,7 @@ from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.commitment import SEED_BYTES
 from p2pfleet.core.rules.consent import unaccepted
 from p2pfleet.core.state.volunteer.fair_share import FairShare
+from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
 from p2pfleet.core.wire.tables import decode_table, needs_of, options_of
@@ -61,7 +63,7 @@ from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs, ReadOutputs,
 from p2pfleet.runtime.executor.pipeline import GONE, Falsify, JobPipeline, PipelineContext
 from p2pfleet.runtime.executor.storage_challenges import UNASKED, StorageChallenges
 from p2pfleet.runtime.executor.unit_keys import SecretOf, UnitCiphers, may_read, own_lock
-from p2pfleet.runtime.executor.worker_pool import KEEP_WARM_S, WorkerPool
+from p2pfleet.runtime.executor.worker_pool import KEEP_WARM_S, Loaded, WarmChild, WorkerPool
 from p2pfleet.runtime.power.metering import Metering
 
 log = logging.getLogger(__name__)
@@ -99,6 +101,7 @@ class Executor:
         secret_of: Derives the secret of a private own job from its manifest's salt.
         declared_outputs: Parses a model. Like ``is_quantised``, it sees own models only.
         fair_share: Orders the units of different publishers.
+        link_blob: Stores a model or its weights without a download, if it can. It may block.
         accepts: Another publisher's job is refused unless this has every need in its table.
     """
 
@@ -127,10 +130,12 @@ class Executor:
         metering: Metering | None = None,
         fair_share: FairShare | None = None,
         is_quantised: Callable[[bytes], bool] | None = None,
+        link_blob: Callable[[BlobRef], None] | None = None,
         accepts: tuple[str, ...] = DEFAULT_ACCEPTS,
     ) -> None:
         self._me = me
         self._accepts = accepts
+        self._link_blob = link_blob
         self._backend = sandbox.report.backend
         self._packs = packs
         self._bulk = bulk
@@ -213,6 +218,28 @@ class Executor:
         Only the core knows who may read an output, so until then nobody may.
         """
         return self._writer.is_unregistered(cid)
+
+    def adopt(self, manifest: Manifest, table: UnitTable, model: bytes, warm: WarmChild) -> None:
+        """Take over the trial's child of an own job for its audits, or kill it.
+
+        An audit must end as a volunteer's execution would, so the child is kept only if it has
+        exactly the job's limits and options. ``model`` spares reading the stored one.
+        """
+        assert self._nursery is not None
+        job = JobId(sha256(encode(manifest)))
+
+        async def read_outputs() -> None:
+            await trio.to_thread.run_sync(self._outputs.declared, manifest.model, model)
+
+        self._start(job, read_outputs, lambda why: [])
+        loaded = partial(Loaded.of, manifest.publisher, manifest.model)
+        wanted = loaded(manifest.limits, options_of(table))
+        if loaded(warm.limits, warm.options) != wanted:
+            warm.child.kill()
+            return
+        # A private job's inputs must not stay in memory after it has ended.
+        self._own_children.adopt(job, warm, None if isinstance(table, PrivateTable) else wanted)
+        self._nursery.start_soon(self._end_warm_children, self._own_children, job)
 
     def act(self, effect: ExecutorEffect) -> None:
         """Start carrying out an effect, without waiting."""
@@ -323,6 +350,8 @@ class Executor:
                 return
             weights = [blob.ref for blob in options_of(units).weights]
             for ref in (model, *weights):
+                if self._link_blob is not None:
+                    await trio.to_thread.run_sync(self._link_blob, ref)
                 await self.fetch(effect.job, ref, effect.sources)
             # The core relies on the declared lengths, and no download checked those of cached
             # blobs.

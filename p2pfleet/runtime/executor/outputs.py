@@ -195,11 +195,14 @@ class Outputs:
             return judge(theirs, mine, comparison, quantised=True)
         return found
 
-    def declared(self, model: Cid) -> Sequence[DeclaredOutput]:
-        """Return the outputs of an own model, which is read once. Raises as ``Packs.read``."""
+    def declared(self, model: Cid, data: bytes | None = None) -> Sequence[DeclaredOutput]:
+        """Return the outputs of an own model, which is read once unless ``data`` has it.
+
+        Raises as ``Packs.read``.
+        """
         with self._reading_model:
             if model not in self._declared:
-                self._declared[model] = self._declared_outputs(self._packs.read(model))
+                self._declared[model] = self._declared_outputs(data or self._packs.read(model))
             return self._declared[model]
 
     def _model_is_quantised(self, model: Cid) -> bool:

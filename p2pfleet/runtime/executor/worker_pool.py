@@ -33,6 +33,20 @@ class Loaded(NamedTuple):
     limits: Limits
     options: RunOptions
 
+    @classmethod
+    def of(cls, publisher: PeerId, model: Cid, limits: Limits, options: RunOptions) -> Loaded:
+        """Leave out the options that do not reach the child."""
+        return cls(publisher, model, limits, msgspec.structs.replace(options, batch=0, items=0))
+
+
+class WarmChild(NamedTuple):
+    """A child that was loaded outside a pool: with what, and how long that took."""
+
+    child: SandboxJob
+    limits: Limits
+    options: RunOptions
+    load_s: float
+
 
 class _Idle(NamedTuple):
     job: JobId
@@ -109,8 +123,7 @@ class WorkerPool:
             shared: The model's id, if the publisher's other jobs may use the same child.
             ramp: A further limit on the job's concurrent calls.
         """
-        same = msgspec.structs.replace(options, batch=0, items=0)
-        loaded = None if shared is None else Loaded(publisher, shared, limits, same)
+        loaded = None if shared is None else Loaded.of(publisher, shared, limits, options)
         async with (
             nullcontext() if ramp is None else ramp.admit(),
             self._room(publisher, job, limits) as slot,
@@ -158,6 +171,20 @@ class WorkerPool:
                         self._idle.pop(0).child.kill()
                 else:
                     child.kill()
+
+    def adopt(self, job: JobId, warm: WarmChild, loaded: Loaded | None) -> None:
+        """Keep ``warm`` as an idle child of ``job``, or kill it if it is not needed.
+
+        ``loaded`` is given if the publisher's other jobs may use it too.
+        """
+        if any(idle.serves(job, loaded) for idle in self._idle):
+            warm.child.kill()
+            return
+        warm.child.freeze()
+        self._idle.append(_Idle(job, warm.child, loaded, warm.limits.memory_bytes, warm.load_s))
+        if len(self._idle) > self.slots:
+            self._idle.pop(0).child.kill()
+        self._evict()
 
     @asynccontextmanager
     async def _room(self, publisher: PeerId, job: JobId, limits: Limits) -> AsyncIterator[Slot]:

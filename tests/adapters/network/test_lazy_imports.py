@@ -38,7 +38,7 @@ ours.close()  # the server returns when it has loaded its modules
 sys.argv[1:] = [str(theirs.detach())]
 fork_server.main()
 assert "p2pfleet.adapters.network.host" in sys.modules
-assert not {"httpx", "requests"} & sys.modules.keys()
+assert not {"httpx", "httpx2", "requests"} & sys.modules.keys()
 """
 
 

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from p2pfleet.cli.jobs import local_network
 from p2pfleet.cli.jobs.local_network import network_size
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.results.single_file import JobResults
@@ -19,6 +18,7 @@ from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import POOLINGS, Embed
 from p2pfleet.jobs.tasks.generate import DEFAULT_ANSWER_TOKENS
 from p2pfleet.node.data_dir import join_network
+from p2pfleet.testnet.cluster import LocalNetwork
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import ESTIMATE, JOB, KEPT, NETWORK, PEER, FakeNode, job
 from tests.cli.jobs.test_submit import FakeApp, signal_once
@@ -134,14 +134,14 @@ def test_strict_refuses_unreadable_rows_and_leaves_no_folder(
 
 @pytest.fixture
 def local(home: Path, monkeypatch: pytest.MonkeyPatch) -> FakeApp:
-    """A fake publisher for ``--local``, whose volunteers are never started."""
+    """A fake publisher for ``--local``, whose nodes are never started."""
 
-    def volunteers(_, __, place, *___):
-        join_network(place.folder, NETWORK)
+    def up(network, *_, **__):
+        join_network(network.folder(0), NETWORK)
 
     app = FakeApp()
     monkeypatch.setitem(sys.modules, "p2pfleet.node.app", app)
-    monkeypatch.setattr(local_network, "start_volunteers", volunteers)
+    monkeypatch.setattr(LocalNetwork, "up", up)
     for name in ("model.onnx", "in.npz"):
         Path(name).write_bytes(b"x")
     return app
@@ -156,6 +156,18 @@ def test_local_results_have_a_default_folder_and_a_command_that_verifies_them(
     assert f"verify {Path('model-results').absolute()} --publisher {PEER}\n" in result.stderr
     assert not local.configs[0].data_dir.exists()
     assert not home.exists()
+
+
+def test_a_job_that_cannot_be_prepared_does_not_wait_for_the_local_network(
+    invoke: Invoke, local: FakeApp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def up(network, *_, **__):
+        abandoned.append(network._abandoned.wait(5))
+
+    abandoned: list[bool] = []
+    monkeypatch.setattr(LocalNetwork, "up", up)
+    assert invoke("submit", "missing.onnx", "in.npz", "--local").exit_code == ExitCode.USAGE
+    assert abandoned == [True]
 
 
 def test_local_results_survive_a_file_that_cannot_be_written(
@@ -187,8 +199,11 @@ def test_an_interrupted_local_job_saves_what_is_settled(invoke: Invoke, local: F
     ("terms", "cores", "memory_gb", "size"),
     [
         ({}, 1, 2, (2, 1)),
-        ({}, 16, 64, (4, 4)),
-        ({}, 16, 6, (3, 1)),
+        ({}, 3, 64, (2, 2)),
+        ({}, 16, 64, (2, 8)),
+        ({}, 64, 256, (4, 16)),
+        ({}, 16, 6, (2, 1)),
+        ({"quorum": 1}, 4, 64, (1, 4)),
         ({"memory_mb": 16384}, 16, 32, (2, 1)),
         ({"quorum": 5}, 2, 8, (5, 1)),
         ({"confidence": 0.999}, 2, 8, (6, 1)),
