@@ -154,14 +154,14 @@ class FilePacks:
     def link_from(self, other: Path, ref: BlobRef) -> None:
         """Keep a blob of the store in the folder ``other`` as a hard link.
 
-        Its hash is checked when it is read. Does nothing if the blob is here already, or cannot be
+        Lookups check its length and reads its hash. Does nothing if the blob is here, or cannot be
         linked.
         """
         cid = cid_from_sha256(ref.sha256)
         source = other / self._files.path_of(cid).relative_to(self._root)
         path = self._partial_folder / f"{cid_text(cid)}.link"
         with suppress(OSError, P2pfleetError):
-            if self.has(cid) or source.stat().st_size != ref.length:
+            if self.has(cid):
                 return
             path.hardlink_to(source)
             try:
