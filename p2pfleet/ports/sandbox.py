@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol
 
@@ -147,6 +147,9 @@ class SandboxReport(msgspec.Struct, frozen=True):
 class SandboxJob(Protocol):
     """One child process with one model. Used by one task at a time."""
 
+    shares: bool = False
+    """Whether it shares memory with a group. It may then lack memory where another would not."""
+
     async def load(self) -> None:
         """Admit the model and load it, once, before anything else.
 
@@ -220,6 +223,15 @@ class Sandbox(Protocol):
         Its ``load`` has to be called before anything else. Raises :class:`ExecutionFault`.
         """
         ...
+
+    async def start_in(
+        self, group: Hashable | None, model: bytes, limits: Limits, options: RunOptions = PLAIN
+    ) -> SandboxJob:
+        """Like :meth:`start`, but the children of one ``group`` may share the loaded model.
+
+        It may wait until the group's earlier children have loaded or ended.
+        """
+        return await self.start(model, limits, options)
 
     async def load(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> SandboxJob:
         """Start a child and load the model there. Raises :class:`ExecutionFault`."""

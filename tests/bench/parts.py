@@ -196,6 +196,23 @@ def embedding(setting: Setting) -> list[Row]:
     return rows
 
 
+def slots(setting: Setting) -> list[Row]:
+    """Four children with SmolLM2-135M in float32, beside one that shares nothing."""
+    found = _measured(setting, "slots", "tiny" if setting.quick else "optimum")
+    rounds = {key: tuple(each[key] for each in found) for key in found[0]}
+
+    def row(what: str, key: str, unit: str, target: Target | None = None) -> Row:
+        four, one = rounds[f"all_{key}"], rounds[f"one_{key}"]
+        beside = Series(f"one slot, {unit}", one), (Series(f"four slots, {unit}", four),)
+        return Row(f"SmolLM2, four slots over one: {what}", ratios(four, one), target, *beside)
+
+    return [
+        row("memory", "mb", "MB", Target(2, False)),
+        row("peak memory while loading", "peak_mb", "MB"),
+        row("time of a call", "call_ms", "ms", Target(1.05, False, WALL_NOISE)),
+    ]
+
+
 def million(setting: Setting) -> list[Row]:
     """One job of a million items: its memory, and whether its end costs more than its beginning."""
     items = setting.sized(1_000_000, 20_000)
@@ -343,6 +360,7 @@ PARTS: dict[str, Callable[[Setting], list[Row]]] = {
     "embedding": embedding,
     "data": data,
     "generation": generation,
+    "slots": slots,
     "million": million,
     "first": first,
     "idle": idle_node,

@@ -11,7 +11,15 @@ import trio
 
 from p2pfleet.adapters.sandbox.arena import Arena
 from p2pfleet.adapters.sandbox.fork_server import ForkServer
-from p2pfleet.adapters.sandbox.inside.terms import MAX_MESSAGE_BYTES, ChildLimits
+from p2pfleet.adapters.sandbox.images import Image
+from p2pfleet.adapters.sandbox.inside.terms import (
+    BLOCK,
+    MAX_MESSAGE_BYTES,
+    OFFER,
+    REFUSED,
+    TAKEN,
+    ChildLimits,
+)
 from p2pfleet.adapters.sandbox.peak_memory import PeakMemory, pid_of
 from p2pfleet.adapters.sandbox.replies import BadReply
 from p2pfleet.ports.sandbox import ExecutionFault
@@ -32,15 +40,17 @@ class ForkedChild:
         self._terms = terms
         self._peak = PeakMemory()
         self.held = ExitStack()
+        self.loading: tuple[Image, ExitStack] | None = None
+        """Until a child that merges has loaded: its image, and its turn to load."""
 
-    async def fork(self, model_fd: int, weights_fds: list[int]) -> None:
+    async def fork(self, model_fd: int, shared_fds: list[int]) -> None:
         """Have the server fork it. Raises as ``ForkServer.fork``, and OSError."""
         with ExitStack() as held:
             self._arena = held.enter_context(closing(Arena(self._terms.output_capacity)))
             self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             held.enter_context(self._channel).setblocking(False)
             with theirs:
-                fds = [theirs.fileno(), model_fd, *self._arena.for_child(), *weights_fds]
+                fds = [theirs.fileno(), model_fd, *self._arena.for_child(), *shared_fds]
                 self._number, self._pidfd = await self._server.fork(self._terms, fds)
             held.callback(os.close, self._pidfd)
             self.held = held.pop_all()
@@ -54,7 +64,20 @@ class ForkedChild:
             raise ExecutionFault("crash", reason) from error
 
     async def exchange(self, request: bytes) -> bytes:
-        """Send a request and return the reply."""
+        """Send a request and return the reply. Blocks for the image may precede the first."""
+        reply = await self._exchange(request)
+        if self.loading is not None:
+            (image, turn), self.loading = self.loading, None
+            while len(reply) == len(OFFER) + BLOCK and reply.startswith(OFFER):
+                if not image.append(reply[len(OFFER) :]):
+                    reply = await self._exchange(REFUSED)
+                    break
+                reply = await self._exchange(TAKEN)
+            image.loaded()
+            turn.close()
+        return reply
+
+    async def _exchange(self, request: bytes) -> bytes:
         # A child that is gone may still have left its reason.
         with suppress(OSError):
             try:
@@ -80,6 +103,8 @@ class ForkedChild:
 
     def peak_memory(self) -> int | None:
         """Return its peak, without what it inherited from the server and with its weights."""
+        if self._terms.image_bytes:  # merging distorts the peak of its address space
+            return None
         server = self._server.pid if self._server.alive else None
         peak = self._peak.read(pid_of(self._pidfd), server)
         return None if peak is None else peak + self._terms.weights_bytes

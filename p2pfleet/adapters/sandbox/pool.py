@@ -6,7 +6,7 @@ import logging
 import os
 import sys
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Hashable
 from contextlib import ExitStack, aclosing, asynccontextmanager
 
 import msgspec
@@ -17,6 +17,7 @@ from p2pfleet.adapters.sandbox.config import ENGINE, ENGINE_SINCE, SandboxConfig
 from p2pfleet.adapters.sandbox.fork_server import ForkFailed, ForkServer, Namespaces, ServerGone
 from p2pfleet.adapters.sandbox.forked_child import ForkedChild
 from p2pfleet.adapters.sandbox.grading import Denial, ProbeReport, grade
+from p2pfleet.adapters.sandbox.images import Images, with_image
 from p2pfleet.adapters.sandbox.inside.terms import ChildLimits
 from p2pfleet.adapters.sandbox.interpreter import INSTALL_ADVICE
 from p2pfleet.adapters.sandbox.job import ChildJob
@@ -79,6 +80,7 @@ class SandboxPool(Sandbox):
     def __init__(self, config: SandboxConfig, weights: SharedWeights | None = None) -> None:
         self._config = config
         self._weights = weights or SharedWeights()
+        self._images = Images()
         self._server: ForkServer | None = None
         self._starting = trio.Lock()
         self._starts: deque[float] = deque(maxlen=_STARTS)
@@ -105,25 +107,38 @@ class SandboxPool(Sandbox):
 
     async def start(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> ChildJob:
         """A child that holds the model, unread; see the port."""
+        return await self.start_in(None, model, limits, options)
+
+    async def start_in(
+        self, group: Hashable | None, model: bytes, limits: Limits, options: RunOptions = PLAIN
+    ) -> ChildJob:
+        """Start a child that merges its packed weights with its group's; see the port."""
         if self.report.capability.grade == "none":
             raise ExecutionFault("crash", f"this machine cannot run models: {self.report.reason}")
         terms = self._config.terms(limits, len(model), options)
+        if group is not None:
+            terms = with_image(terms)
         with ExitStack() as held:
+            shared_fds, loading = [], None
             try:
-                weights_fds = []
                 if options.weights:
-                    weights_fds.append(await self._weights.acquire(options.weights))
+                    shared_fds.append(await self._weights.acquire(options.weights))
                     held.callback(self._weights.release, options.weights)
+                if terms.image_bytes:
+                    image = self._images.acquire(group, terms, held)
+                    shared_fds.append(image.fd)
+                    loading = image, held.enter_context(await image.turn())
                 model_fd = await sealed_model(model)
             except OSError as error:
                 raise ExecutionFault(
                     "crash", f"this machine has no room for it: {error}"
                 ) from error
             try:
-                child = await self._fork(terms, model_fd, weights_fds)
+                child = await self._fork(terms, model_fd, shared_fds)
             finally:
                 os.close(model_fd)
             job = ChildJob(child, terms, self._config)
+            child.loading, job.shares = loading, loading is not None
             self._jobs.add(job)
             held.callback(self._jobs.remove, job)
             child.held.push(held.pop_all())
@@ -205,7 +220,7 @@ class SandboxPool(Sandbox):
                     await self._server.aclose()
                     self._server = None
 
-    async def _fork(self, terms: ChildLimits, model_fd: int, weights_fds: list[int]) -> ForkedChild:
+    async def _fork(self, terms: ChildLimits, model_fd: int, shared_fds: list[int]) -> ForkedChild:
         reason = ""
         for _ in range(_FORK_ATTEMPTS):
             try:
@@ -215,7 +230,7 @@ class SandboxPool(Sandbox):
                 break
             try:
                 child = ForkedChild(server, terms)
-                await child.fork(model_fd, weights_fds)
+                await child.fork(model_fd, shared_fds)
                 return child
             except ServerGone as error:
                 # It may be about to end: only once it is gone can another take its place.

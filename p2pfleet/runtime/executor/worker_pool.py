@@ -60,7 +60,7 @@ class _Idle(NamedTuple):
 
 
 class WarmChildFault(ExecutionFault):
-    """A child that had run other units ran out of memory; a new child may not.
+    """A child that had run other units, or shares memory, ran out of memory; a new one may not.
 
     onnxruntime keeps the blocks that it allocated for earlier shapes.
     """
@@ -119,7 +119,7 @@ class WorkerPool:
         fault or a cancellation kills it.
 
         Args:
-            new: Lend a child that has run nothing yet.
+            new: Lend a child that has run nothing yet and shares no memory.
             shared: The model's id, if the publisher's other jobs may use the same child.
             ramp: A further limit on the job's concurrent calls.
         """
@@ -137,7 +137,8 @@ class WorkerPool:
                 self._evict()
                 data = await trio.to_thread.run_sync(model)
                 await self._unpaused()
-                child = await self._sandbox.start(data, limits, options)
+                group = None if new or self.slots_for(limits) == 1 else loaded or job
+                child = await self._sandbox.start_in(group, data, limits, options)
                 del data
             else:
                 child = idle.child
@@ -150,6 +151,7 @@ class WorkerPool:
                 if fresh:
                     await child.load()
                     slot.loaded()
+                    fresh = not child.shares
                 load_s = trio.current_time() - began if idle is None else idle.load_s
                 if ramp is not None:
                     busy = sum(owner == job for owner, _ in self._busy.values())

@@ -219,12 +219,13 @@ def test_a_machine_that_allows_only_a_part_is_graded_by_what_is_left(case: str) 
 
 HOLES: dict[str, tuple[str, str, str, str]] = {
     "a call too many": ("seccomp.py", '"munmap", "brk",', '"munmap", "brk", "keyctl",', "keyrings"),
-    "no filter": ("lockdown.py", "        _filter()\n", "", "it was possible"),
+    "no filter": ("lockdown.py", "        _filter(terms)\n", "", "it was possible"),
     "no lock-down": (
-        "lockdown.py", "        _filter()\n", '        raise OSError(1, "no")\n', "not locked down",
+        "lockdown.py", "        _filter(terms)\n", '        raise OSError(1, "no")\n',
+        "not locked down",
     ),
     "a child that dies": (
-        "lockdown.py", "        _filter()\n", "        os.abort()\n", "ended by SIGABRT",
+        "lockdown.py", "        _filter(terms)\n", "        os.abort()\n", "ended by SIGABRT",
     ),
 }  # fmt: skip
 
@@ -265,7 +266,10 @@ async def test_a_child_that_cannot_be_locked_down_does_not_touch_its_model(
         boot,
         "__file__",
         altered(
-            tmp_path, "lockdown.py", "        _filter()\n", only_for_models + "        _filter()\n"
+            tmp_path,
+            "lockdown.py",
+            "        _filter(terms)\n",
+            only_for_models + "        _filter(terms)\n",
         ),
     )
     async with open_sandbox(EAGER) as sandbox:

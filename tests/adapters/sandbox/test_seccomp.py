@@ -7,6 +7,7 @@ does not go unseen on a machine that no test ever ran on.
 from __future__ import annotations
 
 import errno
+from itertools import product
 
 import pytest
 
@@ -162,6 +163,24 @@ def test_the_filter_answers_every_call_as_the_table_says(name: str) -> None:
             continue
         found = verdict(program, machine.audit_arch, number, arguments)
         assert (call, arguments, hex(found)) == (call, arguments, hex(expected))
+
+
+@pytest.mark.parametrize("name", ["x86_64", "aarch64"])
+def test_only_a_child_that_merges_may_remap_and_only_to_move_one_block(name: str) -> None:
+    machine, block, column = MACHINES[name], 65536, name != "x86_64"
+    plain, merging = filter_program(machine, PID), filter_program(machine, PID, merging=True)
+    sizes = (0, 4096, block, 2 * block, block | HIGH, -1)
+    tried = [(0, *rest) for rest in product(sizes, sizes, (*range(8), 3 | HIGH))]
+
+    def allowed(program: list[Instruction]) -> list[Arguments]:
+        number = machine.numbers["mremap"]
+        found = {one: verdict(program, machine.audit_arch, number, one) for one in tried}
+        return [one for one in tried if found[one] != failure(errno.ENOMEM)]
+
+    assert (allowed(plain), allowed(merging)) == ([], [(0, block, block, 3)])
+    for call, arguments, expected in EXPECTED:
+        if (number := NUMBERS[call][column]) is not None:
+            assert verdict(merging, machine.audit_arch, number, arguments) == expected, call
 
 
 @pytest.mark.parametrize("name", ["x86_64", "aarch64"])

@@ -10,6 +10,7 @@ import msgpack
 
 from .kernel import SharedMapping
 from .lockdown import CpuBudget, Locks, lock_down
+from .merging import Merger
 from .serving import serve
 from .terms import MAX_MESSAGE_BYTES, OWN_FD, ChildLimits
 
@@ -40,18 +41,31 @@ def keep_only(channel_fd: int, null_fd: int) -> None:
 def live(terms: ChildLimits, origin: Origin, fds: tuple[int, ...]) -> None:
     """Lock the child down and serve; returns when the node hangs up.
 
-    ``fds``: the channel, the model, the input half and the output half of the arena, and the
-    weights if there are any. Raises :class:`LockDownFailed` before the model was touched.
+    ``fds``: the channel, the model, the input half and the output half of the arena, then the
+    weights and the image, if any. Raises :class:`LockDownFailed` before the model was touched.
     """
     channel_fd, model_fd, input_fd, output_fd = fds[:4]
     weights = SharedMapping(fds[4], terms.weights_bytes).view if terms.weights_bytes else None
     model_bytes = SharedMapping(model_fd, terms.model_bytes)
     inputs = SharedMapping(input_fd, terms.input_capacity)
     outputs = SharedMapping(output_fd, terms.output_capacity, writable=True)
+    merger = Merger(fds[-1], terms.image_bytes) if terms.image_bytes else None
     keep_only(channel_fd, origin.null_fd)
     channel = _SocketChannel(model_bytes, inputs.view, outputs.view)
     lock_down(terms, origin.server, origin.memory, origin.locks)
-    serve(channel, CpuBudget(), terms, weights)
+    budget = CpuBudget()
+
+    def merge() -> None:
+        if merger is not None:
+            budget.start(terms.load_cpu_ms)
+            merger.merge(_exchange)
+
+    serve(channel, budget, terms, weights, merge)
+
+
+def _exchange(message: bytes) -> bytes:
+    os.write(CHANNEL, message)
+    return os.read(CHANNEL, 1)
 
 
 class _SocketChannel:

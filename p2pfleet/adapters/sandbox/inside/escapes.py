@@ -19,12 +19,15 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from .kernel import call, raw_call
+from .merging import MOVE_TO
 from .syscalls import X32_BIT
+from .terms import BLOCK
 
 _ANONYMOUS = 0x22
 _SHARED = 0x21
 _RWX = 7
 _PAGE = 4096
+_DONT_UNMAP = 4
 
 
 class Attempt(NamedTuple):
@@ -113,6 +116,11 @@ def _takes_memory() -> None:
     call("mmap", 0, 2**36, 3, _ANONYMOUS | 0x4000, -1, 0)
 
 
+def _remaps(size: int, flags: int) -> None:
+    source = call("mmap", 0, 3 * BLOCK, 3, _ANONYMOUS, -1, 0)
+    call("mremap", source, BLOCK, size, flags, source + BLOCK)
+
+
 def _more_cpu_of_others() -> None:
     resource.prlimit(os.getppid(), resource.RLIMIT_CPU)
 
@@ -143,6 +151,8 @@ ATTEMPTS: Final = (
     Attempt("memory made executable", "memory", _became_executable),
     Attempt("shared memory", "memory", lambda: _mapped(3, _SHARED)),
     Attempt("unlimited memory", "memory", _takes_memory),
+    Attempt("growing a mapping", "memory", lambda: _remaps(2 * BLOCK, MOVE_TO)),
+    Attempt("doubling a mapping", "memory", lambda: _remaps(BLOCK, MOVE_TO | _DONT_UNMAP)),
     Attempt("io_uring", "kernel", _io_uring, denied_anyway=True),
     Attempt("userfaultfd", "kernel", lambda: call("userfaultfd", 1), denied_anyway=True),
     Attempt("bpf", "kernel", _bpf, denied_anyway=True),

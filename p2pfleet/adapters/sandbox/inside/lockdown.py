@@ -114,7 +114,7 @@ def lock_down(
         _limit_resources(terms, *memory)
         # Late, so that a busy machine does not hold up the locks.
         _stand_back(terms)
-        _filter()
+        _filter(terms)
     except OSError as error:
         raise LockDownFailed(error.strerror or str(error)) from error
 
@@ -142,11 +142,11 @@ def _stand_back(terms: ChildLimits) -> None:
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
 
 
-def _filter() -> None:
+def _filter(terms: ChildLimits) -> None:
     machine = this_machine()
     if machine is None:
         raise LockDownFailed("there is no system call filter for this architecture")
-    seccomp.install(seccomp.filter_program(machine, os.getpid()))
+    seccomp.install(seccomp.filter_program(machine, os.getpid(), merging=terms.image_bytes > 0))
 
 
 def _knows_mdwe() -> bool:
@@ -165,6 +165,7 @@ def _limit_resources(terms: ChildLimits, data: int, address_space: int) -> None:
         for size in (
             terms.model_bytes,
             terms.weights_bytes,
+            terms.image_bytes,
             terms.input_capacity,
             terms.output_capacity,
         )

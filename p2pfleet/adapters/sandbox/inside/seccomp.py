@@ -15,7 +15,9 @@ import struct
 from typing import Final, NamedTuple
 
 from .kernel import PR_SET_SECCOMP, prctl
+from .merging import MOVE_TO
 from .syscalls import X32_BIT, Machine
+from .terms import BLOCK
 
 KILL_PROCESS: Final = 0x80000000
 ALLOW: Final = 0x7FFF0000
@@ -133,7 +135,15 @@ def guards(pid: int) -> tuple[Guard, ...]:
     )
 
 
-def filter_program(machine: Machine, pid: int) -> list[Instruction]:
+MOVE_BLOCK: Final = Guard(
+    "mremap",
+    (Check(1, (BLOCK,), wide=True), Check(2, (BLOCK,), wide=True), Check(3, (MOVE_TO,), wide=True)),
+    failure(errno.ENOMEM),
+)
+"""For a child that merges: moves one block, and can neither grow nor duplicate a mapping."""
+
+
+def filter_program(machine: Machine, pid: int, *, merging: bool = False) -> list[Instruction]:
     """The filter for the process ``pid`` on ``machine``."""
     program = [
         Instruction(_LOAD_WORD, 0, 0, _ARCH_AT),
@@ -144,7 +154,7 @@ def filter_program(machine: Machine, pid: int) -> list[Instruction]:
         Instruction(_RETURN, 0, 0, KILL_PROCESS),
     ]
     numbers = machine.numbers
-    for guard in guards(pid):
+    for guard in guards(pid) + (MOVE_BLOCK,) * merging:
         program += _guarded(numbers[guard.name], guard)
     program += _group([numbers[name] for name in FREE], ALLOW)
     for number, names in FAILING.items():

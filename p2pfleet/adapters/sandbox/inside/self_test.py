@@ -35,6 +35,7 @@ _TERMS = ChildLimits(
     output_capacity=0,
     nice=0,
     idle=False,
+    image_bytes=1,  # the widest filter that a child gets
 )
 _ATTEMPT_SECONDS = 10
 _NUMERIC_SECONDS = 20

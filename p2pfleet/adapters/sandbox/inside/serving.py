@@ -8,6 +8,7 @@ The node's ``replies`` module describes the answers.
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from typing import Any, Protocol
 
 import msgpack
@@ -50,12 +51,17 @@ class CpuTimer(Protocol):
 
 
 def serve(
-    channel: Channel, budget: CpuTimer, terms: ChildLimits, weights: memoryview | None
+    channel: Channel,
+    budget: CpuTimer,
+    terms: ChildLimits,
+    weights: memoryview | None,
+    loaded: Callable[[], None] = lambda: None,
 ) -> None:
     """Return when the node hangs up, or when the model cannot be loaded or counted."""
     budget.start(terms.load_cpu_ms)
     try:
         model = load(channel.model, terms, weights)
+        loaded()
         budget.stop()
         _send(channel, ["ready", 0, model.inputs, model.outputs, model.needs])
     except ModelError as fault:

@@ -19,6 +19,12 @@ CALL_US = 50_000
 
 MAX_REASON_CHARS = 1000
 
+BLOCK = 2**16
+"""The unit of merging (``merging.py``); a multiple of every page size."""
+
+OFFER, TAKEN, REFUSED = b"\xc1", b"\x01", b"\x00"
+"""What precedes a block for the image (no MessagePack value begins so), and the node's answers."""
+
 EXIT_MEMORY = 86
 """How a child ends that has no memory left even to say so."""
 
@@ -70,3 +76,6 @@ class ChildLimits(NamedTuple):
 
     weights_bytes: int = 0
     """The size of the weights beside the model, in sealed memory that children share."""
+
+    image_bytes: int = 0
+    """Bytes of address space for the image of a child that merges (``merging.py``)."""
