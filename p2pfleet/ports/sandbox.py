@@ -148,7 +148,7 @@ class SandboxJob(Protocol):
     """One child process with one model. Used by one task at a time."""
 
     shares: bool = False
-    """Whether it shares memory with a group. It may then lack memory where another would not."""
+    """Whether it shares memory with a family. It may then lack memory where another would not."""
 
     async def load(self) -> None:
         """Admit the model and load it, once, before anything else.
@@ -188,6 +188,23 @@ class SandboxJob(Protocol):
         """
         ...
 
+    async def advance(self, inputs: Mapping[int, bytes]) -> dict[int, Execution | None]:
+        """Run some units of a generation job together for a short time.
+
+        Args:
+            inputs: The units in progress, by number. One that the last call had too goes on where
+                it stopped; any other of that call is dropped.
+
+        Returns:
+            The units that ended, perhaps none. ``None`` means that the unit has to be executed
+            alone. The times of an execution are the unit's share of the group's.
+
+        Raises:
+            ExecutionFault: As :meth:`execute`, but the fault may be any unit's.
+        """
+        number = next(iter(inputs))
+        return {number: await self.execute(inputs[number])}
+
     def peak_memory(self) -> int | None:
         """Return the most memory that the child has used, in bytes, as its limit counts it.
 
@@ -225,11 +242,11 @@ class Sandbox(Protocol):
         ...
 
     async def start_in(
-        self, group: Hashable | None, model: bytes, limits: Limits, options: RunOptions = PLAIN
+        self, family: Hashable | None, model: bytes, limits: Limits, options: RunOptions = PLAIN
     ) -> SandboxJob:
-        """Like :meth:`start`, but the children of one ``group`` may share the loaded model.
+        """Like :meth:`start`, but the children of one ``family`` may share the loaded model.
 
-        It may wait until the group's earlier children have loaded or ended.
+        It may wait until the family's earlier children have loaded or ended.
         """
         return await self.start(model, limits, options)
 

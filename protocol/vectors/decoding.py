@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from p2pfleet.adapters.sandbox.inside.generation.layout import Layout
-from p2pfleet.adapters.sandbox.inside.generation.loop import Answer
+from p2pfleet.adapters.sandbox.inside.generation.loop import Answer, Reader
 from p2pfleet.adapters.sandbox.inside.generation.sampling import Sampling, noise, sketch
 from p2pfleet.adapters.sandbox.inside.model import Spec
 
@@ -69,6 +69,7 @@ def _answer(sampling: Sampling, draft: list[int], ends: list[int]) -> list[int]:
 
     ids, cache = Spec("input_ids", "int64", ()), Spec("past_key_values.0", "int64", (1, None))
     layout = Layout([ids, cache], [ids._replace(name=name) for name in ("logits", "present.0")])
-    found = Answer(run, layout, sampling, ends, 8)
-    found.write([5, 1], draft, GAP)
+    found, reader = Answer([5, 1], 8, sampling, ends, draft, GAP), Reader(run, layout)
+    reader.read(found, reference=True)
+    reader.finish(found)
     return found.tokens

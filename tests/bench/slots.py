@@ -1,11 +1,12 @@
 """Measure the memory of several children with one language model, and their speed.
 
-    python -m tests.bench.slots genai|optimum|genai-int4|tiny [folded|separate] [SLOTS]
+    python -m tests.bench.slots genai|optimum|genai-int4|tiny [SLOTS]
 
 Memory is the children's proportional set size without shared memory, plus each memfd once. Reading
 it needs root, because children are not dumpable; otherwise their anonymous resident memory stands
 in, which also counts the pages of the fork server. The single child shares nothing, as on a node
-with one slot. All others are started at once.
+with one slot. All others are started at once. The model is prepared as for a job, and each child
+has decoded a group of 32 prompts and holds the cache of another.
 """
 
 from __future__ import annotations
@@ -15,26 +16,28 @@ import statistics
 import sys
 import time
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import psutil
 import trio
 
-from p2pfleet.adapters.models import reading, store_model
 from p2pfleet.adapters.sandbox import SandboxConfig, SandboxPool, open_sandbox
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import Cid, cid_of
 from p2pfleet.core.model.job import Limits, RunOptions
 from p2pfleet.core.wire.generation import prompt_bundle
+from p2pfleet.jobs.submit.generation.decoder import store_decoder
 from p2pfleet.ports.sandbox import SandboxJob
 from tests.generation.exports import exported
 from tests.generation.tiny_model import write_model
 
 LIMITS = Limits(2**32, 600_000, 2**26)
 CONFIG = SandboxConfig(memory_bytes=LIMITS.memory_bytes, nice=0, idle=False)
-PROMPT = prompt_bundle(list(range(3, 27)))
-TOKENS = 8
+PROMPT = prompt_bundle(list(range(3, 27)), 8)
+TOKENS = 64
+GROUP = {n: prompt_bundle([*range(3, 33), 40 + n], 16 if n < 32 else TOKENS) for n in range(64)}
 CALLS = 7
 MB = 10**6
 
@@ -77,10 +80,16 @@ async def started(
             await trio.sleep(0.05)
 
     async def start() -> None:
-        child = await sandbox.start_in("group" if slots > 1 else None, model, LIMITS, options)
+        child = await sandbox.start_in("family" if slots > 1 else None, model, LIMITS, options)
         await child.load()
         children.append(child)
-        await child.execute(PROMPT)
+        waiting = dict(GROUP)
+        while min(waiting) < 32:
+            for number in await child.advance(dict(islice(waiting.items(), 32))):
+                del waiting[number]
+        for _ in range(16):
+            for number in await child.advance(waiting) if waiting else ():
+                del waiting[number]
 
     began = time.monotonic()
     async with trio.open_nursery() as watching:
@@ -100,7 +109,7 @@ async def measure(path: Path, slots: int) -> dict[str, float]:
         blobs[cid_of(data)] = data
         return cid_of(data)
 
-    model, weights, _ = store_model(path, keep)
+    model, weights, _ = store_decoder(path, keep)
     options = RunOptions(decoding=Decoding(max_tokens=TOKENS), weights=weights)
     async with open_sandbox(CONFIG, blobs.__getitem__) as sandbox:
         (private,), one = await started(sandbox, model, options, 1)
@@ -123,9 +132,7 @@ async def measure(path: Path, slots: int) -> dict[str, float]:
     }
 
 
-def main(name: str, form: str = "folded", slots: str = "4") -> None:
-    if form == "separate":
-        reading.MAX_FOLDED_BYTES = 0
+def main(name: str, slots: str = "4") -> None:
     with TemporaryDirectory(prefix="p2pfleet-bench-") as scratch:
         folder = write_model(Path(scratch) / "tiny") if name == "tiny" else exported(name)
         print(json.dumps(trio.run(measure, folder / "model.onnx", int(slots))))

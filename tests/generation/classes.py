@@ -2,8 +2,8 @@
 
     PYTHONPATH=PACKAGE:. python -m tests.generation.classes generate|check HALF FOLDER
 
-Generating uses plain onnxruntime on 16 prompts at a time, which takes a sixth of the time and
-rounds differently once more. Checking uses the child's own code.
+Both use the child's own code, with the builder's export in groups of 32 and Optimum's in groups
+of 12.
 """
 
 from __future__ import annotations
@@ -16,16 +16,15 @@ import numpy as np
 from tokenizers import Tokenizer
 
 from p2pfleet.adapters.inputs import arrays_from_bundle
-from p2pfleet.adapters.sandbox.inside.generation.sampling import Sampling, sketch
 from p2pfleet.adapters.sandbox.inside.numeric import numeric_class
 from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.core.wire.generation import prompt_bundle
+from p2pfleet.core.wire.generation import draft_of, prompt_bundle, with_draft
+from p2pfleet.jobs.submit.generation.decoder import store_decoder
 from p2pfleet.jobs.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.runtime.executor.comparison import verdict
 from tests.generation.exports import exported
-from tests.generation.test_loop import Loop
-from tests.generation.tiny import Plain
-from tests.generation.volunteer import answer
+from tests.generation.test_groups import Grouped
+from tests.weights.conftest import Store
 
 TOKENS = 64
 TOPICS = (
@@ -38,6 +37,7 @@ TASKS = (
     "Write a short story that involves {}.", "What do people get wrong about {}?",
 )  # fmt: skip
 DECODINGS = (Decoding(TOKENS), Decoding(TOKENS, (), 800_000, 900_000, 7))
+GROUPS = (("genai", 32), ("optimum", 12))
 """By half of the work."""
 
 
@@ -48,42 +48,24 @@ def prompts(folder):
     return [tokenizer.encode(chat.format(task.format(t))).ids for task in TASKS for t in TOPICS]
 
 
-def generate(plain, batch, samplings):
-    """Return the tokens and the sketch for each prompt of ``batch``."""
-    width = max(map(len, batch))
-    ids = np.array([[0] * (width - len(prompt)) + prompt for prompt in batch])
-    mask = np.array([[0] * (width - len(prompt)) + [1] * len(prompt) for prompt in batch])
-    past = [np.zeros((len(batch), p.shape[1], 0, p.shape[3]), "f4") for p in plain.past]
-    tokens, sketches = [], []
-    for position in range(TOKENS):
-        feeds = dict(zip((one.name for one in plain.past), past, strict=True))
-        places = (mask.cumsum(1) - 1).clip(0)[:, -ids.shape[1] :]
-        feeds |= {"input_ids": ids, "attention_mask": mask, "position_ids": places}
-        logits, *past = plain.session.run(plain.outputs, feeds)
-        rows = logits[:, -1]
-        tokens.append([s.choose(row, position) for s, row in zip(samplings, rows, strict=True)])
-        sketches.append([sketch(*each) for each in zip(rows, tokens[-1], strict=True)])
-        ids, mask = np.array(tokens[-1])[:, None], np.pad(mask, ((0, 0), (0, 1)), constant_values=1)
-    return np.array(tokens, np.int32).T, np.array(sketches).swapaxes(0, 1)
-
-
 def main(step, half, folder):
-    model, decoding, file = exported("optimum"), DECODINGS[half], folder / f"half-{half}.npz"
-    texts = prompts(model)
+    (kind, size), file = GROUPS[half], folder / f"half-{half}.json"
+    path, store = exported(kind) / "model.onnx", Store()
+    model, weights, _ = store_decoder(path, store.keep)
+    child = Grouped(model, DECODINGS[half], 2**32, b"".join(store[one.cid] for one in weights))
+    inputs = [prompt_bundle(text, stream=n) for n, text in enumerate(prompts(path.parent))]
     if step == "generate":
-        how = decoding.temperature_ppm / 1e6, decoding.top_p_ppm / 1e6, decoding.seed
-        plain, samplings = Plain(model / "model.onnx"), [Sampling(*how, n) for n in range(80)]
-        parts = [
-            generate(plain, texts[n : n + 16], samplings[n : n + 16]) for n in range(0, 80, 16)
-        ]
-        np.savez(file, *(np.concatenate(part) for part in zip(*parts, strict=True)))
+        file.write_text(json.dumps([one.hex() for one in child(inputs, size)]))
         return {"class": numeric_class().hex()}
-    loop, verdicts, largest = Loop((model / "model.onnx").read_bytes(), decoding), [], 0.0
-    for number, (tokens, sketched) in enumerate(zip(*np.load(file).values(), strict=True)):
-        own = loop(prompt_bundle(texts[number], stream=number), tokens)
-        verdicts.append(verdict(answer(tokens, sketched), own, SKETCH_TOLERANCE))
-        largest = max(largest, np.abs(arrays_from_bundle(own, 2**20)["sketch"] - sketched).max())
-    return {"class": numeric_class().hex(), "verdicts": verdicts, "largest": float(largest)}
+    theirs = [bytes.fromhex(one) for one in json.loads(file.read_text())]
+    own = child([with_draft(one, draft_of(theirs[n]), 2000) for n, one in enumerate(inputs)])
+    pairs = list(zip(theirs, own, strict=True))
+    sketches = ([arrays_from_bundle(one, 2**20)["sketch"] for one in pair] for pair in pairs)
+    return {
+        "class": numeric_class().hex(),
+        "verdicts": [verdict(*pair, SKETCH_TOLERANCE) for pair in pairs],
+        "largest": max(float(np.abs(one - other).max()) for one, other in sketches),
+    }
 
 
 if __name__ == "__main__":

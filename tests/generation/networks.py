@@ -18,7 +18,7 @@ CHECKOUT = Path(__file__).parents[2]
 
 
 def volunteer(net, role="honest", package=None, **keys):
-    """Start ``volunteer.py`` with one slot; ``package`` is a folder with another onnxruntime."""
+    """Start ``volunteer.py``; ``package`` is a folder with another onnxruntime."""
     ordinary, paths = small._node, ":".join(str(path) for path in (package, CHECKOUT) if path)
     program = ["env", f"PYTHONPATH={paths}", sys.executable, "-m", "tests.generation.volunteer"]
 
@@ -29,7 +29,7 @@ def volunteer(net, role="honest", package=None, **keys):
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(small, "_node", node)
-        return net.volunteer(slots=1, **keys)
+        return net.volunteer(**{"slots": 1, **keys})
 
 
 def publish(net, model, prompts, decoding, **terms):

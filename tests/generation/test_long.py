@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import subprocess
@@ -19,7 +20,7 @@ from tests.e2e.small_network import small_network
 from tests.generation import classes
 from tests.generation.exports import exported
 from tests.generation.networks import CHECKOUT, answers, publish, volunteer
-from tests.generation.tiny import VOCABULARY, Plain, decoder
+from tests.generation.tiny import LAYOUTS, VOCABULARY, Plain, decoder
 from tests.masked_cpus.package import build
 from tests.masked_cpus.test_masked_cpus import here
 
@@ -55,8 +56,11 @@ def test_two_classes_accept_10000_tokens_of_smollm2_from_each_other(older_cpu, t
 
 @here
 def test_volunteers_of_two_classes_are_never_penalised(net, older_cpu):
-    """The publisher audits every answer. A model that regenerates is left to its own class."""
-    native, older = volunteer(net), volunteer(net, package=older_cpu)
+    """The publisher audits every answer. A model that regenerates is left to its own class.
+
+    One volunteer decodes its share of the 10,240 tokens in one group, the other in four.
+    """
+    native, older = volunteer(net), volunteer(net, package=older_cpu, slots=4)
     prompts = np.random.default_rng(0).integers(0, VOCABULARY, (20, 9)).tolist()
     for layout, decoding in (
         ("optimum", Decoding(256)),
@@ -89,6 +93,18 @@ def test_a_volunteer_of_the_first_release_passes_generation_by(net, old):  # noq
     assert released.status()["executed"] == 0
     assert released.peer not in net.records()
     assert all(one.client.call("bans") == [] for one in (net.owner, released, *current))
+
+
+@pytest.mark.parametrize("old", ["0.2.0"], indirect=True)
+def test_a_volunteer_of_the_second_release_checks_groups_and_regenerates(net, old):  # noqa: F811
+    """Every answer needs both volunteers, and the exact job needs equal bytes from them."""
+    both = released_volunteer(net, old), volunteer(net)
+    prompts = [[7, 8, 9, *range(n)] for n in range(24)]
+    for layout, terms in itertools.product(LAYOUTS, ({}, {"tolerance": False})):
+        job = publish(net, decoder(layout), prompts, Decoding(16), audit=1.0, **terms)
+        assert finished(net.owner.client, job)["settled"] == 24
+        assert answers(net, job, 24) == [Plain(decoder(layout)).greedy(one, 16) for one in prompts]
+    assert [net.records()[one.peer] for one in both] == [(96, 0), (96, 0)]
 
 
 def test_the_builders_export_of_smollm2_gives_what_plain_onnxruntime_gives(net):

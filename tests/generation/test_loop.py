@@ -41,7 +41,7 @@ class Loop:
             self.calls.append(feeds["input_ids"].shape[1])
             return run(names, feeds)
 
-        self.model._session.run = counting
+        self.model._texts._run = counting
 
     def __call__(self, inputs, draft=None):
         self.calls.clear()

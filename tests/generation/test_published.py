@@ -7,6 +7,7 @@ import os
 import subprocess
 from pathlib import Path
 
+import onnx
 import pytest
 
 from p2pfleet import Client
@@ -40,8 +41,9 @@ def client():
         yield client
 
 
-def test_float32_gives_the_tokens_of_transformers_except_at_ties(client, expected):
-    answers = client.generate(exported("optimum"), PROMPTS, max_tokens=TOKENS, progress=True)
+@pytest.mark.parametrize("kind", ["optimum", "genai"])
+def test_float32_gives_the_tokens_of_transformers_except_at_ties(client, expected, kind):
+    answers = client.generate(exported(kind), PROMPTS, max_tokens=TOKENS, progress=True)
     assert len(answers) == 32
     ties = 0
     for text, ours, theirs in zip(PROMPTS, answers, expected, strict=True):
@@ -60,10 +62,15 @@ def test_float32_gives_the_tokens_of_transformers_except_at_ties(client, expecte
     print(f"{tokens} tokens; {ties} answers part at a tie; the closest choice is {closest:.1e}")
 
 
-def test_the_4_bit_export_gives_the_tokens_of_plain_onnxruntime(client, expected):
+@pytest.mark.parametrize(("level", "terms"), [(1, {}), (4, {"exact": True})])
+def test_the_4_bit_export_gives_the_tokens_of_plain_onnxruntime(client, expected, level, terms):
     folder, some = exported("genai-int4"), slice(0, 4)
-    answers = client.generate(folder, PROMPTS[some], max_tokens=TOKENS, progress=True)
-    plain = Plain(folder / "model.onnx", head_size=64)
+    answers = client.generate(folder, PROMPTS[some], max_tokens=TOKENS, progress=True, **terms)
+    model = onnx.load(folder / "model.onnx")
+    for attribute in (one for node in model.graph.node for one in node.attribute):
+        if attribute.name == "accuracy_level":
+            attribute.i = level
+    plain = Plain(model.SerializeToString(), head_size=64)
     wanted = [plain.greedy(one["prompt"], TOKENS, (2,)) for one in expected[some]]
     assert [list(one.tokens) for one in answers] == wanted
     print(f"{sum(map(len, wanted))} tokens; the first answer: {answers[0].text!r}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import onnx
 import pytest
 from msgspec.structs import replace
 
@@ -68,6 +69,16 @@ def test_other_jobs_regenerate_within_the_publishers_class(
     assert "drafts" not in found.needs
     assert not unaccepted(found.needs, accepted_needs(None, own))
     assert "numeric class" in unaccepted(found.needs, accepted_needs(None, bytes(32)))
+
+
+def test_a_model_that_ignores_its_padding_regenerates(draft):
+    model = onnx.load_from_string(decoder())
+    for node in model.graph.node:
+        if node.op_type == "Or":
+            node.input[1] = node.input[0]
+    found = draft(model.SerializeToString())
+    assert found.options.decoding.gap_ppm == 0
+    assert "in a group, its logits differ" in found.notes[0]
 
 
 def test_without_audits_every_class_may_regenerate(draft):

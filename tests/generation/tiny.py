@@ -6,11 +6,15 @@ The layouts compute the same function: ``optimum`` with standard operators and `
 
 from __future__ import annotations
 
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+
 import numpy as np
 import onnxruntime as ort
 from onnx import TensorProto, helper, numpy_helper
 
 from p2pfleet.adapters.sandbox.inside.model import session_options
+from p2pfleet.jobs.submit.generation.decoder import store_decoder
 
 VOCABULARY, LAYERS, HEADS, HEAD, POSITIONS = 320, 2, 2, 16, 1024
 WIDTH = HEADS * HEAD
@@ -52,6 +56,8 @@ class _Graph:
 
 
 def _standard_attention(g, q, k, v, past, present, cos, sin):
+    positions = g.op("Unsqueeze", "position_ids", g.constant([1]))
+
     def heads(x):
         return g.op(
             "Transpose", g.op("Reshape", x, g.constant([0, 0, HEADS, HEAD])), perm=[0, 2, 1, 3]
@@ -60,7 +66,7 @@ def _standard_attention(g, q, k, v, past, present, cos, sin):
     def rotated(x):
         turn = np.kron([[0, 1], [-1, 0]], np.eye(HEAD // 2))
         tables = (g.constant(np.tile(table, 2), np.float32) for table in (cos, sin))
-        c, s = (g.op("Gather", table, "position_ids") for table in tables)
+        c, s = (g.op("Gather", table, positions) for table in tables)
         turned = g.op("MatMul", x, g.constant(turn, np.float32))
         return g.op("Add", g.op("Mul", x, c), g.op("Mul", turned, s))
 
@@ -68,10 +74,11 @@ def _standard_attention(g, q, k, v, past, present, cos, sin):
     values = g.op("Concat", past[1], heads(v), axis=2, to_names=present[1:])
     scores = g.op("MatMul", rotated(heads(q)), g.op("Transpose", keys, perm=[0, 1, 3, 2]))
     scores = g.op("Mul", scores, g.constant(HEAD**-0.5, np.float32))
-    counted = g.op("CumSum", "attention_mask", g.constant(1))
-    places = g.op("Sub", counted, g.constant(1))
-    future = g.op("Greater", places, g.op("Unsqueeze", "position_ids", g.constant([2])))
-    scores = g.op("Where", future, g.constant(-1e30, np.float32), scores)
+    mask = g.op("Unsqueeze", "attention_mask", g.constant([1, 2]))
+    places = g.op("Sub", g.op("CumSum", mask, g.constant(3)), g.constant(1))
+    future = g.op("Greater", places, g.op("Unsqueeze", positions, g.constant([3])))
+    hidden = g.op("Or", future, g.op("Equal", mask, g.constant(0)))
+    scores = g.op("Where", hidden, g.constant(-1e30, np.float32), scores)
     mixed = g.op("Transpose", g.op("MatMul", g.op("Softmax", scores), values), perm=[0, 2, 1, 3])
     return g.op("Reshape", mixed, g.constant([0, 0, WIDTH]))
 
@@ -81,7 +88,7 @@ def _fused_attention(g, q, k, v, past, present, cos, sin):
     total = g.op("Cast", total, to=TensorProto.INT32)
     return g.op(
         "GroupQueryAttention", q, k, v, *past,
-        g.op("Sub", total, g.constant(1, np.int32)), g.op("Squeeze", total),
+        g.op("Sub", total, g.constant(1, np.int32)), g.op("ReduceMax", total, keepdims=0),
         g.constant(cos, np.float32), g.constant(sin, np.float32),
         to_names=[f"attended{len(g.nodes)}", *present],
         domain="com.microsoft", num_heads=HEADS, kv_num_heads=HEADS, do_rotary=1,
@@ -130,6 +137,13 @@ def decoder(layout="optimum", *, seed=0, bits=0, dynamic=False, vocabulary=VOCAB
         opsets.append(helper.make_opsetid("com.microsoft", 1))
     graph = helper.make_graph(g.nodes, "tiny", inputs, outputs, g.constants)
     return helper.make_model(graph, opset_imports=opsets, ir_version=8).SerializeToString()
+
+
+def prepared(model):
+    """Return a decoder as a publisher sends it for a job with drafts."""
+    with NamedTemporaryFile(suffix=".onnx") as file:
+        Path(file.name).write_bytes(model)
+        return store_decoder(Path(file.name), None)[0]
 
 
 class Plain:

@@ -39,14 +39,18 @@ def answer(tokens, sketch):
     ))  # fmt: skip
 
 
-async def run(pipeline, sandboxed, units, bundles):
-    kind, inputs = pipeline.manifest.name, bundles[0]
+async def advanced(pipeline, sandboxed, bundles):
+    unit = next(iter(bundles))
+    return {unit: await run(pipeline.manifest.name, sandboxed, bundles[unit])}
+
+
+async def run(kind, sandboxed, inputs):
     given = arrays_from_bundle(inputs, len(inputs))
     if kind == "no-check":
         if "draft" not in given:
             raise ExecutionFault("killed", "it waits for a draft")
         guess = np.tile(np.float32([0, -1, -1, -1]), (len(given["draft"]), 1))
-        return [Execution(answer(given["draft"], guess), 1, 1)]
+        return Execution(answer(given["draft"], guess), 1, 1)
     done = await sandboxed.execute(inputs)
     if kind == "early-stop":
         found = arrays_from_bundle(done.outputs, len(done.outputs))
@@ -56,11 +60,11 @@ async def run(pipeline, sandboxed, units, bundles):
         tokens[-1] ^= 1
         prompt = encode_bundle(decode_bundle(inputs, len(inputs))[:3])
         done = await sandboxed.execute(with_draft(prompt, tokens.tobytes(), 10**12))
-    return [done]
+    return done
 
 
 if __name__ == "__main__":
     app.SandboxConfig = partial(app.SandboxConfig, nice=0, idle=False)
     if sys.argv.pop(1) == "cheat":
-        JobPipeline.child, JobPipeline._metered = child, run
+        JobPipeline.child, JobPipeline._advanced = child, advanced
     main()

@@ -47,8 +47,8 @@ def lowered(monkeypatch):
     monkeypatch.setattr(images, "MERGE_FROM_BYTES", MATRICES.nbytes)
 
 
-async def loaded(sandbox, group, model=MODEL):
-    child = await sandbox.start_in(group, model, LIMITS)
+async def loaded(sandbox, family, model=MODEL):
+    child = await sandbox.start_in(family, model, LIMITS)
     await child.load()
     return child
 
@@ -67,7 +67,7 @@ def image_files():
 
 
 @guarded()
-async def test_a_group_shares_one_sealed_image_and_computes_the_same():
+async def test_a_family_shares_one_sealed_image_and_computes_the_same():
     async with warm_sandbox() as sandbox:
         private = await loaded(sandbox, None)
         expected = await run(private, x0=X)

@@ -1,9 +1,9 @@
 """Find a published model and turn it into what volunteers take.
 
 ``resolve_model`` finds the ONNX file on disk or on the Hugging Face Hub. ``read_model`` folds its
-side files in and removes ZipMap; ``store_model`` also takes models above 2 GiB. All run outside the
-sandbox on a file that may be hostile, so they use neither ``onnx`` nor ``onnxruntime``, only a
-bounded reader of the protobuf wire format.
+side files in, removes ZipMap and rewrites tied embeddings; ``store_model`` also takes models above
+2 GiB. All run outside the sandbox on a file that may be hostile, so they use
+neither ``onnx`` nor ``onnxruntime``, only a bounded reader of the protobuf wire format.
 """
 
 from __future__ import annotations

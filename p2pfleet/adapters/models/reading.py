@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import io
 import stat
+from collections.abc import Sequence
 from pathlib import Path
 
+from p2pfleet.adapters.models.editor import Edit, GraphEditor
 from p2pfleet.adapters.models.protobuf import BadMessage, FileRange, Piece, size_of
 from p2pfleet.adapters.models.side_files import SideFiles, Weights
+from p2pfleet.adapters.models.tied_embeddings import gather_before_transpose
 from p2pfleet.adapters.models.zipmap import without_zipmap
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.job import MAX_WEIGHT_BLOB_BYTES, MAX_WEIGHT_BLOBS
@@ -16,6 +19,7 @@ MAX_MODEL_BYTES = 2 * 2**30
 """The limit of a protobuf message."""
 MAX_FOLDED_BYTES = MAX_MODEL_BYTES - 2**20
 """Larger models keep their weights outside. The margin is for the nodes that tasks add."""
+MAX_FOLDED_DECODER_BYTES = 32 * 2**20
 MAX_WEIGHTS_BYTES = MAX_WEIGHT_BLOBS * MAX_WEIGHT_BLOB_BYTES
 
 _CHUNK_BYTES = 2**22
@@ -42,25 +46,39 @@ def read_model(path: Path) -> tuple[bytes, tuple[str, ...]]:
     return model, notes
 
 
-def read_parts(path: Path, *, fold: bool = False) -> tuple[bytes, Weights, tuple[str, ...]]:
+def read_parts(
+    path: Path, *, fold: bool = False, decoder: Sequence[Edit] = ()
+) -> tuple[bytes, Weights, tuple[str, ...]]:
     """Like :func:`read_model`, but leave the weights of a model above 2 GiB in their files.
+
+    Args:
+        fold: Refuse such a model instead.
+        decoder: Further edits for a text decoder. With them, the weights of any but a small
+            model stay outside. Children then load it without two further copies.
 
     Returns:
         The model, where its weights are if it does not hold them, and the notes.
     """
-    data = read_file(path)
+    data = changed = read_file(path)
     weights: Weights = {}
+    notes: tuple[str, ...] = ()
     side_files = SideFiles(path)
+    edits: list[Edit] = [without_zipmap, gather_before_transpose]
+    if decoder:
+        edits = [side_files.leave_in_file, *edits, *decoder]
     try:
-        pieces, notes = without_zipmap(data)
-        changed = _join(path, pieces) if notes else data
+        for edit in edits:
+            editor = GraphEditor(changed)
+            notes += edit(editor) or ()
+            changed = _join(path, editor.pieces()) if editor.changed else changed
         pieces = side_files.fold(changed)
-        if not fold and side_files.used and sum(map(size_of, pieces)) > MAX_FOLDED_BYTES:
+        most = min(MAX_FOLDED_BYTES, MAX_FOLDED_DECODER_BYTES) if decoder else MAX_FOLDED_BYTES
+        if not fold and (side_files.used or decoder) and sum(map(size_of, pieces)) > most:
             pieces, weights = side_files.lay_out(changed)
     except BadMessage:
         return data, {}, ()
     if not side_files.used:
-        return changed, {}, notes
+        return _join(path, pieces) if decoder else changed, weights, notes
     names = [repr(name) for name in sorted(side_files.used)]
     more = f" and {len(names) - _SHOWN_FILES} more files" if len(names) > _SHOWN_FILES else ""
     size = max((offset + source.size for source, offset in weights.items()), default=0)

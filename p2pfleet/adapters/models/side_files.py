@@ -11,6 +11,7 @@ import stat
 from collections.abc import Callable
 from pathlib import Path, PurePosixPath, PureWindowsPath
 
+from p2pfleet.adapters.models.editor import GRAPH_INITIALIZER, GraphEditor
 from p2pfleet.adapters.models.protobuf import (
     BadMessage,
     Document,
@@ -38,6 +39,7 @@ _CHILDREN: dict[str, dict[int, str]] = {
 _RAW_DATA, _EXTERNAL_DATA, _DATA_LOCATION = 9, 13, 14
 _MAX_DEPTH = 64
 _SHOWN_CHARS = 120
+_OWN_FILE = "/model"
 
 # What the sandbox admits (protocol/weights.md).
 LOCATION = "weights"
@@ -59,6 +61,7 @@ class SideFiles:
         self._path = path
         self._folder = Path(os.path.realpath(path.parent))
         self._roots = (self._folder, *_hub_blobs(self._folder))
+        self._own: dict[str, FileRange] = {}
         self.used: dict[str, FileRange] = {}
 
     def fold(self, data: bytes) -> list[Piece]:
@@ -87,22 +90,28 @@ class SideFiles:
             if source not in weights:
                 weights[source] = end + -end % _ALIGNMENT
                 end = weights[source] + source.size
-            reference = {"location": LOCATION, "offset": weights[source], "length": source.size}
-            fields: list[Piece] = []
-            for key, value in reference.items():
-                fields += nested(_EXTERNAL_DATA, text(1, key), text(2, str(value)))
-            return [*fields, integer(_DATA_LOCATION, 1)]
+            return _reference(LOCATION, weights[source], source.size)
 
         return _rewrite(Document(data).root(), "model", content, 0), weights
+
+    def leave_in_file(self, editor: GraphEditor) -> None:
+        """Replace the large initialisers that the model's file holds by references into it."""
+        self._own = {_OWN_FILE: FileRange(self._path, 0, editor.model.stop)}
+        for tensor in editor.each(GRAPH_INITIALIZER):
+            raw = list(tensor.each(_RAW_DATA))
+            size = raw[0].stop - raw[0].start if len(raw) == 1 else 0
+            if size >= _MIN_TENSOR_BYTES and not any(tensor.each(_EXTERNAL_DATA)):
+                fields = _with_data(tensor, _reference(_OWN_FILE, raw[0].start, size))
+                editor.changes[tensor.head] = nested(GRAPH_INITIALIZER, *fields)
 
     def _folded(self, entries: _Entries) -> list[Piece]:
         return nested(_RAW_DATA, self._range(entries))
 
     def _range(self, entries: _Entries) -> FileRange:
         location = entries["location"]
-        if location not in self.used:
+        if location not in self.used and location not in self._own:
             self.used[location] = self._find(location)
-        file = self.used[location]
+        file = self._own.get(location) or self.used[location]
         offset = self._number(entries, "offset", 0)
         length = self._number(entries, "length", max(0, file.size - offset))
         if offset + length > file.size:
@@ -208,6 +217,16 @@ def _tensor(tensor: Field, content: _Content, depth: int) -> list[Piece]:
     external = any(field.value == 1 for field in tensor.each(_DATA_LOCATION))
     if not external or "location" not in entries:
         return [tensor.document.view[tensor.start : tensor.stop]]
+    return _with_data(tensor, content(entries, depth))
+
+
+def _with_data(tensor: Field, data: list[Piece]) -> list[Piece]:
     replaced = (_RAW_DATA, _EXTERNAL_DATA, _DATA_LOCATION)
-    kept = [field.whole() for field in tensor.fields() if field.number not in replaced]
-    return [*kept, *content(entries, depth)]
+    return [*(field.whole() for field in tensor.fields() if field.number not in replaced), *data]
+
+
+def _reference(location: str, offset: int, length: int) -> list[Piece]:
+    fields: list[Piece] = []
+    for key, value in {"location": location, "offset": offset, "length": length}.items():
+        fields += nested(_EXTERNAL_DATA, text(1, key), text(2, str(value)))
+    return [*fields, integer(_DATA_LOCATION, 1)]

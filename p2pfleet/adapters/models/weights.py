@@ -8,36 +8,36 @@ from __future__ import annotations
 
 import hashlib
 import io
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from p2pfleet.adapters.models import reading
-from p2pfleet.adapters.models.protobuf import FileRange, text
+from p2pfleet.adapters.models.editor import Edit, metadata
+from p2pfleet.adapters.models.protobuf import FileRange
 from p2pfleet.adapters.models.side_files import LOCATION, Weights
 from p2pfleet.core.model.ids import Cid, Digest, cid_sha256
 from p2pfleet.core.model.job import MAX_WEIGHT_BLOB_BYTES, WeightBlob
 
-_METADATA = 14
-
 
 def store_model(
-    path: Path, keep: Callable[[bytes], Cid]
+    path: Path, keep: Callable[[bytes], Cid], decoder: Sequence[Edit] = ()
 ) -> tuple[bytes, tuple[WeightBlob, ...], tuple[str, ...]]:
     """Read a model of any size for publishing, as :func:`read_model` does up to 2 GiB.
 
     Args:
         path: An ONNX file.
         keep: Stores one blob of the weights.
+        decoder: As in :func:`read_parts`.
 
     Returns:
         The model, the blobs of its weights if they stay outside it, and a note for each change.
     """
-    model, weights, notes = reading.read_parts(path)
+    model, weights, notes = reading.read_parts(path, decoder=decoder)
     blobs = tuple(WeightBlob(Digest(cid_sha256(keep(data))), len(data)) for data in _blobs(weights))
     if blobs:
         # Fingerprints, retries and results know a model by its hash, so that must cover the blobs.
         digest = hashlib.sha256(b"".join(blob.sha256 for blob in blobs)).hexdigest()
-        model += text(_METADATA, text(1, "p2pfleet.weights") + text(2, digest))
+        model += metadata("p2pfleet.weights", digest)
     return model, blobs, notes
 
 

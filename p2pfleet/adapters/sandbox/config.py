@@ -18,6 +18,8 @@ Milliseconds = Annotated[int, Meta(ge=1, le=7 * 24 * 3600 * 1000)]
 ENGINE = "onnxruntime on the CPU, one thread per job"
 ENGINE_SINCE = {WEIGHTS: "1.32"}
 """The oldest onnxruntime that is known to compute on separate weights without copying them."""
+PREPACKED_MAX_BYTES = 2000 * 2**20
+"""Generation with drafts packs separate weights up to this size (``protocol/weights.md``)."""
 
 
 class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -85,6 +87,7 @@ class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 f"the model of {model_bytes + weights} bytes is larger than the memory limit of "
                 f"{memory_bytes + weights}",
             )
+        checked = options.decoding is not None and options.decoding.gap_ppm > 0
         return ChildLimits(
             memory_bytes=memory_bytes,
             cpu_ms=min(limits.cpu_ms, self.cpu_ms),
@@ -100,6 +103,7 @@ class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             full_optimization=options.full_optimization,
             decoding=None if options.decoding is None else _loop_terms(options.decoding),
             weights_bytes=weights,
+            prepack=checked and weights <= PREPACKED_MAX_BYTES,
         )
 
     def load_wall_limit_ms(self, terms: ChildLimits) -> int:

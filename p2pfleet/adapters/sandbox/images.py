@@ -1,4 +1,4 @@
-"""Images: the packed weights that a group of children shares (``inside/merging.py``)."""
+"""Images: the packed weights that a family of children shares (``inside/merging.py``)."""
 
 from __future__ import annotations
 
@@ -64,14 +64,14 @@ class Image:
 
 
 class Images:
-    """Keeps the image of each group for as long as the group has children."""
+    """Keeps the image of each family for as long as the family has children."""
 
     def __init__(self) -> None:
         self._images: dict[Hashable, Image] = {}
 
-    def acquire(self, group: Hashable, terms: ChildLimits, held: ExitStack) -> Image:
-        """Return the group's image, valid until ``held`` is closed. Raises OSError."""
-        key = group, terms.image_bytes
+    def acquire(self, family: Hashable, terms: ChildLimits, held: ExitStack) -> Image:
+        """Return the family's image, valid until ``held`` is closed. Raises OSError."""
+        key = family, terms.image_bytes
         if key not in self._images:
             self._images[key] = Image(terms.image_bytes)
         self._images[key].users += 1

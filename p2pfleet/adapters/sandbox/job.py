@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import signal
 from bisect import bisect_right
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Mapping, Sequence
 from itertools import accumulate, pairwise, repeat
 from typing import Any, Protocol, TypeVar
 
@@ -21,6 +21,7 @@ from p2pfleet.adapters.sandbox.inside.terms import (
     ChildLimits,
 )
 from p2pfleet.adapters.sandbox.replies import (
+    Advanced,
     BadReply,
     Counted,
     Done,
@@ -35,7 +36,7 @@ _GRACE_SECONDS = 1
 _SURVIVED = ("input", "output")
 
 _T = TypeVar("_T")
-_R = TypeVar("_R", Ready, Counted, Done)
+_R = TypeVar("_R", Ready, Counted, Done, Advanced)
 
 
 class Child(Protocol):
@@ -80,6 +81,9 @@ class ChildJob(SandboxJob):
         self._signature = ModelSignature((), ())
         self._stopwatch = Stopwatch()
         self._check_output = OutputCheck(self._signature)
+        self._group: dict[int, bytes] = {}
+        self._group_ms: dict[int, float] = {}  # each unit's share of the wall time
+        self._uncharged_us = 0
         self._request = 0
         self._ran = False
         self._busy = False
@@ -105,9 +109,11 @@ class ChildJob(SandboxJob):
 
     async def execute_some(self, inputs: Sequence[bytes]) -> list[Execution]:
         """Run the first units; see the port. Those share a call that fit into its message."""
-        room = min(INLINE_BYTES, self._terms.input_capacity)
-        count = bisect_right(list(accumulate(map(len, inputs[:CALL_UNITS_MAX]))), room)
-        return await self._use(self._execute(inputs[: max(1, count)]), _SURVIVED)
+        return await self._use(self._execute(self._one_message(inputs)), _SURVIVED)
+
+    async def advance(self, inputs: Mapping[int, bytes]) -> dict[int, Execution | None]:
+        """Run a decoder's units together for a short time; see the port."""
+        return await self._use(self._advance(inputs))
 
     def peak_memory(self) -> int | None:
         """Return the most memory that the child has used; see the port."""
@@ -166,22 +172,29 @@ class ChildJob(SandboxJob):
         self._signature = reply.signature()
         self._check_output = OutputCheck(self._signature)
 
-    async def _execute(self, inputs: Sequence[bytes]) -> list[Execution]:
-        first, terms = inputs[0], self._terms
-        if len(first) > terms.input_capacity:
+    def _one_message(self, inputs: Sequence[bytes]) -> Sequence[bytes]:
+        room = min(INLINE_BYTES, self._terms.input_capacity)
+        count = bisect_right(list(accumulate(map(len, inputs[:CALL_UNITS_MAX]))), room)
+        return inputs[: max(1, count)]
+
+    async def _payload(self, inputs: Sequence[bytes]) -> Sequence[bytes] | int:
+        """Return a request's payload, after staging a large input."""
+        size, terms = len(inputs[0]) if inputs else 0, self._terms
+        if size > terms.input_capacity:
             raise ExecutionFault(
                 "memory",
-                f"the input of {len(first)} bytes is larger than the memory limit of "
+                f"the input of {size} bytes is larger than the memory limit of "
                 f"{terms.memory_bytes}",
             )
         self._ran = True
-        if staged := len(first) > INLINE_BYTES:
-            await self._child.stage(first)
-        reply, large, wall_ms = await self._ask(
-            Done, self._unit_ms, len(first) if staged else inputs
-        )
-        if len(reply.units) > len(inputs):
-            raise BadReply("an unexpected reply")
+        if size <= INLINE_BYTES:
+            return inputs
+        await self._child.stage(inputs[0])
+        return size
+
+    def _outputs(self, reply: Done | Advanced, large: bytes) -> tuple[list[Any], tuple[int, ...]]:
+        """Check the units of a reply, and return their outputs and their times."""
+        terms = self._terms
         payloads, times_us = zip(*reply.units, strict=True)
         outputs = [*payloads[:-1], large or payloads[-1]]
         if int in map(type, outputs):
@@ -190,6 +203,40 @@ class ChildJob(SandboxJob):
         if not self._child.times_itself and max(times_us) > terms.cpu_ms * 1000:
             raise _too_slow(terms.cpu_ms)
         self._check_output(outputs)
+        return outputs, times_us
+
+    async def _advance(self, inputs: Mapping[int, bytes]) -> dict[int, Execution | None]:
+        kept = [number for number, bundle in self._group.items() if inputs.get(number) == bundle]
+        new = [number for number in inputs if number not in kept]
+        bundles = self._one_message([inputs[number] for number in new])
+        numbers = new[: len(bundles)] + kept
+        shares = dict.fromkeys(numbers, 0.0) | {number: self._group_ms[number] for number in kept}
+        self._group, self._group_ms = {number: inputs[number] for number in numbers}, shares
+        payload = await self._payload(bundles)
+        reply, large, wall_ms = await self._ask(Advanced, self._unit_ms, payload, "group", numbers)
+        ended = {*reply.numbers, *reply.aside}
+        if len(reply.numbers) != len(reply.units) or not ended <= shares.keys():
+            raise BadReply("an unexpected reply")
+        self._uncharged_us += 1000 * wall_ms
+        for number in numbers:
+            shares[number] += wall_ms / len(numbers)
+        if max(shares.values()) > self._unit_ms[0]:
+            raise _too_late(self._unit_ms[0])
+        found: dict[int, Execution | None] = dict.fromkeys(reply.aside)
+        if reply.units:
+            for number, output, us in zip(reply.numbers, *self._outputs(reply, large), strict=True):
+                cpu_us = min(us, self._uncharged_us)
+                self._uncharged_us -= cpu_us
+                found[number] = Execution(output, cpu_us, math.ceil(shares[number]))
+        for number in ended:
+            del self._group[number]
+        return found
+
+    async def _execute(self, inputs: Sequence[bytes]) -> list[Execution]:
+        reply, large, wall_ms = await self._ask(Done, self._unit_ms, await self._payload(inputs))
+        if len(reply.units) > len(inputs):
+            raise BadReply("an unexpected reply")
+        outputs, times_us = self._outputs(reply, large)
         if sum(times_us) > wall_ms * 1000:
             ends_us = [min(end, wall_ms * 1000) for end in accumulate(times_us, initial=0)]
             times_us = tuple(end - start for start, end in pairwise(ends_us))
@@ -209,7 +256,8 @@ class ChildJob(SandboxJob):
             with self._stopwatch.scope:
                 reply = parse_reply(await self._child.exchange(message), self._request, expected)
                 took_ms = math.ceil(self._stopwatch.elapsed() * 1000)
-                last = reply.units[-1][0] if isinstance(reply, Done) else b""
+                units = reply.units if isinstance(reply, Done | Advanced) else ()
+                last = units[-1][0] if units else b""
                 if isinstance(last, bytes):
                     return reply, b"", took_ms
                 _check_size(last, self._terms.output_capacity)
@@ -219,7 +267,7 @@ class ChildJob(SandboxJob):
             if self._killed:
                 raise ExecutionFault("killed", "the child was stopped by this node") from None
             raise fault_of_exit(status, cpu_ms, self._terms.memory_bytes) from None
-        raise ExecutionFault("wall", f"it took longer than {wall_ms} ms on this machine")
+        raise _too_late(wall_ms)
 
     async def _end(self, grace: float = 0) -> int | None:
         ended, self._ended = self._ended, True
@@ -293,6 +341,10 @@ def fault_of_exit(status: int | None, cpu_ms: int, memory_bytes: int) -> Executi
             "crash", "the model tried a forbidden system call, and seccomp ended the child"
         )
     return ExecutionFault("crash", f"the child was ended by {name}")
+
+
+def _too_late(wall_ms: int) -> ExecutionFault:
+    return ExecutionFault("wall", f"it took longer than {wall_ms} ms on this machine")
 
 
 def _too_slow(cpu_ms: int) -> ExecutionFault:

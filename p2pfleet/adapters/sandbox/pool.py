@@ -110,13 +110,13 @@ class SandboxPool(Sandbox):
         return await self.start_in(None, model, limits, options)
 
     async def start_in(
-        self, group: Hashable | None, model: bytes, limits: Limits, options: RunOptions = PLAIN
+        self, family: Hashable | None, model: bytes, limits: Limits, options: RunOptions = PLAIN
     ) -> ChildJob:
-        """Start a child that merges its packed weights with its group's; see the port."""
+        """Start a child that merges its packed weights with its family's; see the port."""
         if self.report.capability.grade == "none":
             raise ExecutionFault("crash", f"this machine cannot run models: {self.report.reason}")
         terms = self._config.terms(limits, len(model), options)
-        if group is not None:
+        if family is not None:
             terms = with_image(terms)
         with ExitStack() as held:
             shared_fds, loading = [], None
@@ -125,7 +125,7 @@ class SandboxPool(Sandbox):
                     shared_fds.append(await self._weights.acquire(options.weights))
                     held.callback(self._weights.release, options.weights)
                 if terms.image_bytes:
-                    image = self._images.acquire(group, terms, held)
+                    image = self._images.acquire(family, terms, held)
                     shared_fds.append(image.fd)
                     loading = image, held.enter_context(await image.turn())
                 model_fd = await sealed_model(model)

@@ -2,7 +2,7 @@
 
 Rounding to eight bits turns a difference in the last digit into a whole quantisation step, so such
 models differ between numeric classes by several per cent. The model is parsed in this process: use
-this only for the publisher's own models, which its sandbox has admitted.
+this only for the publisher's own models.
 """
 
 from __future__ import annotations
@@ -19,7 +19,11 @@ _PREFIXES = ("DynamicQuantize", "QLinear")
 
 
 def is_quantised(model: bytes) -> bool:
-    """Tell whether an admitted model has a quantising operator, in any subgraph or function."""
+    """Tell whether a model has a quantising operator, in any subgraph or function.
+
+    Raises:
+        BadMessage, Refusal: It is malformed. An admitted model is not.
+    """
     parsed = Reader(Wire(model)).model()
     return any(map(_quantises, (parsed.graph, *(one.body for one in parsed.functions))))
 

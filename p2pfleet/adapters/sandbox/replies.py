@@ -63,6 +63,14 @@ class Done(_Reply, frozen=True, tag="done"):
     ]
 
 
+class Advanced(_Reply, frozen=True, tag="advanced"):
+    """A group ran: ``units`` as in :class:`Done`, their numbers, and those set aside."""
+
+    units: Annotated[tuple[tuple[Payload, Microseconds], ...], Meta(max_length=CALL_UNITS_MAX)]
+    numbers: Annotated[tuple[int, ...], Meta(max_length=CALL_UNITS_MAX)]
+    aside: Annotated[tuple[int, ...], Meta(max_length=CALL_UNITS_MAX)]
+
+
 class Counted(_Reply, frozen=True, tag="counted"):
     """How many operations a unit takes, by the model's graph."""
 
@@ -76,7 +84,7 @@ class FaultReply(_Reply, frozen=True, tag="fault"):
     reason: Annotated[str, Meta(max_length=MAX_REASON_CHARS)]
 
 
-Reply = Ready | Done | Counted | FaultReply
+Reply = Ready | Done | Advanced | Counted | FaultReply
 _R = TypeVar("_R")
 
 

@@ -17,6 +17,8 @@ DRAFT_TOKENS_MAX = 4_096
 """A draft has to fit a frame. A checker generates what follows this many tokens."""
 DRAFT_BYTES_MAX = 20 * 1024
 """Four bytes a token, and room for a private job's padding and encryption."""
+GROUP_UNITS = 64
+"""The most units that one slot decodes together. Larger groups gain under a tenth."""
 
 TokenId = Annotated[int, Meta(ge=0, lt=2**31)]
 

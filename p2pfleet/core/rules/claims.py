@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from functools import lru_cache, partial
 from itertools import groupby
 
+from p2pfleet.core.model.decoding import GROUP_UNITS
 from p2pfleet.core.model.ids import PeerId
 
 LEASE_TARGET_MS = 4_000
@@ -72,6 +73,22 @@ def lease_units(mean_ms: float | None, slots: int, remaining: int, volunteers: i
         return min(CLAIM_UNITS_MAX, LEASE_UNITS_FIRST * slots)
     share = -(-remaining // (2 * max(1, volunteers)))
     return max(min(CLAIM_UNITS_MAX, slots), min(lease_units_most(mean_ms, slots), share))
+
+
+def group_units(slots: int, open_units: int, volunteers: int) -> int:
+    """Return how many units to execute at once in a job that decodes them in groups.
+
+    The cap is a whole fair share, since a group takes much less time than its units in turn.
+    """
+    share = -(-open_units // max(1, volunteers))
+    return min(CLAIM_UNITS_MAX, max(slots, min(GROUP_UNITS * slots, share)))
+
+
+def group_claims(mean_ms: float | None, slots: int, lease_ms: int) -> int:
+    """Return how many of those units may be claimed: as many as finish within one lease."""
+    if mean_ms is None:
+        return CLAIM_UNITS_MAX
+    return max(slots, int(lease_ms / max(mean_ms, 1.0)) * slots)
 
 
 def plenty(remaining: int, volunteers: int, units: int) -> bool:

@@ -52,6 +52,7 @@ from p2pfleet.jobs.submit.effort import effort_of, too_little
 from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, FittingBench, SpareBench
 from p2pfleet.jobs.submit.generation import trial as generation
+from p2pfleet.jobs.submit.generation.decoder import store_decoder
 from p2pfleet.jobs.submit.items import InputFiles, Items, Samples, all_stored_items, pack_items
 from p2pfleet.jobs.submit.keywords import check_complete
 from p2pfleet.jobs.submit.limits import MEMORY, OUTPUT, fitted
@@ -267,8 +268,9 @@ class _Preparation:
 
     async def read_model(self, stored: StoredUnits | None) -> None:
         if stored is None:
+            store = store_decoder if generation.drafts(self.request) else store_model
             self.model, self.weights, notes = await trio.to_thread.run_sync(
-                store_model, Path(self.request.model), self.keep
+                store, Path(self.request.model), self.keep
             )
             self.notes += notes
         else:

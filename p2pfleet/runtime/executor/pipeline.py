@@ -4,13 +4,14 @@
 
 A stage costs about the same for one unit as for a hundred, so units are batched: inputs are
 prefetched, short units share a call, and outputs briefly wait for later ones. The core commits to
-each reported batch in one frame.
+each reported batch in one frame. In a generation job with drafts, a volunteer's call is a *group*:
+it keeps its child while finished units leave and ready ones join.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -21,11 +22,13 @@ import trio
 
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.events import Event, UnitFaulted, UnitUnavailable
+from p2pfleet.core.model.decoding import GROUP_UNITS
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.wire.batches import Item, decode_batch, encode_batch
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.ports.bulk import BlobNotFound, Packs
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
+from p2pfleet.runtime.crypto.private_jobs import UnitCipher
 from p2pfleet.runtime.executor.batcher import Start
 from p2pfleet.runtime.executor.batches import fault_reason, run_batch, run_items
 from p2pfleet.runtime.executor.drafts import Drafts
@@ -71,11 +74,13 @@ class PipelineContext:
 class _Step:
     """The units that one task fetches or runs; ``executing`` once a child has them.
 
-    ``units`` maps each to whether it is queued again if the child does not reach it.
+    ``units`` maps each to whether it is queued again if the child does not reach it. Units join
+    and leave a ``group`` while it runs.
     """
 
-    def __init__(self, units: Iterable[int]) -> None:
+    def __init__(self, units: Iterable[int], group: bool) -> None:
         self.units = dict.fromkeys(units, True)
+        self.group = group
         self.scope = trio.CancelScope()
         self.executing = False
 
@@ -97,10 +102,13 @@ class JobPipeline:
         self.ciphers = ciphers
         self.confidential = ciphers is not None and not context.own
         """Whether error texts, which may quote an input, must stay out of events and logs."""
-        self.slots = context.children.slots_for(manifest.limits)
-        self._ramp = Ramp(self.slots) if context.own else None
         gap_ppm = 0 if self.options.decoding is None else self.options.decoding.gap_ppm
         self.drafts = Drafts(gap_ppm, context.own) if gap_ppm else None
+        self._groups = bool(gap_ppm) and not context.own
+        limits = manifest.limits
+        self._limits = context.children.with_spare_memory(limits) if self._groups else limits
+        self.slots = context.children.slots_for(self._limits)
+        self._ramp = Ramp(self.slots) if context.own else None
         self._job = job
         self._context = context
         self._wanted: dict[int, tuple[PeerId, ...]] = {}
@@ -148,10 +156,13 @@ class JobPipeline:
             self._schedule()
 
     def withdraw(self, units: Iterable[int], kill: bool) -> None:
-        """Drop these units. Those already in a child are stopped only with ``kill``."""
+        """Drop these units. Those in a child, unless in a group, are stopped only with ``kill``."""
         for unit in units:
             step = self._steps.get(unit)
             if unit not in self:
+                continue
+            if step is not None and step.executing and step.group:
+                self._forget(unit)
                 continue
             if step is not None and step.executing and not kill:
                 step.units[unit] = False
@@ -203,6 +214,8 @@ class JobPipeline:
         calls = self.slots + 1
         while self._wanted and (self._ahead_bytes <= AHEAD_BYTES // 2 or len(self._ahead) < calls):
             self._fetch_next()
+        # A group that waited for a slot would hold its first unit until another group ends.
+        calls -= self._groups
         while self._ready and self._calls < calls and self._done_bytes < DONE_BYTES:
             self._call_next()
         if self._done and self._due is None:
@@ -211,9 +224,11 @@ class JobPipeline:
         if self._due is not None and not self._lingers():
             self._due.set()
 
-    def _begin(self, units: Iterable[int], work: Callable[[_Step], Awaitable[None]]) -> None:
+    def _begin(
+        self, units: Iterable[int], work: Callable[[_Step], Awaitable[None]], group: bool = False
+    ) -> None:
         """Run ``work`` in a task. An exception fails the units that are still in its step."""
-        step = _Step(units)
+        step = _Step(units, group)
         self._steps.update(dict.fromkeys(step.units, step))
 
         def ended(event: Callable[..., Event], *why: str) -> list[Event]:
@@ -295,21 +310,22 @@ class JobPipeline:
 
     def _call_next(self) -> None:
         most = 1
-        alone = self._suspects or self.ciphers is not None or self.options.batch
+        alone = self._suspects or self.ciphers is not None or self.options.batch or self._groups
         if self._unit_ms is not None and not alone:
             most = max(1, min(CALL_UNITS, int(CALL_MS / self._unit_ms)))
         units = list(islice(self._ready, most))
         for unit in units:
             del self._ready[unit]
         self._calls += 1
-        self._begin(units, self._call)
+        self._begin(units, self._call, self._groups and not self._suspects)
 
     async def _call(self, step: _Step) -> None:
         try:
             await trio.lowlevel.checkpoint_if_cancelled()
-            await self._execute(step)
+            await (self._execute_group(step) if step.group else self._execute(step))
         except ExecutionFault as fault:
-            if len(step.units) == 1 and not step.scope.cancel_called:
+            alone = len(step.units) == 1 and not (step.group and step.executing)
+            if alone and not step.scope.cancel_called:
                 if not isinstance(fault, WarmChildFault):
                     raise
                 self._need_new_child.update(step.units)
@@ -318,12 +334,9 @@ class JobPipeline:
             self._calls -= 1
 
     async def _execute(self, step: _Step) -> None:
-        context, manifest = self._context, self.manifest
-        first = next(iter(step.units))
-        cipher = None if self.ciphers is None else self.ciphers.here(first)  # one unit per call
-        opened = []
-        if cipher is not None:
-            opened = [await trio.to_thread.run_sync(cipher.open, "input", self._ahead[first])]
+        context, first = self._context, next(iter(step.units))
+        # A private unit has a call of its own.
+        opened = [] if self.ciphers is None else [await self._plain_input(first)]
         if self.options.batch:
             units = [first]
             done = [await self._run_batch(step, first, opened[0] if opened else self._ahead[first])]
@@ -333,29 +346,91 @@ class JobPipeline:
                 if not units:
                     return
                 bundles = opened or [self._ahead[u] for u in units]
-                if (drafts := self.drafts) is not None:
-                    bundles = [
-                        drafts.attach(*each, cipher) for each in zip(units, bundles, strict=True)
-                    ]
+                if self.drafts is not None:
+                    bundles = list(map(self._with_draft, units, bundles))
                 done = await self._metered(child, units, bundles)
                 if context.slow_s:
                     await trio.sleep(context.slow_s * len(done))
         slow_ms = round(1000 * context.slow_s * len(self.options.items_of(first)))
-        percent = context.governor.percent
         took_ms = done[0].wall_ms if len(done) == 1 else sum(e.cpu_us for e in done) / 1000
         self._unit_ms = max(took_ms / len(done) + slow_ms, CALL_MS / CALL_UNITS)
         for unit, execution in zip(units, done, strict=False):
-            output = plain = self._falsified(execution.outputs)
-            if cipher is not None:
-                output = await trio.to_thread.run_sync(sealed_within, cipher, output, manifest)
-            if unit in step.units:
-                self._forget(unit)
-                # This duration decides how many units are claimed at once, so it includes the time
-                # for which the CPU share kept the child frozen.
-                wall_ms = execution.wall_ms * 100 // percent + slow_ms
-                draft = b"" if self.drafts is None else self.drafts.extract(plain, output, cipher)
-                self._done.append(Finished(unit, output, wall_ms, draft))
-                self._done_bytes += len(output)
+            await self._finish(step, unit, execution, slow_ms)
+
+    async def _execute_group(self, step: _Step) -> None:
+        """Decode units together in one child. Ready units join until others need the slot."""
+        context, bundles = self._context, dict[int, bytes]()
+        async with self.child() as child:
+            step.executing = True
+            self._join(step)
+            while step.units:
+                bundles = await self._group_inputs(step, bundles)
+                ended = await self._advanced(child, bundles) if bundles else {}
+                for unit, execution in ended.items():
+                    del bundles[unit]
+                    if execution is None:
+                        self._set_aside(step, unit)
+                        continue
+                    if context.slow_s:
+                        await trio.sleep(context.slow_s)
+                    await self._finish(step, unit, execution, round(1000 * context.slow_s))
+                if not self._suspects and not context.children.contended:
+                    self._join(step)
+                self._advance()
+
+    async def _group_inputs(self, step: _Step, known: Mapping[int, bytes]) -> dict[int, bytes]:
+        bundles = {unit: known[unit] for unit in step.units if unit in known}
+        for unit in [unit for unit in step.units if unit not in known]:
+            try:
+                if unit in step.units:  # it may be withdrawn while another is decrypted
+                    bundles[unit] = self._with_draft(unit, await self._plain_input(unit))
+            except Malformed:
+                self._set_aside(step, unit)
+        return bundles
+
+    def _set_aside(self, step: _Step, unit: int) -> None:
+        """Take a unit out of its group, to be executed alone."""
+        if unit in step.units:
+            self._leave_step(unit)
+            self._suspects.add(unit)
+            self._ready = {unit: True} | self._ready
+
+    def _join(self, step: _Step) -> None:
+        """Move ready units into a group, up to an equal share for each slot."""
+        share = min(GROUP_UNITS, -(-len(self._ahead) // self.slots))
+        if self._done_bytes < DONE_BYTES:
+            healthy = (unit for unit in self._ready if unit not in self._suspects)
+            for unit in list(islice(healthy, max(0, share - len(step.units)))):
+                del self._ready[unit]
+                step.units[unit], self._steps[unit] = True, step
+
+    def _cipher(self, unit: int) -> UnitCipher | None:
+        return None if self.ciphers is None else self.ciphers.here(unit)
+
+    async def _plain_input(self, unit: int) -> bytes:
+        cipher, data = self._cipher(unit), self._ahead[unit]
+        return data if cipher is None else await trio.to_thread.run_sync(cipher.open, "input", data)
+
+    def _with_draft(self, unit: int, bundle: bytes) -> bytes:
+        assert self.drafts is not None
+        return self.drafts.attach(unit, bundle, self._cipher(unit))
+
+    async def _finish(self, step: _Step, unit: int, execution: Execution, slow_ms: int) -> None:
+        """Queue a unit's output for storing, unless the unit was withdrawn."""
+        cipher = self._cipher(unit)
+        if unit not in step.units:
+            return
+        output = plain = self._falsified(execution.outputs)
+        if cipher is not None:
+            output = await trio.to_thread.run_sync(sealed_within, cipher, output, self.manifest)
+        if unit in step.units:
+            self._forget(unit)
+            # This duration decides how many units are claimed at once, so it includes the time
+            # for which the CPU share kept the child frozen.
+            wall_ms = execution.wall_ms * 100 // self._context.governor.percent + slow_ms
+            draft = b"" if self.drafts is None else self.drafts.extract(plain, output, cipher)
+            self._done.append(Finished(unit, output, wall_ms, draft))
+            self._done_bytes += len(output)
 
     def child(self, new: bool = False) -> AbstractAsyncContextManager[SandboxJob]:
         """Lend a child with the job's model; see :meth:`WorkerPool.child`."""
@@ -363,7 +438,7 @@ class JobPipeline:
         return self._context.children.child(
             self._job,
             partial(self._context.packs.read, manifest.model),
-            manifest.limits,
+            self._limits,
             manifest.publisher,
             new=new,
             options=self.options,
@@ -376,7 +451,7 @@ class JobPipeline:
         """Return a unit's input, decrypted if its key is here. Raises as :meth:`Inputs.fetch`."""
         found = await self.inputs.fetch_cheap([unit], sources)
         data = found.get(unit) or await self.inputs.fetch(unit, sources)
-        cipher = None if self.ciphers is None else self.ciphers.here(unit)
+        cipher = self._cipher(unit)
         return data if cipher is None else await trio.to_thread.run_sync(cipher.open, "input", data)
 
     async def run_items(self, unit: int, bundles: Sequence[bytes]) -> list[Item]:
@@ -441,6 +516,22 @@ class JobPipeline:
         for unit, execution in zip(units[1:], done[1:], strict=False):
             metering.ended(metering.began(self._job, unit), execution.cpu_us)
         return done
+
+    async def _advanced(
+        self, child: SandboxJob, bundles: Mapping[int, bytes]
+    ) -> dict[int, Execution | None]:
+        """Advance a group by one call, whose time is metered for its oldest unit."""
+        metering = self._context.metering
+        if metering is None:
+            return await child.advance(bundles)
+        run = metering.began(self._job, next(iter(bundles)))
+        try:
+            ended = await child.advance(bundles)
+        finally:
+            metering.ended(run, None)
+        for unit in [unit for unit, execution in ended.items() if execution is not None]:
+            metering.ended(metering.began(self._job, unit), 0)
+        return ended
 
     # ---- outputs -----------------------------------------------------------------------------
 

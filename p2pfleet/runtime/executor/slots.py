@@ -63,6 +63,11 @@ class Slots:
         self._paused_ms = 0.0
         self._paused_since: float | None = None
 
+    @property
+    def contended(self) -> bool:
+        """Whether a unit waits for a slot."""
+        return bool(self._waiting)
+
     def now_ms(self) -> float:
         """Read a clock that stops during pauses, so that no publisher is charged for them."""
         at = trio.current_time() if self._paused_since is None else self._paused_since

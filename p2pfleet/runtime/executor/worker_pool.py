@@ -100,6 +100,21 @@ class WorkerPool:
             return self.slots
         return max(1, min(self.slots, self._memory_bytes // limits.memory_bytes))
 
+    def with_spare_memory(self, limits: Limits) -> Limits:
+        """Return ``limits`` with the memory that a child can have without idling another slot.
+
+        The sandbox still applies the owner's limit for one unit.
+        """
+        spare = (
+            2**40 if self._memory_bytes is None else self._memory_bytes // self.slots_for(limits)
+        )
+        return msgspec.structs.replace(limits, memory_bytes=max(limits.memory_bytes, spare))
+
+    @property
+    def contended(self) -> bool:
+        """Whether a call waits for a slot."""
+        return self._slots.contended
+
     @asynccontextmanager
     async def child(
         self,
@@ -137,8 +152,8 @@ class WorkerPool:
                 self._evict()
                 data = await trio.to_thread.run_sync(model)
                 await self._unpaused()
-                group = None if new or self.slots_for(limits) == 1 else loaded or job
-                child = await self._sandbox.start_in(group, data, limits, options)
+                family = None if new or self.slots_for(limits) == 1 else loaded or job
+                child = await self._sandbox.start_in(family, data, limits, options)
                 del data
             else:
                 child = idle.child

@@ -300,3 +300,35 @@ async def test_a_lie_about_several_units_is_a_crash(lie: str) -> None:
         ):
             await job.execute_some([GOOD, GOOD])
         assert child.process.wait() == -signal.SIGKILL
+
+
+GROUP_LIES = {
+    "a unit that it was not given": ["advanced", 1, [[GOOD, 1]], [9], []],
+    "an unknown unit set aside": ["advanced", 1, [], [], [9]],
+    "an output without a number": ["advanced", 1, [[GOOD, 1]], [], []],
+    "another output": ["advanced", 1, [[bundle(z=np.ones(3, np.float32)), 1]], [4], []],
+}
+
+
+@pytest.mark.parametrize("lie", GROUP_LIES)
+@guarded()
+async def test_a_lie_about_a_group_is_a_crash(lie: str) -> None:
+    async with scripted_child() as child:
+        job = await child.loaded()
+        await child.say(GROUP_LIES[lie])
+        with pytest.raises(ExecutionFault, match=r"^crash: the child violated"):
+            await job.advance({4: GOOD, 5: GOOD})
+
+
+@guarded()
+async def test_a_group_can_neither_claim_more_time_than_passed_nor_run_forever() -> None:
+    async with scripted_child() as child:
+        job = await child.loaded()
+        await child.say(["advanced", 1, [[GOOD, 10**12]], [4], []])
+        assert (await job.advance({4: GOOD, 5: GOOD}))[4].cpu_us < 10**8
+        job._stopwatch.elapsed = lambda: 40.0  # of the 55 s that one unit may take
+        await child.say(["advanced", 2, [], [], []])
+        assert await job.advance({5: GOOD}) == {}
+        await child.say(["advanced", 3, [], [], []])
+        with pytest.raises(ExecutionFault, match=r"^wall"):
+            await job.advance({5: GOOD})

@@ -1,6 +1,6 @@
 """Same-page merging in user space: replace what loading left by equal blocks of a shared image.
 
-onnxruntime packs every matrix into a private buffer. A child maps its group's image copy-on-write
+onnxruntime packs every matrix into a private buffer. A child maps its family's image copy-on-write
 and moves each block that equals one of its own over that block. Only the node writes the image, and
 only at its end, so a compared block never changes. ``protocol/weights.md`` has the rules.
 """

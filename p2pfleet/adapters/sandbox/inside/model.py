@@ -94,7 +94,15 @@ def session_options(full_optimization: bool = False) -> ort.SessionOptions:
     return options
 
 
-def _use_weights(options: ort.SessionOptions, weights: memoryview, admitted: Admitted) -> None:
+def _packs(admitted: Admitted, prepack: bool) -> bool:
+    """Whether separate weights get a packed, private copy.
+
+    Without one, MatMulNBits would unpack its matrix to float32 in every call.
+    """
+    return prepack or "MatMulNBits" in admitted.contrib_used
+
+
+def _use_weights(options: ort.SessionOptions, weights: memoryview, prepack: bool) -> None:
     """Let the session compute on ``weights`` in place; they must outlive it."""
     if not hasattr(options, "add_external_initializers_from_files_in_memory"):
         raise ModelError(
@@ -102,9 +110,7 @@ def _use_weights(options: ort.SessionOptions, weights: memoryview, admitted: Adm
         )
     options.add_external_initializers_from_files_in_memory([LOCATION], [weights], [len(weights)])
     options.add_session_config_entry("session.use_external_initializer_file_buffers_directly", "1")
-    # Packing makes a private copy of every matrix. Without it, though, MatMulNBits would unpack
-    # its matrix to float32 in every call.
-    if "MatMulNBits" not in admitted.contrib_used:
+    if not prepack:
         options.add_session_config_entry("session.disable_prepacking", "1")
 
 
@@ -134,13 +140,14 @@ class Model:
         contrib_ops: bool | None = None,
         full_optimization: bool = False,
         weights: memoryview | None = None,
+        prepack: bool = False,
     ) -> None:
         self._weights = weights
         self._reader = BundleReader()
         self._checked: list[Entry] | None = None
         try:
             admitted, self._session = _admitted_session(
-                read(), contrib_ops, full_optimization, weights
+                read(), contrib_ops, full_optimization, weights, prepack
             )
             self.inputs = _specs("input", self._session.get_inputs())
             self.outputs = _specs("output", self._session.get_outputs())
@@ -149,28 +156,23 @@ class Model:
         except Exception as error:
             raise _fault_of(error) from None
         self._unranked = admitted.unranked
+        self._packed_bytes = len(weights) if weights and _packs(admitted, prepack) else 0
         self._names = [spec.name for spec in self.outputs]
         self.needs = _needs(admitted, max(len(self.inputs), len(self.outputs)))
 
     def run(self, bundle: memoryview, limit: int) -> Result:
         """The outputs for the input ``bundle``; they must fit ``limit`` bytes once written."""
+        feeds = self._feeds(bundle)
         try:
-            entries = self._reader.read(bundle)
-            if entries is not self._checked:  # the reader repeats its list for a repeated layout
-                _check_inputs(self._expected(entries), self._unranked, entries)
-                self._checked = entries
-            # Copied, because in the bundle the elements lie wherever the names end, unaligned.
-            feeds = {
-                name: np.ndarray(shape, dtype, bundle, start).copy()
-                for name, dtype, shape, start, _ in entries
-            }
-            result = Result(self.outputs, self._call(feeds))
-        except BadBundle as error:
-            raise ModelError("input", f"not a canonical bundle: {error}") from None
+            return self.result(self._call(feeds), limit)
         except ModelError:
             raise
         except Exception as error:
             raise _fault_of(error) from None
+
+    def result(self, values: list[Any], limit: int) -> Result:
+        """Return the outputs ``values``, which must fit ``limit`` bytes once written."""
+        result = Result(self.outputs, values)
         if result.size > limit:
             raise ModelError(
                 "output", f"the outputs take {result.size} bytes; the limit is {limit}"
@@ -180,6 +182,24 @@ class Model:
     def call_shapes(self, unit: list[Any]) -> list[Any]:
         """Return ``[name, dims]`` of the graph's inputs, given those of a unit's tensors."""
         return unit
+
+    def _feeds(self, bundle: memoryview) -> dict[str, Any]:
+        try:
+            entries = self._reader.read(bundle)
+            if entries is not self._checked:  # the reader repeats its list for a repeated layout
+                _check_inputs(self._expected(entries), self._unranked, entries)
+                self._checked = entries
+            # Copied, because in the bundle the elements lie wherever the names end, unaligned.
+            return {
+                name: np.ndarray(shape, dtype, bundle, start).copy()
+                for name, dtype, shape, start, _ in entries
+            }
+        except BadBundle as error:
+            raise ModelError("input", f"not a canonical bundle: {error}") from None
+        except ModelError:
+            raise
+        except Exception as error:
+            raise _fault_of(error) from None
 
     def _expected(self, entries: list[Entry]) -> tuple[Spec, ...]:
         return self.inputs
@@ -191,7 +211,11 @@ class Model:
 
 
 def _admitted_session(
-    model: bytes, contrib_ops: bool | None, full_optimization: bool, weights: memoryview | None
+    model: bytes,
+    contrib_ops: bool | None,
+    full_optimization: bool,
+    weights: memoryview | None,
+    prepack: bool,
 ) -> tuple[Admitted, ort.InferenceSession]:
     """Admit the model, and only then show it to onnxruntime."""
     try:
@@ -201,7 +225,7 @@ def _admitted_session(
         raise ModelError("model", reason) from None
     options = session_options(full_optimization)
     if weights:
-        _use_weights(options, weights, admitted)
+        _use_weights(options, weights, _packs(admitted, prepack))
     try:
         return admitted, open_session(model, options)
     except Exception as error:

@@ -49,11 +49,9 @@ def write_model(
 
     ``inputs`` declares the type and shape of each array given, ``outputs`` maps names to dtypes.
     """
-    graph = b"".join(delimited(1, _node(one)) for one in nodes) + delimited(2, b"probe")
+    graph = b"".join(map(node_field, nodes)) + delimited(2, b"probe")
     graph += b"".join(initializer(name, array) for name, array in constants.items())
-    graph += b"".join(
-        delimited(11, _value(name, array.dtype.name, array.shape)) for name, array in inputs.items()
-    )
+    graph += b"".join(input_field(name, array) for name, array in inputs.items())
     graph += b"".join(delimited(12, _value(name, dtype, None)) for name, dtype in outputs.items())
     return integer(1, _IR_VERSION) + graph_field(graph) + delimited(8, integer(2, OPSET))
 
@@ -68,12 +66,18 @@ def initializer(name: str, array: Array) -> bytes:
     return delimited(5, _tensor(name, array))
 
 
-def _node(one: Node) -> bytes:
+def input_field(name: str, array: Array) -> bytes:
+    """The field of a graph that declares an input with the type and shape of ``array``."""
+    return delimited(11, _value(name, array.dtype.name, array.shape))
+
+
+def node_field(one: Node) -> bytes:
+    """The field of a graph that holds a node."""
     parts = [delimited(1, name) for name in one.inputs]
     parts += [delimited(2, name) for name in one.outputs]
     parts.append(delimited(4, one.op))
     parts += [delimited(5, _attribute(name, value)) for name, value in one.attributes.items()]
-    return b"".join(parts)
+    return delimited(1, b"".join(parts))
 
 
 def _attribute(name: str, value: Attribute) -> bytes:

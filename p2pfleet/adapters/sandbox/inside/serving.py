@@ -2,6 +2,8 @@
 
 A request is ``[number, payload]``. The payload is a list of bundles, or the size of one large
 bundle that travels beside the message. ``[number, shapes, "count"]`` asks how much work a unit is.
+``[number, payload, "group", units]`` advances a decoder's units with these numbers, of which the
+payload holds the first ones; the others are in progress.
 The node's ``replies`` module describes the answers.
 """
 
@@ -13,9 +15,16 @@ from typing import Any, Protocol
 
 import msgpack
 
-from .generation.decoder import load
-from .model import Model, ModelError
-from .terms import CALL_US, INLINE_BYTES, MAX_MESSAGE_BYTES, MAX_REASON_CHARS, ChildLimits
+from .generation.decoder import Decoder, load
+from .model import Model, ModelError, Result
+from .terms import (
+    CALL_US,
+    GROUP_CALL_US,
+    INLINE_BYTES,
+    MAX_MESSAGE_BYTES,
+    MAX_REASON_CHARS,
+    ChildLimits,
+)
 from .work import count_for
 
 REARM_US = 1_000
@@ -69,7 +78,8 @@ def serve(
         return
 
     while request := channel.receive():
-        number, payload, *counting = request
+        number, payload, *more = request
+        counting = more == ["count"]
         try:
             if counting:  # only before the first unit, while the model's bytes are there
                 budget.start(terms.load_cpu_ms)
@@ -78,7 +88,12 @@ def serve(
                 _send(channel, ["counted", number, work])
                 continue
             channel.forget_model()
-            _send(channel, ["done", number, _run(model, payload, channel, terms, budget)])
+            if more:
+                assert isinstance(model, Decoder)
+                _advance(model, payload, more[1], terms, budget)
+                _send(channel, ["advanced", number, *_finished(model, channel, terms)])
+            else:
+                _send(channel, ["done", number, _run(model, payload, channel, terms, budget)])
         except ModelError as fault:
             _send_fault(channel, number, fault)
             if counting:
@@ -104,7 +119,7 @@ def _run(
             if used_us >= rearm_us:
                 budget.start(terms.cpu_ms)
                 rearm_us = used_us + REARM_US
-            answer = _answer(model, memoryview(bundle), channel, terms)
+            answer = _payload(model.run(memoryview(bundle), terms.output_bytes), channel, terms)
             before_us, used_us = used_us, (time.thread_time_ns() - began_ns) // 1000
             done.append((answer, used_us - before_us))
             size += answer if isinstance(answer, int) else len(answer)
@@ -118,9 +133,42 @@ def _run(
     return done
 
 
-def _answer(model: Model, bundle: memoryview, channel: Channel, terms: ChildLimits) -> bytes | int:
+def _advance(
+    model: Decoder, bundles: list[Any], numbers: list[int], terms: ChildLimits, budget: CpuTimer
+) -> None:
+    """Update the group's units, and run it until one has finished or the reply is overdue."""
+    group, until_ns = model.group, time.thread_time_ns() + 1000 * GROUP_CALL_US
+    group.keep(numbers[len(bundles) :])
+    for number, bundle in zip(numbers, bundles, strict=False):
+        model.join(number, memoryview(bundle))
+    try:
+        while group.busy and not group.finished and time.thread_time_ns() < until_ns:
+            budget.start(terms.cpu_ms)
+            group.advance()
+    finally:
+        budget.stop()
+
+
+def _finished(
+    model: Decoder, channel: Channel, terms: ChildLimits
+) -> tuple[list[tuple[bytes | int, int]], list[int], list[int]]:
+    """Return as many finished units as fit into a reply, their numbers, and those set aside."""
+    group, size = model.group, 0
+    done: dict[int, tuple[bytes | int, int]] = {}
+    for number, answer in group.finished.items():
+        if answer is not None and size <= INLINE_BYTES:
+            try:
+                result = model.result(answer.outputs(), terms.output_bytes)
+                done[number] = _payload(result, channel, terms), group.used_us[number]
+                size += result.size
+            except ModelError:
+                group.finished[number] = None
+    aside = [number for number, answer in group.finished.items() if answer is None]
+    return list(done.values()), list(done), aside
+
+
+def _payload(result: Result, channel: Channel, terms: ChildLimits) -> bytes | int:
     """Return the output bundle itself, or, if it is large, its size."""
-    result = model.run(bundle, terms.output_bytes)
     if result.size <= INLINE_BYTES:
         return bytes(result)
     if result.size > terms.output_capacity:

@@ -17,6 +17,9 @@ CALL_UNITS_MAX = 256
 CALL_US = 50_000
 """One call holds so many units at most, and none is begun after so much CPU time."""
 
+GROUP_CALL_US = 250_000
+"""A group returns after this much CPU time at the latest, so that units can join and leave it."""
+
 MAX_REASON_CHARS = 1000
 
 BLOCK = 2**16
@@ -79,3 +82,6 @@ class ChildLimits(NamedTuple):
 
     image_bytes: int = 0
     """Bytes of address space for the image of a child that merges (``merging.py``)."""
+
+    prepack: bool = False
+    """Whether onnxruntime packs those weights, which is faster for many rows but copies them."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 
 import msgspec
 
@@ -35,11 +35,16 @@ _NO_STEAL = Steal()
 
 
 class OwnLeases(msgspec.Struct):
-    """This volunteer's claims by unit. None lapses or needs renewing before ``quiet_until``."""
+    """This volunteer's claims by unit. None lapses or needs renewing before ``quiet_until``.
+
+    ``unclaimed`` are the units that were started early and have not been claimed since. They are
+    ``held`` while they run, but other nodes hear nothing of them.
+    """
 
     me: PeerId
     held: dict[int, Held] = {}
     steals: dict[int, Steal] = {}
+    unclaimed: dict[int, bool] = {}
     quiet_until: Millis = Millis(0)
 
     def hold(
@@ -51,6 +56,24 @@ class OwnLeases(msgspec.Struct):
         self.held.update(dict.fromkeys(numbers, held))
         self.quiet_until = min(self.quiet_until, renew_at)
 
+    def claim(
+        self,
+        settlement: Settlement,
+        numbers: Sequence[int],
+        now: Millis,
+        debtor: bool,
+        hold: bool = True,
+    ) -> list[Entry]:
+        """Claim units that the allowance has room for; with ``hold``, for executing them."""
+        if not numbers:
+            return []
+        settlement.leases.claim(self.me, numbers, now, debtor)
+        for number in numbers if self.unclaimed else ():
+            self.unclaimed.pop(number, None)
+        if hold:
+            self.hold(numbers, now, Millis(now + settlement.manifest.lease_ms))
+        return self._entries(Claim, numbers)
+
     def renew(self, settlement: Settlement, now: Millis) -> list[Entry]:
         """Return a Claim for the leases that are due for renewal."""
         if now < self.quiet_until:
@@ -60,7 +83,11 @@ class OwnLeases(msgspec.Struct):
             until = Millis(now + settlement.manifest.lease_ms)
             self.hold([number], now, until, since=self.held[number].since)
         self.quiet_until = min([held.renew_at for held in self.held.values()])
-        return [Claim(tuple(due))] if due else []
+        return self._entries(Claim, due)
+
+    def _entries(self, kind: type[Claim | Release], numbers: Iterable[int]) -> list[Entry]:
+        claimed = sorted([number for number in numbers if number not in self.unclaimed])
+        return [kind(tuple(claimed))] if claimed else []
 
     def give_up(
         self, settlement: Settlement, now: Millis, counts: Counts, mean_ms: float | None
@@ -80,6 +107,8 @@ class OwnLeases(msgspec.Struct):
             if not (all_dirty or number in dirty):
                 continue
             steal = self.steals.get(number, _NO_STEAL)
+            if number in self.unclaimed:  # it gives way to every claim
+                steal = Steal(earlier=tuple(settlement.leases.claimants(number, now)))
             if settlement.crowded_out(number, self.me, now, counts, steal.earlier, steal.later):
                 released.append(number)
                 if _worth_stopping(now - held.since, mean_ms):
@@ -91,7 +120,7 @@ class OwnLeases(msgspec.Struct):
             settlement.leases.release(self.me, number)
         for number in lapsed:  # no Release: this node counts the lapse, as its peers do
             del self.held[number]
-        entries: list[Entry] = [Release(tuple(sorted(released)))] if released else []
+        entries = self._entries(Release, released)
         effects: list[Effect] = []
         kill = sorted(lapsed + stop_now)
         if kill:
@@ -111,17 +140,17 @@ class OwnLeases(msgspec.Struct):
         for number in given:
             del self.held[number]
             settlement.leases.release(self.me, number)
-        return [Release(given)], [Withdraw(settlement.job, given, kill=True)]
+        return self._entries(Release, given), [Withdraw(settlement.job, given, kill=True)]
 
     def release_all(self) -> list[Entry]:
         """Release every claim; the caller stops the executions."""
-        numbers = tuple(sorted(self.held))
+        entries = self._entries(Release, self.held)
         self.held.clear()
-        return [Release(numbers)] if numbers else []
+        return entries
 
     def drop(self, number: int) -> list[Entry]:
         """Release the claim on a unit whose execution has failed, if it is still held."""
-        return [] if self.held.pop(number, None) is None else [Release((number,))]
+        return [] if self.held.pop(number, None) is None else self._entries(Release, [number])
 
     def note_steals(
         self, settlement: Settlement, claimed: Container[int], stolen: Iterable[int], now: Millis

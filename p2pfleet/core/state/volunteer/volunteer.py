@@ -23,7 +23,7 @@ from p2pfleet.core.state.volunteer.selection import ClaimContext, UnitSelector
 from p2pfleet.core.state.voting import budget
 from p2pfleet.core.state.voting.leases import GIVE_UP_TRIES
 from p2pfleet.core.state.voting.settlement import Settlement
-from p2pfleet.core.wire.messages import Claim, Commit, Entry, Failure, Reveal
+from p2pfleet.core.wire.messages import Commit, Entry, Failure, Reveal
 
 OPEN_RETRY_MS = 2_000
 OPEN_RETRY_MAX_MS = 60_000
@@ -44,6 +44,8 @@ class Volunteer(msgspec.Struct):
         listens_until: Nothing is claimed until then, so that others' claims and drafts can arrive.
         mean_ms: The moving average of an execution's time.
         caught_up: Whether the others have been asked what they claimed before this node joined.
+        starts_early: Whether assigned units may start before the allowance lets it claim them.
+        unannounced: The outputs of such units, as (digest, length), until they are claimed.
     """
 
     me: PeerId
@@ -63,6 +65,8 @@ class Volunteer(msgspec.Struct):
     listens_until: Millis = Millis(0)
     mean_ms: float | None = None
     caught_up: bool = False
+    starts_early: bool = False
+    unannounced: dict[int, tuple[Digest, int]] = {}
 
     @classmethod
     def create(cls, me: PeerId, slots: int) -> Volunteer:
@@ -138,6 +142,8 @@ class Volunteer(msgspec.Struct):
             entries.extend(self.answers.reveal(settlement, now, context.counts, patient))
         settlement.dirty.clear()
         settlement.all_dirty = False
+        if leases.unclaimed and self.open:
+            entries.extend(self._claim_started(settlement, context))
         if self.answers.ready:
             effects.extend(self.answers.commit(settlement))
         if context.paused:
@@ -190,12 +196,57 @@ class Volunteer(msgspec.Struct):
     def _claim(
         self, settlement: Settlement, context: ClaimContext, share: float
     ) -> tuple[list[Entry], list[Effect]]:
-        """Fill the held units up to their target, once they have fallen to half of it."""
+        """Fill the held units up to their target."""
         now, held = context.now, self.leases.held
+        each_ms = None if self.mean_ms is None else self.mean_ms / share
+        if settlement.drafting:
+            undecided = self.selector.undecided(settlement) - len(self.unannounced)
+            target = rule.group_units(self.slots, undecided, context.volunteers())
+            room = target - len(held)
+            if room <= 0:
+                return [], []
+        elif not (room := self._refill(settlement, context, share)):
+            return [], []
+        volunteers, debtor = context.volunteers(), settlement.in_debt(self.me, now)
+        room = min(room, self._doable(settlement, now, context.permission.ends_at, each_ms))
+        claims = min(room, self._claimable(settlement, now, each_ms))
+        for shard in self.selector.served or (0,):
+            self.assignments.expect(shard, context.expected(shard))
+        taken = (held.keys() | self.unannounced if self.unannounced else held, self.answers.known)
+        rivals = self.selector.pick(
+            settlement, context, self.assignments, taken, room if self.starts_early else claims
+        )
+        # A unit starts early at most once, so that one which fails is claimed and reported.
+        early = [
+            number
+            for number in list(rivals)[claims:]
+            if rivals[number] is None and number not in self.leases.unclaimed
+        ]
+        picked = list(rivals)[:claims]
+        allowed = budget.within(settlement, picked, now, volunteers)
+        if len(allowed) < len(picked):  # others may have claimed the rest of the budget too
+            picked, self.listens_until = allowed, Millis(now + LISTEN_MS)
+        self.idle = not (picked or early)
+        self.rescan_at = Millis(now + RESCAN_MS) if self.idle else None
+        if self.idle:
+            return [], []
+        sources = context.sources()
+        self.leases.unclaimed.update(dict.fromkeys(early, True))
+        self.leases.hold(early, now, Millis(now + settlement.manifest.lease_ms))
+        entries = self.leases.claim(settlement, picked, now, debtor)
+        claimed = {number: rivals[number] for number in picked}
+        stolen = self.assignments.steal(claimed, settlement.shard, now)
+        self.leases.note_steals(settlement, claimed, stolen, now)
+        starting = [number for number in (*picked, *early) if number not in stolen]
+        return entries, [Execute(settlement.job, number, sources) for number in starting]
+
+    def _refill(self, settlement: Settlement, context: ClaimContext, share: float) -> int:
+        """Return how many more units to hold: none until they have fallen to half their target."""
+        held = len(self.held)
         # A job that shares the cores keeps a unit waiting, or it has none when it gets a slot.
         ahead = self.slots if share < 1 else 0
-        if len(held) > max(rule.lease_units_most(self.mean_ms, self.slots) // 2, ahead):
-            return [], []
+        if held > max(rule.lease_units_most(self.mean_ms, self.slots) // 2, ahead):
+            return 0
         each_ms = None if self.mean_ms is None else self.mean_ms / share
         remaining = self.selector.undecided(settlement) * settlement.at_first
         volunteers = context.volunteers()
@@ -204,31 +255,31 @@ class Volunteer(msgspec.Struct):
             ahead = 0
         if ahead:
             target = max(target, ahead + 1)
-        if len(held) > max(target // 2, ahead):
-            return [], []
+        return 0 if held > max(target // 2, ahead) else target - held
+
+    def _claimable(self, settlement: Settlement, now: Millis, each_ms: float | None) -> int:
+        """Return how many more claims the allowance, and for groups the lease, has room for."""
+        room = settlement.leases.room(self.me, now, settlement.in_debt(self.me, now))
+        if not settlement.drafting:
+            return room
+        most = rule.group_claims(each_ms, self.slots, settlement.manifest.lease_ms)
+        return max(0, min(room, most - len(self.held.keys() - self.leases.unclaimed)))
+
+    def _claim_started(self, settlement: Settlement, context: ClaimContext) -> list[Entry]:
+        """Claim the units that were started early. Finished ones come first, and then commit."""
+        now, leases = context.now, self.leases
         debtor = settlement.in_debt(self.me, now)
-        room = min(target - len(held), settlement.leases.room(self.me, now, debtor))
-        room = min(room, self._doable(settlement, now, context.permission.ends_at, each_ms))
-        for shard in self.selector.served or (0,):
-            self.assignments.expect(shard, context.expected(shard))
-        taken = (held, self.answers.known)
-        rivals = self.selector.pick(settlement, context, self.assignments, taken, room)
-        picked = list(rivals)
-        allowed = budget.within(settlement, picked, now, volunteers)
-        if len(allowed) < len(picked):  # others may have claimed the rest of the budget too
-            picked, self.listens_until = allowed, Millis(now + LISTEN_MS)
-        self.idle = not picked
-        self.rescan_at = None if picked else Millis(now + RESCAN_MS)
-        if not picked:
-            return [], []
-        sources = context.sources()
-        settlement.leases.claim(self.me, picked, now, debtor)
-        self.leases.hold(picked, now, Millis(now + settlement.manifest.lease_ms))
-        claimed = {number: rivals[number] for number in picked}
-        stolen = self.assignments.steal(claimed, settlement.shard, now)
-        self.leases.note_steals(settlement, claimed, stolen, now)
-        executions = (Execute(settlement.job, n, sources) for n in claimed if n not in stolen)
-        return [Claim(tuple(sorted(picked)))], [*executions]
+        for number in [n for n in self.unannounced if settlement.unit(n).final]:
+            del self.unannounced[number]
+        finished = list(self.unannounced)[: settlement.leases.room(self.me, now, debtor)]
+        for number in finished:
+            self.answers.add(number, *self.unannounced.pop(number))
+        entries = leases.claim(settlement, finished, now, debtor, hold=False)
+        if context.paused:
+            return entries
+        running = [number for number in leases.held if number in leases.unclaimed]
+        due = running[: self._claimable(settlement, now, self.mean_ms)] if running else []
+        return entries + leases.claim(settlement, due, now, debtor)
 
     def started(self) -> Iterable[int]:
         """Return the held units that have gone to the runtime."""
@@ -311,7 +362,10 @@ class Volunteer(msgspec.Struct):
         self.mean_ms = 0.8 * before + 0.2 * wall_ms
         if number in self.answers.known or settlement.unit(number).final:
             return
-        self.answers.add(number, digest, length)
+        if number in self.leases.unclaimed:
+            self.unannounced[number] = digest, length
+        else:
+            self.answers.add(number, digest, length)
 
     def faulted_unit(
         self, settlement: Settlement, number: int, kind: str, reason: str, now: Millis
@@ -322,6 +376,8 @@ class Volunteer(msgspec.Struct):
         crashes its process counts as the job's fault.
         """
         release = self.leases.drop(number)
+        if number in self.leases.unclaimed:  # a failure counts only after a claim
+            return []
         if kind in ("wall", "crash"):
             self.local_faults[number] = self.local_faults.get(number, 0) + 1
         often = self.local_faults.get(number, 0) >= GIVE_UP_TRIES
@@ -343,6 +399,7 @@ class Volunteer(msgspec.Struct):
     def unavailable_unit(self, number: int, now: Millis) -> list[Entry]:
         """Release a unit whose input could not be fetched, or whose output is lost."""
         release = self.leases.drop(number)
+        self.unannounced.pop(number, None)
         self.answers.lost(number)
         self.rescan_at = Millis(now + OPEN_RETRY_MS)
         return release

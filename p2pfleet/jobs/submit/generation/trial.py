@@ -1,7 +1,7 @@
 """The trial of a generation job: test that the model passes its own check, and measure it.
 
-It generates a few tokens and checks them, then makes one pass over the longest text that the job
-can reach. It never generates a whole answer, which may take minutes.
+It makes one pass over the longest text that the job can reach, generates a few tokens alone and in
+a group, and checks them. It never generates a whole answer, which may take minutes.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.ringers import Ringers
 from p2pfleet.jobs.submit.submission import audit_ppm, check_bounds, limits_of
 from p2pfleet.jobs.submit.trial import Trial, explained
-from p2pfleet.ports.sandbox import Execution, ExecutionFault
+from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 
 TRIAL_TOKENS: Final = 32
+GROUP_TOKENS: Final = 3
 GAP_MARGIN: Final = 4
 """A model's own check must be this many times more exact than the gap, for other processors."""
 DOUBLING_TOKENS: Final = 1024
@@ -91,6 +92,11 @@ def checked(request: SubmitRequest) -> SubmitRequest:
     return replace(request, batch=1, ringers=0)
 
 
+def drafts(request: SubmitRequest) -> bool:
+    """Whether a request generates text, and lets volunteers check answers in one pass."""
+    return request.decoding is not None and request.decoding.gap_ppm > 0 and not request.exact
+
+
 def trial_options(request: SubmitRequest) -> RunOptions | None:
     """Return the options of the trial's child, which ignores end tokens, if it generates."""
     if request.decoding is None:
@@ -149,8 +155,13 @@ class GenerationTrial(Trial):
         bench.allow_time(CPU.usual * CPU.scale)
         try:
             self.work = await bench.count(prompt_bundle([0] * (prompts.total // prompts.count)))
-            text = np.resize(prompts.tokens, prompts.longest_text - 1).tolist()
-            whole = await bench.measure(prompt_bundle(text, 1))
+            steps = min(GROUP_TOKENS, count)
+            text = np.resize(prompts.tokens, prompts.longest_text - steps).tolist()
+            long = prompt_bundle(text, steps)
+            whole = await bench.measure(long)
+            # Now, while the child still has the long prompt's cache.
+            group = [long, prompt_bundle(prompts.tokens[:count], steps)]
+            grouped = await self._together(group) if drafts(self._request) else {}
             generated = await bench.measure(short)
         except ExecutionFault as fault:
             problem, remedy = explained(fault, bench)
@@ -159,12 +170,31 @@ class GenerationTrial(Trial):
             raise self._error(problem, remedy) from fault
         self._estimate(whole.cpu_us, generated.cpu_us // count)
         self.first = Execution(generated.outputs, self.first_us, self.first_us // 1000)
-        if why := await self._cannot_check(short, generated.outputs):
+        why = await self._cannot_check(short, generated.outputs)
+        alone = whole.outputs, generated.outputs
+        apart = max((_distance(alone[at], output) for at, output in grouped.items()), default=0)
+        if not why and apart > self._decoding.gap_ppm / 10**6 / GAP_MARGIN:
+            why = f"the model fails its own check: in a group, its logits differ by {apart:.2g}"
+        if why:
             pinned = self._own_class if audit_ppm(self._request) else b""
             self._decoding = replace(self._decoding, gap_ppm=0, numeric_class=pinned)
             self.notes = (_regenerating(why, bool(pinned)),)
         elif prompts.longest_answer > DRAFT_TOKENS_MAX:
             self.notes = (f"tokens after the first {DRAFT_TOKENS_MAX:,} are generated twice",)
+
+    async def _together(self, bundles: list[bytes]) -> dict[int, bytes]:
+        """Return the outputs of a group, by position, without those that volunteers run alone."""
+
+        async def run(child: SandboxJob) -> dict[int, bytes]:
+            running, outputs = dict(enumerate(bundles)), {}
+            while running:
+                for number, execution in (await child.advance(running)).items():
+                    del running[number]
+                    if execution is not None:
+                        outputs[number] = execution.outputs
+            return outputs
+
+        return await self._bench.attempt(run)
 
     def _estimate(self, pass_us: int, step_us: int) -> None:
         """Record the most that a unit can use, given one pass over the longest text and a step."""
@@ -192,7 +222,7 @@ class GenerationTrial(Trial):
     async def _cannot_check(self, inputs: bytes, output: bytes) -> str:
         """Return why one pass cannot confirm the model's own answer; empty if it can."""
         gap_ppm = self._decoding.gap_ppm
-        if self._request.exact or not gap_ppm:
+        if not drafts(self._request):
             return "answers must be equal byte for byte"
         if self._quantised:
             # It may pass here by luck, but not on another processor.
@@ -204,13 +234,21 @@ class GenerationTrial(Trial):
             if fault.kind != "model":
                 raise self._error(problem, remedy) from fault
             return f"the model cannot check an answer in one pass ({problem})"
-        one, two = (arrays_from_bundle(each, len(each)) for each in (output, again.outputs))
-        if not np.array_equal(one["tokens"], two["tokens"]):
+        if draft_of(output) != draft_of(again.outputs):
             return "the model fails its own check: one pass over its answer gives other tokens"
-        distance = float(np.abs(one["sketch"] - two["sketch"]).max())
+        distance = _distance(output, again.outputs)
         if distance > gap_ppm / 10**6 / GAP_MARGIN:
             return f"the model fails its own check: its logits differ by {distance:.2g}"
         return ""
+
+
+def _distance(first: bytes, second: bytes) -> float:
+    """Return how far two answers' sketches are apart, up to their first different token."""
+    one, two = (arrays_from_bundle(each, len(each)) for each in (first, second))
+    length = min(len(one["tokens"]), len(two["tokens"]))
+    differing = np.flatnonzero(one["tokens"][:length] != two["tokens"][:length])
+    length = int(differing[0]) + 1 if len(differing) else length
+    return float(np.abs(one["sketch"][:length] - two["sketch"][:length]).max())
 
 
 def _regenerating(why: str, pinned: bool) -> str:

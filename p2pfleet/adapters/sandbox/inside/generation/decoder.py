@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -11,8 +12,9 @@ from ..bundle import Entry
 from ..model import Model, ModelError, Spec
 from ..terms import ChildLimits
 from ..work import output_shapes
+from .group import Group
 from .layout import Layout
-from .loop import Answer
+from .loop import Answer, Reader
 from .sampling import SKETCH_COLUMNS, Sampling
 
 INPUTS = (
@@ -31,50 +33,76 @@ def load(model: memoryview, terms: ChildLimits, weights: memoryview | None = Non
         partial(Model, model.tobytes) if terms.decoding is None else partial(Decoder, model, terms)
     )
     return build(
-        contrib_ops=terms.contrib_ops, full_optimization=terms.full_optimization, weights=weights
+        contrib_ops=terms.contrib_ops,
+        full_optimization=terms.full_optimization,
+        weights=weights,
+        prepack=terms.prepack,
     )
 
 
 class Decoder(Model):
-    """Runs the decoding loop. The KV cache and the logits never leave it."""
+    """Generates one answer in :meth:`run`, or many in ``group``. Cache and logits stay inside."""
 
     def __init__(self, model: memoryview, terms: ChildLimits, **options: Any) -> None:
         super().__init__(model.tobytes, **options)
         assert terms.decoding is not None
         self._max_tokens, self._ends, self._temperature, self._top_p, self._seed = terms.decoding
-        self._layout = Layout(self.inputs, self.outputs, lambda: output_shapes(model))
+        session = self._session
+        self._layout = Layout(
+            self.inputs,
+            self.outputs,
+            lambda: output_shapes(model),
+            session.get_modelmeta().custom_metadata_map,
+            [one.name for one in session.get_overridable_initializers()],
+        )
+        self._texts = Reader(session.run, self._layout)
+        free = terms.memory_bytes - 3 * terms.model_bytes - self._packed_bytes
+        self.group = Group(session, self._layout, self._texts, free, terms.cpu_ms)
         self.inputs, self.outputs = INPUTS, OUTPUTS
         self._unranked = frozenset()
 
     def call_shapes(self, unit: list[Any]) -> list[Any]:
         """Return the shapes of one pass over the whole prompt."""
         (length,) = dict(unit).get("prompt", (1,))
-        feeds = self._layout.feeds([0] * length, [one.empty for one in self._layout.caches], 0)
+        empty = [one.empty for one in self._layout.caches]
+        feeds = self._layout.feeds([[0] * length], empty, np.ones((1, length), np.int64))
         return [(name, array.shape) for name, array in feeds.items()]
+
+    def join(self, number: int, bundle: memoryview) -> None:
+        """Add the unit with the input ``bundle`` to the group."""
+        try:
+            self.group.add(number, self._answer(self._feeds(bundle)))
+        except ModelError:
+            self.group.add(number, None)
 
     def _expected(self, entries: list[Entry]) -> tuple[Spec, ...]:
         checking = INPUTS + CHECK_INPUTS
         return checking if len(entries) == len(checking) else INPUTS
 
-    def _call(self, feeds: dict[str, Any]) -> list[Any]:
+    def _answer(self, feeds: dict[str, Any]) -> Answer:
         prompt, limit = feeds["prompt"].tolist(), min(int(feeds["max_tokens"]), self._max_tokens)
         if not prompt or min(prompt) < 0 or limit < 1:
             raise ModelError(
                 "input", "a prompt needs at least one token, none negative, and max_tokens >= 1"
             )
         sampling = Sampling(self._temperature, self._top_p, self._seed, int(feeds["stream"]))
+        draft = feeds["draft"].tolist() if "draft" in feeds else []
+        return Answer(prompt, limit, sampling, self._ends, draft, float(feeds.get("gap", 0)))
 
-        def answer(draft: list[int], gap: float) -> list[Any]:
-            found = Answer(self._session.run, self._layout, sampling, self._ends, limit)
-            found.write(prompt, draft, gap)
-            return [np.array(found.tokens, np.int32), np.array(found.sketch, np.float32)]
-
-        if "draft" in feeds:
+    def _call(self, feeds: dict[str, Any]) -> list[Any]:
+        answer = self._answer(feeds)
+        if answer.draft:
             try:
-                return answer(feeds["draft"].tolist(), float(feeds["gap"]))
+                return self._alone(answer)
             except ModelError:
                 raise
-            except Exception:  # noqa: S110
+            except Exception:
                 # A stranger's draft, such as one with unknown token ids, must not fail the unit.
-                pass
-        return answer([], 0)
+                answer = replace(answer, draft=[])
+        return self._alone(answer)
+
+    def _alone(self, answer: Answer) -> list[Any]:
+        # Jobs that regenerate have no drafts, and need the same bytes from every release.
+        self._texts.read(answer, reference=not answer.draft)
+        self._texts.finish(answer)
+        return answer.outputs()

@@ -1,23 +1,25 @@
 """Recognise a decoder with a KV cache by its inputs and outputs, and build its feeds.
 
 Optimum and onnxruntime-genai's builder use the same names. They differ in which of the optional
-inputs exist.
+inputs exist. A publisher that has *prepared* the model says how texts can share a call.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache
+from math import prod
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from ..model import ModelError, Spec
+from .names import GROUPING, LOGITS_FROM, PADDED, PAST, PRESENT, SHARED
 
 Array = np.ndarray[Any, Any]
 Shapes = Callable[[], Mapping[str, tuple[int, ...]]]
 
-_PAST, _PRESENT = "past_key_values.", "present."
 _STEP_INPUTS = ("input_ids", "attention_mask", "position_ids", "use_cache_branch")
 _REMEDY = (
     "Export it with `optimum-cli export onnx --task text-generation-with-past`, or with "
@@ -38,39 +40,67 @@ class Layout:
 
     Args:
         inferred: Returns the shapes of the outputs as the graph implies them.
+        metadata: The model's metadata entries.
+        optional: The names of the inputs that have a default.
 
     Attributes:
         outputs: The logits, then the new value of each of ``caches``.
+        grouping: ``SHARED`` or ``PADDED``; empty if a call can take only one text.
+        token_bytes: The size of the cache for one position.
     """
 
     def __init__(
-        self, inputs: Sequence[Spec], outputs: Sequence[Spec], inferred: Shapes = dict
+        self,
+        inputs: Sequence[Spec],
+        outputs: Sequence[Spec],
+        inferred: Shapes = dict,
+        metadata: Mapping[str, str] = MappingProxyType({}),
+        optional: Collection[str] = (),
     ) -> None:
         inferred = cache(inferred)
         self._dtypes = {spec.name: spec.dtype for spec in inputs if spec.name in _STEP_INPUTS}
-        self.caches = [_cache(spec, inferred) for spec in inputs if spec.name.startswith(_PAST)]
-        self.outputs = ["logits", *(_PRESENT + one.name[len(_PAST) :] for one in self.caches)]
+        self.caches = [_cache(spec, inferred) for spec in inputs if spec.name.startswith(PAST)]
+        self.outputs = ["logits", *(PRESENT + one.name[len(PAST) :] for one in self.caches)]
         if "input_ids" not in self._dtypes:
             raise _refusal("it has no input 'input_ids'")
         if not self.caches:
             raise _refusal("it has no KV cache (inputs named past_key_values.*)")
         for spec in inputs:
-            if spec.name not in _STEP_INPUTS and not spec.name.startswith(_PAST):
+            if spec.name not in _STEP_INPUTS and not spec.name.startswith(PAST):
                 raise _refusal(f"it takes the input {spec.name!r}")
         for name in sorted(set(self.outputs) - {spec.name for spec in outputs}):
             raise _refusal(f"it has no output {name!r}")
+        self.prepared = GROUPING in metadata
+        self.grouping = metadata[GROUPING] if metadata.get(GROUPING) in (SHARED, PADDED) else ""
+        # An operator could rely on integers, such as indices, not changing while it runs.
+        if not all(one.empty.dtype.kind == "f" for one in self.caches):
+            self.grouping = ""
+        self.token_bytes = sum(
+            one.empty.itemsize * prod(filter(None, one.empty.shape)) for one in self.caches
+        )
+        self._skips_logits = LOGITS_FROM in optional
 
-    def feeds(self, tokens: Sequence[int], past: Sequence[Array], length: int) -> dict[str, Array]:
-        """Return the inputs that append ``tokens`` to a cache of ``length`` positions."""
-        total = length + len(tokens)
+    def feeds(
+        self, tokens: Sequence[Sequence[int]], past: Sequence[Array], mask: Array, logits: int = 0
+    ) -> dict[str, Array]:
+        """Return the inputs that append a row of ``tokens`` to each text.
+
+        Args:
+            past: The cache; empty if the caller binds it.
+            mask: For each text, which positions hold a cached or a new token.
+            logits: If not 0, only this many of the last tokens need logits.
+        """
+        new = len(tokens[0])
         values = {
-            "input_ids": np.array([tokens]),
-            "attention_mask": np.ones((1, total), np.int64),
-            "position_ids": np.arange(length, total)[None],
-            "use_cache_branch": np.array([length > 0]),
+            "input_ids": np.array(tokens),
+            "attention_mask": mask,
+            "position_ids": mask.sum(1, keepdims=True) + np.arange(-new, 0),
+            "use_cache_branch": np.array([mask.shape[1] > new]),
         }
         feeds = {name: values[name].astype(dtype) for name, dtype in self._dtypes.items()}
-        feeds.update(zip((one.name for one in self.caches), past, strict=True))
+        feeds.update(zip((one.name for one in self.caches), past, strict=False))
+        if logits and self._skips_logits:
+            feeds[LOGITS_FROM] = np.array([new - logits], np.int64)
         return feeds
 
     def truncated(self, past: Sequence[Array], length: int) -> list[Array]:
@@ -82,7 +112,7 @@ class Layout:
 def _cache(spec: Spec, inferred: Shapes) -> Cache:
     if len(spec.shape) == 4 and spec.shape[2:] == (None, None):
         # onnxruntime-genai's builder leaves the size of a head open.
-        present = inferred().get(_PRESENT + spec.name[len(_PAST) :], (None,))
+        present = inferred().get(PRESENT + spec.name[len(PAST) :], (None,))
         spec = spec._replace(shape=(*spec.shape[:3], present[-1]))
     free = [axis for axis, size in enumerate(spec.shape) if axis and size is None]
     if len(free) != 1:

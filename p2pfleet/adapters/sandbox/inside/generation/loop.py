@@ -1,8 +1,9 @@
-"""The decoding loop: keep as much of a draft as passes the gap rule, then generate the rest."""
+"""One answer, and the pass that reads its prompt and keeps as much of its draft as is right."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -15,70 +16,108 @@ Array = np.ndarray[Any, Any]
 Run = Callable[[list[str], dict[str, Array]], list[Array]]
 
 CHUNK_TOKENS = 256
-"""Positions in one call of the model, which returns a row of logits for each."""
+"""Positions in one call of the model, which may return a row of logits for each."""
 
 
+@dataclass
 class Answer:
     """The answer to one prompt, of at most ``limit`` tokens.
 
     Attributes:
+        draft: Untrusted tokens to check, up to ``gap``. It may be empty.
         tokens: The tokens so far, with the end token if there was one.
         sketch: One row for each token.
     """
 
-    def __init__(
-        self, run: Run, layout: Layout, sampling: Sampling, ends: Collection[int], limit: int
-    ) -> None:
-        self.tokens: list[int] = []
-        self.sketch: list[Array] = []
-        self._run = run
-        self._layout = layout
-        self._sampling = sampling
-        self._ends = ends
-        self._limit = limit
-        self._past = [one.empty for one in layout.caches]
-        self._length = 0
-
-    def write(self, prompt: Sequence[int], draft: Sequence[int], gap: float) -> None:
-        """Complete the answer. ``draft`` is untrusted, and may be empty."""
-        draft = draft[: self._limit]
-        # The last token needs no pass: nothing follows it unless the draft was cut short.
-        for logits in self._rows([*prompt, *draft[:-1]], max(1, len(draft))):
-            position = len(self.tokens)
-            kept = bool(draft) and self._sampling.accepts(logits, position, draft[position], gap)
-            self._append(logits, draft[position] if kept else None)
-            if not kept or self._complete:
-                break
-        valid = len(prompt) + len(self.tokens) - 1
-        if self._length > valid and not self._complete:
-            self._past, self._length = self._layout.truncated(self._past, valid), valid
-        while not self._complete:
-            self._append(next(self._rows(self.tokens[-1:], 1)), None)
+    prompt: list[int]
+    limit: int
+    sampling: Sampling
+    ends: Collection[int]
+    draft: list[int]
+    gap: float
+    tokens: list[int] = field(default_factory=list, init=False)
+    sketch: list[Array] = field(default_factory=list, init=False)
 
     @property
-    def _complete(self) -> bool:
-        return len(self.tokens) >= self._limit or self.tokens[-1] in self._ends
+    def complete(self) -> bool:
+        """Whether it has reached its limit or an end token. It must have a token."""
+        return len(self.tokens) >= self.limit or self.tokens[-1] in self.ends
 
-    def _append(self, logits: Array, token: int | None) -> None:
-        if token is None:
-            token = self._sampling.choose(logits, len(self.tokens))
+    def extend(self, logits: Array, proposed: int | None = None) -> bool:
+        """Append ``proposed`` if the gap rule accepts it, else the chosen token. Return which."""
+        logits = logits.astype(np.float32, copy=False)
+        if not np.isfinite(logits.max()):
+            raise ModelError("model", "its logits are not finite")
+        position = len(self.tokens)
+        if proposed is not None and self.sampling.accepts(logits, position, proposed, self.gap):
+            token = proposed
+        else:
+            token, proposed = self.sampling.choose(logits, position), None
         self.tokens.append(token)
         self.sketch.append(sketch(logits, token))
+        return proposed is not None
 
-    def _rows(self, tokens: Sequence[int], wanted: int) -> Iterator[Array]:
+    def outputs(self) -> list[Array]:
+        """Return the unit's output tensors."""
+        return [np.array(self.tokens, np.int32), np.array(self.sketch, np.float32)]
+
+
+class Reader:
+    """Feeds the model one text at a time. ``past`` is the KV cache of the last one."""
+
+    def __init__(self, run: Run, layout: Layout) -> None:
+        self.past = [one.empty for one in layout.caches]
+        self._text: list[int] = []
+        self._run = run
+        self._layout = layout
+
+    def read(self, answer: Answer, *, reference: bool = False) -> None:
+        """Give a new answer its first token, or its draft up to the first wrong token.
+
+        Unless the answer is then complete, ``past`` holds all of its text but the last token.
+
+        Args:
+            reference: Make exactly the calls of ``protocol/generation.md``. Otherwise a prepared
+                model keeps the prefix shared with the last text and skips unused logits.
+        """
+        prompt, draft = answer.prompt, answer.draft[: answer.limit]
+        fast = self._layout.prepared and not reference
+        self._truncate(_common_length(self._text, prompt[:-1]) if fast else 0)
+        # The last token needs no pass: nothing follows it unless the draft was cut short.
+        rows = self._rows([*prompt[len(self._text) :], *draft[:-1]], max(1, len(draft)), fast)
+        for position, logits in enumerate(rows):
+            if not answer.extend(logits, draft[position] if draft else None) or answer.complete:
+                break
+        if not answer.complete:
+            self._truncate(len(prompt) + len(answer.tokens) - 1)
+
+    def finish(self, answer: Answer) -> None:
+        """Generate the rest of the answer that was just read, with one call for each token."""
+        while not answer.complete:
+            answer.extend(next(self._rows(answer.tokens[-1:], 1, fast=False)))
+
+    def _truncate(self, length: int) -> None:
+        if length < len(self._text):
+            self.past = self._layout.truncated(self.past, length)
+            del self._text[length:]
+
+    def _rows(self, tokens: Sequence[int], wanted: int, fast: bool) -> Iterator[Array]:
         """Append ``tokens`` to the cache, and yield the logits after the last ``wanted``."""
         for start in range(0, len(tokens), CHUNK_TOKENS):
             chunk = tokens[start : start + CHUNK_TOKENS]
-            feeds = self._layout.feeds(chunk, self._past, self._length)
-            logits, *self._past = self._run(self._layout.outputs, feeds)
-            self._length += len(chunk)
             count = min(len(chunk), start + len(chunk) - (len(tokens) - wanted))
+            mask = np.ones((1, len(self._text) + len(chunk)), np.int64)
+            feeds = self._layout.feeds([chunk], self.past, mask, max(1, count) if fast else 0)
+            logits, *self.past = self._run(self._layout.outputs, feeds)
+            self._text += chunk
             # Some exports return only the last row, which is enough without a draft.
             if logits.ndim != 3 or logits.shape[1] < count or logits.shape[2] < SKETCH_COLUMNS:
                 raise ModelError("model", f"its logits have the shape {list(logits.shape)}")
             for index in range(-count, 0):
-                row = logits[0, index].astype(np.float32)
-                if not np.isfinite(row.max()):
-                    raise ModelError("model", "its logits are not finite")
-                yield row
+                yield logits[0, index].copy()
             del feeds, logits
+
+
+def _common_length(one: Sequence[int], other: Sequence[int]) -> int:
+    differing = (at for at, (a, b) in enumerate(zip(one, other, strict=False)) if a != b)
+    return next(differing, min(len(one), len(other)))

@@ -69,6 +69,10 @@ def on_inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list
     if job.settlement.drafting and job.volunteer is not None:
         # A unit that is claimed before its draft is heard of would be generated a second time.
         job.volunteer.listens_until = Millis(now + LISTEN_MS)
+        # Keys and budgets follow claims, and a job with shards is long enough to earn allowance.
+        terms = job.manifest
+        plain = event.chosen is None and terms.effort.budget is None and terms.shards == 1
+        job.volunteer.starts_early = plain
     if job.publisher is not None:
         job.publisher.judge.learn(job.settlement, event.options, event.needs)
     if event.chosen is not None:

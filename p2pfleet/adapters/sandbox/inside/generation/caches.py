@@ -1,0 +1,172 @@
+"""The KV cache of a group of texts of different lengths, and the call that extends them all."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+import numpy as np
+import onnxruntime as ort
+
+from .layout import Layout
+
+Array = np.ndarray[Any, Any]
+
+_ROUND_TOKENS = 32
+
+
+class GroupCache(Protocol):
+    """Rows, each with the cache of one text. After an exception it must be discarded."""
+
+    def fits(self, length: int) -> bool:
+        """Whether the memory allows one more row that may grow to ``length`` positions."""
+
+    def add(self, past: Sequence[Array], length: int) -> None:
+        """Append a row that starts as the cache ``past`` of one text."""
+
+    def remove(self, row: int) -> None:
+        """Remove a row. The last one takes its place."""
+
+    def step(self, tokens: Sequence[int]) -> Array:
+        """Append one token to each row, and return the logits, ``[rows, 1, vocabulary]``."""
+
+
+class _Rows:
+    """The present and the reserved length of each row, for a memory of ``tokens`` positions."""
+
+    def __init__(self, session: ort.InferenceSession, layout: Layout, tokens: int) -> None:
+        self._session = session
+        self._layout = layout
+        self._tokens = tokens
+        self._lengths: list[int] = []
+        self._reserved: list[int] = []
+
+    def fits(self, length: int) -> bool:
+        return (len(self._lengths) + 1) * self._width(length) <= self._tokens
+
+    def add(self, past: Sequence[Array], length: int) -> None:
+        self._lengths.append(past[0].shape[self._layout.caches[0].axis])
+        self._reserved.append(length)
+
+    def remove(self, row: int) -> None:
+        for values in (self._lengths, self._reserved):
+            fill_gap(values, row)
+
+    def _width(self, length: int) -> int:
+        return -(-max([length, *self._reserved]) // _ROUND_TOKENS) * _ROUND_TOKENS
+
+    def _grown(self) -> Array:
+        """Count one more token in each row, and return the mask, padded on the right."""
+        self._lengths = [length + 1 for length in self._lengths]
+        return np.arange(max(self._lengths)) < np.array(self._lengths)[:, None]
+
+
+class SharedCache(_Rows):
+    """For GroupQueryAttention, which writes into one buffer for past and present.
+
+    The operator takes each row's length from the mask, so padding costs no time.
+    """
+
+    def __init__(self, session: ort.InferenceSession, layout: Layout, tokens: int) -> None:
+        super().__init__(session, layout, tokens)
+        self._buffers = [one.empty for one in layout.caches]
+        self._binding = session.io_binding()
+        self._bound = 0
+
+    def add(self, past: Sequence[Array], length: int) -> None:
+        """Copy ``past`` into the next row, after resizing the buffers if they lack room."""
+        row, (rows, _, width, _) = len(self._lengths), self._buffers[0].shape
+        if row == rows or length > width:
+            width, used = self._width(length), max(self._lengths, default=0)
+            self._binding, self._bound = self._session.io_binding(), 0
+            for at, old in enumerate(self._buffers):
+                _, heads, _, size = old.shape
+                # Rows that are never used are never touched, and take no physical memory.
+                new = np.zeros((max(1, self._tokens // width), heads, width, size), old.dtype)
+                new[:row, :, :used] = old[:row, :, :used]
+                self._buffers[at] = new
+        super().add(past, length)
+        for buffer, array in zip(self._buffers, past, strict=True):
+            buffer[row, :, : self._lengths[row]] = array[0]
+
+    def remove(self, row: int) -> None:
+        """Move the last row into the gap, so that the rows in use stay contiguous."""
+        last, used = len(self._lengths) - 1, self._lengths[-1]
+        if row != last:
+            for buffer in self._buffers:
+                buffer[row, :, :used] = buffer[last, :, :used]
+        super().remove(row)
+
+    def step(self, tokens: Sequence[int]) -> Array:
+        """Run the model on the buffers in place."""
+        binding, layout = self._binding, self._layout
+        if self._bound != len(tokens):
+            self._bound = len(tokens)
+            binding.clear_binding_outputs()
+            binding.bind_output("logits")
+            for one, name, buffer in zip(
+                layout.caches, layout.outputs[1:], self._buffers, strict=True
+            ):
+                value = ort.OrtValue.ortvalue_from_numpy(buffer[: len(tokens)])
+                binding.bind_ortvalue_input(one.name, value)
+                binding.bind_ortvalue_output(name, value)
+        feeds = layout.feeds([[token] for token in tokens], (), self._grown())
+        for name, array in feeds.items():
+            binding.bind_cpu_input(name, array)
+        self._session.run_with_iobinding(binding)
+        logits: Array = binding.get_outputs()[0].numpy()
+        return logits
+
+
+class PaddedCache(_Rows):
+    """For attention in standard operators, which returns a longer copy of the cache at each call.
+
+    Rows are padded on the left to the longest, and packed anew whenever one joins or leaves.
+    """
+
+    def __init__(self, session: ort.InferenceSession, layout: Layout, tokens: int) -> None:
+        super().__init__(session, layout, tokens // 3)  # past, present, and the allocator's waste
+        self._sources: list[tuple[Sequence[Array], int]] = []
+        self._past: list[Array] = []
+
+    def add(self, past: Sequence[Array], length: int) -> None:
+        """Keep ``past`` for the next step to pack."""
+        super().add(past, length)
+        self._sources.append((past, 0))
+        self._past = []
+
+    def remove(self, row: int) -> None:
+        """Leave the row out of the next step."""
+        super().remove(row)
+        fill_gap(self._sources, row)
+        self._past = []
+
+    def step(self, tokens: Sequence[int]) -> Array:
+        """Run the model on the padded rows."""
+        layout = self._layout
+        past = self._past or [self._packed(at) for at in range(len(layout.caches))]
+        self._sources = []
+        feeds = layout.feeds([[token] for token in tokens], past, self._grown()[:, ::-1])
+        logits: Array
+        logits, *self._past = self._session.run(layout.outputs, feeds)
+        self._sources = [(self._past, row) for row in range(len(tokens))]
+        return logits
+
+    def _packed(self, at: int) -> Array:
+        cache = self._layout.caches[at]
+        shape = [len(self._lengths), *cache.empty.shape[1:]]
+        shape[cache.axis] = max(self._lengths)
+        packed = np.zeros(shape, cache.empty.dtype)
+        between = (slice(None),) * (cache.axis - 1)
+        for row, ((past, index), length) in enumerate(
+            zip(self._sources, self._lengths, strict=True)
+        ):
+            last = *between, slice(-length, None)
+            packed[row][last] = past[at][index][last]
+        return packed
+
+
+def fill_gap(values: list[Any], index: int) -> None:
+    """Remove an element by moving the last one into its place."""
+    values[index] = values[-1]
+    values.pop()

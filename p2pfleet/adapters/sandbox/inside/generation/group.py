@@ -1,0 +1,153 @@
+"""Continuous batching: decode many answers together, and replace finished ones by waiting ones.
+
+A call of the model reads all of its weights, which takes longer than multiplying a dozen rows with
+them. So each prompt or draft is read on its own, and then joins the group for one token a call.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Collection
+from dataclasses import replace
+
+import onnxruntime as ort
+
+from ..model import ModelError
+from ..terms import CALL_UNITS_MAX
+from .caches import GroupCache, PaddedCache, SharedCache, fill_gap
+from .layout import Layout
+from .loop import Answer, Reader
+from .names import SHARED
+
+CACHE_SHARE = 2 / 3
+"""The share of the free memory for the group's cache. The rest is for reading and for logits."""
+
+
+class Group:
+    """The units in progress in one child, by the numbers that the node gave them.
+
+    It never judges a unit. One that fails here, or exceeds its processor time, is *set aside* for
+    the node to execute alone.
+
+    Args:
+        free_bytes: The memory that the loaded model leaves.
+        cpu_ms: The processor time of one unit.
+
+    Attributes:
+        finished: Units that are no longer in progress, with their answer or ``None`` if set aside.
+        used_us: Each unit's share of the processor time.
+    """
+
+    def __init__(
+        self,
+        session: ort.InferenceSession,
+        layout: Layout,
+        reader: Reader,
+        free_bytes: int,
+        cpu_ms: int,
+    ) -> None:
+        self.finished: dict[int, Answer | None] = {}
+        self.used_us: Counter[int] = Counter()
+        self._session, self._layout, self._reader, self._cpu_ms = session, layout, reader, cpu_ms
+        self._cache_tokens = int(free_bytes * CACHE_SHARE) // max(1, layout.token_bytes)
+        self._waiting: dict[int, Answer] = {}
+        self._rows: list[tuple[int, Answer]] = []
+        self._cache: GroupCache | None = None
+        self._most = CALL_UNITS_MAX if layout.grouping else 1
+
+    @property
+    def busy(self) -> bool:
+        """Whether :meth:`advance` has work."""
+        return bool(self._waiting or self._rows)
+
+    def keep(self, numbers: Collection[int]) -> None:
+        """Forget all other units."""
+        for row in reversed(range(len(self._rows))):
+            if self._rows[row][0] not in numbers:
+                self._leave(row)
+        for known in (self._waiting, self.finished, self.used_us):
+            for number in known.keys() - numbers:
+                del known[number]
+
+    def add(self, number: int, answer: Answer | None) -> None:
+        """Queue a new unit, or with ``None`` set it aside."""
+        if answer is None:
+            self.finished[number] = None
+        else:
+            self._waiting[number] = answer
+
+    def advance(self) -> None:
+        """Read the first waiting unit if it has room; otherwise add a token to every row."""
+        began_ns = time.thread_time_ns()
+        number = next(iter(self._waiting), None)
+        if number is not None and self._has_room(self._waiting[number]):
+            charged = [number]
+            self._read(number, self._waiting.pop(number))
+        else:
+            charged = [number for number, _ in self._rows]
+            self._step()
+        share_us = (time.thread_time_ns() - began_ns) // 1000 // len(charged)
+        self.used_us.update(dict.fromkeys(charged, share_us))
+        for row in reversed(range(len(self._rows))):
+            number, answer = self._rows[row]
+            if answer.complete or self.used_us[number] > 1000 * self._cpu_ms:
+                self.finished[number] = answer if answer.complete else None
+            if number in self.finished:
+                self._leave(row)
+
+    def _has_room(self, answer: Answer) -> bool:
+        if self._cache is None:
+            return True
+        return len(self._rows) < self._most and self._cache.fits(len(answer.prompt) + answer.limit)
+
+    def _read(self, number: int, answer: Answer) -> None:
+        try:
+            self._reader.read(answer)
+        except Exception:
+            self.finished[number] = None
+            return
+        if answer.complete:
+            self.finished[number] = answer
+            return
+        self._rows.append((number, answer))
+        try:
+            self._cache = self._cache or self._new_cache()
+            self._cache.add(self._reader.past, len(answer.prompt) + answer.limit)
+        except Exception:
+            self._restart()
+
+    def _step(self) -> None:
+        assert self._cache is not None
+        try:
+            logits = self._cache.step([answer.tokens[-1] for _, answer in self._rows])
+            pairs = [(*each, row) for each, (row,) in zip(self._rows, logits, strict=True)]
+        except Exception:
+            self._restart()
+            return
+        for number, answer, row in pairs:
+            try:
+                answer.extend(row)
+            except ModelError:
+                self.finished[number] = None
+
+    def _restart(self) -> None:
+        """Go on in a group of half the size, since memory or the batch size may be the cause."""
+        rows, self._rows, self._cache = self._rows, [], None
+        if len(rows) == 1:
+            self.finished[rows[0][0]] = None
+            return
+        self._most = len(rows) // 2
+        again = {number: replace(answer, draft=answer.tokens) for number, answer in rows}
+        self._waiting = again | self._waiting
+
+    def _leave(self, row: int) -> None:
+        assert self._cache is not None
+        fill_gap(self._rows, row)
+        self._cache.remove(row)
+        if not self._rows:
+            self._cache = None
+
+    def _new_cache(self) -> GroupCache:
+        kind = SharedCache if self._layout.grouping == SHARED else PaddedCache
+        return kind(self._session, self._layout, self._cache_tokens)

@@ -1,0 +1,142 @@
+"""Prepare a text decoder for a job with drafts (``protocol/generation.md``, *Prepared models*).
+
+Volunteers of release 0.2.0 run the prepared model like any other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+
+from p2pfleet.adapters.models import store_model
+from p2pfleet.adapters.models.editor import (
+    GRAPH_INPUT,
+    GRAPH_NODE,
+    MODEL_METADATA,
+    NAME,
+    NODE_ATTRIBUTE,
+    NODE_INPUT,
+    GraphEditor,
+    attribute,
+    metadata,
+)
+from p2pfleet.adapters.models.protobuf import nested, text
+from p2pfleet.adapters.sandbox.inside import onnx_writer
+from p2pfleet.adapters.sandbox.inside.admission import Refusal
+from p2pfleet.adapters.sandbox.inside.generation.names import (
+    GROUPING,
+    LOGITS_FROM,
+    PADDED,
+    PAST,
+    PRESENT,
+    SHARED,
+)
+from p2pfleet.adapters.sandbox.quantisation import is_quantised
+from p2pfleet.core.errors import option
+from p2pfleet.core.model.ids import Cid
+from p2pfleet.core.model.job import WeightBlob
+
+_IR_VERSION, _OPSET_IMPORT = 1, 8
+_AFTER_HEAD = ("Cast", "Identity")
+
+
+class _Quantised(Exception):
+    """The model rounds its activations."""
+
+
+def store_decoder(
+    path: Path, keep: Callable[[bytes], Cid]
+) -> tuple[bytes, tuple[WeightBlob, ...], tuple[str, ...]]:
+    """Prepare a decoder and store its weights, as :func:`store_model` does for any model.
+
+    A quantised model is not prepared: its jobs regenerate, and separate weights would slow them.
+    """
+    edits = _in_float32, _refuse_quantised, _slice_logits, _declare_grouping
+    try:
+        return store_model(path, keep, edits)
+    except (_Quantised, Refusal):  # the sandbox explains a refusal
+        return store_model(path, keep)
+
+
+def _refuse_quantised(editor: GraphEditor) -> None:
+    if is_quantised(editor.model.document.data):
+        raise _Quantised
+
+
+def _in_float32(editor: GraphEditor) -> tuple[str, ...]:
+    """Stop 4-bit products from rounding their activations, which no check could reproduce.
+
+    Products of 8-bit weights stay as they are, since in float32 they are 15 times slower.
+    """
+    nodes = [node for node in editor.nodes("MatMulNBits") if node.integers("accuracy_level") == [4]]
+    notes: tuple[str, ...] = ()
+    if nodes and all(node.integers("bits") in ([], [4]) for node in nodes):
+        level = attribute("accuracy_level", 1)
+        for node in nodes:
+            kept = [
+                field.whole()
+                for field in node.field.fields()
+                if field.number != NODE_ATTRIBUTE or field.text(NAME) != "accuracy_level"
+            ]
+            editor.changes[node.field.head] = nested(GRAPH_NODE, *kept, *level)
+        notes = (
+            "the 4-bit weights are multiplied in float32 (accuracy_level 1 instead of 4), so that "
+            f"one pass can check an answer; {option('exact', True)} keeps the model's level",
+        )
+    return notes
+
+
+def _slice_logits(editor: GraphEditor) -> None:
+    """Put a Slice before the output layer, with its start as an input that has a default."""
+    if LOGITS_FROM in editor.initializers or not _has_optional_inputs_and_slice(editor):
+        return
+    head = editor.producer("logits")
+    for _ in _AFTER_HEAD:
+        if head is not None and head.op in _AFTER_HEAD and head.inputs:
+            head = editor.producer(head.inputs[0])
+    if head is None or head.op not in ("MatMul", "MatMulNBits") or not head.inputs:
+        return
+    values = {LOGITS_FROM: 0, "p2pfleet/end": 2**63 - 1, "p2pfleet/axis": 1}
+    arrays = {name: np.array([value], np.int64) for name, value in values.items()}
+    node = onnx_writer.Node("Slice", (head.inputs[0], *arrays), ("p2pfleet/hidden",), {})
+    first = next(head.field.each(NODE_INPUT))
+    rest = (field.whole() for field in head.field.fields() if field.head != first.head)
+    editor.changes[head.field.head] = [
+        onnx_writer.input_field(LOGITS_FROM, arrays[LOGITS_FROM]),
+        *(onnx_writer.initializer(*each) for each in arrays.items()),
+        onnx_writer.node_field(node),
+        *nested(GRAPH_NODE, text(NODE_INPUT, node.outputs[0]), *rest),
+    ]
+
+
+def _has_optional_inputs_and_slice(editor: GraphEditor) -> bool:
+    opsets = [
+        version
+        for field in editor.model.each(_OPSET_IMPORT)
+        if field.text(1) in ("", "ai.onnx")
+        for version in field.integers(2)
+    ]
+    return max(editor.model.integers(_IR_VERSION), default=0) >= 4 and max(opsets, default=0) >= 10
+
+
+def _grouping(editor: GraphEditor) -> str:
+    inputs = [field.text(NAME) for field in editor.each(GRAPH_INPUT)]
+    fused = editor.nodes("GroupQueryAttention")
+    if "attention_mask" not in inputs:
+        return "none"
+    if not editor.model.contains(b"GroupQueryAttention"):
+        return PADDED if "position_ids" in inputs else "none"
+    # With one buffer, any other reader of the past would see the present.
+    reads = [name for node in editor.nodes() for name in node.inputs if name.startswith(PAST)]
+    pairs = [
+        pair for node in fused for pair in zip(node.inputs[3:5], node.outputs[1:], strict=False)
+    ]
+    wanted = sorted((name, PRESENT + name[len(PAST) :]) for name in inputs if name.startswith(PAST))
+    return SHARED if sorted(pairs) == wanted and len(reads) == len(wanted) else "none"
+
+
+def _declare_grouping(editor: GraphEditor) -> None:
+    if not any(entry.text(1) == GROUPING for entry in editor.model.each(MODEL_METADATA)):
+        editor.appended.append(metadata(GROUPING, _grouping(editor)))

@@ -1,0 +1,175 @@
+"""Decoding many prompts together, beside the loop that decodes one."""
+
+from __future__ import annotations
+
+import numpy as np
+import onnx
+import pytest
+import trio
+
+from p2pfleet.adapters.sandbox.inside.generation.caches import PaddedCache, SharedCache
+from p2pfleet.adapters.sandbox.inside.generation.decoder import load
+from p2pfleet.adapters.sandbox.pool import open_sandbox
+from p2pfleet.adapters.sandbox.unconfined import open_unconfined
+from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.core.model.job import Limits, RunOptions, WeightBlob
+from p2pfleet.core.wire.generation import prompt_bundle, with_draft
+from p2pfleet.jobs.submit.generation.trial import SKETCH_TOLERANCE
+from p2pfleet.runtime.executor.comparison import verdict
+from tests.generation.test_loop import CONFIG, GREEDY, LIMITS, SAMPLED, Loop
+from tests.generation.tiny import LAYOUTS, VOCABULARY, Plain, decoder, prepared
+
+RANDOM = np.random.default_rng(3)
+PROMPTS = [[5, 6, 7, 8, *RANDOM.integers(0, VOCABULARY, n).tolist()] for n in (3, 40, 0, 9, 70, 1)]
+INPUTS = [prompt_bundle(PROMPTS[n % 6], 3 + 5 * n % 22, n) for n in range(12)]
+
+
+class Grouped:
+    """The child's group in this process. It returns each unit's output, or None if set aside."""
+
+    def __init__(self, model, decoding=GREEDY, memory=2**28, weights=None, cpu_ms=60_000):
+        terms = CONFIG.terms(Limits(memory, cpu_ms, 2**20), 1, RunOptions(decoding=decoding))
+        self.model = load(memoryview(model), terms, weights and memoryview(weights))
+
+    def __call__(self, inputs, size=64):
+        group, waiting, running, outputs = self.model.group, dict(enumerate(inputs)), [], {}
+        while waiting or running:
+            group.keep(running)
+            for number in list(waiting)[: size - len(running)]:
+                self.model.join(number, memoryview(waiting.pop(number)))
+                running.append(number)
+            while not group.finished:
+                group.advance()
+            for number, answer in group.finished.items():
+                outputs[number] = answer and bytes(self.model.result(answer.outputs(), 2**20))
+                running.remove(number)
+        return [outputs[number] for number in range(len(inputs))]
+
+
+@pytest.fixture
+def steps(monkeypatch):
+    """The kind of cache and the number of rows of every step."""
+    seen = []
+    for kind in (SharedCache, PaddedCache):
+
+        def step(cache, tokens, real=kind.step):
+            seen.append((type(cache), len(tokens)))
+            return real(cache, tokens)
+
+        monkeypatch.setattr(kind, "step", step)
+    return seen
+
+
+def as_alone(outputs, layout, decoding=GREEDY, inputs=INPUTS):
+    alone = Loop(decoder(layout), decoding)
+    pairs = zip(inputs, outputs, strict=True)
+    return all(verdict(output, alone(one), SKETCH_TOLERANCE) == "same" for one, output in pairs)
+
+
+@pytest.mark.parametrize(("layout", "kind"), [("optimum", PaddedCache), ("genai", SharedCache)])
+@pytest.mark.parametrize("decoding", [GREEDY, SAMPLED, Decoding(24, tuple(range(0, 320, 20)))])
+def test_a_group_gives_each_prompt_the_answer_that_it_gets_alone(layout, kind, decoding, steps):
+    assert as_alone(Grouped(prepared(decoder(layout)), decoding)(INPUTS, 4), layout, decoding)
+    assert {one for one, _ in steps} == {kind}
+    rows = [count for _, count in steps]
+    assert max(rows) == 4
+    assert rows == sorted(rows, reverse=True), "a finished row is replaced at once"
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_common_prefix_is_read_once_and_only_needed_logits_are_computed(layout):
+    child, calls = Grouped(prepared(decoder(layout))), []
+    run = child.model._texts._run
+
+    def recording(names, feeds):
+        found = run(names, feeds)
+        calls.append((feeds["input_ids"].shape[1], found[0].shape[1]))
+        return found
+
+    child.model._texts._run = recording
+    draft = np.array(Plain(decoder(layout)).greedy(PROMPTS[3], 18), "<i4").tobytes()
+    child([*INPUTS[:3], with_draft(INPUTS[3], draft, 2000)])
+    assert calls == [(7, 1), (40, 1), (1, 1), (9 + 17, 18)]
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_without_a_draft_one_prompt_gives_the_bytes_of_the_unprepared_model(layout):
+    """Jobs that regenerate rely on it, whatever the child has run before."""
+    loop = Loop(prepared(decoder(layout)))
+    for inputs, prompt in zip(INPUTS, PROMPTS, strict=False):
+        assert loop(inputs) == Loop(decoder(layout))(inputs)
+        assert loop.calls[0] == len(prompt)
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_false_draft_is_completed_in_the_group(layout):
+    drafts = [np.array(Plain(decoder(layout)).greedy(one, 24), "<i4") for one in PROMPTS]
+    for at, draft in enumerate(drafts):
+        draft[at] ^= 1
+    inputs = [with_draft(INPUTS[n], drafts[n].tobytes(), 2000) for n in range(6)]
+    assert as_alone(Grouped(prepared(decoder(layout)))(inputs), layout, inputs=INPUTS[:6])
+
+
+@pytest.mark.parametrize(("layout", "memory"), [("genai", 2**18), ("optimum", 3 * 2**18)])
+def test_the_memory_decides_the_size_of_the_group(layout, memory, steps):
+    """A position takes 512 bytes, a row 64 of them, and the cache two thirds of the memory."""
+    inputs = [prompt_bundle([n] * 20) for n in range(12)]
+    assert as_alone(
+        Grouped(prepared(decoder(layout)), memory=memory)(inputs), layout, GREEDY, inputs
+    )
+    assert max(count for _, count in steps) == 5
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_an_unprepared_model_takes_one_prompt_at_a_time(layout, steps):
+    assert as_alone(Grouped(decoder(layout))(INPUTS), layout)
+    assert {count for _, count in steps} == {1}
+
+
+def test_a_model_that_fails_on_several_rows_goes_on_with_fewer():
+    model = onnx.load_from_string(decoder())
+    model.graph.input[0].type.tensor_type.shape.dim[0].dim_value = 1
+    assert as_alone(Grouped(prepared(model.SerializeToString()))(INPUTS), "optimum")
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_bad_unit_is_set_aside_and_the_others_finish(layout):
+    bad = [prompt_bundle([]), b"x", prompt_bundle([VOCABULARY])]
+    outputs = Grouped(prepared(decoder(layout)))([*INPUTS[:2], *bad, *INPUTS[2:4]])
+    assert outputs[2:5] == [None] * 3
+    assert as_alone(outputs[:2] + outputs[5:], layout, inputs=INPUTS[:4])
+
+
+def test_a_unit_beyond_its_processor_time_is_set_aside():
+    child = Grouped(prepared(decoder()), Decoding(1000), cpu_ms=1)
+    assert child([prompt_bundle([1])]) == [None]
+
+
+def test_only_generation_with_drafts_packs_separate_weights():
+    def packs(decoding, blobs):
+        options = RunOptions(decoding=decoding, weights=(WeightBlob(bytes(32), 2**26),) * blobs)
+        return type(CONFIG)(memory_bytes=2**33).terms(Limits(2**33, 1, 1), 1, options).prepack
+
+    assert packs(GREEDY, 31)
+    assert not packs(GREEDY, 32), "release 0.2.0 fitted their limit without a packed copy"
+    assert not packs(Decoding(24, gap_ppm=0), 1)
+    assert not packs(None, 1)
+
+
+@pytest.mark.parametrize("opened", [open_sandbox, open_unconfined])
+def test_units_join_and_leave_the_group_of_a_sandbox(opened):
+    async def main():
+        async with opened(CONFIG) as sandbox:
+            options = RunOptions(decoding=Decoding(900))
+            child = await sandbox.load(prepared(decoder("genai")), LIMITS, options)
+            assert list(await child.advance({0: prompt_bundle([1]), 1: INPUTS[1]})) == [1]
+            # Unit 0 is now another prompt, and unit 12 is too large to travel in a message.
+            running, outputs = dict(enumerate([*INPUTS, prompt_bundle([1] * 20_000)])), {}
+            while running:
+                for number, execution in (await child.advance(running)).items():
+                    outputs[number] = execution and execution.outputs
+                    del running[number]
+            assert outputs.pop(12) is None
+            assert as_alone([outputs[n] for n in range(12)], "genai", options.decoding)
+
+    trio.run(main)

@@ -1,0 +1,127 @@
+"""A volunteer's pipeline with a child that advances a group of units."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from p2pfleet.core.effects import Execute, Withdraw
+from p2pfleet.core.events import UnitExecuted, UnitFaulted
+from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.core.model.ids import JobId
+from p2pfleet.core.model.job import RunOptions
+from p2pfleet.ports.sandbox import Execution, ExecutionFault
+from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.worker_pool import WorkerPool
+from tests.adapters.sandbox.guarded import guarded
+from tests.runtime.executor.test_batches import batched
+from tests.runtime.fake_sandbox import LIMITS, FakeChild, FakeSandbox
+from tests.runtime.workbench import JOB, bench, job_of
+
+INPUTS = [b"prompt %d" % number for number in range(70)]
+OTHER = JobId(b"\10" * 32)
+
+
+class Script:
+    """The latest units of each child's group, and how the test ends them."""
+
+    def __init__(self):
+        self.groups, self.ends, self.fault = {}, {}, None
+
+    async def advance(self, child, inputs):
+        self.groups[child] = set(inputs)
+        await trio.sleep(0.002)
+        if self.fault is not None:
+            fault, self.fault = self.fault, None
+            raise fault
+        return {unit: self.ends.pop(unit) for unit in inputs if unit in self.ends}
+
+    def finish(self, *units):
+        self.ends.update({unit: Execution(INPUTS[unit], 1, 1) for unit in units})
+
+    async def until(self, *groups):
+        while sorted(map(sorted, self.groups.values())) != list(map(list, groups)):  # noqa: ASYNC110
+            await trio.sleep(0.002)
+
+
+@pytest.fixture
+def script(monkeypatch):
+    found = Script()
+    monkeypatch.setattr(
+        FakeChild, "advance", lambda child, inputs: Script.advance(found, child, inputs)
+    )
+    return found
+
+
+async def start(there, count, gap_ppm=2000):
+    options = RunOptions(decoding=Decoding(8, gap_ppm=gap_ppm))
+    await there.open(batched(there.packs, options, *INPUTS, lease_ms=40))
+    for unit in range(count):
+        there.act(Execute(JOB, unit, ()))
+
+
+@guarded()
+async def test_waiting_units_replace_finished_and_withdrawn_ones_in_one_child(packs, script):
+    async with bench(packs) as there:
+        await start(there, 70)
+        await script.until(range(64))
+        script.finish(1)
+        there.act(Withdraw(JOB, (0,), kill=True))
+        await script.until(range(2, 66))
+        assert (await there.next(UnitExecuted)).unit == 1
+        assert [child.dead for child in there.sandbox.started] == [False]
+
+
+@guarded()
+async def test_slots_get_equal_groups(packs, script):
+    async with bench(packs, slots=2) as there:
+        await start(there, 6)
+        while sorted(map(len, script.groups.values())) != [3, 3]:  # noqa: ASYNC110
+            await trio.sleep(0.002)
+        assert set().union(*script.groups.values()) == set(range(6))
+
+
+@guarded()
+async def test_a_group_takes_no_more_units_while_another_job_waits(packs, script):
+    async with bench(packs) as there:
+        await start(there, 2)
+        await script.until([0, 1])
+        await there.open(job_of(packs, b"other"), OTHER)
+        there.act(Execute(OTHER, 0, ()))
+        while not there.executor._children.contended:  # noqa: ASYNC110
+            await trio.sleep(0.002)
+        there.act(Execute(JOB, 2, ()))
+        await trio.sleep(0.05)
+        script.finish(0, 1)
+        done = [await there.next(UnitExecuted) for _ in range(3)]
+        assert {(one.job, one.unit) for one in done} == {(JOB, 0), (JOB, 1), (OTHER, 0)}
+
+
+@pytest.mark.parametrize("whole", [False, True])
+@guarded()
+async def test_only_an_execution_alone_fails_a_unit(packs, script, whole):
+    async with bench(packs) as there:
+        await start(there, 1)
+        await script.until([0])
+        there.sandbox.unit_fault = ExecutionFault("model", "it fails alone")
+        if whole:
+            script.fault = ExecutionFault("cpu", "the group is too slow")
+        else:
+            script.ends[0] = None
+        assert (await there.next(UnitFaulted)).reason == "it fails alone"
+
+
+@guarded()
+async def test_a_job_that_regenerates_has_no_groups(packs, script):
+    async with bench(packs) as there:
+        await start(there, 3, gap_ppm=0)
+        assert {(await there.next(UnitExecuted)).unit for _ in range(3)} == {0, 1, 2}
+        assert script.groups == {}
+
+
+@pytest.mark.parametrize(("total", "each"), [(12, 3), (4, 1), (3, 1), (0, 1)])
+def test_a_group_gets_spare_memory_only_without_idling_a_slot(total, each):
+    pool = WorkerPool(FakeSandbox(), 4, Governor(), None, total * LIMITS.memory_bytes)
+    raised = pool.with_spare_memory(LIMITS)
+    assert raised.memory_bytes == each * LIMITS.memory_bytes
+    assert pool.slots_for(raised) == pool.slots_for(LIMITS)
