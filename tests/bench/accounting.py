@@ -6,6 +6,9 @@ from contextlib import suppress
 
 import psutil
 
+SHARES = {"client": "the publisher", "volunteers": "the volunteers' nodes", "workers": "sandboxes"}
+"""What a report calls the keys of ``cpu_s``."""
+
 
 def wire_bytes() -> int:
     """Return the bytes that have crossed the loopback device, for any program."""

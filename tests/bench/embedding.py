@@ -29,12 +29,11 @@ from p2pfleet.adapters.sandbox import open_sandbox
 from p2pfleet.core.model.job import Limits, RunOptions
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.embed import Embed
-from tests.bench.accounting import cpu_s
+from tests.bench.accounting import SHARES, cpu_s
 from tests.bench.embedders import EMBEDDERS, MODEL, PEERS_PYTHON, sentences
 
 LIMITS = Limits(2**30, 600_000, 2**26)
 VOLUNTEERS = 2
-SHARES = {"client": "the publisher", "volunteers": "the volunteers' nodes", "workers": "sandboxes"}
 
 Ask = Callable[[str, list[str]], tuple[float, Any]]
 

@@ -28,6 +28,7 @@ from p2pfleet import Client, Job
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.cluster import HERE, PROGRAM, LocalNetwork, Seat
+from tests.bench.accounting import SHARES
 from tests.bench.embedders import EMBEDDERS, PEERS_PYTHON
 
 LOOK_EVERY_S = 0.02
@@ -140,34 +141,46 @@ def call(setting: Setting) -> list[Row]:
 
 
 def generation(setting: Setting) -> list[Row]:
-    """Answers of up to 64 tokens from SmolLM2-135M in float32, beside generating them once."""
-    model, prompts = ("tiny", 2) if setting.quick else ("smollm2", 12)
+    """Uneven prompts and answers with SmolLM2-135M in float32, beside what people would use."""
+    model, prompts = ("tiny", 8) if setting.quick else ("smollm2", 128)
     found = _measured(setting, "generation", model, prompts)
     rounds = {key: tuple(each[key] for each in found) for key in found[0]}
-    names = {
-        "client_s": "the publisher, s",
-        "volunteers_s": "the volunteers' nodes, s",
-        "workers_s": "all sandboxes, s",
-        "first_s": "an earlier job of one token, s",
+    names = {"plain": "plain onnxruntime", "genai": "onnxruntime-genai", "llama": "llama.cpp f16"}
+    rates = {
+        who: Series(
+            f"{names.get(who, 'the sandbox')}, tokens/s",
+            ratios(rounds[f"{who}: tokens"], rounds[f"{who}: s"]),
+        )
+        for who in ("builder", "optimum", *names)
+        if f"{who}: s" in rounds
     }
-    rates = {"sandbox_rate": "the sandbox, tokens/s", "genai_rate": "onnxruntime-genai, tokens/s"}
-    return [
+    rival = "plain" if setting.quick else "genai"
+    others = [rates[who] for who in (rival, "llama") if who in rates]
+    note = "llama.cpp is not measured"
+    if "llama" in rates:
+        note = f"{max(rounds['llama: differ'])} answers of llama.cpp differ from those in float32"
+    rows = [
         Row(
-            "generation: cost of a certified answer",
-            ratios(rounds["job_s"], rounds["plain_s"]),
-            Target(1.4, False, CPU_NOISE),
-            Series("plain onnxruntime, s", rounds["plain_s"]),
-            tuple(Series(name, rounds[key]) for key, name in names.items()),
-            f"{prompts} prompts, {found[0]['tokens']} tokens; the volunteers have the model",
-        ),
-        Row(
-            "generation: tokens a second in the sandbox over plain onnxruntime",
-            ratios(rounds["sandbox_rate"], rounds["plain_rate"]),
-            Target(0.95, True, CPU_NOISE),
-            Series("plain onnxruntime, tokens/s", rounds["plain_rate"]),
-            tuple(Series(name, rounds[key]) for key, name in rates.items() if key in rounds),
-        ),
+            f"generation, {export} export: tokens a second in the sandbox over {names[rival]}",
+            ratios(rates[who].rounds, rates[rival].rounds),
+            Target(1, True, CPU_NOISE),
+            peers=(rates[who], *others),
+            note=note,
+        )
+        for who, export in (("builder", "the builder's"), ("optimum", "Optimum's"))
     ]
+    for terms, most in (("default terms", 2.2), ("quorum 1", 1.35)):
+        rows.append(
+            Row(
+                f"generation, {terms}: cost of {prompts} answers over a plain batched loop",
+                ratios(rounds[f"{terms}: s"], rounds["plain: s"]),
+                Target(most, False, CPU_NOISE),
+                Series("plain onnxruntime, s", rounds["plain: s"]),
+                tuple(Series(f"{kind}, s", rounds[f"{terms}: {kind}"]) for kind in SHARES.values()),
+                f"{found[0]['plain: tokens']:,} tokens, all equal to those of the plain loop",
+            )
+        )
+    return rows
 
 
 def embedding(setting: Setting) -> list[Row]:

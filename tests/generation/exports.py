@@ -20,7 +20,12 @@ ENVIRONMENTS = {
     "env": (TORCH, "optimum-onnx==0.1.0", "onnxruntime"),
     # The builder needs a newer transformers than optimum, so it gets a layer on top.
     "genai": (TORCH, "onnxruntime-genai==0.18.0", "onnx-ir", "transformers>=5"),
-}
+    # Only for the benchmark. It is compiled for this processor, which takes several minutes.
+    "llama": (
+        "llama-cpp-python==0.3.38", "gguf", "--no-binary=llama-cpp-python",
+        "--config-settings=cmake.args=-DLLAVA_BUILD=OFF;-DLLAMA_BUILD_COMMON=OFF;-DGGML_OPENMP=OFF",
+    ),
+}  # fmt: skip
 BUILDER = ("genai", "python", "-m", "onnxruntime_genai.models.builder", "-m", MODEL, "-e", "cpu")
 COMMANDS = {
     "optimum": (
@@ -29,6 +34,9 @@ COMMANDS = {
     ),
     "genai": (*BUILDER, "--extra_options", "hf_token=false", "-p", "fp32", "-o"),
     "genai-int4": (*BUILDER, "--extra_options", "hf_token=false", "-p", "int4", "-o"),
+    "genai-pruned": (
+        *BUILDER, "--extra_options", "hf_token=false", "prune_lm_head=true", "-p", "fp32", "-o",
+    ),
 }  # fmt: skip
 
 

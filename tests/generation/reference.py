@@ -1,14 +1,13 @@
 """Generate greedily with another library, in the environment of ``exports.tools``.
 
-    python reference.py transformers|genai MODEL MAX_TOKENS < prompts.json
+    python reference.py transformers MODEL MAX_TOKENS < prompts.json
 
 ``transformers`` takes texts and gives each one's prompt tokens, answer tokens, and the two best
-tokens with their distance at each step. ``genai`` takes tokens and gives its rate on one thread.
+tokens with their distance at each step.
 """
 
 import json
 import sys
-import time
 
 
 def with_transformers(name, prompts, max_tokens):
@@ -39,26 +38,7 @@ def with_transformers(name, prompts, max_tokens):
     return answers
 
 
-def with_genai(folder, prompts, max_tokens):
-    import onnxruntime_genai as genai
-
-    config = genai.Config(folder)
-    options = {"session_options": {"intra_op_num_threads": 1}}
-    config.overlay(json.dumps({"model": {"decoder": options}}))
-    model, count = genai.Model(config), 0
-    began = time.perf_counter()
-    for prompt in prompts:
-        parameters = genai.GeneratorParams(model)
-        parameters.set_search_options(do_sample=False, max_length=len(prompt) + max_tokens)
-        generator = genai.Generator(model, parameters)
-        generator.append_tokens(prompt)
-        while not generator.is_done():
-            generator.generate_next_token()
-            count += 1
-    return count / (time.perf_counter() - began)
-
-
 if __name__ == "__main__":
     library, model, max_tokens = sys.argv[1:]
-    run = {"transformers": with_transformers, "genai": with_genai}[library]
+    run = {"transformers": with_transformers}[library]
     print(json.dumps(run(model, json.load(sys.stdin), int(max_tokens))))

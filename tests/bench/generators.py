@@ -1,0 +1,244 @@
+"""Answer prompts greedily on one thread, as people would without p2pfleet.
+
+    python -m tests.bench.generators plain|genai|llama MODEL SETTINGS < work.json
+
+This runs in each library's own environment and imports nothing of p2pfleet. ``SETTINGS`` is a JSON
+object with the arguments of the function of that name, and the input has the fields of ``Work``.
+The output has the answers, and the CPU seconds of loading and of generating.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from collections.abc import Callable
+from importlib import import_module
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+Answers = list[list[int]]
+
+
+class Work(NamedTuple):
+    """Prompts as tokens, the limit of each answer, and the model's end tokens."""
+
+    prompts: list[list[int]]
+    limits: list[int]
+    ends: list[int]
+
+    def longest_first(self) -> list[int]:
+        """Return the order that keeps batches full for longest."""
+        return sorted(range(len(self.prompts)), key=lambda number: -self.limits[number])
+
+    def ended(self, number: int, answer: list[int]) -> bool:
+        return len(answer) >= self.limits[number] or answer[-1] in self.ends
+
+    def prefix(self) -> list[int]:
+        """Return the tokens with which all prompts begin."""
+        return list(os.path.commonprefix([prompt[:-1] for prompt in self.prompts]))
+
+    def longest_text(self) -> int:
+        return max(map(len, self.prompts)) + max(self.limits)
+
+
+def plain(model: Path, work: Work, together: int, head_size: int = 64) -> Callable[[], Answers]:
+    """Load a builder's export into onnxruntime with its defaults, for continuous batching.
+
+    Past and present share one buffer, the common prefix is computed once, and a waiting prompt
+    replaces each finished one.
+    """
+    runtime = import_module("onnxruntime")
+    options = runtime.SessionOptions()
+    options.intra_op_num_threads = 1
+    session = runtime.InferenceSession(model / "model.onnx", options)
+    past = [one for one in session.get_inputs() if one.name.startswith("past")]
+    # The last row holds the prefix.
+    shape = (len(past), together + 1, past[0].shape[1], work.longest_text(), head_size)
+    cache = np.zeros(shape, np.float32)
+
+    def call(row: int, tokens: list[list[int]], lengths: list[int]) -> list[int]:
+        binding = session.io_binding()
+        mask = np.arange(max(lengths)) < np.array(lengths)[:, None]
+        binding.bind_cpu_input("input_ids", np.array(tokens, np.int64))
+        binding.bind_cpu_input("attention_mask", mask.astype(np.int64))
+        binding.bind_output("logits")
+        for one, rows in zip(past, cache[:, row : row + len(tokens)], strict=True):
+            buffer = ("cpu", 0, np.float32, rows.shape, rows.ctypes.data)
+            binding.bind_input(one.name, *buffer)
+            binding.bind_output(one.name.replace("past_key_values", "present"), *buffer)
+        session.run_with_iobinding(binding)
+        return list(binding.get_outputs()[0].numpy()[:, -1].argmax(-1).tolist())
+
+    def generate() -> Answers:
+        waiting, prefix = work.longest_first(), work.prefix()
+        answers: Answers = [[] for _ in waiting]
+        rows: list[int] = []
+        call(together, [prefix], [len(prefix)])
+        while waiting or rows:
+            if waiting and len(rows) < together:
+                number = waiting.pop(0)
+                prompt = work.prompts[number]
+                cache[:, len(rows), :, : len(prefix)] = cache[:, together, :, : len(prefix)]
+                answers[number] = call(len(rows), [prompt[len(prefix) :]], [len(prompt)])
+                rows.append(number)
+            else:
+                lengths = [len(work.prompts[number]) + len(answers[number]) for number in rows]
+                tokens = call(0, [answers[number][-1:] for number in rows], lengths)
+                for number, token in zip(rows, tokens, strict=True):
+                    answers[number].append(token)
+            for row in reversed(range(len(rows))):
+                if work.ended(rows[row], answers[rows[row]]):
+                    rows[row] = rows[-1]
+                    rows.pop()
+                    cache[:, row] = cache[:, len(rows)]
+        return answers
+
+    return generate
+
+
+def genai(model: Path, work: Work, together: int) -> Callable[[], Answers]:
+    """Load onnxruntime-genai's Engine for static batches of prompts with similar limits.
+
+    Its continuous batching needs PagedAttention, which has no kernel for the CPU. Its Generator is
+    a little slower, and neither gives right answers to uneven prompts with ``prune_lm_head``.
+    """
+    library = import_module("onnxruntime_genai")
+    config = library.Config(str(model))
+    decoder = {"session_options": {"intra_op_num_threads": 1}}
+    batching = {"static_batching": {"max_batch_size": together}}
+    config.overlay(json.dumps({"model": {"decoder": decoder}, "engine": batching}))
+    loaded = library.Model(config)
+
+    def generate() -> Answers:
+        runner, requests = library.Engine(loaded), {}
+        answers: Answers = [[] for _ in work.prompts]
+        for number in work.longest_first():
+            options = library.RequestOptions()
+            options.set_max_session_tokens(work.longest_text())
+            request = runner.create_request(options=options)
+            turn = library.TurnOptions(request)
+            turn.set_max_generated_tokens(work.limits[number])
+            request.begin_turn(np.array(work.prompts[number], np.int32), turn)
+            requests[request] = number
+        events = runner.create_event_buffer(2 * together)
+        while runner.has_pending_requests():
+            for event in runner.run(events):
+                number = requests[event.request]
+                has_token = int(event.flags) & int(library.EngineEventFlags.TOKEN)
+                answers[number].append(event.token if has_token else work.ends[0])
+        return answers
+
+    return generate
+
+
+def write_gguf(name: str, path: Path) -> None:
+    """Convert a published Llama model to float16, without the tokenizer."""
+    gguf = import_module("gguf")
+    model = import_module("transformers").AutoModelForCausalLM.from_pretrained(name).float()
+    config, partial = model.config, path.with_suffix(".partial")
+    writer = gguf.GGUFWriter(partial, "llama")
+    writer.add_tokenizer_model("no_vocab")
+    writer.add_vocab_size(config.vocab_size)
+    writer.add_context_length(config.max_position_embeddings)
+    writer.add_embedding_length(config.hidden_size)
+    writer.add_feed_forward_length(config.intermediate_size)
+    writer.add_block_count(config.num_hidden_layers)
+    writer.add_head_count(config.num_attention_heads)
+    writer.add_head_count_kv(config.num_key_value_heads)
+    writer.add_layer_norm_rms_eps(config.rms_norm_eps)
+    writer.add_rope_freq_base(config.rope_theta)
+    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config.num_hidden_layers)
+    for key, parameter in model.named_parameters():
+        values = parameter.detach().numpy()
+        if "q_proj" in key or "k_proj" in key:  # llama.cpp rotates neighbours, not halves
+            halves = values.reshape(-1, 2, config.head_dim // 2, config.hidden_size)
+            values = halves.swapaxes(1, 2).reshape(values.shape)
+        kind = np.float16 if values.ndim == 2 else np.float32
+        writer.add_tensor(names.get_name(key, try_suffixes=(".weight",)), values.astype(kind))
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_tensors_to_file()
+    writer.close()
+    partial.rename(path)
+
+
+def llama(
+    model: Path, work: Work, together: int, ubatch: int, flash: bool, unified: bool
+) -> Callable[[], Answers]:
+    """Load llama.cpp for parallel sequences.
+
+    The common prefix is computed once, and a waiting prompt replaces each finished one.
+    """
+    library = import_module("llama_cpp")
+    import_module("llama_cpp._logger").set_verbose(False)
+    library.llama_backend_init()
+    loaded = library.llama_model_load_from_file(bytes(model), library.llama_model_default_params())
+    options = library.llama_context_default_params()
+    options.n_threads = options.n_threads_batch = 1
+    options.n_seq_max = together + 1  # the last sequence holds the prefix
+    options.n_ctx = options.n_batch = options.n_seq_max * work.longest_text()
+    options.n_ubatch, options.flash_attn_type, options.kv_unified = ubatch, int(flash), unified
+    context = library.llama_init_from_model(loaded, options)
+    memory = library.llama_get_memory(context)
+    batch = library.llama_batch_init(options.n_batch, 0, 1)
+    vocabulary = library.llama_vocab_n_tokens(library.llama_model_get_vocab(loaded))
+
+    def call(texts: dict[int, list[int]]) -> list[int]:
+        """Read what is new in each sequence's text, and return the next tokens."""
+        at, last = 0, []
+        for sequence, text in texts.items():
+            for position in range(
+                library.llama_memory_seq_pos_max(memory, sequence) + 1, len(text)
+            ):
+                batch.token[at], batch.pos[at] = text[position], position
+                batch.n_seq_id[at], batch.seq_id[at][0] = 1, sequence
+                batch.logits[at] = position == len(text) - 1
+                at += 1
+            last.append(at - 1)
+        batch.n_tokens = at
+        if library.llama_decode(context, batch):
+            raise RuntimeError("llama_decode failed")
+        logits = (library.llama_get_logits_ith(context, at) for at in last)
+        return [int(np.ctypeslib.as_array(row, (vocabulary,)).argmax()) for row in logits]
+
+    def generate() -> Answers:
+        waiting = work.longest_first()
+        answers: Answers = [[] for _ in waiting]
+        rows: dict[int, int] = {}
+        call({together: work.prefix()})
+        while waiting or rows:
+            for sequence in range(together):
+                if waiting and sequence not in rows:
+                    rows[sequence] = waiting.pop(0)
+                    library.llama_memory_seq_cp(memory, together, sequence, -1, -1)
+            active = sorted(rows.items())
+            tokens = call({sequence: work.prompts[n] + answers[n] for sequence, n in active})
+            for (sequence, number), token in zip(active, tokens, strict=True):
+                answers[number].append(token)
+                if work.ended(number, answers[number]):
+                    library.llama_memory_seq_rm(memory, sequence, -1, -1)
+                    del rows[sequence]
+        return answers
+
+    return generate
+
+
+def timed(name: str, model: Path, work: Work, settings: dict[str, Any]) -> dict[str, Any]:
+    loaders: dict[str, Callable[..., Any]] = {"plain": plain, "genai": genai, "llama": llama}
+    began = time.process_time()
+    generate = loaders[name](model, work, **settings)
+    loaded = time.process_time()
+    answers = generate()
+    return {"answers": answers, "load_s": loaded - began, "s": time.process_time() - loaded}
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "gguf":
+        write_gguf(sys.argv[2], Path(sys.argv[3]))
+    else:
+        given = Work(*json.load(sys.stdin)), json.loads(sys.argv[3])
+        print(json.dumps(timed(sys.argv[1], Path(sys.argv[2]), *given)))
