@@ -10,7 +10,6 @@ The output has the answers, and the CPU seconds of loading and of generating.
 from __future__ import annotations
 
 import json
-import os
 import sys
 import time
 from collections.abc import Callable
@@ -39,7 +38,9 @@ class Work(NamedTuple):
 
     def prefix(self) -> list[int]:
         """Return the tokens with which all prompts begin."""
-        return list(os.path.commonprefix([prompt[:-1] for prompt in self.prompts]))
+        first, last = min(self.prompts), max(self.prompts)
+        most = min(map(len, self.prompts)) - 1
+        return first[: next((at for at in range(most) if first[at] != last[at]), most)]
 
     def longest_text(self) -> int:
         return max(map(len, self.prompts)) + max(self.limits)

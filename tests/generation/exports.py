@@ -20,10 +20,11 @@ ENVIRONMENTS = {
     "env": (TORCH, "optimum-onnx==0.1.0", "onnxruntime"),
     # The builder needs a newer transformers than optimum, so it gets a layer on top.
     "genai": (TORCH, "onnxruntime-genai==0.18.0", "onnx-ir", "transformers>=5"),
-    # Only for the benchmark. It is compiled for this processor, which takes several minutes.
+    # Only for the benchmark. It is compiled for this processor, which takes ten minutes or more.
     "llama": (
         "llama-cpp-python==0.3.38", "gguf", "--no-binary=llama-cpp-python",
-        "--config-settings=cmake.args=-DLLAVA_BUILD=OFF;-DLLAMA_BUILD_COMMON=OFF;-DGGML_OPENMP=OFF",
+        "--config-settings=cmake.define.LLAVA_BUILD=OFF",
+        "--config-settings=cmake.define.GGML_OPENMP=OFF",
     ),
 }  # fmt: skip
 BUILDER = ("genai", "python", "-m", "onnxruntime_genai.models.builder", "-m", MODEL, "-e", "cpu")
