@@ -32,6 +32,7 @@ from p2pfleet.adapters.inputs import arrays_from_bundle
 from p2pfleet.adapters.inputs.bundle_file import read_bundles
 from p2pfleet.adapters.models import store_model
 from p2pfleet.adapters.sandbox import open_sandbox
+from p2pfleet.adapters.sandbox.config import SandboxConfig
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import Cid, cid_of
 from p2pfleet.core.model.job import Limits, RunOptions
@@ -50,7 +51,7 @@ VOLUNTEERS = 2
 TOGETHER = 32
 LEAST_TOKENS, MOST_TOKENS = 16, 112
 PLAIN_TOGETHER = 128
-LLAMA = {"ubatch": 512, "flash": False, "unified": False}
+LLAMA = {"ubatch": 16, "flash": False, "unified": False}
 MORE_TASKS = (
     "What is the first thing to know about {}?",
     "I have to give a short talk about {} to my colleagues tomorrow, and none of them knows the "
@@ -106,7 +107,8 @@ async def in_sandbox(folder: Path, work: Work) -> dict[str, Any]:
     waiting = {n: prompt_bundle(prompt, work.limits[n], n) for n, prompt in enumerate(work.prompts)}
     answers: Answers = [[] for _ in waiting]
     spent_us = 0
-    async with open_sandbox(None, stored.__getitem__) as sandbox:
+    # At the rivals' priority, so that a busy machine cannot starve it.
+    async with open_sandbox(SandboxConfig(idle=False, nice=0), stored.__getitem__) as sandbox:
         child = await sandbox.load(model, LIMITS, options)
         while waiting:
             ended = await child.advance(dict(islice(waiting.items(), TOGETHER)))
