@@ -102,35 +102,38 @@ def plain(model: Path, work: Work, together: int, head_size: int = 64) -> Callab
 
 
 def genai(model: Path, work: Work, together: int) -> Callable[[], Answers]:
-    """Load onnxruntime-genai's Engine for static batches of prompts with similar limits.
+    """Load onnxruntime-genai for static batches of prompts with similar limits.
 
-    Its continuous batching needs PagedAttention, which has no kernel for the CPU. Its Generator is
-    a little slower, and neither gives right answers to uneven prompts with ``prune_lm_head``.
+    Its Engine batches continuously only with PagedAttention, which has no kernel for the CPU, and
+    is otherwise slower. With ``prune_lm_head``, answers to uneven prompts are wrong.
     """
     library = import_module("onnxruntime_genai")
     config = library.Config(str(model))
     decoder = {"session_options": {"intra_op_num_threads": 1}}
-    batching = {"static_batching": {"max_batch_size": together}}
-    config.overlay(json.dumps({"model": {"decoder": decoder}, "engine": batching}))
+    config.overlay(json.dumps({"model": {"decoder": decoder}}))
     loaded = library.Model(config)
+    pad = json.loads((model / "genai_config.json").read_text())["model"]["pad_token_id"]
 
     def generate() -> Answers:
-        runner, requests = library.Engine(loaded), {}
-        answers: Answers = [[] for _ in work.prompts]
-        for number in work.longest_first():
-            options = library.RequestOptions()
-            options.set_max_session_tokens(work.longest_text())
-            request = runner.create_request(options=options)
-            turn = library.TurnOptions(request)
-            turn.set_max_generated_tokens(work.limits[number])
-            request.begin_turn(np.array(work.prompts[number], np.int32), turn)
-            requests[request] = number
-        events = runner.create_event_buffer(2 * together)
-        while runner.has_pending_requests():
-            for event in runner.run(events):
-                number = requests[event.request]
-                has_token = int(event.flags) & int(library.EngineEventFlags.TOKEN)
-                answers[number].append(event.token if has_token else work.ends[0])
+        order = work.longest_first()
+        answers: Answers = [[] for _ in order]
+        for start in range(0, len(order), together):
+            batch = order[start : start + together]
+            width = max(len(work.prompts[number]) for number in batch)
+            parameters = library.GeneratorParams(loaded)
+            parameters.set_search_options(
+                do_sample=False, batch_size=len(batch), max_length=width + work.limits[batch[0]]
+            )
+            generator = library.Generator(loaded, parameters)
+            padded = [(work.prompts[number] + [pad] * width)[:width] for number in batch]
+            generator.append_tokens(np.array(padded, np.int32))
+            rows = dict(enumerate(batch))
+            while rows:
+                generator.generate_next_token()
+                tokens = generator.get_next_tokens().tolist()
+                for row, number in rows.items():
+                    answers[number].append(tokens[row])
+                rows = {row: n for row, n in rows.items() if not work.ended(n, answers[n])}
         return answers
 
     return generate
