@@ -30,13 +30,13 @@ import trio
 from p2pfleet import Client
 from p2pfleet.adapters.inputs import arrays_from_bundle
 from p2pfleet.adapters.inputs.bundle_file import read_bundles
-from p2pfleet.adapters.models import store_model
 from p2pfleet.adapters.sandbox import open_sandbox
 from p2pfleet.adapters.sandbox.config import SandboxConfig
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import Cid, cid_of
 from p2pfleet.core.model.job import Limits, RunOptions
 from p2pfleet.core.wire.generation import prompt_bundle, tokens_of
+from p2pfleet.jobs.submit.generation.decoder import store_decoder
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.generate import Generate
 from tests.bench.accounting import SHARES, cpu_s, volunteers
@@ -102,7 +102,7 @@ async def in_sandbox(folder: Path, work: Work) -> dict[str, Any]:
         stored[cid := cid_of(data)] = data
         return cid
 
-    model, weights, _ = store_model(folder / "model.onnx", keep, True)
+    model, weights, _ = store_decoder(folder / "model.onnx", keep)
     options = RunOptions(decoding=Decoding(MOST_TOKENS, tuple(work.ends)), weights=weights)
     waiting = {n: prompt_bundle(prompt, work.limits[n], n) for n, prompt in enumerate(work.prompts)}
     answers: Answers = [[] for _ in waiting]
