@@ -68,7 +68,7 @@ def _refuse_quantised(editor: GraphEditor) -> None:
 def _in_float32(editor: GraphEditor) -> tuple[str, ...]:
     """Stop 4-bit products from rounding their activations, which no check could reproduce.
 
-    Products of 8-bit weights stay as they are, since in float32 they are 15 times slower.
+    Products of 8-bit weights stay as they are, since in float32 they are over ten times slower.
     """
     nodes = [node for node in editor.nodes("MatMulNBits") if node.integers("accuracy_level") == [4]]
     notes: tuple[str, ...] = ()
