@@ -34,7 +34,6 @@ from p2pfleet.api.tasks import Classification, Completion, Status, TaskRows
 from p2pfleet.api.terms import Terms
 from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
 from p2pfleet.jobs.results.error_bound import ErrorBound
-from p2pfleet.jobs.results.unfinished import first_unit_names
 from p2pfleet.jobs.submit.keywords import check_complete, merged, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.tasks import Task, prepare_task
@@ -331,6 +330,9 @@ class TrioClient:
 
         try:
             with self._files.folder() as folder, self._plain():
+                # The store needs a POSIX system, and this module must import on any.
+                from p2pfleet.jobs.results.unfinished import first_unit_names
+
                 unfinished = await trio.to_thread.run_sync(first_unit_names, self._files.data_dir)
                 prepare = partial(prepare_task, show_download=status.shown, unfinished=unfinished)
                 task_files = await trio.to_thread.run_sync(

@@ -106,7 +106,7 @@ def test_status_shows_the_limits(net: SmallNetwork) -> None:
     assert limits.pop("disk_used_mb") >= 0
     assert limits == {
         "threads": 1, "memory_mb": 2048, "cpu_percent": 100, "disk_mb": 10240, "unit_cpu_s": 3600,
-        "custody_mb": 2560, "custody_used_mb": 0.0,
+        "custody_mb": 2560, "custody_used_mb": 0.0, "total_memory_mb": 2048,
     }  # fmt: skip
     shown = p2pfleet("status", "--data-dir", folder).stdout
     assert "2048 MiB and 3600 s per unit, 1 at a time, 100 % of the time" in shown
