@@ -120,6 +120,15 @@ def test_the_memory_decides_the_size_of_the_group(layout, memory, steps):
     assert max(count for _, count in steps) == 5
 
 
+def test_a_small_group_allocates_only_its_own_rows():
+    """The trial measures a group of two, and would otherwise fit the job's limit to a full one."""
+    child = Grouped(prepared(decoder("genai")))
+    for number in range(2):
+        child.model.join(number, memoryview(INPUTS[number]))
+        child.model.group.advance()
+    assert {len(buffer) for buffer in child.model.group._cache._buffers} == {2}
+
+
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_an_unprepared_model_takes_one_prompt_at_a_time(layout, steps):
     assert as_alone(Grouped(decoder(layout))(INPUTS), layout)

@@ -15,6 +15,8 @@ from p2pfleet.core.model.needs import accepted_needs
 from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.consent import unaccepted
 from p2pfleet.jobs.submit.generation.trial import SKETCH_TOLERANCE
+from p2pfleet.jobs.submit.limits import Usage, fitted
+from p2pfleet.jobs.submit.request import SubmitRequest
 from tests.adapters.sandbox import models
 from tests.generation.tiny import VOCABULARY, decoder, prompt_files
 from tests.jobs.submit.test_trial import publisher, running  # noqa: F401
@@ -79,6 +81,11 @@ def test_a_model_that_ignores_its_padding_regenerates(draft):
     found = draft(model.SerializeToString())
     assert found.options.decoding.gap_ppm == 0
     assert "in a group, its logits differ" in found.notes[0]
+
+
+def test_separate_weights_do_not_push_a_limit_past_default_volunteers():
+    usage = Usage(1900 * 2**20, weights_bytes=900 * 2**20)
+    assert fitted(SubmitRequest("model.onnx"), usage)[0].memory_mb == 2048
 
 
 def test_without_audits_every_class_may_regenerate(draft):

@@ -106,6 +106,8 @@ def fitted(request: SubmitRequest, usage: Usage) -> tuple[SubmitRequest, tuple[s
     if MEMORY in chosen and usage.weights_bytes:
         weights_mb = -(-usage.weights_bytes // (64 * MIB)) * 64
         chosen[MEMORY] = weights_mb + MEMORY.fit(usage.memory_bytes - usage.weights_bytes)
+        if usage.memory_bytes <= MEMORY.usual * MIB:
+            chosen[MEMORY] = min(chosen[MEMORY], MEMORY.usual)
     raised = [
         f"{one.noun} {one.text(limit * one.scale)}"
         + ("" if one is LEASE else f" (a unit needs about {one.text(one.of(usage))})")

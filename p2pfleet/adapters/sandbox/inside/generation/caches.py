@@ -78,11 +78,11 @@ class SharedCache(_Rows):
         row, (rows, _, width, _) = len(self._lengths), self._buffers[0].shape
         if row == rows or length > width:
             width, used = self._width(length), max(self._lengths, default=0)
+            rows = max(1, min(2 * row, self._tokens // width))
             self._binding, self._bound = self._session.io_binding(), 0
             for at, old in enumerate(self._buffers):
                 _, heads, _, size = old.shape
-                # Rows that are never used are never touched, and take no physical memory.
-                new = np.zeros((max(1, self._tokens // width), heads, width, size), old.dtype)
+                new = np.zeros((rows, heads, width, size), old.dtype)
                 new[:row, :, :used] = old[:row, :, :used]
                 self._buffers[at] = new
         super().add(past, length)
