@@ -109,7 +109,7 @@ def test_status_shows_the_limits(net: SmallNetwork) -> None:
         "custody_mb": 2560, "custody_used_mb": 0.0, "total_memory_mb": 2048,
     }  # fmt: skip
     shown = p2pfleet("status", "--data-dir", folder).stdout
-    assert "2048 MiB and 3600 s per unit, 1 at a time, 100 % of the time" in shown
+    assert "2048 MiB and 3600 s per unit, 1 at a time within 2048 MiB, 100 % of the time" in shown
 
 
 def test_a_pause_freezes_within_a_second_and_others_finish_the_unit(
