@@ -1,4 +1,4 @@
-"""Keep the weights of a model that is too large for one file outside it (``protocol/weights.md``).
+"""Keep the weights of a large model or a prepared decoder outside it (``protocol/weights.md``).
 
 The large initialisers are laid end to end, and that sequence is cut into blobs. At most one blob is
 in memory at a time.

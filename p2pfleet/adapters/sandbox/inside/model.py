@@ -106,7 +106,7 @@ def _use_weights(options: ort.SessionOptions, weights: memoryview, prepack: bool
     """Let the session compute on ``weights`` in place; they must outlive it."""
     if not hasattr(options, "add_external_initializers_from_files_in_memory"):
         raise ModelError(
-            "model", f"onnxruntime {ort.__version__} is too old for models above 2 GiB. Upgrade it."
+            "model", f"onnxruntime {ort.__version__} is too old for separate weights. Upgrade it."
         )
     options.add_external_initializers_from_files_in_memory([LOCATION], [weights], [len(weights)])
     options.add_session_config_entry("session.use_external_initializer_file_buffers_directly", "1")
