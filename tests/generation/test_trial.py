@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import re
+from unittest.mock import Mock
 
 import onnx
 import pytest
 from msgspec.structs import replace
 
+from p2pfleet.adapters.models import reading
+from p2pfleet.adapters.sandbox.config import ENGINE_SINCE
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import Exact
@@ -81,6 +84,25 @@ def test_a_model_that_ignores_its_padding_regenerates(draft):
     found = draft(model.SerializeToString())
     assert found.options.decoding.gap_ppm == 0
     assert "in a group, its logits differ" in found.notes[0]
+
+
+@pytest.mark.parametrize(("since", "separate"), [("1.0", True), ("999.0", False)])
+def test_a_decoder_stays_one_file_on_an_older_onnxruntime(
+    draft, publisher, running, monkeypatch, since, separate  # noqa: F811
+):  # fmt: skip
+    monkeypatch.setattr(running[0]._weights, "_read", publisher.packs.read)
+    monkeypatch.setattr(reading, "MAX_FOLDED_DECODER_BYTES", 100_000)
+    monkeypatch.setitem(ENGINE_SINCE, "weights", since)
+    found = draft()
+    assert ("weights" in found.needs, bool(found.options.weights)) == (separate, separate)
+    assert found.options.decoding == DECODING
+
+
+def test_the_trial_loads_the_model_once(draft, running, monkeypatch):  # noqa: F811
+    load = Mock(wraps=running[0].load)
+    monkeypatch.setattr(running[0], "load", load)
+    draft()
+    assert load.call_count == 1
 
 
 def test_separate_weights_do_not_push_a_limit_past_default_volunteers():

@@ -47,14 +47,15 @@ def read_model(path: Path) -> tuple[bytes, tuple[str, ...]]:
 
 
 def read_parts(
-    path: Path, *, fold: bool = False, decoder: Sequence[Edit] = ()
+    path: Path, *, fold: bool = False, decoder: Sequence[Edit] = (), separate: bool = False
 ) -> tuple[bytes, Weights, tuple[str, ...]]:
     """Like :func:`read_model`, but leave the weights of a model above 2 GiB in their files.
 
     Args:
         fold: Refuse such a model instead.
-        decoder: Further edits for a text decoder. With them, the weights of any but a small
-            model stay outside. Children then load it without two further copies.
+        decoder: Further edits for a text decoder.
+        separate: Leave the weights of any but a small decoder outside. Children then load it
+            without two further copies.
 
     Returns:
         The model, where its weights are if it does not hold them, and the notes.
@@ -72,7 +73,7 @@ def read_parts(
             notes += edit(editor) or ()
             changed = _join(path, editor.pieces()) if editor.changed else changed
         pieces = side_files.fold(changed)
-        most = min(MAX_FOLDED_BYTES, MAX_FOLDED_DECODER_BYTES) if decoder else MAX_FOLDED_BYTES
+        most = min(MAX_FOLDED_BYTES, MAX_FOLDED_DECODER_BYTES) if separate else MAX_FOLDED_BYTES
         if not fold and (side_files.used or decoder) and sum(map(size_of, pieces)) > most:
             pieces, weights = side_files.lay_out(changed)
     except BadMessage:

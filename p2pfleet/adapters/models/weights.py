@@ -20,7 +20,7 @@ from p2pfleet.core.model.job import MAX_WEIGHT_BLOB_BYTES, WeightBlob
 
 
 def store_model(
-    path: Path, keep: Callable[[bytes], Cid], decoder: Sequence[Edit] = ()
+    path: Path, keep: Callable[[bytes], Cid], decoder: Sequence[Edit] = (), separate: bool = False
 ) -> tuple[bytes, tuple[WeightBlob, ...], tuple[str, ...]]:
     """Read a model of any size for publishing, as :func:`read_model` does up to 2 GiB.
 
@@ -28,11 +28,12 @@ def store_model(
         path: An ONNX file.
         keep: Stores one blob of the weights.
         decoder: As in :func:`read_parts`.
+        separate: Likewise.
 
     Returns:
         The model, the blobs of its weights if they stay outside it, and a note for each change.
     """
-    model, weights, notes = reading.read_parts(path, decoder=decoder)
+    model, weights, notes = reading.read_parts(path, decoder=decoder, separate=separate)
     blobs = tuple(WeightBlob(Digest(cid_sha256(keep(data))), len(data)) for data in _blobs(weights))
     if blobs:
         # Fingerprints, retries and results know a model by its hash, so that must cover the blobs.

@@ -83,6 +83,8 @@ class FittingBench(Bench):
             self._raise(OUTPUT)
         if not CPU.given(request) and request.unit_seconds is not None:
             self.allow_time(round(request.unit_seconds * CPU.margin * 1000))
+        if options.decoding is not None:
+            self.allow_time(CPU.usual * CPU.scale)
         # Units of a target duration should not be cut short by a limit that nobody asked for.
         large = LOAD_FACTOR * len(model) + options.weights_bytes > self.limits.memory_bytes
         if not MEMORY.given(request) and (large or request.unit_seconds is not None):

@@ -36,6 +36,7 @@ from p2pfleet.core.model.job import (
     WeightBlob,
 )
 from p2pfleet.core.model.labels import Labels
+from p2pfleet.core.model.needs import WEIGHTS
 from p2pfleet.core.rules.comparison import FLOATS
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest, Ringer
@@ -197,7 +198,7 @@ async def prepare(
     if snapshot is None:
         job.warn(shortage(job.stop))
     with ExitStack() as cleanup:
-        await job.read_model(stored)
+        await job.read_model(stored, WEIGHTS in sandbox.report.accepts(None))
         audience = Audience() if survey is None else await survey(job.stop, job.chosen)
         storing = cleanup.enter_context(ThreadPoolExecutor(1)).submit(job.keep, job.model)
         try:
@@ -266,9 +267,10 @@ class _Preparation:
         if problem:
             self.warnings.append(f"{problem}.")
 
-    async def read_model(self, stored: StoredUnits | None) -> None:
+    async def read_model(self, stored: StoredUnits | None, separate: bool) -> None:
         if stored is None:
-            store = store_decoder if generation.drafts(self.request) else store_model
+            drafts = generation.drafts(self.request)
+            store = partial(store_decoder, separate=separate) if drafts else store_model
             self.model, self.weights, notes = await trio.to_thread.run_sync(
                 store, Path(self.request.model), self.keep
             )

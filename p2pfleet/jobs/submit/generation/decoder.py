@@ -47,15 +47,16 @@ class _Quantised(Exception):
 
 
 def store_decoder(
-    path: Path, keep: Callable[[bytes], Cid]
+    path: Path, keep: Callable[[bytes], Cid], separate: bool = True
 ) -> tuple[bytes, tuple[WeightBlob, ...], tuple[str, ...]]:
     """Prepare a decoder and store its weights, as :func:`store_model` does for any model.
 
     A quantised model is not prepared: its jobs regenerate, and separate weights would slow them.
+    Without ``separate``, a decoder of up to 2 GiB stays one file, for an older onnxruntime.
     """
     edits = _in_float32, _refuse_quantised, _slice_logits, _declare_grouping
     try:
-        return store_model(path, keep, edits)
+        return store_model(path, keep, edits, separate)
     except (_Quantised, Refusal):  # the sandbox explains a refusal
         return store_model(path, keep)
 

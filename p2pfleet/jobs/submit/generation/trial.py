@@ -152,7 +152,6 @@ class GenerationTrial(Trial):
         # Never longer than the job's own texts, which may fill the model's context.
         count = min(TRIAL_TOKENS, max(1, prompts.longest_text // 2))
         short = prompt_bundle(prompts.tokens[:count], count)
-        bench.allow_time(CPU.usual * CPU.scale)
         try:
             self.work = await bench.count(prompt_bundle([0] * (prompts.total // prompts.count)))
             steps = min(GROUP_TOKENS, count)
