@@ -147,6 +147,11 @@ class Ramp:
         self._queue = trio.StrictFIFOLock()
         self._changed = trio.Event()
 
+    @property
+    def single(self) -> bool:
+        """Whether only one call may run so far."""
+        return self._width == 1
+
     @asynccontextmanager
     async def admit(self) -> AsyncIterator[None]:
         """Wait until one more call may run, in order of arrival."""

@@ -152,7 +152,9 @@ class WorkerPool:
                 self._evict()
                 data = await trio.to_thread.run_sync(model)
                 await self._unpaused()
-                family = None if new or self.slots_for(limits) == 1 else loaded or job
+                # Sharing doubles the time of a load, and a ramp's first child often stays alone.
+                alone = self.slots_for(limits) == 1 or (ramp is not None and ramp.single)
+                family = None if new or alone else loaded or job
                 child = await self._sandbox.start_in(family, data, limits, options)
                 del data
             else:

@@ -66,6 +66,19 @@ def test_a_further_child_starts_when_calls_have_waited_for_as_long_as_a_load(
     assert len(sandbox.started) == children
 
 
+def test_all_children_but_the_first_share_their_weights(virtual, monkeypatch):
+    sandbox, families = FakeSandbox(load_s=10, unit_s=1), []
+
+    async def start_in(family, *rest):
+        families.append(family)
+        return await sandbox.start(*rest)
+
+    monkeypatch.setattr(sandbox, "start_in", start_in)
+    virtual(lambda: calls(WorkerPool(sandbox, 4, Governor()), 100))
+    assert [family is None for family in families] == [True, False, False, False]
+    assert len(set(families[1:])) == 1
+
+
 def test_the_next_job_uses_all_warm_children_and_knows_what_a_load_takes(virtual):
     sandbox = FakeSandbox(load_s=10, unit_s=100)
 
