@@ -23,6 +23,7 @@ NODE_INPUT, NODE_OUTPUT, NODE_OP, NODE_ATTRIBUTE = 1, 2, 4, 5
 ATTRIBUTE_INT, ATTRIBUTE_INTS, ATTRIBUTE_STRINGS, ATTRIBUTE_TYPE = 3, 8, 9, 20
 TYPE_INT, TYPE_INTS = 2, 7
 NAME, TENSOR_DIMS, TENSOR_NAME = 1, 1, 8
+_SHAPE_PATH = (2, 1, 2)  # ValueInfoProto.type, TypeProto.tensor_type, Tensor.shape
 
 
 class Node(NamedTuple):
@@ -110,6 +111,13 @@ class GraphEditor:
 
 Edit = Callable[[GraphEditor], tuple[str, ...] | None]
 """Changes a model, and returns notes for its publisher."""
+
+
+def declared_shape(value: Field | None) -> list[int] | None:
+    """Return the sizes in a ValueInfoProto, with 0 for a free axis; ``None`` without a rank."""
+    for number in _SHAPE_PATH:
+        value = None if value is None else next(value.each(number), None)
+    return None if value is None else [next(axis.integers(1), 0) for axis in value.each(1)]
 
 
 def new_node(op: str, inputs: Sequence[str], outputs: Sequence[str], *more: Piece) -> list[Piece]:

@@ -17,6 +17,7 @@ from p2pfleet.adapters.models.editor import (
     GraphEditor,
     Node,
     attribute,
+    declared_shape,
     new_node,
 )
 from p2pfleet.adapters.models.protobuf import Field, Piece
@@ -24,7 +25,6 @@ from p2pfleet.adapters.models.protobuf import Field, Piece
 _MIN_ELEMENTS = 2**18
 """Volunteers fold a float32 table up to this size."""
 _MAX_TABLES = 16
-_SHAPE_PATH = (2, 1, 2)  # ValueInfoProto.type, TypeProto.tensor_type, Tensor.shape
 
 
 def gather_before_transpose(editor: GraphEditor) -> tuple[str, ...]:
@@ -59,17 +59,11 @@ def _swapped(node: Node, table: Node, declared: dict[str, Field]) -> list[Piece]
     """Return the nodes that replace ``node``; none unless it looks up rows of ``table``."""
     if (node.op, len(node.inputs), len(node.outputs)) != ("Gather", 2, 1):
         return []
-    rank = _rank(declared.get(node.inputs[1]))
-    if node.inputs[0] != table.outputs[0] or any(node.integers("axis")) or rank is None:
+    shape = declared_shape(declared.get(node.inputs[1]))
+    if node.inputs[0] != table.outputs[0] or any(node.integers("axis")) or shape is None:
         return []
-    columns = [f"p2pfleet/columns{node.field.head}"]
+    columns, rank = [f"p2pfleet/columns{node.field.head}"], len(shape)
     return [
         *new_node("Gather", (table.inputs[0], node.inputs[1]), columns, *attribute("axis", 1)),
         *new_node("Transpose", columns, node.outputs, *attribute("perm", (*range(1, rank + 1), 0))),
     ]
-
-
-def _rank(value: Field | None) -> int | None:
-    for number in _SHAPE_PATH:
-        value = None if value is None else next(value.each(number), None)
-    return None if value is None else sum(1 for _ in value.each(1))

@@ -37,6 +37,7 @@ from p2pfleet.adapters.sandbox.quantisation import is_quantised
 from p2pfleet.core.errors import option
 from p2pfleet.core.model.ids import Cid
 from p2pfleet.core.model.job import WeightBlob
+from p2pfleet.jobs.submit.generation.repeated_heads import stack_query_heads
 
 _IR_VERSION, _OPSET_IMPORT = 1, 8
 _AFTER_HEAD = ("Cast", "Identity")
@@ -54,7 +55,7 @@ def store_decoder(
     A quantised model is not prepared: its jobs regenerate, and separate weights would slow them.
     Without ``separate``, a decoder of up to 2 GiB stays one file, for an older onnxruntime.
     """
-    edits = _in_float32, _refuse_quantised, _slice_logits, _declare_grouping
+    edits = _in_float32, _refuse_quantised, _slice_logits, stack_query_heads, _declare_grouping
     try:
         return store_model(path, keep, edits, separate)
     except (_Quantised, Refusal):  # the sandbox explains a refusal
