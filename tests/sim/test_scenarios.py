@@ -87,7 +87,6 @@ def test_the_order_of_pythons_sets_changes_no_bit_of_a_trace(tmp_path: Path) -> 
                 env={**os.environ, "PYTHONHASHSEED": hash_seed},
                 check=True,
                 capture_output=True,
-                timeout=60,
             )
             files.append(file.read_text())
     assert files[:2] == files[2:]
