@@ -51,7 +51,8 @@ VOLUNTEERS = 2
 TOGETHER = 32
 LEAST_TOKENS, MOST_TOKENS = 16, 112
 PLAIN_TOGETHER = 128
-LLAMA = {"ubatch": 16, "flash": False, "unified": False}
+LLAMA = {"ubatch": 512, "flash": True, "unified": True}
+"""The fastest of nine combinations, with batches of 16 to 512 tokens."""
 MORE_TASKS = (
     "What is the first thing to know about {}?",
     "I have to give a short talk about {} to my colleagues tomorrow, and none of them knows the "

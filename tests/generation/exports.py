@@ -20,7 +20,7 @@ ENVIRONMENTS = {
     "env": (TORCH, "optimum-onnx==0.1.0", "onnxruntime"),
     # The builder needs a newer transformers than optimum, so it gets a layer on top.
     "genai": (TORCH, "onnxruntime-genai==0.18.0", "onnx-ir", "transformers>=5"),
-    # Only for the benchmark. It is compiled for this processor, which takes ten minutes or more.
+    # Only for the benchmark. It is compiled for this processor, which takes about ten minutes.
     "llama": (
         "llama-cpp-python==0.3.38", "gguf", "--no-binary=llama-cpp-python",
         "--config-settings=cmake.define.LLAVA_BUILD=OFF",
