@@ -14,6 +14,7 @@ PACKAGES = {
         "jinja2": "jinja2",
         "onnx": "onnx",
         "PIL": "pillow",
+        "pip": "pip",
         "pyarrow": "pyarrow",
         "tokenizers": "tokenizers",
     },

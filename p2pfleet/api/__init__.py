@@ -11,11 +11,12 @@ if TYPE_CHECKING:
     from concurrent.futures import as_completed
 
     from p2pfleet.api.client import Client, PublishedJob
+    from p2pfleet.api.completions import Completion
     from p2pfleet.api.errors import UnitFailed
     from p2pfleet.api.fit import fit_here
     from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
     from p2pfleet.api.pending import MapFutures
-    from p2pfleet.api.tasks import Classification, Completion
+    from p2pfleet.api.tasks import Classification
     from p2pfleet.api.terms import Terms
     from p2pfleet.api.trio_client import Job, TrioClient, open_client
     from p2pfleet.core.errors import P2pfleetError
@@ -52,7 +53,8 @@ _MODULES = {
     ".fit": ("fit_here",),
     ".job": ("JobWarning", "Progress", "TrioJob", "UnitResult"),
     ".pending": ("MapFutures",),
-    ".tasks": ("Classification", "Completion"),
+    ".tasks": ("Classification",),
+    ".completions": ("Completion",),
     ".terms": ("Terms",),
     ".errors": ("UnitFailed",),
     ".trio_client": ("Job", "TrioClient", "open_client"),

@@ -15,7 +15,7 @@ import os
 import warnings
 import weakref
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence, Sized
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import partial
@@ -28,13 +28,14 @@ import trio
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.api.background import Background, wait_for_all
+from p2pfleet.api.completions import Completion, completions
 from p2pfleet.api.errors import checked_terms, fresh
 from p2pfleet.api.files import Arrays, Model, named
 from p2pfleet.api.fit import TrainStep, Volunteers, step_of
 from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
 from p2pfleet.api.local import local_client
 from p2pfleet.api.pending import MapFutures, Parts, PendingUnit
-from p2pfleet.api.tasks import Classification, Completion, Status, TaskRows
+from p2pfleet.api.tasks import Classification, Status, TaskRows, TaskSource
 from p2pfleet.api.terms import Terms
 from p2pfleet.api.trio_client import Items, Job, KnownModel, TrioClient, open_client
 from p2pfleet.core.errors import P2pfleetError, for_caller
@@ -331,6 +332,8 @@ class Client:
         max_tokens: int | None = None,
         pooling: str | None = None,
         prefix: str = "",
+        sheet: str | None = None,
+        install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
@@ -348,6 +351,8 @@ class Client:
             max_tokens: Truncate texts to this many tokens instead of the model's limit.
             pooling: ``"mean"``, ``"cls"``, ``"max"`` or ``"last"``. The default follows the model.
             prefix: Text to put before each text, such as ``"query: "`` for E5 models.
+            sheet: The sheet of an Excel workbook.
+            install_converter: Agree to install the converter, if the model has no ONNX file.
             progress: Show progress on standard error. The default does in terminals and notebooks.
             on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
             **terms: :class:`Terms` that override the client's defaults.
@@ -363,7 +368,8 @@ class Client:
         """
         with _in_python():
             task = Embed(column, normalize, max_tokens, pooling, prefix)
-            return self._run_task(task, model, texts, progress, on_bound, terms).embeddings()
+            source = TaskSource(model, texts, sheet, install_converter)
+            return self._run_task(task, source, progress, on_bound, terms).embeddings()
 
     def classify(
         self,
@@ -373,6 +379,8 @@ class Client:
         column: str | None = None,
         top: int = 1,
         max_tokens: int | None = None,
+        sheet: str | None = None,
+        install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
@@ -389,6 +397,8 @@ class Client:
                 one.
             top: Number of labels per item.
             max_tokens: Truncate texts to this many tokens instead of the model's limit.
+            sheet: The sheet of an Excel workbook.
+            install_converter: Agree to install the converter, if the model has no ONNX file.
             progress: Show progress on standard error. The default does in terminals and notebooks.
             on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
             **terms: :class:`Terms` that override the client's defaults.
@@ -404,7 +414,8 @@ class Client:
         """
         with _in_python():
             task = Classify(column, top, max_tokens)
-            return self._run_task(task, model, items, progress, on_bound, terms).classifications()
+            source = TaskSource(model, items, sheet, install_converter)
+            return self._run_task(task, source, progress, on_bound, terms).classifications()
 
     def generate(
         self,
@@ -418,6 +429,10 @@ class Client:
         seed: int = 0,
         system: str = "",
         raw: bool = False,
+        stop: str | Sequence[str] = (),
+        n: int | None = None,
+        sheet: str | None = None,
+        install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
@@ -439,6 +454,10 @@ class Client:
             seed: The seed for sampling.
             system: A system message for the prompts that have none.
             raw: Continue each text as it is, without the chat template.
+            stop: End an answer before the first of these strings, which it does not include.
+            n: Answers per prompt. The default is a batch request's own number, or 1.
+            sheet: The sheet of an Excel workbook.
+            install_converter: Agree to install the converter, if the model has no ONNX file.
             progress: Show progress on standard error. The default does in terminals and notebooks.
             on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
             **terms: :class:`Terms` that override the client's defaults.
@@ -453,15 +472,15 @@ class Client:
                 that is not supported, or no volunteer joined in time.
         """
         with _in_python():
-            task = Generate(column, max_tokens, temperature, top_p, seed, system, raw)
-            rows = self._run_task(task, model, prompts, progress, on_bound, terms)
-            return rows.completions()
+            task = Generate(column, max_tokens, temperature, top_p, seed, system, raw, stop, n)
+            source = TaskSource(model, prompts, sheet, install_converter)
+            rows = self._run_task(task, source, progress, on_bound, terms)
+            return completions(rows)
 
     def _run_task(
         self,
         task: Task,
-        model: str | os.PathLike[str],
-        items: Items,
+        source: TaskSource,
         progress: bool | None,
         on_bound: Callable[[ErrorBound], object] | None,
         terms: Mapping[str, Any],
@@ -469,7 +488,7 @@ class Client:
         # Two calls, so that warnings come from the caller's thread, the first ones before the wait.
         terms, status = merged(self._terms, checked_terms(terms)), Status(progress)
         client, call = self._background.resource(), self._background.call
-        job, rows, concerns = call(client._publish_task, task, model, items, terms, status)
+        job, rows, concerns = call(client._publish_task, task, source, terms, status)
         for text in concerns:
             warnings.warn(text, JobWarning, stacklevel=3)
         bound, concerns = call(client._finish_task, job, rows, status)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
+import os
 import shutil
 import sys
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, aclosing, closing, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +28,7 @@ from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_o
 from p2pfleet.jobs.results.failures import failure_text
 from p2pfleet.jobs.results.single_file import task_of
 from p2pfleet.jobs.results.token_rate import TokenRate
-from p2pfleet.jobs.tasks.generate.answers import ANSWER, CUSTOM_ID, FINISH_REASON, PROMPT_TOKENS
+from p2pfleet.jobs.tasks.generate.answers import CUSTOM_ID, PROMPT_TOKENS
 from p2pfleet.node.data_dir import folder_option
 
 log = logging.getLogger(__name__)
@@ -63,29 +64,13 @@ class Classification:
 
 
 @dataclass(frozen=True, slots=True)
-class Completion:
-    """The answer to one prompt.
+class TaskSource:
+    """A task's model and input, as the caller gave them."""
 
-    Attributes:
-        text: The answer; ``None`` if the prompt has no result.
-        finish_reason: ``"stop"`` if the model ended the answer, ``"length"`` if a limit did.
-        prompt_tokens: The length of the prompt with its chat template; 0 if it was not sent.
-        tokens: The answer's token ids, with the end token if there is one.
-        error: Why the prompt has no result; otherwise ``None``.
-        custom_id: The request's id, if the input was an OpenAI batch file.
-    """
-
-    text: str | None
-    finish_reason: str | None
-    prompt_tokens: int
-    tokens: tuple[int, ...] = field(default=(), repr=False)
-    error: str | None = None
-    custom_id: str | None = None
-
-    @property
-    def completion_tokens(self) -> int:
-        """The number of generated tokens."""
-        return len(self.tokens)
+    model: str | os.PathLike[str]
+    items: object
+    sheet: str | None
+    install_converter: bool
 
 
 class Status:
@@ -251,22 +236,6 @@ class TaskRows:
         for row, error in enumerate(self._errors):
             top, probabilities = best[row] if error is None else ((), ())
             found.append(Classification(top, probabilities, error, self._input(FILE, row)))
-        return found
-
-    def completions(self) -> list[Completion]:
-        """Return one result per prompt."""
-        answers: dict[int, tuple[Any, Any, Array]] = {}
-        for rows, values in self._values:
-            columns = self._task.columns(values)
-            triples = zip(columns[ANSWER], columns[FINISH_REASON], values, strict=True)
-            answers.update(zip(rows, triples, strict=True))
-        found = []
-        for row, error in enumerate(self._errors):
-            text, reason, tokens = answers.get(row, (None, None, np.empty(0)))
-            length = self._input(PROMPT_TOKENS, row) or 0
-            name = self._input(CUSTOM_ID, row) if self._task.json_row else None
-            name = None if name is None else str(name)
-            found.append(Completion(text, reason, length, tuple(tokens.tolist()), error, name))
         return found
 
 

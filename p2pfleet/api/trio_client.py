@@ -25,12 +25,13 @@ from p2pfleet.adapters.inputs.bundle_file import lent
 from p2pfleet.adapters.inputs.bundles import BundleEncoder
 from p2pfleet.adapters.inputs.tables import is_table, write_table_input
 from p2pfleet.api.batching import SubmitBatcher
+from p2pfleet.api.completions import Completion, completions
 from p2pfleet.api.errors import checked_terms, fresh
 from p2pfleet.api.files import Arrays, Files, Model, named
 from p2pfleet.api.job import JobWarning, TrioJob
 from p2pfleet.api.link import EmbeddedLink, Link, open_link
 from p2pfleet.api.pending import Outputs, PendingUnit
-from p2pfleet.api.tasks import Classification, Completion, Status, TaskRows
+from p2pfleet.api.tasks import Classification, Status, TaskRows, TaskSource
 from p2pfleet.api.terms import Terms
 from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
 from p2pfleet.jobs.results.error_bound import ErrorBound
@@ -242,13 +243,16 @@ class TrioClient:
         max_tokens: int | None = None,
         pooling: str | None = None,
         prefix: str = "",
+        sheet: str | None = None,
+        install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
     ) -> Array:
         """Compute one embedding per text, exactly like :meth:`Client.embed`."""
         task = Embed(column, normalize, max_tokens, pooling, prefix)
-        return (await self._run_task(task, model, texts, progress, on_bound, terms)).embeddings()
+        source = TaskSource(model, texts, sheet, install_converter)
+        return (await self._run_task(task, source, progress, on_bound, terms)).embeddings()
 
     async def classify(
         self,
@@ -258,15 +262,16 @@ class TrioClient:
         column: str | None = None,
         top: int = 1,
         max_tokens: int | None = None,
+        sheet: str | None = None,
+        install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
     ) -> list[Classification]:
         """Find the labels of each text or picture, exactly like :meth:`Client.classify`."""
         task = Classify(column, top, max_tokens)
-        return (
-            await self._run_task(task, model, items, progress, on_bound, terms)
-        ).classifications()
+        source = TaskSource(model, items, sheet, install_converter)
+        return (await self._run_task(task, source, progress, on_bound, terms)).classifications()
 
     async def generate(
         self,
@@ -280,26 +285,30 @@ class TrioClient:
         seed: int = 0,
         system: str = "",
         raw: bool = False,
+        stop: str | Sequence[str] = (),
+        n: int | None = None,
+        sheet: str | None = None,
+        install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
     ) -> list[Completion]:
         """Answer each prompt with a language model, exactly like :meth:`Client.generate`."""
-        task = Generate(column, max_tokens, temperature, top_p, seed, system, raw)
-        rows = await self._run_task(task, model, prompts, progress, on_bound, terms)
-        return await trio.to_thread.run_sync(rows.completions)
+        task = Generate(column, max_tokens, temperature, top_p, seed, system, raw, stop, n)
+        source = TaskSource(model, prompts, sheet, install_converter)
+        rows = await self._run_task(task, source, progress, on_bound, terms)
+        return await trio.to_thread.run_sync(completions, rows)
 
     async def _run_task(
         self,
         task: Task,
-        model: AnyPath,
-        items: Items,
+        source: TaskSource,
         progress: bool | None,
         on_bound: Callable[[ErrorBound], object] | None,
         terms: Mapping[str, Any],
     ) -> TaskRows:
         terms, status = merged(self._terms, checked_terms(terms)), Status(progress)
-        job, rows, concerns = await self._publish_task(task, model, items, terms, status)
+        job, rows, concerns = await self._publish_task(task, source, terms, status)
         for text in concerns:
             warnings.warn(text, JobWarning, stacklevel=3)
         bound, concerns = await self._finish_task(job, rows, status)
@@ -312,12 +321,12 @@ class TrioClient:
     async def _publish_task(
         self,
         task: Task,
-        model: AnyPath,
-        items: Items,
+        source: TaskSource,
         terms: Mapping[str, Any],
         status: Status,
     ) -> tuple[TrioJob, TaskRows, list[str]]:
         """Publish ``task``; return its job, its empty rows and its warnings. Used by ``Client``."""
+        model, items = source.model, source.items
         if not isinstance(model, _PATHS):
             raise usage_error(
                 f"the model of a task cannot be of type {type(model).__name__}.",

@@ -42,6 +42,7 @@ class Classify(Task):
     """
 
     kind = "classify"
+    models = ("text classifier", "picture classifier")
 
     column: str | None = None
     top: int = 1

@@ -46,6 +46,7 @@ class Embed(Task):
     """
 
     kind = "embed"
+    models = ("text encoder", "picture encoder", "picture classifier")
 
     column: str | None = None
     normalize: bool | None = None

@@ -12,7 +12,6 @@ from typing import Any, ClassVar, Protocol, TypeVar
 
 from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.adapters.models import resolve_model
-from p2pfleet.adapters.models.layout import NotOnnx
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.builder import JobBuilder, PreparedTask
@@ -24,12 +23,13 @@ class Task(Protocol):
     Attributes:
         kind: The name of the task and of its module. Row indexes store it.
         packages: The optional packages that ``prepare`` imports, checked before any download.
-        export_as: The ``--task`` of the export command that is advised for a model without ONNX.
+        models: The kinds of model that are converted for it, such as ``"text classifier"``. Others
+            are refused before their weights are downloaded.
     """
 
     kind: ClassVar[str]
     packages: ClassVar[tuple[str, ...]] = ("onnx", "pyarrow")
-    export_as: ClassVar[str] = ""
+    models: ClassVar[tuple[str, ...]] = ()
 
     def prepare(self, job: JobBuilder) -> None:
         """Write the model and the units through ``job``, or raise :class:`P2pfleetError`."""
@@ -98,10 +98,7 @@ def prepare_task(
     """
     for module in task.packages:
         require(module, task.kind)
-    try:
-        found = resolve_model(model, progress=show_download)
-    except NotOnnx as error:
-        raise NotOnnx(error.message, error.exportable, task.export_as) from None
+    found = resolve_model(model, progress=show_download)
     return JobBuilder(found, source, folder, progress, unfinished).build(task.kind, task.prepare)
 
 

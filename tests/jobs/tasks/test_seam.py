@@ -31,7 +31,7 @@ PAGE = Path(__file__).parents[3] / "docs" / "adding-a-task.md"
 # A task has a command, and a method in each client, whose return value api/tasks.py builds.
 FRONT_ENDS = {
     "cli/main.py",
-    "cli/jobs/tasks.py",
+    "api/completions.py",
     "api/client.py",
     "api/trio_client.py",
     "api/tasks.py",
@@ -118,7 +118,9 @@ def test_only_its_module_its_command_and_its_client_methods_name_a_task() -> Non
     for path in sorted(PACKAGE.rglob("*.py")):
         where, text = path.relative_to(PACKAGE).as_posix(), path.read_text("utf-8")
         for kind, name in tasks.items():
-            is_own = where.startswith((f"jobs/tasks/{kind}.py", f"jobs/tasks/{kind}/"))
+            is_own = where.startswith(
+                (f"jobs/tasks/{kind}.py", f"jobs/tasks/{kind}/", f"cli/tasks/{kind}.py")
+            )
             if is_own or not re.search(rf"\b({kind}|{name})\b", text):
                 continue
             tree = ast.parse(text)

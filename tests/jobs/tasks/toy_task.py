@@ -8,8 +8,8 @@ import click
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.row_index import ResultColumns, TaskResults
-from p2pfleet.cli.jobs.tasks import task_command
 from p2pfleet.cli.main import cli, main
+from p2pfleet.cli.tasks.command import task_command
 from p2pfleet.core.errors import usage_error
 from p2pfleet.jobs.tasks import JobBuilder, Task, register
 from p2pfleet.jobs.tasks.sources import BadItem

@@ -6,7 +6,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -46,7 +46,7 @@ class Generate(Task):
 
     kind = "generate"
     packages = ("pyarrow",)
-    export_as = "text-generation-with-past"
+    models = ("language model",)
 
     column: str | None = None
     max_tokens: int | None = None
@@ -55,6 +55,8 @@ class Generate(Task):
     seed: int = 0
     system: str = ""
     raw: bool = False
+    stop: str | Sequence[str] = ()
+    n: int | None = None
 
     def __post_init__(self) -> None:
         for name in RANGES:

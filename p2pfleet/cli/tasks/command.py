@@ -1,4 +1,4 @@
-"""The commands of tasks: prepare the job here, then publish it like ``submit``.
+"""Build the command of a task: prepare the job here, then publish it like ``submit``.
 
 Tasks import numpy, so they are imported only when a command runs. A test compares the choices and
 defaults in the help with theirs.
@@ -33,10 +33,10 @@ _EPILOG = (
 # With one of these, --output surely does not mean a results folder.
 _OTHER_FORMATS = (".arrow", ".feather", ".h5", ".json", ".npy", ".pkl", ".txt", ".xls", ".xlsx")
 
-_column = click.option(
+column_option = click.option(
     "--column", metavar="NAME", help="The table's column to read, if there is a choice."
 )
-_max_tokens = click.option(
+max_tokens_option = click.option(
     "--max-tokens", metavar="N", type=click.IntRange(1),
     help="Truncate texts to N tokens (default: the model's limit).",
 )  # fmt: skip
@@ -133,87 +133,3 @@ def _run(
     unused = unused_path(f"{stem}-{default.stem}", default.suffix)
     source = JobSource(prepare, inputs, unused, always_saves=True)
     return launch(output, place, source, **options)
-
-
-embed = task_command(
-    "embed",
-    "embeddings.parquet",
-    """Compute a vector for each text in INPUTS.
-
-    MODEL is hf:ORG/NAME, a model folder, or an ONNX file with its tokenizer.json. INPUTS are a
-    table (CSV, TSV, JSONL, parquet), a text file with one text per line, or folders of text files.
-    The output has the input's rows and columns, and the column 'embedding'.
-
-    \b
-    p2pfleet embed hf:Xenova/all-MiniLM-L6-v2 papers.csv --column abstract --local
-    """,
-    _column,
-    _max_tokens,
-    click.option(
-        "--normalize/--no-normalize", default=None,
-        help="Scale vectors to unit length (default: as the model's configuration says).",
-    ),
-    click.option(
-        "--pooling", type=click.Choice(("mean", "cls", "max", "last")),
-        help="How token vectors become one vector (default: as the model's configuration says).",
-    ),
-    click.option("--prefix", metavar="TEXT", default="", help="Put TEXT before every text."),
-)  # fmt: skip
-
-classify = task_command(
-    "classify",
-    "labels.csv",
-    """Label each picture or text in INPUTS.
-
-    MODEL is hf:ORG/NAME, a model folder, or an ONNX file with its config.json. INPUTS are pictures,
-    folders, a table (CSV, TSV, JSONL, parquet), or a text file with one text per line. The output
-    has a row for each picture or text, with its file name or columns, its labels and their scores.
-
-    \b
-    p2pfleet classify ./resnet50/ photos/ --top 3 --output labels.csv --local
-    """,
-    click.option(
-        "--top", metavar="N", type=click.IntRange(1), default=1, show_default=True,
-        help="Number of labels for each row.",
-    ),
-    _column,
-    _max_tokens,
-)  # fmt: skip
-
-generate = task_command(
-    "generate",
-    "answers.jsonl",
-    """Answer each prompt in INPUTS with a language model.
-
-    MODEL is hf:ORG/NAME, a model folder, or an ONNX decoder with its tokenizer.json. INPUTS are an
-    OpenAI batch file, a table (CSV, TSV, JSONL, parquet) with a column of prompts or messages, a
-    text file with one prompt per line, or folders of text files. The output has the input's rows
-    and the column 'answer'; a .jsonl output for a batch file has OpenAI's format.
-
-    \b
-    p2pfleet generate ./smollm2/ prompts.jsonl --max-tokens 128 --output answers.jsonl --local
-    """,
-    _column,
-    click.option(
-        "--max-tokens", metavar="N", type=int,
-        help="The longest answer (default: a batch request's own limit, or 256).",
-    ),
-    click.option(
-        "--temperature", metavar="T", type=float,
-        help="Sample at this temperature (default: that of a batch file, or 0 for greedy "
-        "decoding).",
-    ),
-    click.option(
-        "--top-p", metavar="P", type=float,
-        help="Sample from the most probable tokens that together have the probability P.",
-    ),
-    click.option(
-        "--seed", metavar="N", default=0, show_default=True, help="The seed for sampling."
-    ),
-    click.option(
-        "--system", metavar="TEXT", default="", help="A system message for prompts that have none."
-    ),
-    click.option(
-        "--raw", is_flag=True, help="Continue each text as it is, without the chat template."
-    ),
-)  # fmt: skip
