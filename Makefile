@@ -252,6 +252,8 @@ lock: $(VENV)/.tools
 	$(COMPILE) pyproject.toml --extra models --group dev -c requirements/release.txt \
 	    -c requirements/build.txt -o requirements/dev.txt
 	$(COMPILE) pyproject.toml --extra peers -c requirements/dev.txt -o requirements/peers.txt
+	$(COMPILE) requirements/converter.in --excludes requirements/converter-excludes.txt \
+	    -c requirements/release.txt --no-annotate -o p2pfleet/jobs/convert/requirements.txt
 
 # A wheel cannot override a dependency's pin, so the override and the pins are shipped beside it.
 release: $(VENV)/.stamp

@@ -10,6 +10,7 @@ from p2pfleet.core.errors import P2pfleetError, usage_error
 PACKAGES = {
     "data": {"pyarrow": "pyarrow"},
     "models": {
+        "filelock": "filelock",
         "huggingface_hub": "huggingface-hub",
         "jinja2": "jinja2",
         "onnx": "onnx",

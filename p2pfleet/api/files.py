@@ -20,7 +20,7 @@ from numpy.lib import format as npy
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.bundle_file import SUFFIX, write_bundles
-from p2pfleet.adapters.models import ModelSource, read_model, resolve_model
+from p2pfleet.adapters.models import ModelSource, hub_spec, read_model, resolve_model
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
 from p2pfleet.node.scratch import scratch_folder
@@ -91,7 +91,7 @@ class Files:
     def _source(self, spec: str) -> ModelSource:
         # Every submit() names its model, and must not ask the hub again.
         source = self._downloaded.get(spec) or resolve_model(spec, progress=True)
-        if spec.startswith("hf:"):
+        if hub_spec(spec):
             self._downloaded[spec] = source
         return source
 

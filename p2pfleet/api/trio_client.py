@@ -34,6 +34,7 @@ from p2pfleet.api.pending import Outputs, PendingUnit
 from p2pfleet.api.tasks import Classification, Status, TaskRows, TaskSource
 from p2pfleet.api.terms import Terms
 from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
+from p2pfleet.jobs.convert import Converter, find_model
 from p2pfleet.jobs.results.error_bound import ErrorBound
 from p2pfleet.jobs.submit.keywords import check_complete, merged, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
@@ -337,15 +338,21 @@ class TrioClient:
             trio.from_thread.check_cancelled()
             status.update(f"{count:,} rows read")
 
+        def step(text: str) -> None:
+            trio.from_thread.check_cancelled()
+            status.update(text)
+
+        converter = Converter(lambda _: source.install_converter, step, status.shown)
         try:
             with self._files.folder() as folder, self._plain():
                 # The store needs a POSIX system, and this module must import on any.
                 from p2pfleet.jobs.results.unfinished import first_unit_names
 
                 unfinished = await trio.to_thread.run_sync(first_unit_names, self._files.data_dir)
-                prepare = partial(prepare_task, show_download=status.shown, unfinished=unfinished)
+                found = await trio.to_thread.run_sync(find_model, model, task, converter)
+                prepare = partial(prepare_task, unfinished=unfinished)
                 task_files = await trio.to_thread.run_sync(
-                    prepare, task, model, items, folder, progress
+                    prepare, task, found, items, folder, progress
                 )
                 rows = await trio.to_thread.run_sync(TaskRows, task_files.rows, self._files)
                 status.update(f"{task_files.count:,} rows read; testing the first unit", now=True)

@@ -54,6 +54,10 @@ _COMMANDS = {
     "classify": ("tasks.classify:classify", "Label each picture or text in INPUTS."),
     "generate": ("tasks.generate:generate", "Answer each prompt in INPUTS with a language model."),
     "submit": ("jobs.submit:submit", "Publish a job that runs MODEL on each of INPUTS."),
+    "convert": (
+        "jobs.convert:convert",
+        "Convert MODEL to ONNX, and check it against its own library.",
+    ),
     "job": ("jobs.job:job", "Inspect and manage jobs."),
     "unit": ("jobs.unit:unit", "Debug single work units of a job."),
     "verify": (

@@ -8,13 +8,17 @@ neither ``onnx`` nor ``onnxruntime``, only a bounded reader of the protobuf wire
 
 from __future__ import annotations
 
-from p2pfleet.adapters.models.layout import ModelSource
+from p2pfleet.adapters.models.layout import ModelSource, NotOnnx, Repository
 from p2pfleet.adapters.models.reading import read_model, read_parts
-from p2pfleet.adapters.models.resolving import resolve_model
+from p2pfleet.adapters.models.resolving import hub_spec, open_repository, resolve_model
 from p2pfleet.adapters.models.weights import store_model, write_weights
 
 __all__ = [
     "ModelSource",
+    "NotOnnx",
+    "Repository",
+    "hub_spec",
+    "open_repository",
     "read_model",
     "read_parts",
     "resolve_model",

@@ -2,36 +2,40 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
-from huggingface_hub import constants, errors, hf_hub_download, model_info
-from huggingface_hub.utils import validate_repo_id
+from huggingface_hub import constants, errors, get_hf_file_metadata, hf_hub_download, hf_hub_url
+from huggingface_hub.utils import (
+    build_hf_headers,
+    hf_raise_for_status,
+    http_backoff,
+    validate_repo_id,
+)
 from huggingface_hub.utils.tqdm import tqdm
 
-from p2pfleet.adapters.models.layout import (
-    DEFAULT_FILES,
-    ModelSource,
-    choose_file,
-    listed,
-    onnx_files,
-)
+from p2pfleet.adapters.models.layout import ModelSource, choose_file, listed, onnx_files
 from p2pfleet.adapters.models.reading import check_size, check_weights, read_file
 from p2pfleet.adapters.models.side_files import is_inside, side_file_names
 from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.durable_file import replace_file
 
-_SPEC = re.compile(r"hf:(?://)?([^/@]+/[^/@]+)(?:@([^/]+))?(?:/(.*))?")
+_SPEC = re.compile(r"hf:(?://)?([^/@]+(?:/[^/@]+)?)(?:@([^/]+))?(?:/(.*))?")
+_COMMIT = re.compile(r"[0-9a-f]{40}")
 _COMPANIONS = frozenset((
     "config.json", "config_sentence_transformers.json", "modules.json", "preprocessor_config.json",
     "processor_config.json", "sentence_bert_config.json", "special_tokens_map.json",
     "tokenizer.json", "tokenizer_config.json", "vocab.txt",
-    "chat_template.jinja", "genai_config.json", "generation_config.json",
+    "chat_template.jinja", "genai_config.json", "generation_config.json", "conversion.json",
 ))  # fmt: skip
-_MODULE_CONFIG = re.compile(r"\d+_\w+/config\.json")
+_MODULE_FILE = re.compile(r"\d+_\w+/config\.json|\d+_Dense/model\.safetensors")
 _LISTING_TIMEOUT_S = 20
+_TOO_MANY_REQUESTS = 429
 
 
 class _Reference(NamedTuple):
@@ -42,43 +46,104 @@ class _Reference(NamedTuple):
     revision: str
     file: str
 
-    def source(self, snapshot: Path, file: str) -> ModelSource:
-        return ModelSource(snapshot / file, self.repository.partition("/")[2], snapshot)
-
 
 class _NoProgress(tqdm):  # type: ignore[misc]
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options | {"disable": True})
 
 
+class HubRepository:
+    """One commit of a model on the hub: a :class:`Repository` that downloads what is asked for.
+
+    The list of its files is kept beside the hub's cache. Without that list, a file that was never
+    downloaded could not be told from a setting that the model does not have.
+    """
+
+    def __init__(self, reference: _Reference, progress: bool) -> None:
+        self.spec = reference.spec
+        self._reference, self._progress = reference, progress
+        self._outage: Exception | None = None
+        name = quote(f"{reference.repository}@{reference.revision}", safe="")
+        record = Path(constants.HF_ASSETS_CACHE, "p2pfleet", f"{name}.json")
+        try:
+            listing = _listing(reference)
+            with suppress(OSError, P2pfleetError):  # the cache may be read-only
+                record.parent.mkdir(parents=True, exist_ok=True)
+                replace_file(record, json.dumps(listing).encode())
+        except Exception as error:  # the client also raises the errors of its HTTP library
+            self._outage = error
+            if refusal := _refusal(reference, error):
+                raise refusal from error
+            try:
+                listing = json.loads(record.read_bytes())
+            except (OSError, ValueError):
+                raise self._unavailable("the list of its files", error) from error
+        self._id, self._commit, self.files = listing
+        self.name: str = self._id.rpartition("/")[2]
+        self.revision: str | None = f"{self._id}@{self._commit}"
+
+    def size(self, file: str) -> int:
+        """Return the size of ``file`` in bytes, or 0 if the hub does not tell it."""
+        if self.files[file] is None and self._outage is None:
+            with suppress(Exception):  # fetch() reports the trouble
+                url = hf_hub_url(self._id, file, revision=self._commit)
+                self.files[file] = get_hf_file_metadata(url, timeout=_LISTING_TIMEOUT_S).size
+        return int(self.files[file] or 0)
+
+    def fetch(self, file: str) -> Path:
+        """Return ``file`` in the cache, downloading it if necessary."""
+        try:
+            path = hf_hub_download(
+                self._id,
+                file,
+                revision=self._commit,
+                local_files_only=self._outage is not None,
+                tqdm_class=None if self._progress else _NoProgress,
+            )
+        except Exception as error:  # the client also raises its HTTP and Xet libraries' errors
+            cause = self._outage or error
+            raise _refusal(self._reference, cause) or self._unavailable(file, cause) from error
+        return Path(path).absolute()
+
+    def _unavailable(self, what: str, error: Exception) -> P2pfleetError:
+        reason = (str(error).strip() or type(error).__name__).splitlines()[0].rstrip(".")
+        remedy = "Check the network connection and the free disk space, then try again"
+        return P2pfleetError(
+            f"{self.spec} cannot be downloaded, and {what} is not in the cache "
+            f"{constants.HF_HUB_CACHE}: {reason}.",
+            f"{'Unset HF_HUB_OFFLINE' if constants.HF_HUB_OFFLINE else remedy}. If you have all of "
+            "the model's files, name their folder as the model.",
+        )
+
+
 def download(spec: str, *, progress: bool) -> ModelSource:
     """Fetch the ONNX file, its side files, and the configuration and tokenizer files.
 
-    If the hub cannot be reached, an earlier download of the same revision is used.
+    If the hub cannot be reached, an earlier and complete download of the same revision is used.
 
     Raises:
+        NotOnnx: The model has safetensors weights instead.
         P2pfleetError: The model cannot be found or fetched.
     """
     reference = _parse(spec)
-    try:
-        return _fetch(reference, progress)
-    except P2pfleetError:
-        raise
-    except Exception as error:  # the client also raises the errors of its HTTP and Xet libraries
-        refusal = _refusal(reference, error)
-        if refusal is not None:
-            raise refusal from error
-        cached = _from_cache(reference)
-        if cached is not None:
-            return cached
-        reason = (str(error).strip() or type(error).__name__).splitlines()[0].rstrip(".")
-        raise P2pfleetError(
-            f"{spec} cannot be downloaded and is not in the cache {constants.HF_HUB_CACHE}: "
-            f"{reason}.",
-            "Unset HF_HUB_OFFLINE, or name a local folder."
-            if constants.HF_HUB_OFFLINE
-            else "Check the network connection and the free disk space, then try again.",
-        ) from error
+    repository = HubRepository(reference, progress)
+    chosen = _choose(reference, repository)
+    what = f"The model {reference.spec}/{chosen}"
+    check_size(what, repository.files[chosen] or 0)
+    onnx = repository.fetch(chosen)
+    side_files = [file for file in _side_files(onnx, chosen) if file in repository.files]
+    check_weights(what, sum(repository.files[file] or 0 for file in side_files))
+    for file in (*_companions(repository.files, chosen), *side_files):
+        repository.fetch(file)
+    return ModelSource(onnx, repository.name, onnx.parents[chosen.count("/")])
+
+
+def open_repository(spec: str, *, progress: bool) -> HubRepository:
+    """List the repository that ``spec`` names. Raises :class:`P2pfleetError`."""
+    reference = _parse(spec)
+    if reference.file:
+        raise usage_error(f"{spec} names a file.", f"Name the model as {reference.spec}")
+    return HubRepository(reference, progress)
 
 
 def _parse(spec: str) -> _Reference:
@@ -99,42 +164,38 @@ def _parse(spec: str) -> _Reference:
     )
 
 
-def _fetch(reference: _Reference, progress: bool) -> ModelSource:
-    info = model_info(
-        reference.repository,
-        revision=reference.revision,
-        files_metadata=True,
+def _listing(reference: _Reference) -> tuple[str, str, dict[str, int | None]]:
+    """Return the repository's full name, the revision's commit, and the size of each file."""
+    # model_info() sends the same request, but does not wait out a rate limit.
+    response = http_backoff(
+        "GET",
+        f"{constants.ENDPOINT}/api/models/{reference.repository}/revision/"
+        + quote(reference.revision, safe=""),
+        params={"blobs": True},
+        headers=build_hf_headers(),
         timeout=_LISTING_TIMEOUT_S,
+        retry_on_exceptions=(),
+        retry_on_status_codes=_TOO_MANY_REQUESTS,
     )
-    sizes = {file.rfilename: file.size or 0 for file in info.siblings or ()}
-    chosen = _choose(reference, sizes)
-
-    def fetch(file: str, revision: str) -> Path:
-        bar = None if progress else _NoProgress
-        return Path(hf_hub_download(reference.repository, file, revision=revision, tqdm_class=bar))
-
-    check_size(f"The model {reference.spec}/{chosen}", sizes[chosen])
-    # Fetching by the revision's name records its commit in the cache, for use offline.
-    onnx = fetch(chosen, reference.revision)
-    snapshot = onnx.parents[chosen.count("/")]
-    side_files = [file for file in _side_files(onnx, chosen) if file in sizes]
-    check_weights(f"The model {reference.spec}/{chosen}", sum(sizes[file] for file in side_files))
-    for file in (*_companions(sizes, chosen), *side_files):
-        fetch(file, snapshot.name)
-    return reference.source(snapshot, chosen)
+    hf_raise_for_status(response)
+    info = response.json()
+    validate_repo_id(info["id"])
+    if not _COMMIT.fullmatch(info["sha"]):
+        raise ValueError("the hub's answer names no commit")
+    sizes = {file["rfilename"]: file.get("size") for file in info["siblings"]}
+    return info["id"], info["sha"], {file: size for file, size in sizes.items() if is_inside(file)}
 
 
-def _choose(reference: _Reference, files: Collection[str]) -> str:
+def _choose(reference: _Reference, repository: HubRepository) -> str:
+    choices = onnx_files(repository.files)
     if not reference.file:
-        return choose_file(files, reference.spec, reference.repository)
+        return choose_file(repository)
     for name in (reference.file, f"onnx/{reference.file}"):
-        if name in onnx_files(files):
+        if name in choices:
             return name
-    if not onnx_files(files):
-        return choose_file(files, reference.spec, reference.repository)
     raise usage_error(
         f"{reference.spec} has no ONNX file {reference.file!r}.",
-        f"Name one of: {listed(onnx_files(files))}.",
+        f"Name one of: {listed(choices)}." if choices else f"Name the model as {reference.spec}",
     )
 
 
@@ -148,27 +209,9 @@ def _companions(files: Collection[str], chosen: str) -> list[str]:
     return [
         file
         for file in sorted(files)
-        if _MODULE_CONFIG.fullmatch(file)
+        if _MODULE_FILE.fullmatch(file)
         or (PurePosixPath(file).name in _COMPANIONS and PurePosixPath(file).parent in folders)
     ]
-
-
-def _from_cache(reference: _Reference) -> ModelSource | None:
-    """Find an earlier download. Other cached variants never stand in for the file asked for."""
-    folder = Path(constants.HF_HUB_CACHE) / f"models--{reference.repository.replace('/', '--')}"
-    try:
-        commit = (folder / "refs" / reference.revision).read_text().strip()
-    except OSError:
-        commit = reference.revision
-    snapshot = (folder / "snapshots" / commit).absolute()
-    names = (reference.file, f"onnx/{reference.file}") if reference.file else DEFAULT_FILES
-    for name in names:
-        if (snapshot / name).is_file():
-            complete = all(
-                (snapshot / side).is_file() for side in _side_files(snapshot / name, name)
-            )
-            return reference.source(snapshot, name) if complete else None
-    return None
 
 
 def _refusal(reference: _Reference, error: Exception) -> P2pfleetError | None:

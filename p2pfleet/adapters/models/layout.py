@@ -6,10 +6,12 @@ import shlex
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Protocol
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 
 DEFAULT_FILES = ("onnx/model.onnx", "model.onnx")
+SAFETENSORS = ("model.safetensors", "model.safetensors.index.json")
 OTHER_FORMATS = (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".h5", ".keras", ".gguf")
 
 _SHOWN_CHOICES = 30
@@ -45,52 +47,81 @@ class ModelSource:
         return next((path for path in paths if path.is_file()), None)
 
 
-def choose_file(files: Collection[str], spec: str, exportable: str) -> str:
+class Repository(Protocol):
+    """The files of a published model, in a folder or on the hub.
+
+    Attributes:
+        spec: The repository as the user named it.
+        name: A short name, suitable for a job.
+        revision: Identifies the content, if that cannot change.
+    """
+
+    spec: str
+    name: str
+    revision: str | None
+
+    @property
+    def files(self) -> Collection[str]:
+        """Relative paths with forward slashes."""
+
+    def size(self, file: str) -> int:
+        """Return the size of ``file`` in bytes, or 0 if it is not known."""
+
+    def fetch(self, file: str) -> Path:
+        """Return ``file`` on this machine, or raise :class:`P2pfleetError`."""
+
+
+class NotOnnx(P2pfleetError):
+    """The model in ``repository`` has safetensors weights, which must be converted first."""
+
+    def __init__(self, repository: Repository) -> None:
+        super().__init__(
+            f"{repository.spec} is not in ONNX format.",
+            f"Convert it, then name the new folder as the model: p2pfleet convert "
+            f"{shlex.quote(repository.spec)} {shlex.quote(repository.name + '-onnx')}",
+            ExitCode.USAGE,
+        )
+        self.repository = repository
+
+
+def choose_file(repository: Repository) -> str:
     """Pick the ONNX file among the files of a repository.
 
-    Args:
-        files: Relative paths with forward slashes.
-        spec: The repository as the user named it.
-        exportable: The repository as an exporter takes it.
-
     Raises:
+        NotOnnx: There is none to pick, but there are safetensors weights.
         P2pfleetError: There is no ONNX file, or there are several and none has a default name.
     """
+    files, spec = repository.files, repository.spec
     for name in DEFAULT_FILES:
         if name in files:
             return name
     choices = onnx_files(files)
     if len(choices) == 1:
         return choices[0]
-    if choices:
+    if choices and not any(name in files for name in SAFETENSORS):
         raise usage_error(
             f"{spec} has {len(choices)} ONNX files: {listed(choices)}.",
             f"Name one, as in {shlex.quote(spec.rstrip('/') + '/' + choices[0])}",
         )
-    weights = sorted(name for name in files if name.endswith(OTHER_FORMATS))
-    if weights:
-        raise NotOnnx(f"{spec} has no ONNX file, only {listed(weights[:3])}.", exportable)
+    check_safetensors(repository)
+    raise NotOnnx(repository)
+
+
+def check_safetensors(repository: Repository) -> None:
+    """Raise :class:`P2pfleetError` unless the repository has weights that can be converted."""
+    if any(name in repository.files for name in SAFETENSORS):
+        return
+    if weights := sorted(name for name in repository.files if name.endswith(OTHER_FORMATS)):
+        raise usage_error(
+            f"{repository.spec} has its weights in {listed(weights[:3])}. Only model.safetensors "
+            "is converted, because loading a pickle can run any code.",
+            "Name a copy or a revision that has that file. If you trust the model, load it with "
+            "its own library and write a folder with save_pretrained().",
+        )
     raise usage_error(
-        f"{spec} has no ONNX file.",
+        f"{repository.spec} has no ONNX file and no model.safetensors.",
         f"Name an ONNX file, or a folder that holds {' or '.join(DEFAULT_FILES)}.",
     )
-
-
-class NotOnnx(P2pfleetError):
-    """The weights have another format. The advice is the command that exports ``exportable``."""
-
-    def __init__(self, message: str, exportable: str, task: str = "") -> None:
-        command = f"optimum-cli export onnx --model {shlex.quote(exportable)}"
-        # The exporter can look the task up only for a model on the hub.
-        if task or Path(exportable).is_dir():
-            command += f" --task {task or 'TASK'}"
-        super().__init__(
-            message,
-            f"Export it with: {command} exported (from the package optimum-onnx). Then use the "
-            "folder 'exported' as the model.",
-            ExitCode.USAGE,
-        )
-        self.exportable = exportable
 
 
 def onnx_files(files: Collection[str]) -> list[str]:

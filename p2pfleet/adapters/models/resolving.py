@@ -4,49 +4,117 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from urllib.parse import unquote
 
-from p2pfleet.adapters.models.layout import ModelSource, NotOnnx, choose_file
+from p2pfleet.adapters.models.layout import ModelSource, NotOnnx, Repository, choose_file
 from p2pfleet.core.errors import usage_error
 from p2pfleet.extras import require
 
 _HUB_PREFIX = "hf:"
 _LIKE_A_REPOSITORY = re.compile(r"\w[\w-]*/\w[\w.-]*(?<!\.onnx)")
+_HUB_URL = re.compile(
+    r"(?:https?://)?(?:www\.)?(?:huggingface|hf)\.co/([^/?#]+(?:/[^/?#]+)??)"
+    r"(?:/(?:tree|blob|resolve)/([^/?#]+)(?:/([^?#]*))?)?/?(?:[?#].*)?"
+)
+_SUBFOLDERS = re.compile(r"onnx|\d+_\w+")
+
+
+class Folder:
+    """A :class:`Repository` on this machine."""
+
+    def __init__(self, spec: str, path: Path) -> None:
+        self.spec, self.name, self._path = spec, Path(os.path.abspath(path)).name, path
+        self.revision: str | None = None
+        inner = (one for one in path.iterdir() if _SUBFOLDERS.fullmatch(one.name) and one.is_dir())
+        self.files = [
+            file.relative_to(path).as_posix()
+            for folder in (path, *inner)
+            for file in folder.iterdir()
+            if not file.name.startswith(".") and not file.is_dir()
+        ]
+
+    def size(self, file: str) -> int:
+        """Return the size of ``file`` in bytes."""
+        return self.fetch(file).stat().st_size
+
+    def fetch(self, file: str) -> Path:
+        """Return the path of ``file``."""
+        with _reading(str(self._path / file)):
+            (self._path / file).stat()
+        return self._path / file
 
 
 def resolve_model(spec: str | os.PathLike[str], *, progress: bool = False) -> ModelSource:
     """Find a model's ONNX file, downloading it if necessary. Blocks.
 
     Args:
-        spec: An ONNX file, a folder in the hub's layout, or ``"hf:org/name[@revision][/file]"``.
+        spec: An ONNX file, a folder in the hub's layout, ``"hf:org/name[@revision][/file]"``, or
+            the address of a model's page on the hub.
         progress: Show download progress on a terminal.
 
     Returns:
         The ONNX file and access to its companion files.
 
     Raises:
-        P2pfleetError: The model does not exist, is ambiguous, is not in ONNX format, or cannot be
-            downloaded.
+        NotOnnx: The model has safetensors weights instead.
+        P2pfleetError: The model does not exist, is ambiguous, or cannot be downloaded.
     """
     text = os.fspath(spec)
-    if text.startswith(_HUB_PREFIX):
-        require("huggingface_hub", f"downloading {text}")
+    if on_hub := hub_spec(text):
         from p2pfleet.adapters.models.hub import download
 
-        return download(text, progress=progress)
+        return download(on_hub, progress=progress)
     path = Path(os.path.expanduser(text)).absolute()
-    try:
+    with _reading(text):
         path.stat()
         if path.is_dir():
-            files = [
-                file.relative_to(path).as_posix()
-                for folder in (path, path / "onnx")
-                if folder.is_dir()
-                for file in folder.iterdir()
-                if not file.name.startswith(".") and not file.is_dir()
-            ]
-            name = Path(os.path.abspath(path)).name
-            return ModelSource(path / choose_file(files, text, text), name, path)
+            folder = Folder(text, path)
+            return ModelSource(path / choose_file(folder), folder.name, path)
+    if path.suffix == ".safetensors":
+        raise NotOnnx(open_repository(text))
+    return ModelSource(path, path.stem, path.parents[1] if path.parent.name == "onnx" else None)
+
+
+def open_repository(spec: str | os.PathLike[str], *, progress: bool = False) -> Repository:
+    """List the files of a model, named as for :func:`resolve_model`, without downloading any."""
+    text = os.fspath(spec)
+    if on_hub := hub_spec(text):
+        from p2pfleet.adapters.models import hub
+
+        return hub.open_repository(on_hub, progress=progress)
+    path = Path(os.path.expanduser(text)).absolute()
+    if path.suffix == ".safetensors" and path.is_file():
+        if not re.fullmatch(r"model(-\d+-of-\d+)?", path.stem):
+            raise usage_error(
+                f"{text} is not an ONNX file, and only model.safetensors is converted.",
+                "Name a model's folder, as save_pretrained() writes it.",
+            )
+        text, path = str(path.parent), path.parent
+    with _reading(text):
+        return Folder(text, path)
+
+
+def hub_spec(text: str) -> str | None:
+    """Return ``text`` in the form ``hf:...`` if it names a model on the hub."""
+    if (url := _HUB_URL.fullmatch(text)) and not os.path.exists(text):
+        repository, revision, file = url.groups()
+        text = _HUB_PREFIX + repository + (f"@{revision}" if revision else "")
+        # Any other file is only the page that was open, but a folder may hold another model.
+        if file and (file.endswith(".onnx") or "/" in file or "/tree/" in url[0]):
+            text += f"/{unquote(file)}"
+    if not text.startswith(_HUB_PREFIX):
+        return None
+    require("huggingface_hub", f"downloading {text}")
+    return text
+
+
+@contextmanager
+def _reading(text: str) -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
         advice = "Check the path."
         if _LIKE_A_REPOSITORY.fullmatch(text):
@@ -54,6 +122,3 @@ def resolve_model(spec: str | os.PathLike[str], *, progress: bool = False) -> Mo
         raise usage_error(
             f"The model {text} cannot be read: {error.strerror or error}.", advice
         ) from error
-    if path.suffix == ".safetensors":
-        raise NotOnnx(f"{text} is not an ONNX file.", str(path.parent))
-    return ModelSource(path, path.stem, path.parents[1] if path.parent.name == "onnx" else None)

@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from p2pfleet.adapters.control.socket_path import SOCKET_NAME
-from p2pfleet.adapters.models import resolve_model
+from p2pfleet.cli.jobs.convert import converter, yes_option
 from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination, unused_path
 from p2pfleet.cli.jobs.estimate import show_estimate
 from p2pfleet.cli.jobs.publication import Submission, finish, publish
@@ -79,6 +79,7 @@ class JobSource:
     help="Columns of a table to use as the model's input, in order; FIRST:LAST selects a range. "
     "For a model with several inputs, one column for each.",
 )  # fmt: skip
+@yes_option
 @job_options()
 @located
 @common
@@ -117,8 +118,12 @@ def submit(
     --output or to the folder MODEL-results.
     """
 
+    yes = options.pop("yes")
+
     def prepare(_: ExitStack, __: Path, request: SubmitRequest, ___: Submission) -> SubmitRequest:
-        found = resolve_model(model, progress=True)
+        from p2pfleet.jobs.convert import find_model
+
+        found = find_model(model, None, converter(output, yes))
         return with_files(request, found.onnx, inputs, found.name)
 
     default = unused_path(f"{Path(model).name.removesuffix('.onnx')}-results")

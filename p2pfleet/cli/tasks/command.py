@@ -13,6 +13,7 @@ from typing import Any
 
 import click
 
+from p2pfleet.cli.jobs.convert import converter, yes_option
 from p2pfleet.cli.jobs.destination import FORMAT_NAMES, unused_path
 from p2pfleet.cli.jobs.publication import Submission
 from p2pfleet.cli.jobs.submit import JobSource, launch
@@ -59,6 +60,7 @@ def task_command(
         help=f"A {FORMAT_NAMES} file, or a results folder with certificates (default: "
         f"INPUT-{default}).",
     )  # fmt: skip
+    @yes_option
     @job_options(brief=True)
     @located
     @common
@@ -89,7 +91,7 @@ def _run(
     options: dict[str, Any],
 ) -> int:
     """Publish a task with its ``own`` options and the ``options`` of the job."""
-    to = options["to"]
+    to, yes = options["to"], options.pop("yes")
     if to is not None and to.suffix.lower() in _OTHER_FORMATS and not to.is_dir():
         raise usage_error(
             f"results cannot be written as {to.suffix}.",
@@ -101,6 +103,7 @@ def _run(
         held: ExitStack, data_dir: Path, request: SubmitRequest, submission: Submission
     ) -> SubmitRequest:
         # Imported only now, so that the nodes of --local start meanwhile.
+        from p2pfleet.jobs.convert import find_model
         from p2pfleet.jobs.results.unfinished import first_unit_names
         from p2pfleet.jobs.tasks import prepare_task, task_class
 
@@ -114,11 +117,11 @@ def _run(
             read = rows
 
         output.note(f"loading the model {model}")
-        # Until the first row, a download shows its own progress.
+        found = find_model(model, task, converter(output, yes))
         with output.while_busy(lambda: f"preparing: {read:,} rows read" if read else ""):
             source = inputs[0] if len(inputs) == 1 else list(inputs)
             unfinished = first_unit_names(data_dir)
-            prepared = prepare_task(task, model, source, folder, count, unfinished=unfinished)
+            prepared = prepare_task(task, found, source, folder, count, unfinished=unfinished)
         if request.strict and prepared.warnings:
             raise P2pfleetError(
                 " ".join(prepared.warnings), "Nothing was published, because of --strict."

@@ -18,10 +18,39 @@ Size = tuple[int, int]
 
 # Pillow's numbers for its filters, which transformers stores as they are.
 _FILTERS = {"nearest": 0, "lanczos": 1, "bilinear": 2, "bicubic": 3, "box": 4, "hamming": 5}
-# Families of image processors, by what they mean by a single number as the size.
-_SQUARE = ("vit", "deit", "beit", "swin", "swinv2", "siglip", "segformer", "pvt")
-_CONVNEXT = ("convnext", "convnextv2", "resnet", "regnet", "cvt")
-_CROPPED = ("bit", "clip", "dinov2", "mobilenetv1", "mobilenetv2", "mobilevit", "poolformer")
+_IMAGENET = {"image_mean": [0.485, 0.456, 0.406], "image_std": [0.229, 0.224, 0.225]}
+_CLIP = {
+    "image_mean": [0.48145466, 0.4578275, 0.40821073],
+    "image_std": [0.26862954, 0.26130258, 0.27577711],
+}
+_CROPPED = {"default_to_square": False, "do_center_crop": True}
+_DEFAULTS = {
+    "size": 224, "default_to_square": True, "do_center_crop": False, "crop_size": 224,
+    "resample": 3, "do_rescale": True, "rescale_factor": 1 / 255, "do_normalize": True,
+    "image_mean": 0.5, "image_std": 0.5,
+}  # fmt: skip
+PROCESSORS: dict[str, dict[str, Any]] = {
+    "beit": {},
+    "bit": _CROPPED | _CLIP,
+    "clip": _CROPPED | _CLIP,
+    "convnext": {"default_to_square": False, "size": 384, "crop_pct": 0.875},
+    "deit": {"size": 256, "do_center_crop": True},
+    "mobilenetv1": _CROPPED | {"size": 256, "resample": 2},
+    "mobilenetv2": _CROPPED | {"size": 256, "resample": 2},
+    "mobilevit": _CROPPED
+    | {"crop_size": 256, "do_normalize": False, "do_flip_channel_order": True},
+    "poolformer": _CROPPED | _IMAGENET | {"crop_pct": 0.9},
+    "pvt": _IMAGENET,
+    "segformer": _IMAGENET | {"size": 512, "resample": 2},
+    "siglip": {},
+    "vit": {"resample": 2},
+}
+"""The image processors of transformers, with their defaults where those are not ``_DEFAULTS``."""
+_PROCESSOR_OF = {
+    **dict.fromkeys(("convnextv2", "cvt", "regnet", "resnet"), "convnext"),
+    **dict.fromkeys(("dinov2", "focalnet", "hiera"), "bit"),
+    **dict.fromkeys(("swiftformer", "swin", "swinv2", "vitmae", "vitmsn"), "vit"),
+}
 _UNSUPPORTED = ("efficientnet", "levit", "perceiver", "imagegpt")
 
 
@@ -57,60 +86,80 @@ class PictureConfig:
             raise ValueError(f"resample {self.resample} with std {self.std}")
 
 
-def read_picture_config(source: ModelSource, fixed: Size | None, notes: list[str]) -> PictureConfig:
+def read_picture_config(
+    source: ModelSource, fixed: Size | None, assumptions: list[str]
+) -> PictureConfig:
     """Return the model's preprocessing. ``fixed`` is the size that the export fixed, if any.
 
     Raises:
         P2pfleetError: The model states none, or one that is not supported.
     """
-    config, steps = read_json(source, "config.json"), read_json(source, "preprocessor_config.json")
-    if "pretrained_cfg" in config and "size" not in steps:
-        with interpreting(source, "pretrained_cfg in config.json"):
-            return _timm(config["pretrained_cfg"], fixed)
+    config = read_json(source, "config.json")
+    steps = read_json(source, "processor_config.json").get("image_processor")
+    steps = steps or read_json(source, "preprocessor_config.json")
+    # Older repositories and Optimum's exports have timm's settings at the top level.
+    if ("pretrained_cfg" in config or "input_size" in config) and "size" not in steps:
+        with interpreting(source, "timm's configuration in config.json"):
+            return _timm(config.get("pretrained_cfg") or config, fixed)
     if not steps:
         raise usage_error(
             f"{source.name} does not say how to scale and normalise pictures.",
             "Put the model's preprocessor_config.json, or timm's config.json, beside the ONNX "
             "file; in transformers, processor.save_pretrained(folder) writes it.",
         )
-    name = steps.get("image_processor_type") or steps.get("feature_extractor_type")
-    name = str(name or config.get("model_type") or "vit")
-    family = re.sub(r"(imageprocessor|featureextractor).*|[_-]", "", name.lower())
-    if family in _UNSUPPORTED or steps.get("do_pad") or steps.get("do_resize") is False:
-        raise usage_error(
-            f"the preprocessing of {source.name} ({name:.80}) is not supported.",
-            "Preprocess the pictures with transformers, and run the model with submit.",
-        )
-    if family not in (*_SQUARE, *_CONVNEXT, *_CROPPED):
-        notes.append(
-            f"the image processor {name:.80} is unknown; only its resizing, centre crop and "
-            "normalisation are applied"
-        )
     with interpreting(source, "preprocessor_config.json"):
-        return _transformers({k: v for k, v in steps.items() if v is not None}, family)
+        name = steps.get("image_processor_type") or steps.get("feature_extractor_type")
+        name = str(name or config.get("model_type") or "none is named")
+        family = re.sub(r"(imageprocessor|featureextractor).*|[_-]", "", name.lower())
+        family = _PROCESSOR_OF.get(family, family)
+        steps = {field: value for field, value in steps.items() if value is not None}
+        size = steps["size"] if isinstance(steps.get("size"), dict) else {}
+        for what, is_set in {
+            f"the image processor {name:.80}": family in _UNSUPPORTED,
+            "do_pad": steps.get("do_pad"),
+            "do_resize: false": steps.get("do_resize") is False,
+            "size.longest_edge": size.get("longest_edge"),
+            "size.max_height": size.get("max_height"),
+        }.items():
+            if is_set:
+                raise usage_error(
+                    f"the preprocessing of {source.name} ({what}) is not supported.",
+                    "Preprocess the pictures with transformers, and run the model with submit.",
+                )
+        if family in PROCESSORS:
+            return _transformers(_DEFAULTS | PROCESSORS[family] | steps, family)
+        assumptions.append(
+            f"the image processor of {source.name} is unknown ({name:.80}); assuming that it only "
+            "resizes, crops the centre and normalises, with ViT's values for what is not stated. "
+            "If it does more, preprocess the pictures with transformers and use submit."
+        )
+        assumed = _DEFAULTS | PROCESSORS["vit"] | {"do_center_crop": "crop_size" in steps}
+        return _transformers(assumed | {"size": steps["size"]} | steps, family)
 
 
 def _transformers(steps: dict[str, Any], family: str) -> PictureConfig:
-    resize = _size(steps["size"], square=family not in (*_CONVNEXT, *_CROPPED))
-    crop = resize
-    if steps.get("do_center_crop", "crop_size" in steps):
-        crop = _size(steps.get("crop_size", resize), square=True)
-    elif isinstance(resize, int) and family not in _CONVNEXT:
+    resize = crop = _size(steps["size"], square=steps["default_to_square"])
+    if steps["do_center_crop"]:
+        crop = _size(steps["crop_size"], square=True)
+    elif isinstance(resize, int) and family != "convnext":
         raise ValueError("shortest_edge without a centre crop")
-    if isinstance(resize, int):
-        if family in _CONVNEXT and resize >= CONVNEXT_WARPS_FROM:
-            resize = resize, resize
-        elif family in _CONVNEXT or "crop_pct" in steps:
-            resize = int(resize / steps.get("crop_pct", 0.875))
-    normalize = steps.get("do_normalize", family != "mobilevit")
+    if family == "poolformer" and not isinstance(resize, int):
+        if resize[0] != resize[1]:
+            raise ValueError("crop_pct for a size that is not square")
+        resize = resize[0]
+    if isinstance(resize, int) and family == "convnext" and resize >= CONVNEXT_WARPS_FROM:
+        resize = resize, resize
+    # The other known processors ignore this field.
+    elif isinstance(resize, int) and "crop_pct" in PROCESSORS.get(family, steps):
+        resize = int(resize / steps["crop_pct"])
     return PictureConfig(
         resize,
         (crop, crop) if isinstance(crop, int) else crop,
-        steps.get("resample", _FILTERS["bilinear"]),
-        float(steps.get("rescale_factor", 1 / 255)) if steps.get("do_rescale", True) else 1.0,
-        _numbers(steps.get("image_mean", 0.5) if normalize else 0),
-        _numbers(steps.get("image_std", 0.5) if normalize else 1),
-        bgr=bool(steps.get("do_flip_channel_order", family == "mobilevit")),
+        steps["resample"],
+        float(steps["rescale_factor"]) if steps["do_rescale"] else 1.0,
+        _numbers(steps["image_mean"] if steps["do_normalize"] else 0),
+        _numbers(steps["image_std"] if steps["do_normalize"] else 1),
+        bgr=bool(steps.get("do_flip_channel_order")),
     )
 
 
@@ -128,10 +177,10 @@ def _timm(config: Any, fixed: Size | None) -> PictureConfig:
     return PictureConfig(
         size if mode == "squash" else size[0],
         (int(width), int(height)),
-        _FILTERS[config.get("interpolation", "bicubic")],
+        _FILTERS[config.get("interpolation") or "bicubic"],
         1 / 255,
-        _numbers(config["mean"]),
-        _numbers(config["std"]),
+        _numbers(config.get("mean") or _IMAGENET["image_mean"]),
+        _numbers(config.get("std") or _IMAGENET["image_std"]),
         round_crop=True,
     )
 

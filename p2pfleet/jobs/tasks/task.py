@@ -11,9 +11,8 @@ from pathlib import Path
 from typing import Any, ClassVar, Protocol, TypeVar
 
 from p2pfleet.adapters.inputs.row_index import TaskResults
-from p2pfleet.adapters.models import resolve_model
+from p2pfleet.adapters.models import ModelSource, resolve_model
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
-from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.builder import JobBuilder, PreparedTask
 
 
@@ -68,24 +67,22 @@ def task_results(about: Mapping[str, Any]) -> TaskResults:
 
 def prepare_task(
     task: Task,
-    model: str | os.PathLike[str],
+    model: str | os.PathLike[str] | ModelSource,
     source: object,
     folder: Path,
     progress: Callable[[int], None] = lambda rows: None,
     *,
-    show_download: bool = True,
     unfinished: Collection[str] = (),
 ) -> PreparedTask:
     """Write the model, units and row index of a task. Equal arguments give equal files.
 
     Args:
         task: What to compute.
-        model: An ONNX file, a model folder, or ``"hf:org/name"``.
+        model: What ``find_model`` returned, or the name of a model in ONNX format.
         source: The path of a table, a folder or a file; a DataFrame or Arrow table; or an iterable
             of texts, paths, PIL images or arrays.
         folder: An empty folder to write into.
         progress: Called with the number of rows read so far.
-        show_download: Show the progress of a model's download on standard error.
         unfinished: The name of the first unit of each of the publisher's unfinished jobs. If
             release 0.2.0 started this one, it gets that release's units, so that it is resumed.
 
@@ -96,9 +93,7 @@ def prepare_task(
         P2pfleetError: The model does not suit the task, the source cannot be read, or none of its
             rows is usable.
     """
-    for module in task.packages:
-        require(module, task.kind)
-    found = resolve_model(model, progress=show_download)
+    found = model if isinstance(model, ModelSource) else resolve_model(model)
     return JobBuilder(found, source, folder, progress, unfinished).build(task.kind, task.prepare)
 
 

@@ -1,0 +1,94 @@
+"""The command ``convert``, and the conversion that the other commands start by themselves."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import tempfile
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from p2pfleet.cli.jobs.interrupt_prompt import can_ask
+from p2pfleet.cli.options import common
+from p2pfleet.cli.output import Output, duration, exit_codes
+from p2pfleet.core.errors import usage_error
+from p2pfleet.durable_file import os_errors_explained
+
+if TYPE_CHECKING:
+    from p2pfleet.jobs.convert import Converter
+
+REPEAT_S = 20
+
+yes_option = click.option(
+    "--yes", is_flag=True, help="Install the converter without asking, if the model needs it."
+)
+
+
+def converter(output: Output, yes: bool) -> Converter:
+    """Return a converter that asks on the terminal, unless ``yes``, and prints its steps."""
+    from p2pfleet.jobs.convert import Converter
+
+    current, since, due = "", 0.0, 0.0
+
+    def agrees(question: str) -> bool:
+        if yes:
+            output.note(question)
+        return yes or (can_ask(output) and click.confirm(f"{question} Install it?", err=True))
+
+    def status(step: str) -> None:
+        nonlocal current, since, due
+        now = time.monotonic()
+        if step != current:
+            current, since, due = step, now, now + REPEAT_S
+            output.note(step)
+        elif now >= due:
+            due = now + REPEAT_S
+            output.note(f"{step} ({duration(now - since)})")
+
+    return Converter(agrees, status, show_download=True)
+
+
+@click.command(epilog=exit_codes())
+@click.argument("model", metavar="MODEL")
+@click.argument("folder", type=click.Path(path_type=Path))
+@yes_option
+@common
+@click.pass_obj
+def convert(output: Output, model: str, folder: Path, yes: bool) -> None:
+    """Convert MODEL to ONNX, and check it against its own library.
+
+    MODEL is hf:ORG/NAME, the address of its page on the hub, or a folder with model.safetensors.
+    FOLDER must be new or empty, and can then be named as the model of any command. The tasks
+    convert by themselves; use this to prepare a model for another machine or for submit.
+
+    \b
+    p2pfleet convert hf:sentence-transformers/all-mpnet-base-v2 mpnet
+    """
+    from p2pfleet.adapters.models import open_repository
+    from p2pfleet.jobs.convert import conversion
+
+    folder = folder.expanduser()
+    with os_errors_explained(folder):
+        if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
+            raise usage_error(f"{folder} exists and is not an empty folder.", "Name a new folder.")
+    repository = open_repository(model, progress=True)
+    cached = conversion.convert(repository, (), converter(output, yes)).onnx.parent
+    with os_errors_explained(folder):
+        folder.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(".part", ".", folder) as part:
+            shutil.copytree(cached, part, dirs_exist_ok=True)
+            # The model comes last: without its settings it would give other results.
+            for file in sorted(Path(part).iterdir(), key=lambda one: one.name == "model.onnx"):
+                file.rename(folder / file.name)
+    record = json.loads((cached / conversion.RECORD).read_bytes())
+    size = sum(record["files"].values()) / 1e6
+    output.result(
+        {"folder": str(folder.absolute()), **record},
+        [
+            f"wrote {folder} ({record['kind']}, {size:,.0f} MB); it agrees with its own library "
+            f"on {len(record['distances'])} probes"
+        ],
+    )

@@ -1,0 +1,13 @@
+"""Convert a model with safetensors weights to ONNX, on the publisher.
+
+``checkpoint`` decides what the model is and refuses what is unsafe. ``exporter`` runs in the
+``environment`` and also records the answers of the model's own library, which ``proof`` compares
+with ours. ``conversion`` joins these steps and caches the result.
+"""
+
+from __future__ import annotations
+
+from p2pfleet.jobs.convert.conversion import convert, find_model
+from p2pfleet.jobs.convert.environment import Converter
+
+__all__ = ["Converter", "convert", "find_model"]

@@ -1,0 +1,143 @@
+"""The converter's own Python environment: install it on first use, and run commands in it."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import subprocess
+import sys
+import time
+import venv
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import platformdirs
+
+from p2pfleet.core.errors import P2pfleetError, option, usage_error, uses_keywords
+from p2pfleet.durable_file import os_errors_explained
+from p2pfleet.extras import require
+
+REQUIREMENTS = Path(__file__).with_name("requirements.txt")
+TORCH = "torch==2.13.0" + "+cpu" * (sys.platform == "linux")
+"""On Linux, PyPI has only the CUDA build, which is several GB larger."""
+TORCH_INDEX = "https://download.pytorch.org/whl/cpu"
+DOWNLOAD_MB, DISK_MB = 400, 1600
+POLL_S = 0.2
+
+
+@dataclass(frozen=True, slots=True)
+class Converter:
+    """How a conversion talks to the user.
+
+    Attributes:
+        agrees: Takes the question whether to install the converter, and returns the answer.
+        status: Called often with the current step. It may raise to cancel the conversion.
+        show_download: Show the progress of the model's download on a terminal.
+    """
+
+    agrees: Callable[[str], bool] = lambda question: False
+    status: Callable[[str], None] = lambda step: None
+    show_download: bool = False
+
+    def python(self, model: str) -> Path:
+        """Return the environment's interpreter. Raises :class:`P2pfleetError`.
+
+        If the environment is missing, ask whether to install it for ``model``, and do so.
+        """
+        pins = REQUIREMENTS.read_bytes() + f"{TORCH} {sys.implementation.cache_tag}".encode()
+        folder = cache_folder() / f"converter-{hashlib.sha256(pins).hexdigest()[:12]}"
+        python = folder / ("Scripts/python.exe" if os.name == "nt" else "bin/python")
+        stamp = folder / "installed"
+        if stamp.exists() and python.exists():
+            return python
+        require("pip", f"converting {model}")
+        question = (
+            f"{model} must be converted to ONNX. The converter (PyTorch and transformers) is not "
+            f"installed yet: it downloads about {DOWNLOAD_MB} MB and takes {DISK_MB / 1000} GB in "
+            f"{folder.parent}."
+        )
+        if not self.agrees(question):
+            flag = option("install_converter" if uses_keywords() else "yes", True)
+            raise usage_error(question, f"To install it, add {flag}")
+        with self.locked(folder):
+            if not (stamp.exists() and python.exists()):
+                try:
+                    self._install(folder, python)
+                    stamp.touch()
+                except BaseException:
+                    shutil.rmtree(folder, ignore_errors=True)
+                    raise
+        return python
+
+    def _install(self, folder: Path, python: Path) -> None:
+        venv.create(folder, clear=True, symlinks=os.name != "nt")
+        pip = [sys.executable, "-m", "pip", "--python", str(python), "install", "--no-deps"]
+        pip += ["--only-binary", ":all:", "--no-input", "--disable-pip-version-check"]
+        log, step = folder.parent / "install.log", "installing the converter: "
+        # A mirror that pip is configured for comes first.
+        failure = self.run([*pip, TORCH], f"{step}PyTorch", log) and self.run(
+            [*pip, "--index-url", TORCH_INDEX, TORCH], f"{step}PyTorch", log
+        )
+        rest = [*pip, "--require-hashes", "--requirement", str(REQUIREMENTS)]
+        if failure := failure or self.run(rest, f"{step}transformers and the exporters", log):
+            raise P2pfleetError(
+                f"the converter cannot be installed: {failure}.",
+                f"Check the network connection and that {DISK_MB / 1000} GB are free, then try "
+                f"again. The output of pip is in {log}",
+            )
+
+    def run(
+        self,
+        command: Sequence[str],
+        step: str,
+        log: Path,
+        variables: Mapping[str, str] | None = None,
+        limit_s: float = float("inf"),
+    ) -> str:
+        """Run ``command`` with its output in ``log``. Return why it failed, or an empty string."""
+        start = time.monotonic()
+        with (
+            log.open("wb") as file,
+            subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=variables
+            ) as child,
+        ):
+            try:
+                while child.poll() is None:
+                    if time.monotonic() - start > limit_s:
+                        return f"it does not finish in {limit_s / 60:.0f} minutes"
+                    self.status(step)
+                    time.sleep(POLL_S)
+            finally:
+                child.kill()
+        if child.returncode < 0:
+            return f"signal {-child.returncode} ended it, perhaps for lack of memory"
+        last = log.read_text("utf-8", "replace").strip().rpartition("\n")[2].rstrip(".")
+        return (last or f"exit code {child.returncode}") if child.returncode else ""
+
+    @contextmanager
+    def locked(self, folder: Path) -> Iterator[None]:
+        """Keep other processes from making ``folder`` during the block."""
+        require("filelock", "converting a model")
+        from filelock import FileLock, Timeout
+
+        with os_errors_explained(folder):
+            folder.parent.mkdir(parents=True, exist_ok=True)
+            lock = FileLock(f"{folder}.lock")
+            while not lock.is_locked:
+                try:
+                    lock.acquire(timeout=POLL_S)
+                except Timeout:
+                    self.status("waiting for another conversion")
+            try:
+                yield
+            finally:
+                lock.release()
+
+
+def cache_folder() -> Path:
+    """Return the folder of the environment and the converted models. It may be deleted."""
+    return platformdirs.user_cache_path("p2pfleet", appauthor=False).absolute()

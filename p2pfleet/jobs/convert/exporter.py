@@ -1,0 +1,308 @@
+"""Export a model to ONNX, and record what its own library computes for a few probes.
+
+This script runs in the converter's environment and imports nothing of p2pfleet::
+
+    python -I exporter.py KIND SOURCE TARGET PROBES
+
+``SOURCE`` holds only configuration files and safetensors weights. ``PROBES`` is a JSON file from
+``proof.py``. The script writes the model into ``TARGET`` and the answers beside ``PROBES``. If it
+fails, its last line says why.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import traceback
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+import transformers
+
+OPSET = 18
+ANSWER_TOKENS = 12
+NEAR_TIE = 1e-3
+"""After two logits as close as this, either token is right and the answers may differ."""
+ANY = torch.export.Dim.DYNAMIC
+LOADING = {"dtype": torch.float32, "attn_implementation": "sdpa"}
+
+Check = dict[str, Any]
+
+
+class Refusal(Exception):
+    """The model cannot be converted; the message says why."""
+
+
+def export(
+    model: Any, call: Callable[..., Any], inputs: Any, axes: Any, outputs: list[str], target: Path
+) -> None:
+    """Write ``call(**inputs)`` as model.onnx. ``axes`` are each input's axes of any length."""
+    from transformers.exporters import OnnxConfig, OnnxExporter
+
+    class Wrapper(torch.nn.Module):  # type: ignore[misc]
+        def __init__(self) -> None:
+            super().__init__()
+            self.model, self.config = model, getattr(model, "config", None)
+
+        def forward(self, **given: Any) -> Any:
+            found = call(**{names[key]: value for key, value in given.items()})
+            return dict(zip(outputs, found, strict=True))
+
+    names = {name.replace(".", "_"): name for name in inputs}
+    shapes = {key: dict.fromkeys(axes(name), ANY) for key, name in names.items()}
+    config = OnnxConfig(dynamic=True, dynamic_shapes=shapes, opset_version=OPSET)
+    example = {key: inputs[name] for key, name in names.items()}
+    program = OnnxExporter().export(Wrapper().eval(), example, config).program
+    for value in program.graph.inputs:
+        value.name = names[value.name]
+    for node in program.graph.all_nodes():
+        node.metadata_props.clear()  # stack traces, with the publisher's paths
+    OnnxExporter.save_program(program, target / "model.onnx")
+
+
+def load(auto: Any, source: Path) -> Any:
+    """Load the model. The library fills missing weights with random numbers, so refuse those."""
+    options = {"use_safetensors": True, "trust_remote_code": False, "output_loading_info": True}
+    try:
+        model, info = auto.from_pretrained(source, **options, **LOADING)
+    except ValueError:  # not every architecture has sdpa
+        model, info = auto.from_pretrained(source, **options, dtype=torch.float32)
+    missing = sorted(info["missing_keys"])
+    if missing and auto is transformers.AutoModel and all("pooler." in one for one in missing):
+        model.pooler = None
+    elif missing:
+        raise Refusal(f"its weights lack {len(missing)} tensors, such as {missing[0]}")
+    return model.eval()
+
+
+def tokenizer_of(source: Path, target: Path) -> Any:
+    """Load the tokenizer and write it as the library has built it."""
+    tokenizer = transformers.AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+    if not hasattr(tokenizer, "backend_tokenizer"):
+        raise Refusal(f"its tokenizer {type(tokenizer).__name__} has no tokenizer.json form")
+    tokenizer.backend_tokenizer.save(str(target / "tokenizer.json"))
+    return tokenizer
+
+
+def export_text(model: Any, tokenizer: Any, output: str, target: Path) -> None:
+    """Export a model that takes tokens."""
+    names = ["input_ids", "attention_mask"]
+    names += ["token_type_ids"] * ("token_type_ids" in tokenizer.model_input_names)
+    ids = torch.tensor([tokenizer("An example of some length.")["input_ids"]] * 2)
+    inputs = dict(zip(names, (ids, torch.ones_like(ids), torch.zeros_like(ids)), strict=False))
+    model.config.use_cache = False
+    export(model, lambda **x: [model(**x)[output]], inputs, lambda _: (0, 1), [output], target)
+
+
+def text_encoder(source: Path, target: Path, probes: Mapping[str, Any]) -> list[Check]:
+    """Convert a model that sentence-transformers embeds texts with."""
+    from sentence_transformers import SentenceTransformer
+
+    is_t5 = transformers.AutoConfig.from_pretrained(source).is_encoder_decoder
+    auto = transformers.AutoModelForTextEncoding if is_t5 else transformers.AutoModel
+    export_text(load(auto, source), tokenizer_of(source, target), "last_hidden_state", target)
+    library = SentenceTransformer(str(source), device="cpu", model_kwargs={"dtype": torch.float32})
+    if not (source / "modules.json").exists():
+        # Its pooling is the library's assumption; convert.py warns about that.
+        write(target / "1_Pooling/config.json", library[1].get_config_dict())
+        kinds = (("", "Transformer"), ("1_Pooling", "Pooling"))
+        modules = [{"path": path, "type": f"sentence_transformers.models.{k}"} for path, k in kinds]
+        write(target / "modules.json", modules)
+    library.max_seq_length = min(library.max_seq_length, probes["longest"])
+    vectors = library.encode(list(probes["texts"].values()), batch_size=1)
+    return [{"task": "embed", "probes": "texts", "values": vectors.tolist()}]
+
+
+def text_classifier(source: Path, target: Path, probes: Mapping[str, Any]) -> list[Check]:
+    """Convert a model that labels a text or scores a pair."""
+    from sentence_transformers import CrossEncoder
+
+    model = load(transformers.AutoModelForSequenceClassification, source)
+    tokenizer = tokenizer_of(source, target)
+    if model.config.num_labels == 1:
+        library = CrossEncoder(str(source), device="cpu", model_kwargs={"dtype": torch.float32})
+        library.max_seq_length = min(library.max_seq_length, probes["longest"])
+        scores = library.predict([tuple(one) for one in probes["pairs"].values()], batch_size=1)
+        check = {"task": "rerank", "probes": "pairs", "values": scores[:, None].tolist()}
+    else:
+        positions = getattr(model.config, "max_position_embeddings", probes["longest"])
+        limit = min(tokenizer.model_max_length, positions, probes["longest"])
+        pipeline = transformers.pipeline("text-classification", model, tokenizer=tokenizer)
+        texts = list(probes["texts"].values())
+        found = pipeline(texts, top_k=None, truncation=True, max_length=limit)
+        check = {"task": "classify", "probes": "texts", "labels": labels(found)}
+    export_text(model, tokenizer, "logits", target)
+    return [check]
+
+
+def labels(found: Any) -> list[list[tuple[str, float]]]:
+    """Return the labels of a pipeline's results, each with its probability."""
+    return [[(one["label"], one["score"]) for one in row] for row in found]
+
+
+def picture_model(source: Path, target: Path, probes: Mapping[str, Any], head: bool) -> list[Check]:
+    """Convert a picture classifier, or without ``head`` the encoder below it."""
+    from PIL import Image
+
+    pictures = [Image.open(path).convert("RGB") for path in probes["pictures"].values()]
+    config = json.loads((source / "config.json").read_bytes())
+    if "architecture" in config:
+        model, call, steps, names = timm_model(source, target, head)
+    else:
+        auto = transformers.AutoModelForImageClassification if head else transformers.AutoModel
+        model = load(auto, source)
+        processor = transformers.AutoImageProcessor.from_pretrained(source, backend="pil")
+        names = [model.config.id2label[number] for number in range(model.config.num_labels)]
+
+        def steps(picture: Any) -> Any:
+            return processor(picture, return_tensors="pt")["pixel_values"][0]
+
+        def call(pixel_values: Any) -> Any:
+            found = model(pixel_values=pixel_values)
+            if head:
+                return found.logits
+            if getattr(found, "pooler_output", None) is not None:
+                return found.pooler_output.flatten(1)
+            if not hasattr(getattr(model, "embeddings", None), "cls_token"):
+                raise Refusal("it has neither a pooled output nor a class token")
+            return found.last_hidden_state[:, 0]
+
+    pixels = [steps(picture) for picture in pictures]
+    values = torch.cat([call(pixel_values=one[None]) for one in pixels])
+    output, inputs = "logits" if head else "image_embeds", {"pixel_values": torch.stack(pixels[:2])}
+    export(model, lambda **x: [call(**x)], inputs, lambda _: (0,), [output], target)
+    if not head:
+        return [{"task": "embed", "probes": "pictures", "values": values.tolist()}]
+    independent = len(names) == 1 or config.get("problem_type") == "multi_label_classification"
+    scores = (values.sigmoid() if independent else values.softmax(1)).tolist()
+    found = [list(zip(names, row, strict=True)) for row in scores]
+    return [{"task": "classify", "probes": "pictures", "labels": found}]
+
+
+def timm_model(source: Path, target: Path, head: bool) -> tuple[Any, Any, Any, list[str]]:
+    """Return a timm model, its call, its preprocessing and its labels, and write those."""
+    import timm
+
+    model = timm.create_model(f"local-dir:{source}", pretrained=True, exportable=True).eval()
+    settings = timm.data.resolve_model_data_config(model)
+    names = model.pretrained_cfg.get("label_names")
+    if isinstance(names, dict):
+        names = [names[str(number)] for number in range(len(names))]
+    if not names and (subset := timm.data.infer_imagenet_subset(model)):
+        info = timm.data.ImageNetInfo(subset)
+        names = [info.index_to_description(number) for number in range(info.num_classes())]
+    config = json.loads((source / "config.json").read_bytes())
+    write(target / "config.json", config | {"pretrained_cfg": settings, "label_names": names})
+
+    def call(pixel_values: Any) -> Any:
+        return model.forward_head(model.forward_features(pixel_values), pre_logits=not head)
+
+    names = names or [str(number) for number in range(model.num_classes)]
+    return model, call, timm.data.create_transform(**settings), names
+
+
+def language_model(source: Path, target: Path, probes: Mapping[str, Any]) -> list[Check]:
+    """Convert a decoder, with onnxruntime-genai's builder if that knows the architecture."""
+    from onnxruntime_genai.models import builder
+
+    model, tokenizer = load(transformers.AutoModelForCausalLM, source), tokenizer_of(source, target)
+    ends = model.generation_config.eos_token_id
+    ends = [] if ends is None else [ends] if isinstance(ends, int) else list(ends)
+    model.generation_config = transformers.GenerationConfig(
+        max_new_tokens=ANSWER_TOKENS, eos_token_id=ends or None, pad_token_id=0
+    )
+    context = getattr(model.config, "max_position_embeddings", probes["longest"])
+    answers: list[Any] = []
+    for text in probes["prompts"].values():
+        if tokenizer.chat_template:
+            chat = [{"role": "user", "content": text}]
+            prompt = tokenizer.apply_chat_template(chat, add_generation_prompt=True)["input_ids"]
+        else:
+            prompt = tokenizer(text)["input_ids"]
+        if len(prompt) + ANSWER_TOKENS > context:
+            answers.append(None)
+            continue
+        ids = torch.tensor([prompt])
+        found = model.generate(
+            ids, attention_mask=ids * 0 + 1, output_logits=True, return_dict_in_generate=True
+        )
+        best = torch.cat(found.logits).topk(2).values
+        clear = int((best[:, 0] - best[:, 1] > NEAR_TIE).cumprod(0).sum())
+        answers.append((prompt, found.sequences[0, len(prompt) :][:clear].tolist()))
+    built = source.with_name("built")
+    arguments = None, str(source), str(built), "fp32", "cpu", str(built / "cache")
+    try:
+        options = builder.parse_extra_options(*arguments, ["hf_token=false", "hf_remote=false"])
+        builder.create_model(*arguments, **options)
+    except NotImplementedError:
+        export_decoder(model, target)
+    else:
+        for file in built.glob("model.onnx*"):
+            file.rename(target / file.name)
+    options = {"max_tokens": ANSWER_TOKENS}
+    check = {"task": "generate", "options": options, "probes": "prompts"}
+    return [check | {"answers": answers, "end_tokens": ends}]
+
+
+def export_decoder(model: Any, target: Path) -> None:
+    """Export one step of decoding, with the KV cache as inputs and outputs."""
+    ids = torch.ones((2, 3), dtype=torch.int64)
+    layers = model(input_ids=ids.repeat(1, 2), use_cache=True).past_key_values.layers
+    names = [f"{number}.{part}" for number in range(len(layers)) for part in ("key", "value")]
+
+    def tensors(layers: Any) -> list[Any]:
+        return [one for layer in layers for one in (layer.keys, layer.values)]
+
+    def call(**given: Any) -> list[Any]:
+        cache = transformers.DynamicCache()
+        past = [given.pop(f"past_key_values.{name}") for name in names]
+        for number in range(len(layers)):
+            cache.update(past[2 * number], past[2 * number + 1], number)
+        found = model(**given, past_key_values=cache, use_cache=True)
+        return [found.logits, *tensors(found.past_key_values.layers)]
+
+    inputs = {"input_ids": ids, "attention_mask": ids.repeat(1, 3), "position_ids": ids * 6}
+    inputs |= {f"past_key_values.{n}": one for n, one in zip(names, tensors(layers), strict=True)}
+    outputs = ["logits", *(f"present.{name}" for name in names)]
+    export(model, call, inputs, lambda name: (0, 2 if "." in name else 1), outputs, target)
+
+
+def write(path: Path, content: object) -> None:
+    """Write a JSON file."""
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(json.dumps(content, indent=2), "utf-8")
+
+
+def main(kind: str, source: Path, target: Path, probes: Path) -> None:
+    """Convert the model in ``source``, which is of the given ``kind``."""
+
+    def refuse(*_: object, **__: object) -> None:
+        raise Refusal("it needs a pickle, and loading one can run any code")
+
+    torch.load = refuse
+    torch.set_grad_enabled(False)
+    try:
+        import torchvision  # noqa: F401
+    except RuntimeError:
+        # PyPI's torchvision has operators only for the CUDA build of torch. None is used here.
+        for name in ("nms", "qnms"):
+            schema = "(Tensor dets, Tensor scores, float iou_threshold) -> Tensor"
+            torch.library.define(f"torchvision::{name}", schema)
+    given = json.loads(probes.read_bytes())
+    if kind.startswith("picture"):
+        checks = picture_model(source, target, given, head=kind == "picture classifier")
+    else:
+        convert = {"text encoder": text_encoder, "text classifier": text_classifier}
+        checks = convert.get(kind, language_model)(source, target, given)
+    write(probes.with_name("checks.json"), checks)
+
+
+if __name__ == "__main__":
+    try:
+        main(sys.argv[1], *map(Path, sys.argv[2:]))
+    except Exception as error:
+        traceback.print_exc()
+        name = "" if isinstance(error, Refusal) else f"{type(error).__name__}: "
+        sys.exit(name + " ".join(str(error).split())[:300])
