@@ -46,6 +46,7 @@ from p2pfleet.jobs.tasks import Task
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
 from p2pfleet.jobs.tasks.generate import Generate
+from p2pfleet.jobs.tasks.rerank import Rerank
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.training import ADAM, Fitted, Optimizer, Plan, Round, fit
 
@@ -332,13 +333,14 @@ class Client:
         max_tokens: int | None = None,
         pooling: str | None = None,
         prefix: str = "",
+        chunk: bool = False,
         sheet: str | None = None,
         install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
     ) -> Array:
-        """Compute one embedding per text on the volunteer network.
+        """Compute one embedding per text or picture on the volunteer network.
 
         After an interruption, the same call continues the same job.
 
@@ -346,11 +348,13 @@ class Client:
             model: An ONNX file, a model folder, or ``"hf:org/name"``.
             texts: Strings, a DataFrame or Arrow table, or the path of a table or of a folder of
                 ``.txt`` files. Texts longer than the model's limit are truncated, with a warning.
+                A picture encoder takes pictures, as :meth:`classify` does.
             column: A table's column of texts. The default is the only plausible one.
             normalize: Scale each vector to unit length. The default follows the model.
             max_tokens: Truncate texts to this many tokens instead of the model's limit.
             pooling: ``"mean"``, ``"cls"``, ``"max"`` or ``"last"``. The default follows the model.
             prefix: Text to put before each text, such as ``"query: "`` for E5 models.
+            chunk: Embed each chunk of a long text instead of truncating it.
             sheet: The sheet of an Excel workbook.
             install_converter: Agree to install the converter, if the model has no ONNX file.
             progress: Show progress on standard error. The default does in terminals and notebooks.
@@ -360,16 +364,18 @@ class Client:
         Returns:
             A float32 array of shape ``[len(texts), dimensions]``, in input order. A text that is
             empty or whose unit failed has a row of NaN, and a :class:`JobWarning` is issued.
+            With ``chunk``, a structured array with one record per chunk: its ``embedding`` is that
+            of ``texts[document][start:end]``.
 
         Raises:
             UnitFailed: Volunteers could compute none of the texts.
-            P2pfleetError: The model is no text encoder or has no tokenizer, the input cannot be
+            P2pfleetError: The model is no encoder or has no tokenizer, the input cannot be
                 read, or no volunteer joined in time.
         """
         with _in_python():
-            task = Embed(column, normalize, max_tokens, pooling, prefix)
+            task = Embed(column, normalize, max_tokens, pooling, prefix, chunk)
             source = TaskSource(model, texts, sheet, install_converter)
-            return self._run_task(task, source, progress, on_bound, terms).embeddings()
+            return self._run_task(task, source, progress, on_bound, terms).embeddings(chunk)
 
     def classify(
         self,
@@ -379,6 +385,11 @@ class Client:
         column: str | None = None,
         top: int = 1,
         max_tokens: int | None = None,
+        labels: str | Sequence[str] | None = None,
+        template: str | None = None,
+        multi_label: bool = False,
+        pair: str | None = None,
+        chunk: bool = False,
         sheet: str | None = None,
         install_converter: bool = False,
         progress: bool | None = None,
@@ -392,11 +403,17 @@ class Client:
         Args:
             model: An ONNX file, a model folder, or ``"hf:org/name"``.
             items: Texts, or pictures as paths, PIL images or arrays ``[height, width, channels]``;
-                a DataFrame or Arrow table; or the path of a table, a folder or a picture.
+                a DataFrame or Arrow table; or the path of a table, a folder or a picture. Tuples
+                of two texts are pairs.
             column: A table's column of texts or picture paths. The default is the only plausible
                 one.
             top: Number of labels per item.
             max_tokens: Truncate texts to this many tokens instead of the model's limit.
+            labels: Your own labels, for zero-shot classification with an entailment model.
+            template: The hypothesis for each label. The default is ``"This example is {}."``.
+            multi_label: Score each of ``labels`` independently of the others.
+            pair: A table's column of second texts, for a model that takes pairs.
+            chunk: Give a result for each chunk of a long text instead of truncating it.
             sheet: The sheet of an Excel workbook.
             install_converter: Agree to install the converter, if the model has no ONNX file.
             progress: Show progress on standard error. The default does in terminals and notebooks.
@@ -413,9 +430,54 @@ class Client:
                 be read, or no volunteer joined in time.
         """
         with _in_python():
-            task = Classify(column, top, max_tokens)
+            task = Classify(column, top, max_tokens, labels, template, multi_label, pair, chunk)
             source = TaskSource(model, items, sheet, install_converter)
-            return self._run_task(task, source, progress, on_bound, terms).classifications()
+            return self._run_task(task, source, progress, on_bound, terms).classifications(chunk)
+
+    def rerank(
+        self,
+        model: str | os.PathLike[str],
+        pairs: Items,
+        *,
+        query: str | None = None,
+        passage: str | None = None,
+        max_tokens: int | None = None,
+        sheet: str | None = None,
+        install_converter: bool = False,
+        progress: bool | None = None,
+        on_bound: Callable[[ErrorBound], object] | None = None,
+        **terms: Unpack[Terms],
+    ) -> Array:
+        """Score each pair of a query and a passage with a cross-encoder on the volunteer network.
+
+        After an interruption, the same call continues the same job.
+
+        Args:
+            model: An ONNX file, a model folder, or ``"hf:org/name"``.
+            pairs: Tuples ``(query, passage)``, a DataFrame or Arrow table, or the path of a table.
+            query: A table's column of queries.
+            passage: A table's column of passages.
+            max_tokens: Truncate pairs to this many tokens instead of the model's limit.
+            sheet: The sheet of an Excel workbook.
+            install_converter: Agree to install the converter, if the model has no ONNX file.
+            progress: Show progress on standard error. The default does in terminals and notebooks.
+            on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
+            **terms: :class:`Terms` that override the client's defaults.
+
+        Returns:
+            A float32 array with one score per pair, in input order, as ``CrossEncoder.predict``
+            gives it. A pair that has an empty text or whose unit failed has NaN, and a
+            :class:`JobWarning` is issued.
+
+        Raises:
+            UnitFailed: Volunteers could compute none of the pairs.
+            P2pfleetError: The model does not give one score per pair, the input cannot be read, or
+                no volunteer joined in time.
+        """
+        with _in_python():
+            task = Rerank(query, passage, max_tokens)
+            source = TaskSource(model, pairs, sheet, install_converter)
+            return self._run_task(task, source, progress, on_bound, terms).vectors()[:, 0]
 
     def generate(
         self,

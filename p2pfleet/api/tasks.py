@@ -28,12 +28,14 @@ from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_o
 from p2pfleet.jobs.results.failures import failure_text
 from p2pfleet.jobs.results.single_file import task_of
 from p2pfleet.jobs.results.token_rate import TokenRate
+from p2pfleet.jobs.tasks.chunking import DOCUMENT, END, START
 from p2pfleet.jobs.tasks.generate.answers import CUSTOM_ID, PROMPT_TOKENS
 from p2pfleet.node.data_dir import folder_option
 
 log = logging.getLogger(__name__)
 
 STATUS_EVERY_S = 1.0
+_SPAN = (DOCUMENT, START, END)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,12 +47,18 @@ class Classification:
         scores: The probability of each label.
         error: Why the row has no result; otherwise ``None``.
         file: The file's name, if the input was a folder or a list of ``Path`` objects.
+        document: With ``chunk=True``, the index of the text in the input.
+        start: The offset of the chunk's first character in that text.
+        end: The offset after its last character.
     """
 
     labels: tuple[str, ...]
     scores: tuple[float, ...]
     error: str | None = None
     file: str | None = None
+    document: int | None = None
+    start: int | None = None
+    end: int | None = None
 
     @property
     def label(self) -> str | None:
@@ -208,22 +216,35 @@ class TaskRows:
                 self._errors[row] = "the model's output is not a finite number"
             sent = rows.numbers[rows.items != NONE].tolist()
             lost += [row for row in sent if self._errors[row] is not None]
-            files = list(rows.inputs) == [FILE] and rows.files[0] is None  # not a table's column
-            for name in rows.inputs.keys() & ({FILE} if files else {PROMPT_TOKENS, CUSTOM_ID}):
+            files = {FILE} if rows.files[0] is None else set()  # not a table's column
+            span = _SPAN if START in rows.inputs else ()
+            for name in rows.inputs.keys() & {*files, *span, PROMPT_TOKENS, CUSTOM_ID}:
                 self._inputs.setdefault(name, []).extend(rows.inputs[name].to_pylist())
         return lost
 
     def _input(self, name: str, row: int) -> Any:
         return self._inputs[name][row] if name in self._inputs else None
 
-    def embeddings(self) -> Array:
+    def vectors(self) -> Array:
         """Return float32 [rows, dimensions], with NaN in the rows that have no result."""
         found = np.full((len(self._errors), self._values[0][1].shape[1]), np.nan, np.float32)
         for rows, values in self._values:
             found[rows] = values
         return found
 
-    def classifications(self) -> list[Classification]:
+    def embeddings(self, chunk: bool = False) -> Array:
+        """Return the vectors; with ``chunk``, as records that also say where each chunk is."""
+        vectors = self.vectors()
+        if not chunk:
+            return vectors
+        fields = [(name, "i8") for name in ("document", "start", "end")]
+        found = np.zeros(len(vectors), [*fields, ("embedding", "f4", vectors.shape[1:])])
+        found["embedding"] = vectors
+        for (field, _), column in zip(fields, _SPAN, strict=True):
+            found[field] = [value or 0 for value in self._inputs[column]]
+        return found
+
+    def classifications(self, chunk: bool = False) -> list[Classification]:
         """Return one result per row."""
         best: dict[int, tuple[Any, Any]] = {}
         for rows, values in self._values:
@@ -235,7 +256,8 @@ class TaskRows:
         found = []
         for row, error in enumerate(self._errors):
             top, probabilities = best[row] if error is None else ((), ())
-            found.append(Classification(top, probabilities, error, self._input(FILE, row)))
+            span = [self._input(name, row) for name in _SPAN if chunk]
+            found.append(Classification(top, probabilities, error, self._input(FILE, row), *span))
         return found
 
 

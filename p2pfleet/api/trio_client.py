@@ -41,6 +41,7 @@ from p2pfleet.jobs.tasks import Task, prepare_task
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
 from p2pfleet.jobs.tasks.generate import Generate
+from p2pfleet.jobs.tasks.rerank import Rerank
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.sandbox import ModelSignature
 
@@ -243,16 +244,17 @@ class TrioClient:
         max_tokens: int | None = None,
         pooling: str | None = None,
         prefix: str = "",
+        chunk: bool = False,
         sheet: str | None = None,
         install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
     ) -> Array:
-        """Compute one embedding per text, exactly like :meth:`Client.embed`."""
-        task = Embed(column, normalize, max_tokens, pooling, prefix)
+        """Compute one embedding per text or picture, exactly like :meth:`Client.embed`."""
+        task = Embed(column, normalize, max_tokens, pooling, prefix, chunk)
         source = TaskSource(model, texts, sheet, install_converter)
-        return (await self._run_task(task, source, progress, on_bound, terms)).embeddings()
+        return (await self._run_task(task, source, progress, on_bound, terms)).embeddings(chunk)
 
     async def classify(
         self,
@@ -262,6 +264,11 @@ class TrioClient:
         column: str | None = None,
         top: int = 1,
         max_tokens: int | None = None,
+        labels: str | Sequence[str] | None = None,
+        template: str | None = None,
+        multi_label: bool = False,
+        pair: str | None = None,
+        chunk: bool = False,
         sheet: str | None = None,
         install_converter: bool = False,
         progress: bool | None = None,
@@ -269,9 +276,30 @@ class TrioClient:
         **terms: Unpack[Terms],
     ) -> list[Classification]:
         """Find the labels of each text or picture, exactly like :meth:`Client.classify`."""
-        task = Classify(column, top, max_tokens)
+        task = Classify(column, top, max_tokens, labels, template, multi_label, pair, chunk)
         source = TaskSource(model, items, sheet, install_converter)
-        return (await self._run_task(task, source, progress, on_bound, terms)).classifications()
+        return (await self._run_task(task, source, progress, on_bound, terms)).classifications(
+            chunk
+        )
+
+    async def rerank(
+        self,
+        model: str | os.PathLike[str],
+        pairs: Items,
+        *,
+        query: str | None = None,
+        passage: str | None = None,
+        max_tokens: int | None = None,
+        sheet: str | None = None,
+        install_converter: bool = False,
+        progress: bool | None = None,
+        on_bound: Callable[[ErrorBound], object] | None = None,
+        **terms: Unpack[Terms],
+    ) -> Array:
+        """Score each pair of a query and a passage, exactly like :meth:`Client.rerank`."""
+        task = Rerank(query, passage, max_tokens)
+        source = TaskSource(model, pairs, sheet, install_converter)
+        return (await self._run_task(task, source, progress, on_bound, terms)).vectors()[:, 0]
 
     async def generate(
         self,
@@ -359,7 +387,7 @@ class TrioClient:
         job = self._job(answer)
         for text in (*task_files.notes, *job.notes):
             status.note(text)
-        return job, rows, [*task_files.warnings, *job.warnings]
+        return job, rows, [*task_files.assumptions, *task_files.warnings, *job.warnings]
 
     async def _finish_task(
         self, job: TrioJob, rows: TaskRows, status: Status

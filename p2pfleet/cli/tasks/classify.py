@@ -15,6 +15,7 @@ classify = task_command(
 
     \b
     p2pfleet classify ./resnet50/ photos/ --top 3 --output labels.csv --local
+    p2pfleet classify hf:facebook/bart-large-mnli posts.csv --labels sport,politics --local
     """,
     click.option(
         "--top", metavar="N", type=click.IntRange(1), default=1, show_default=True,
@@ -22,4 +23,22 @@ classify = task_command(
     ),
     column_option,
     max_tokens_option,
+    click.option(
+        "--labels", metavar="A,B,...",
+        help="Choose among your own labels, with an entailment (NLI) model.",
+    ),
+    click.option(
+        "--template", metavar="TEXT",
+        help="The hypothesis for each of --labels (default: 'This example is {}.').",
+    ),
+    click.option(
+        "--multi-label", is_flag=True, help="Score each of --labels independently of the others."
+    ),
+    click.option(
+        "--pair", metavar="NAME", help="The column of second texts, for a model that takes pairs."
+    ),
+    click.option(
+        "--chunk", is_flag=True,
+        help="Give a row for each chunk of a long text, with its offsets, instead of truncating.",
+    ),
 )  # fmt: skip

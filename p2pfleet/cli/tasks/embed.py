@@ -7,11 +7,11 @@ from p2pfleet.cli.tasks.command import column_option, max_tokens_option, task_co
 embed = task_command(
     "embed",
     "embeddings.parquet",
-    """Compute a vector for each text in INPUTS.
+    """Compute a vector for each text or picture in INPUTS.
 
     MODEL is hf:ORG/NAME, a model folder, or an ONNX file with its tokenizer.json. INPUTS are a
-    table (CSV, TSV, JSONL, parquet), a text file with one text per line, or folders of text files.
-    The output has the input's rows and columns, and the column 'embedding'.
+    table (CSV, TSV, JSONL, parquet), a text file with one text per line, or folders of text files
+    or pictures. The output has the input's rows and columns, and the column 'embedding'.
 
     \b
     p2pfleet embed hf:Xenova/all-MiniLM-L6-v2 papers.csv --column abstract --local
@@ -27,4 +27,8 @@ embed = task_command(
         help="How token vectors become one vector (default: as the model's configuration says).",
     ),
     click.option("--prefix", metavar="TEXT", default="", help="Put TEXT before every text."),
+    click.option(
+        "--chunk", is_flag=True,
+        help="Give a row for each chunk of a long text, with its offsets, instead of truncating.",
+    ),
 )  # fmt: skip

@@ -48,6 +48,8 @@ class PreparedTask:
         failed: Number of rows that were not sent.
         units: Number of units.
         decoding: How the job generates text, if it does.
+        assumptions: Warnings about settings that the model does not state. Unlike ``warnings``,
+            they do not make ``--strict`` refuse the job.
     """
 
     model: Path
@@ -60,6 +62,7 @@ class PreparedTask:
     failed: int = 0
     units: int = 0
     decoding: Decoding | None = None
+    assumptions: tuple[str, ...] = ()
 
 
 class Encoder(Protocol):
@@ -108,6 +111,7 @@ class JobBuilder:
             rows: the row index stores it with them.
         notes: Choices that were made for the user.
         warnings: What was lost, such as the ends of long texts.
+        assumptions: What the model does not state, what is assumed instead, and the remedy.
         decoding: How the job generates text, if it does.
         count: The number of rows added so far.
     """
@@ -124,6 +128,7 @@ class JobBuilder:
         self.about: dict[str, Any] = {}
         self.notes: list[str] = []
         self.warnings: list[str] = []
+        self.assumptions: list[str] = []
         self.decoding: Decoding | None = None
         self.count = self._failed = self._units = 0
         self._source, self._folder, self._progress = source, folder, progress
@@ -154,10 +159,8 @@ class JobBuilder:
             )
         name = "".join(filter(str.isprintable, f"{kind} {self.model.name}"))[:MAX_NAME_CHARS]
         notes, warnings = tuple(self.notes), tuple(self.warnings)
-        counts = self._failed, self._units
-        return PreparedTask(
-            self._onnx, inputs, rows, name, self.count, notes, warnings, *counts, self.decoding
-        )
+        rest = self._failed, self._units, self.decoding, tuple(self.assumptions)
+        return PreparedTask(self._onnx, inputs, rows, name, self.count, notes, warnings, *rest)
 
     def graph(self) -> Graph:
         """Load the model's graph, to extend it and pass it to :meth:`write_batches`."""

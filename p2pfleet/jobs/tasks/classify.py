@@ -7,25 +7,38 @@ different processors disagree. Probabilities change continuously and are compare
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.row_index import ResultColumns, TaskResults, printable
-from p2pfleet.adapters.models import ModelSource
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.extras import require
-from p2pfleet.jobs.tasks.builder import Encoder, JobBuilder
-from p2pfleet.jobs.tasks.model_config import interpreting, read_json
+from p2pfleet.jobs.tasks.builder import JobBuilder
+from p2pfleet.jobs.tasks.chunking import split_documents
+from p2pfleet.jobs.tasks.class_scores import class_labels, class_logits
+from p2pfleet.jobs.tasks.model_config import read_json
+from p2pfleet.jobs.tasks.sentence_modules import check_no_modules, pair_activation
+from p2pfleet.jobs.tasks.sources import BadItem, Chunk
 from p2pfleet.jobs.tasks.task import Task, check_count, register
-from p2pfleet.jobs.tasks.texts import TextEncoder
+from p2pfleet.jobs.tasks.text_config import default_prompt
+from p2pfleet.jobs.tasks.texts import TextEncoder, refuse_text_options
+from p2pfleet.jobs.tasks.zero_shot import (
+    TEMPLATE,
+    HypothesisEncoder,
+    hypotheses,
+    is_entailment,
+    score_labels,
+)
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.tasks.graph import Graph, Value
+    from p2pfleet.jobs.tasks.graph import Graph
 
 OUTPUT = "scores"
 
@@ -39,6 +52,11 @@ class Classify(Task):
         column: The table's column of texts or picture paths. ``None`` takes the only plausible one.
         top: Number of labels per row, at most all of the model's.
         max_tokens: Truncate texts to this many tokens. ``None`` takes the model's limit.
+        labels: Your own labels for an entailment model, as a sequence or separated by commas.
+        template: The hypothesis for each of ``labels``. ``None`` takes ``TEMPLATE``.
+        multi_label: Score each of ``labels`` independently of the others.
+        pair: The table's column of second texts, for a model that takes pairs.
+        chunk: Give a row for each chunk of a text instead of truncating it.
     """
 
     kind = "classify"
@@ -47,38 +65,104 @@ class Classify(Task):
     column: str | None = None
     top: int = 1
     max_tokens: int | None = None
+    labels: str | Sequence[str] | None = None
+    template: str | None = None
+    multi_label: bool = False
+    pair: str | None = None
+    chunk: bool = False
 
     def __post_init__(self) -> None:
         check_count("top", self.top)
         if self.max_tokens is not None:
             check_count("max_tokens", self.max_tokens)
+        if self.labels is not None:
+            object.__setattr__(self, "labels", _own_labels(self.labels))
+            self._hypotheses()
+        elif self.template is not None or self.multi_label:
+            given = option("multi_label" if self.multi_label else "template")
+            raise usage_error(
+                f"{given} applies only with {option('labels')}.", "Give your labels, or omit it."
+            )
+        if self.pair is not None:
+            self._check_pairs()
+
+    def _hypotheses(self) -> list[str]:
+        return hypotheses(self.labels or (), TEMPLATE if self.template is None else self.template)
+
+    def _check_pairs(self) -> None:
+        if self.labels or self.chunk:
+            raise usage_error(
+                f"{option('labels' if self.labels else 'chunk')} does not apply to pairs of texts.",
+                "Omit it, or give one text per row.",
+            )
 
     def prepare(self, job: JobBuilder) -> None:
         """Compute probabilities in the graph, store the labels, and write batches."""
         graph = job.graph()
-        encoder: Encoder
-        if pictures := len(graph.inputs[0].shape) == 4:
+        if len(graph.inputs[0].shape) == 4:
             require("PIL", "reading pictures")
             from p2pfleet.jobs.tasks.pictures import PictureEncoder
 
-            if self.max_tokens is not None:
-                raise usage_error(
-                    f"{graph.name} takes pictures, not texts.", f"Omit {option('max_tokens')}."
-                )
-            encoder = PictureEncoder(graph, job.model)
+            refuse_text_options(graph, self, "max_tokens", "labels", "pair", "chunk")
+            pictures = PictureEncoder(graph, job.model)
+            self._store(job, _extend(graph, job))
+            job.write_batches(graph, pictures, job.read({"column": self.column}, pictures=True))
+            return
+        check_no_modules(job.model)
+        second = {} if self.pair is None else {"pair": self.pair}
+        rows, has_pairs = _with_pairs(job.read({"column": self.column, **second}))
+        if has_pairs := has_pairs or bool(second):
+            self._check_pairs()
+        texts: TextEncoder
+        if self.labels:
+            labels = list(self.labels)
+            score_labels(graph, job.model, OUTPUT, len(labels), self.multi_label)
+            texts = HypothesisEncoder(graph, job.model, self.max_tokens, self._hypotheses())
+        elif has_pairs:
+            prompt = default_prompt(job.model)
+            texts = TextEncoder(graph, job.model, self.max_tokens, prompt, pairs="LongestFirst")
+            labels = _extend(graph, job)
         else:
-            encoder = TextEncoder(graph, job.model, self.max_tokens)
-        labels = _extend(graph, job.model, job.notes)
+            texts = TextEncoder(graph, job.model, self.max_tokens)
+            labels = _extend(graph, job)
+            _check_single_texts(job, labels)
+        self._store(job, labels)
+        job.write_batches(graph, texts, split_documents(rows, texts) if self.chunk else rows)
+
+    def _store(self, job: JobBuilder, labels: list[str]) -> None:
         if self.top > len(labels):
-            job.notes.append(f"the model has only {len(labels)} labels")
+            job.notes.append(f"there are only {len(labels)} labels")
         job.about.update(labels=labels, top=min(int(self.top), len(labels)))
-        job.write_batches(graph, encoder, job.read({"column": self.column}, pictures=pictures))
 
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:
         """Give the columns ``label`` and ``score``, then ``label_2``, ``score_2`` and so on."""
         labels = [printable(label) for label in about["labels"]]
         return TaskResults(OUTPUT, partial(_best, labels, about.get("top", 1)), len(labels))
+
+
+def _own_labels(given: object) -> tuple[str, ...]:
+    labels = given
+    if isinstance(given, str):
+        labels = [label.strip() for label in given.split(",") if label.strip()]
+    # A set has another order in each process, so the same call would not resume its job.
+    found = tuple(labels) if isinstance(labels, Iterable) and not isinstance(labels, Set) else ()
+    usable = all(isinstance(one, str) and one.strip() and printable(one) == one for one in found)
+    if not found or not usable or len(set(found)) < len(found):
+        raise usage_error(
+            f"{option('labels')} cannot be {given!r:.200}.",
+            f"Give different names, as in {option('labels', 'sport,politics,science')}.",
+        )
+    return tuple(map(str, found))
+
+
+def _with_pairs(rows: Iterator[Chunk]) -> tuple[Iterator[Chunk], bool]:
+    """Return all ``rows``, and whether the first usable one is a pair of texts."""
+    first = next(rows, None)
+    if first is None:
+        return rows, False
+    item = next((one for one in first.items if not isinstance(one, BadItem)), None)
+    return chain([first], rows), isinstance(item, tuple | list) and len(item) == 2
 
 
 def _best(labels: Sequence[str], top: int, scores: Array) -> ResultColumns:
@@ -94,52 +178,55 @@ def _best(labels: Sequence[str], top: int, scores: Array) -> ResultColumns:
     return columns
 
 
-def _extend(graph: Graph, source: ModelSource, notes: list[str]) -> list[str]:
+def _extend(graph: Graph, job: JobBuilder) -> list[str]:
     """Make ``scores`` [rows, classes] the graph's only output, and return the labels.
 
     Raises:
         P2pfleetError: The model is no classifier, or its labels do not fit its output.
     """
-    config = read_json(source, "config.json")
-    logits = _logits(graph)
-    if config.get("problem_type") == "regression":
-        raise usage_error(f"{graph.name} is a regression model.", "Run it with submit.")
-    with interpreting(source, "config.json"):
-        labels = _labels(config)
-        width = (logits.shape[1] if logits.shape else None) or len(labels)
-        width = width or int(config.get("num_labels") or config.get("num_classes") or 0)
-    if not width or (labels and len(labels) != width):
+    problem = read_json(job.model, "config.json").get("problem_type")
+    logits = class_logits(graph)
+    if problem == "regression":
         raise usage_error(
-            f"config.json of {graph.name} has {len(labels)} labels, but the model's output is "
-            f"{logits}.",
-            "Put the config.json of this model beside it, with one entry per class in id2label.",
+            f"{graph.name} is a regression model (problem_type in config.json).",
+            "Run it with submit, or with rerank if it scores pairs of texts.",
         )
-    if not labels:
-        labels = [str(number) for number in range(width)]
-        notes.append("the model's config.json has no id2label; the labels are class numbers")
+    if problem not in (None, "single_label_classification", "multi_label_classification"):
+        raise usage_error(
+            f"config.json of {graph.name} has the unknown problem_type {problem!r:.80}.",
+            "Set it to single_label_classification or multi_label_classification.",
+        )
+    labels = class_labels(graph, job.model, logits, job.notes)
     scores = graph.cast(logits.name)
-    if graph.producer(logits.name) not in ("Softmax", "Sigmoid"):
-        if width == 1 or config.get("problem_type") == "multi_label_classification":
+    if not graph.is_probability(logits.name):
+        if re.search(r"(?i)^(?!.*log).*(prob|softmax|sigmoid)", logits.name):
+            job.assumptions.append(
+                f"the output {logits.name!r} does not come from a softmax or sigmoid, so it is "
+                "taken for logits. If it holds probabilities, run the model with submit."
+            )
+        if len(labels) == 1 or problem == "multi_label_classification":
             scores = graph.add("Sigmoid", scores)
         else:
             scores = graph.add("Softmax", scores, axis=1)
-    graph.finish(scores, OUTPUT, logits, width)
+    graph.finish(scores, OUTPUT, logits, len(labels))
     return labels
 
 
-def _logits(graph: Graph) -> Value:
-    floats = [one for one in graph.outputs if one.dtype.kind == "f"]
-    found = graph.output("logits") or next(iter(floats), None)
-    if found is None or len(found.shape) not in (0, 2) or "embed" in found.name:
+def _check_single_texts(job: JobBuilder, labels: Sequence[str]) -> None:
+    """Refuse a model that says that it takes pairs, and warn of one that looks like it."""
+    name, pair = job.model.name, f"name the second column with {option('pair')}"
+    if pair_activation(job.model):
         raise usage_error(
-            f"{graph.name} gives no score per class: its outputs are {graph.outputs}.",
-            "Use a model for text or image classification, or embed for an encoder.",
+            f"{name} is a cross-encoder: it scores pairs of texts, but got one text per row.",
+            f"Use rerank, or {pair}.",
         )
-    return found
-
-
-def _labels(config: Any) -> list[str]:
-    names = config.get("id2label") or config.get("label_names") or []
-    if isinstance(names, dict):
-        names = [names[str(number)] for number in range(len(names))]
-    return [str(name) for name in names]
+    if any(map(is_entailment, labels)):
+        job.assumptions.append(
+            f"{name} has the class 'entailment', so it compares pairs of texts, but it got one "
+            f"text per row. Give your own classes with {option('labels')}, or {pair}."
+        )
+    elif list(labels) == ["LABEL_0"]:
+        job.assumptions.append(
+            f"{name} gives one unnamed score, as rerankers do, but it got one text per row. If it "
+            "scores pairs of texts, use rerank."
+        )

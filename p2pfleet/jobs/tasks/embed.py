@@ -1,9 +1,10 @@
-"""The task ``embed``: append a sentence encoder's own pooling and normalisation to its graph."""
+"""The task ``embed``: append an encoder's own pooling and further modules to its graph."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -11,38 +12,46 @@ import numpy as np
 from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.adapters.models import ModelSource
 from p2pfleet.core.errors import option, usage_error
+from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.builder import JobBuilder
-from p2pfleet.jobs.tasks.model_config import interpreting, read_json
+from p2pfleet.jobs.tasks.chunking import split_documents
+from p2pfleet.jobs.tasks.model_config import ADVICE, read_json
+from p2pfleet.jobs.tasks.pooling import pool, read_pooling
+from p2pfleet.jobs.tasks.sentence_modules import (
+    AFTER_POOLING,
+    MODEL_CONFIG,
+    WEIGHTS,
+    Module,
+    append_modules,
+    normalized,
+    read_modules,
+)
 from p2pfleet.jobs.tasks.task import Task, check_count, register
-from p2pfleet.jobs.tasks.texts import TextEncoder
+from p2pfleet.jobs.tasks.text_config import default_prompt, transformer_config
+from p2pfleet.jobs.tasks.texts import TextEncoder, refuse_text_options
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.tasks.graph import Graph, Value
 
 POOLINGS = ("mean", "cls", "max", "last")
 OUTPUT = "embedding"
-CUMSUM_OPSET = 11
 
-# In the order in which sentence-transformers concatenates them.
-_FLAGS = {
-    "cls_token": "cls", "max_tokens": "max", "mean_tokens": "mean",
-    "mean_sqrt_len_tokens": "mean_sqrt_len_tokens", "weightedmean_tokens": "weightedmean",
-    "lasttoken": "lasttoken",
-}  # fmt: skip
-_SUPPORTED = ("Transformer", "Pooling", "Normalize")
+_POOLERS = ("vit", "deit")
+"""The poolers of these models have weights, which their classifiers do not train."""
 
 
 @register
 @dataclass(frozen=True, slots=True)
 class Embed(Task):
-    """Compute one vector per text.
+    """Compute one vector per text or picture.
 
     Attributes:
-        column: The table's column of texts. ``None`` takes the only plausible one.
+        column: The table's column of texts or picture paths. ``None`` takes the only plausible one.
         normalize: Scale each vector to unit length. ``None`` follows the model.
         max_tokens: Truncate texts to this many tokens. ``None`` takes the model's limit.
         pooling: One of ``POOLINGS``. ``None`` follows the model.
         prefix: Text to put before each text, such as ``"query: "``.
+        chunk: Give a row for each chunk of a text instead of truncating it.
     """
 
     kind = "embed"
@@ -53,6 +62,7 @@ class Embed(Task):
     max_tokens: int | None = None
     pooling: str | None = None
     prefix: str = ""
+    chunk: bool = False
 
     def __post_init__(self) -> None:
         if self.max_tokens is not None:
@@ -66,11 +76,22 @@ class Embed(Task):
             raise usage_error(f"{option('prefix')} cannot be {self.prefix!r}.", "Give a string.")
 
     def prepare(self, job: JobBuilder) -> None:
-        """Pool and normalise in the graph, and write batches of tokens."""
+        """Pool and normalise in the graph, and write batches."""
         graph = job.graph()
-        texts = TextEncoder(graph, job.model, self.max_tokens, _prefix(self, job.model))
-        _extend(graph, job.model, self, texts.mask, job.notes)
-        job.write_batches(graph, texts, job.read({"column": self.column}))
+        if len(graph.inputs[0].shape) == 4:
+            require("PIL", "reading pictures")
+            from p2pfleet.jobs.tasks.pictures import PictureEncoder
+
+            refuse_text_options(graph, self, "max_tokens", "prefix", "chunk")
+            pictures = PictureEncoder(graph, job.model)
+            _embed_pictures(graph, job, self)
+            job.write_batches(graph, pictures, job.read({"column": self.column}, pictures=True))
+            return
+        prefix = self.prefix or default_prompt(job.model)
+        texts = TextEncoder(graph, job.model, self.max_tokens, prefix)
+        _embed_texts(graph, job, self, texts)
+        rows = job.read({"column": self.column})
+        job.write_batches(graph, texts, split_documents(rows, texts) if self.chunk else rows)
 
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:
@@ -78,138 +99,164 @@ class Embed(Task):
         return TaskResults(OUTPUT, lambda vectors: {OUTPUT: vectors})
 
 
-def _prefix(task: Embed, source: ModelSource) -> str:
-    """Return the task's prefix, or else the prompt that the model applies by default."""
-    name = "config_sentence_transformers.json"
-    config = read_json(source, name)
-    with interpreting(source, name):
-        default = config.get("default_prompt_name")
-        return task.prefix or (str(config["prompts"][default]) if default else "")
+def _embed_pictures(graph: Graph, job: JobBuilder, task: Embed) -> None:
+    """Make the vector that the model gives for a picture the graph's only output."""
+    found = graph.output("image_embeds", "pooler_output")
+    tokens = graph.output("last_hidden_state")
+    has_tokens = tokens is not None and len(tokens.shape) == 3
+    if task.pooling is not None:
+        if tokens is None or not has_tokens:
+            raise usage_error(f"{graph.name} does its own pooling.", f"Omit {option('pooling')}.")
+        found, width = tokens, _width(tokens)
+        vector = pool(graph, graph.cast(tokens.name), None, [_mode(task.pooling)])
+    elif found is None or any(axis not in (1, None) for axis in found.shape[2:]):
+        raise usage_error(
+            f"{graph.name} gives no vector per picture (image_embeds or pooler_output): its "
+            f"outputs are {graph.outputs}.",
+            "Give the original model's hub name, which is converted automatically"
+            + (f", or choose {option('pooling', 'cls')} or mean." if has_tokens else "."),
+        )
+    else:
+        vector = graph.add("Flatten", graph.cast(found.name), axis=1)
+        width = found.shape[1] if len(found.shape) == 2 else None
+        config = read_json(job.model, "config.json")
+        is_classifier = "Classification" in str(config.get("architectures"))
+        if found.name == "pooler_output" and is_classifier and config.get("model_type") in _POOLERS:
+            job.assumptions.append(
+                f"{graph.name} was exported from a classifier, which has no trained pooler, so "
+                f"its pooler_output may come from random weights. Use {option('pooling', 'cls')}."
+            )
+    graph.finish(normalized(graph, vector) if task.normalize else vector, OUTPUT, found, width)
 
 
-def _extend(
-    graph: Graph, source: ModelSource, task: Embed, mask: Value | None, notes: list[str]
-) -> None:
+def _embed_texts(graph: Graph, job: JobBuilder, task: Embed, texts: TextEncoder) -> None:
     """Make ``embedding`` [rows, dimensions] the graph's only output.
 
     Raises:
-        P2pfleetError: The model is no encoder, or needs a module that is not in its graph.
+        P2pfleetError: The model is no encoder, or needs a module that is not supported.
     """
-    with interpreting(source, "modules.json"):
-        modules = {
-            one["type"].rpartition(".")[2]: str(one.get("path", ""))
-            for one in read_json(source, "modules.json", list)
-        }
-    unsupported = [name for name in modules if name not in _SUPPORTED]
-    pooling = read_json(source, f"{modules.get('Pooling', '1_Pooling')}/config.json")
-    tokens, pooled = _outputs(graph, source)
+    source = job.model
+    modules, size = read_modules(source), _truncate_dim(source)
+    tokens, pooled = _outputs(graph, job)
+    folder = next((one.path for one in modules if one.kind == "Pooling"), "1_Pooling")
+    modes, with_prompt = read_pooling(source, f"{folder}/config.json")
+    skip = (
+        0 if with_prompt or not (task.prefix or default_prompt(source)) else texts.prefix_length()
+    )
+    unsupported = _unsupported(modules)
+    after = [one for one in modules if one.kind in AFTER_POOLING]
+    normalize = bool(after) and after[-1].kind == "Normalize"
+    dense = [one for one in after if one.kind == "Dense"]
     # The pooled output may be normalised already, which only pooling again can avoid.
-    again = task.normalize is False and tokens and pooling and not unsupported
-    if pooled is not None and task.pooling is None and not again:
+    again = task.normalize is False and tokens and modes and not unsupported
+    if dense and not (normalize and all(source.file(one.file(WEIGHTS)) for one in dense)):
+        again = False
+    assumed: dict[str, str] = {}
+    if pooled is not None and task.pooling is None and not again and not skip:
         like, vector, width = pooled, graph.cast(pooled.name), _width(pooled)
-        normalize = "Normalize" in modules
+        after = after[-1:] * normalize
         if task.normalize is False:
-            notes.append(f"the model's output {pooled.name!r} may already be normalised")
+            job.notes.append(f"the model's output {pooled.name!r} may already be normalised")
     else:
-        if tokens is None:
+        if tokens is None and task.pooling is not None:
             raise usage_error(f"{graph.name} does its own pooling.", f"Omit {option('pooling')}.")
+        if tokens is None:
+            raise usage_error(
+                f"{graph.name} must leave its prompt out of the pooling (include_prompt in "
+                f"{folder}/config.json), but its ONNX file pools every token.",
+                "Use an export with the output last_hidden_state or token_embeddings.",
+            )
         if unsupported:
             raise usage_error(
-                f"{graph.name} needs the module {unsupported[0]} (modules.json), which is not in "
-                "its ONNX file.",
-                "Export the whole pipeline, so that it has the output sentence_embedding: "
-                "optimum-cli export onnx --library-name sentence_transformers",
+                f"{graph.name} needs the module {unsupported:.80} (modules.json), which is not "
+                "supported in that place.",
+                "Use an export of the whole pipeline, which has the output sentence_embedding.",
             )
-        modes = _modes(task, source, pooling, notes)
-        parts = _pool(graph, graph.cast(tokens.name), mask, modes)
-        like, vector = tokens, graph.add("Concat", *parts, axis=1)
-        width = (_width(tokens) or 0) * len(parts) or None
-        normalize = "Normalize" in modules or not modules
+        if task.pooling is not None:
+            modes = [_mode(task.pooling)]
+        elif not modes:
+            modes = ["lasttoken" if _is_causal(source) else "mean"]
+            assumed["pooling"] = f"{modes[0].replace('lasttoken', 'last-token')} pooling"
+        like, width = tokens, (_width(tokens) or 0) * len(modes) or None
+        vector = pool(graph, graph.cast(tokens.name), texts.mask, modes, skip)
         if not modules and task.normalize is None:
-            notes.append("the model has no modules.json; vectors are scaled to unit length")
-    if normalize if task.normalize is None else task.normalize:
-        length = graph.along("ReduceL2", vector, 1, keepdims=1)
-        vector = graph.add("Div", vector, graph.add("Add", length, graph.constant(1e-12)))
-    graph.finish(vector, OUTPUT, like, width)
+            normalize, after = True, [Module("Normalize", "")]
+            assumed["normalize"] = "vectors of unit length"
+    if normalize and task.normalize is not None:
+        after = after[:-1]
+    vector, width = append_modules(graph, source, after, vector, width)
+    if size and size < (width or size + 1):
+        vector = graph.add("Gather", vector, graph.constant(range(size), np.int64), axis=1)
+        width = size
+    graph.finish(normalized(graph, vector) if task.normalize else vector, OUTPUT, like, width)
+    if not modules and task.max_tokens is None and not transformer_config(source):
+        assumed["max_tokens"] = f"a limit of {texts.limit:,} tokens"
+    if assumed:
+        job.assumptions.append(
+            f"{graph.name} has no {f'{folder}/config.json' if modules else 'modules.json'}, so "
+            f"this job assumes {', '.join(assumed.values())}. If it is an export of a "
+            "sentence-transformers model, give the original's hub name, which is converted "
+            f"automatically. Otherwise set {', '.join(map(option, assumed))} by its model card."
+        )
+
+
+def _truncate_dim(source: ModelSource) -> int | None:
+    """Return the length to which the model cuts its vectors, and refuse other kinds of model."""
+    config = read_json(source, MODEL_CONFIG)
+    kind, size = config.get("model_type", "SentenceTransformer"), config.get("truncate_dim")
+    if kind != "SentenceTransformer":
+        raise usage_error(
+            f"{source.name} is a {kind!s:.80} (model_type in {MODEL_CONFIG}), which gives no "
+            "dense vector per text.",
+            "Use rerank." if kind == "CrossEncoder" else "Use a SentenceTransformer model.",
+        )
+    if size is not None and (not isinstance(size, int) or not 0 < size < 2**20):
+        raise usage_error(f"{MODEL_CONFIG} of {source.name} has truncate_dim {size!r:.80}.", ADVICE)
+    return size
+
+
+def _unsupported(modules: list[Module]) -> str:
+    """Name the first module that does not fit: Transformer, Pooling, then ``AFTER_POOLING``."""
+    expected = chain([("Transformer",), ("Pooling",)], repeat(AFTER_POOLING))
+    return next((m.kind for m, ok in zip(modules, expected, strict=False) if m.kind not in ok), "")
+
+
+def _is_causal(source: ModelSource) -> bool:
+    config = read_json(source, "config.json")
+    return "ForCausalLM" in str(config.get("architectures")) and bool(config.get("is_causal", True))
+
+
+def _mode(pooling: str) -> str:
+    return "lasttoken" if pooling == "last" else pooling
 
 
 def _width(value: Value) -> int | None:
     return value.shape[-1] if value.shape else None
 
 
-def _outputs(graph: Graph, source: ModelSource) -> tuple[Value | None, Value | None]:
+def _outputs(graph: Graph, job: JobBuilder) -> tuple[Value | None, Value | None]:
     """Return the output with a vector per token, and the one with a vector per text."""
     floats = [one for one in graph.outputs if one.dtype.kind == "f" and "logits" not in one.name]
-    tokens = graph.output("token_embeddings", "last_hidden_state") or next(
-        (one for one in floats if len(one.shape) == 3), None
-    )
+    tokens = graph.output("token_embeddings", "last_hidden_state")
     pooled = graph.output("sentence_embedding", "text_embeds")
-    is_classifier = "Classification" in str(read_json(source, "config.json").get("architectures"))
+    guesses: list[Value] = []
+    if tokens is None:
+        guesses = [one for one in floats if len(one.shape) == 3]
+        tokens = next(iter(guesses), None)
+    config = read_json(job.model, "config.json")
+    is_classifier = "Classification" in str(config.get("architectures"))
     if tokens is None and pooled is None and not is_classifier:
-        pooled = next((one for one in floats if len(one.shape) == 2), None)
+        guesses = [one for one in floats if len(one.shape) == 2]
+        pooled = next(iter(guesses), None)
     if tokens is None and pooled is None:
         raise usage_error(
             f"{graph.name} gives no embeddings: its outputs are {graph.outputs}.",
             "Use classify for a classifier, or export the model for feature extraction.",
         )
+    if guesses and pooled in (None, guesses[0]) and (len(floats) > 1 or "pooler" in floats[0].name):
+        job.assumptions.append(
+            f"{graph.name} has no output sentence_embedding or last_hidden_state, so this job "
+            f"uses {guesses[0].name!r}. If that is not the embedding, give the original model's "
+            "hub name, which is converted automatically."
+        )
     return tokens, pooled
-
-
-def _modes(task: Embed, source: ModelSource, pooling: Any, notes: list[str]) -> list[str]:
-    if pooling.get("include_prompt") is False and _prefix(task, source):
-        raise usage_error(
-            f"{source.name} leaves its prompt out of the pooling, which is not supported.",
-            "Embed the texts without a prefix.",
-        )
-    if task.pooling is not None:
-        return ["lasttoken" if task.pooling == "last" else task.pooling]
-    stated = pooling.get("pooling_mode") or [
-        mode for flag, mode in _FLAGS.items() if pooling.get(f"pooling_mode_{flag}")
-    ]
-    if not stated:
-        notes.append(
-            "the model does not state its pooling; using the mean of the tokens "
-            f"(BGE models, for example, need {option('pooling', 'cls')})"
-        )
-        return ["mean"]
-    return [str(mode) for mode in (stated if isinstance(stated, list) else [stated])]
-
-
-def _pool(graph: Graph, tokens: str, given: Value | None, modes: list[str]) -> list[str]:
-    """Append one pooling per mode. Texts are padded on the right, and none is empty."""
-    add, one = graph.add, graph.constant(1)
-    if given is None:
-        zeros = add("Mul", graph.along("ReduceMax", tokens, 2, keepdims=1), graph.constant(0))
-        mask = add("Add", zeros, one)
-    else:
-        mask = graph.along("Unsqueeze", graph.cast(given.name), 2)
-
-    def total(values: str) -> str:
-        return graph.along("ReduceSum", values, 1, keepdims=0)
-
-    def mean(weights: str) -> str:
-        return add("Div", total(add("Mul", tokens, weights)), total(weights))
-
-    def pooled(mode: str) -> str:
-        if mode == "cls":
-            return add("Gather", tokens, graph.constant(0, np.int64), axis=1)
-        if mode == "mean":
-            return mean(mask)
-        if mode == "mean_sqrt_len_tokens":
-            return add("Mul", mean(mask), add("Sqrt", total(mask)))
-        if mode == "max":
-            penalty = add("Mul", add("Sub", mask, one), graph.constant(1e9))
-            return graph.along("ReduceMax", add("Add", tokens, penalty), 1, keepdims=0)
-        if mode in ("weightedmean", "lasttoken") and graph.opset >= CUMSUM_OPSET:
-            last = mode == "lasttoken"
-            rank = add("CumSum", mask, graph.constant(1, np.int64), reverse=int(last))
-            # Counted from the end, only the last token has a rank below 2.
-            weights = add("Relu", add("Sub", graph.constant(2), rank)) if last else rank
-            return mean(add("Mul", weights, mask))
-        raise usage_error(
-            f"the pooling {mode!r:.80} is not supported for {graph.name} (opset {graph.opset}).",
-            f"Choose another with {option('pooling')}, or export the model with opset "
-            f"{CUMSUM_OPSET} or later.",
-        )
-
-    return [pooled(mode) for mode in modes]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from math import prod
 from typing import Any
@@ -19,6 +19,12 @@ OLDEST_OPSET = 7
 SCAN_OPSET = 9
 _PREFIX = "p2pfleet/"
 _LOOKUPS = ("Gather", "GatherBlockQuantized", "EmbedLayerNormalization")
+_PROBABILITIES = ("Softmax", "Sigmoid", "QLinearSoftmax", "QLinearSigmoid")
+_KEEP_VALUES = (
+    "Identity", "Cast", "CastLike", "Dropout", "Reshape", "Flatten", "Squeeze", "Unsqueeze",
+    "Transpose", "Gather", "Slice", "Split", "Clip", "QuantizeLinear", "DequantizeLinear",
+    "ReduceMean", "ReduceMax", "GlobalAveragePool", "GlobalMaxPool",
+)  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,14 +94,26 @@ class Graph:
         tables = {name for node in nodes if node.op_type in _LOOKUPS for name in node.input}
         return sum(prod(one.dims) for one in self._graph.initializer if one.name not in tables)
 
-    def producer(self, name: str) -> str:
-        """Return the operator that computes ``name``, looking through copies and casts."""
-        for node in reversed(self._graph.node):
-            if name in node.output:
-                if node.op_type not in ("Identity", "Cast"):
-                    return str(node.op_type)
-                name = node.input[0]
-        return ""
+    def is_probability(self, name: str) -> bool:
+        """Whether ``name`` is a softmax or sigmoid, at most rearranged, selected or averaged."""
+        nodes = {output: node for node in self._graph.node for output in node.output}
+        waiting, seen = [name], set()
+        while waiting:
+            if (name := waiting.pop()) in seen:
+                continue
+            seen.add(name)
+            if (node := nodes.get(name)) is None:
+                return False
+            if node.op_type in _KEEP_VALUES:
+                waiting += node.input[:1]
+            elif node.op_type in ("Concat", "Mean", "Max", "Min"):
+                waiting += node.input
+            elif node.op_type == "Exp":
+                if getattr(nodes.get(node.input[0]), "op_type", "") != "LogSoftmax":
+                    return False
+            elif node.op_type not in _PROBABILITIES:
+                return False
+        return True
 
     def add(self, operator: str, *inputs: str, **attributes: Any) -> str:
         """Append a node and return the name of its output."""
@@ -143,19 +161,32 @@ class Graph:
                     if name in names:
                         names[:] = [other if one == name else one for one in names]
 
-    def finish(self, result: str, name: str, like: Value, width: int | None) -> None:
+    def finish(
+        self,
+        result: str,
+        name: str,
+        like: Value,
+        width: int | None,
+        regroup: Callable[[str], str] | None = None,
+    ) -> None:
         """Make ``result``, of shape [rows, width], the only output, called ``name``.
 
         A graph with a fixed batch size is run in a loop, so that a unit can hold any multiple of
         that size. If the published output ``like`` is float16 the new one is too, because
         volunteers' results are compared with the tolerance of the output's type.
+
+        If several rows of the model make one row of the output, ``regroup`` appends the nodes that
+        combine them. It gets the ``result`` of the whole unit.
         """
         dtype = np.dtype(np.float16 if like.dtype == np.float16 else np.float32)
         result = self.cast(result, dtype)
         self.free(name)
         rows = self.batch
         if rows is not None and self.opset >= SCAN_OPSET:
-            result, rows = self._scan(Value(result, dtype, (rows, width))), None
+            shape = rows, None if regroup else width
+            result, rows = self._scan(Value(result, dtype, shape)), None
+        if regroup is not None:
+            result = self.cast(regroup(self.cast(result)), dtype)
         self._graph.node.append(helper.make_node("Identity", [result], [name]))
         del self._graph.output[:]
         self._graph.output.append(_declared(Value(name, dtype, (rows, width))))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -29,6 +29,27 @@ def read_json(source: ModelSource, name: str, kind: type = dict) -> Any:
     if not isinstance(content, kind):
         raise usage_error(f"{path} holds no JSON {'object' if kind is dict else 'array'}.", ADVICE)
     return content
+
+
+def check_fields(
+    source: ModelSource,
+    name: str,
+    config: Mapping[str, Any],
+    known: Mapping[str, tuple[Any, ...] | None],
+) -> None:
+    """Refuse a field of the file ``name`` that would otherwise be ignored.
+
+    ``known`` has the supported values of each field, or ``None`` if it may have any.
+    """
+    for field, value in config.items():
+        allowed = known.get(field, (None,))
+        if allowed is not None and value not in allowed:
+            raise usage_error(
+                f"{name} of {source.name} sets {field:.80} to {value!r:.200}, which is not "
+                "supported.",
+                "Use another model, or remove that field from a copy if it does not change the "
+                "results.",
+            )
 
 
 @contextmanager

@@ -45,18 +45,22 @@ class Chunk:
     """Consecutive rows: their ``items``, the ``columns`` to carry over, and the table's name.
 
     An item is a row's value, or a tuple of values if the task reads several columns, or a
-    :class:`BadItem` if the row is already known to be unusable.
+    :class:`BadItem` if the row is already known to be unusable. ``read`` names the columns that
+    the items come from. ``numbers`` has each item's row in the input, if a row has several items.
     """
 
     items: list[object]
     columns: pa.RecordBatch
     source: str = ""
     of_files: bool = False
+    read: Sequence[str] = ()
+    numbers: Sequence[int] = ()
 
     def name(self, at: int, row: int) -> str:
         """Name the item ``at``, which is number ``row`` of the input from 0, for a message."""
         if self.of_files:
             return str(self.columns[0][at].as_py())
+        row = self.numbers[at] if self.numbers else row
         return f"row {row + 1}" if self.source else f"item {row}"
 
 
@@ -110,7 +114,7 @@ def read_source(
     values, start = _values(source), 0
     while items := list(islice(values, size)):
         rows = pa.record_batch({"row": np.arange(start, start + len(items), dtype=np.int64)})
-        yield Chunk([_item(item, len(columns)) for item in items], rows)
+        yield Chunk([_item(item, len(columns)) for item in items], rows, read=["row"])
         start += len(items)
 
 
@@ -273,7 +277,7 @@ def _table(
                     BadItem(batch.errors[at]) if at in batch.errors else _item(value, len(names))
                     for at, value in enumerate(values, start)
                 ]
-                yield Chunk(items, rows, table.name)
+                yield Chunk(items, rows, table.name, read=names)
         notes.extend(table.notes)
 
 

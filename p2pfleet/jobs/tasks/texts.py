@@ -7,7 +7,7 @@ import json
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
@@ -18,6 +18,7 @@ from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.builder import Encoder
 from p2pfleet.jobs.tasks.model_config import ADVICE, interpreting, read_json
 from p2pfleet.jobs.tasks.sources import BadItem, check_item_file
+from p2pfleet.jobs.tasks.text_config import GENERIC_TOKENIZERS, tokenizer_spec, transformer_config
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.tasks.graph import Graph, Value
@@ -39,49 +40,88 @@ _ROLES = {
     "input_ids": "ids", "attention_mask": "mask", "input_mask": "mask",
     "token_type_ids": "types", "segment_ids": "types", "position_ids": "positions",
 }  # fmt: skip
-_POSITIONS_FROM_2 = ("roberta", "xlm-roberta", "camembert", "mpnet")
-_WORDPIECE = ("bert", "distilbert", "electra", "mobilebert")
+_POSITIONS_FROM_2 = (
+    "camembert", "data2vec-text", "ibert", "longformer", "luke", "mpnet", "roberta",
+    "roberta-prelayernorm", "xlm-roberta", "xlm-roberta-xl", "xmod",
+)  # fmt: skip
+# Their classifiers read the last position, padded or not, unless config.json has a pad_token_id.
+_DECODERS = (
+    "falcon", "gpt2", "gpt_bigcode", "gpt_neo", "gpt_neox", "gptj", "llama", "mistral", "mixtral",
+    "openai-gpt", "phi", "phi3", "qwen2", "qwen3",
+)  # fmt: skip
 
 
 class TextEncoder(Encoder):
     """Turns texts into the inputs of ``graph``.
 
+    With ``pairs``, an item is two texts, and ``pairs`` says which of them is truncated. The
+    ``prefix`` goes before the first.
+
     Attributes:
         mask: The graph's attention mask input, if it has one.
         limit: The number of tokens to which texts are truncated.
+        tokenizer: The model's tokenizer, without truncation.
     """
 
     window = 4096
 
     def __init__(
-        self, graph: Graph, source: ModelSource, max_tokens: int | None, prefix: str = ""
+        self,
+        graph: Graph,
+        source: ModelSource,
+        max_tokens: int | None,
+        prefix: str = "",
+        *,
+        pairs: Literal["LongestFirst", "OnlyFirst"] | None = None,
     ) -> None:
         require("tokenizers", "reading texts")
         self.notes: list[str] = []
         self._inputs = _roles(graph)
         self.mask = self._inputs.get("mask")
         self._length = next((v.shape[1] for v in graph.inputs if v.shape[1]), None)
-        if self._length and self.mask is None:
-            raise usage_error(
-                f"{graph.name} takes exactly {self._length} tokens but no attention mask, so "
-                "padding would change its results.",
-                "Export it with the input attention_mask, or with a dynamic sequence length.",
-            )
-        self._prefix = prefix
+        self._prefix, self._pairs = prefix, pairs
         self._truncated = 0
         self._weights = max(1, graph.weights())
-        config, settings, sentence = (
-            read_json(source, f"{name}config.json") for name in ("", "tokenizer_", "sentence_bert_")
-        )
+        config, settings = (read_json(source, f"{name}config.json") for name in ("", "tokenizer_"))
+        sentence = transformer_config(source)
         with interpreting(source, "the tokenizer's configuration"):
-            spec = read_json(source, "tokenizer.json") or _wordpiece(source, config, settings)
+            spec = tokenizer_spec(source, config, settings, bool(sentence.get("do_lower_case")))
             self._first_position = 2 if config.get("model_type") in _POSITIONS_FROM_2 else 0
-            self._lower = bool(sentence.get("do_lower_case"))
             padding = config.get("pad_token_id"), (spec.get("padding") or {}).get("pad_id"), 0
             self._pad = next(int(one) for one in padding if one is not None and one >= 0)
             self.limit, self._most = self._limits(config, settings, sentence, max_tokens)
-            side = "Left" if settings.get("truncation_side") == "left" else "Right"
-        self._special = len(load_tokenizer(source, spec, None).encode("").ids)
+            saved = (spec.get("truncation") or {}).get("direction", "right")
+            side = "Left" if settings.get("truncation_side", saved).lower() == "left" else "Right"
+            self._end, reads_last = _classifier_position(config)
+            names = settings.get("model_input_names", ["token_type_ids"])
+            self._has_types = "token_type_ids" in names and config.get("type_vocab_size") != 1
+            needs_types = self._has_types and (config.get("type_vocab_size") or 0) > 1
+        self._pads = self.mask is not None and not reads_last and self._end != self._pad
+        if self._length and not self._pads:
+            reason = "but no attention mask" if self.mask is None else "and reads the last one"
+            raise usage_error(
+                f"{graph.name} takes exactly {self._length} tokens {reason}, so padding would "
+                "change its results.",
+                "Export it with the input attention_mask and a dynamic sequence length.",
+            )
+
+        def load(length: int | None) -> Any:
+            truncation = {"direction": side, "strategy": pairs or "LongestFirst", "stride": 0}
+            found = load_tokenizer(source, spec, length and {**truncation, "max_length": length})
+            if settings.get("split_special_tokens"):
+                found.encode_special_tokens = True
+            return found
+
+        self.tokenizer = load(None)
+        empty = self.tokenizer.encode("", "" if pairs else None)
+        is_generic = settings.get("tokenizer_class") in GENERIC_TOKENIZERS
+        if needs_types and any(empty.type_ids) and "types" not in self._inputs and not is_generic:
+            raise usage_error(
+                f"{graph.name} tells the texts of a pair apart by token_type_ids, but its ONNX "
+                "file lacks that input.",
+                "Give the original model's hub name, or export it with token_type_ids.",
+            )
+        self._special = len(empty.ids)
         if self.limit <= self._special:
             raise usage_error(
                 f"a limit of {self.limit} tokens leaves no room for text.",
@@ -89,12 +129,7 @@ class TextEncoder(Encoder):
                 "tokens.",
             )
         # The tokenizer does not say whether it truncated, so the first pass keeps one token more.
-        self._probe, self._exact = (
-            load_tokenizer(source, spec, {
-                "max_length": length, "direction": side, "strategy": "LongestFirst", "stride": 0,
-            })
-            for length in (self.limit + 1, self.limit)
-        )  # fmt: skip
+        self._probe, self._exact = load(self.limit + 1), load(self.limit)
 
     def _limits(
         self, config: Any, settings: Any, sentence: Any, asked: int | None
@@ -112,21 +147,34 @@ class TextEncoder(Encoder):
                 )
             return int(asked), most
         stated = stated_limit(sentence.get("max_seq_length")) or stated_limit(
-            settings.get("model_max_length")
+            settings.get("model_max_length", settings.get("max_len"))
         )
         if not stated and not most:
             self.notes.append(f"the model states no length limit; using {DEFAULT_TOKENS} tokens")
             return DEFAULT_TOKENS, None
         return min(one for one in (stated, most, DEFAULT_MAX_TOKENS) if one), most
 
+    def length(self, text: str) -> int:
+        """Count the tokens that the model would get for ``text`` if it were not truncated."""
+        return len(self.tokenizer.encode(self._prefix + text))
+
+    def prefix_length(self) -> int:
+        """Count the tokens that sentence-transformers attributes to the prefix."""
+        tokens = self.tokenizer.encode(self._prefix)
+        return len(tokens) - sum(tokens.special_tokens_mask[-1:])
+
     def encode(self, items: Sequence[object]) -> list[Array | BadItem]:
         """Return each item's token ids and type ids as an array [tokens, 2], or its fault."""
         found: dict[int, Array | BadItem] = {}
-        texts: dict[int, str] = {}
+        texts: dict[int, str | tuple[str, str]] = {}
         for at, item in enumerate(items):
             try:
-                text = self._prefix + text_of(item)
-                texts[at] = text.lower() if self._lower else text
+                if not self._pairs:
+                    texts[at] = self._prefix + text_of(item)
+                elif isinstance(item, tuple | list) and len(item) == 2:
+                    texts[at] = self._prefix + text_of(item[0]), text_of(item[1])
+                else:
+                    raise BadItem("expected a pair of texts")
             except BadItem as fault:
                 found[at] = fault
         for at, tokens in zip(texts, _encode(self._probe, list(texts.values())), strict=True):
@@ -145,8 +193,11 @@ class TextEncoder(Encoder):
         return max(1, min(tokens // length, UNIT_ATTENTION // length**2))
 
     def can_join(self, longest: Array, row: Array) -> bool:
-        """Whether ``row`` may share a unit with ``longest``: without a mask, nothing is padded."""
-        return self.mask is not None or len(row) == len(longest)
+        """Whether ``row`` may share a unit with ``longest`` and leave the results unchanged."""
+        return (self._pads or len(row) == len(longest)) and self._ends(row) == self._ends(longest)
+
+    def _ends(self, row: Array) -> int:
+        return 0 if self._end is None else int((row[:, 0] == self._end).sum())
 
     def batch(self, rows: Sequence[Array]) -> dict[str, Array]:
         """Pad ``rows`` on the right and return the model's inputs."""
@@ -155,6 +206,7 @@ class TextEncoder(Encoder):
         for at, row in enumerate(rows):
             ids[at, : len(row)], types[at, : len(row)] = row.T
             mask[at, : len(row)] = 1
+        types *= self._has_types
         positions = np.broadcast_to(np.arange(shape[1]) + self._first_position, shape)
         arrays = {"ids": ids, "types": types, "mask": mask, "positions": positions}
         return {
@@ -166,13 +218,36 @@ class TextEncoder(Encoder):
         """Say how many texts were truncated."""
         if not self._truncated:
             return []
-        texts = "1 text was" if self._truncated == 1 else f"{self._truncated:,} texts were"
+        noun = "pair" if self._pairs == "LongestFirst" else "text"
+        texts = f"1 {noun} was" if self._truncated == 1 else f"{self._truncated:,} {noun}s were"
         text = f"{texts} truncated to {self.limit:,} tokens."
         if self._most is not None and self._most > self.limit:
             text += f" The model takes up to {self._most:,}: see {option('max_tokens')}."
         elif self._length == self.limit:
             text += " The export fixes that length: export the model with a dynamic one."
+        if noun == "text":
+            text += f" {option('chunk', True)} gives a row for each part of a long text."
         return [text]
+
+
+def _classifier_position(config: Any) -> tuple[int | None, bool]:
+    """Return the end token at which a classifier pools, and whether it reads the last position.
+
+    BART and T5 take the last end token, and need the same number of them in every row of a batch.
+    """
+    if "ForSequenceClassification" not in str(config.get("architectures")):
+        return None, False
+    kind, end = config.get("model_type"), config.get("eos_token_id")
+    if config.get("is_encoder_decoder") or kind in ("bart", "mbart", "t5", "mt5"):
+        return int((1 if kind in ("t5", "mt5") else 2) if end is None else end), False
+    return None, kind == "xlnet" or (kind in _DECODERS and config.get("pad_token_id") is None)
+
+
+def refuse_text_options(graph: Graph, task: object, *names: str) -> None:
+    """Raise :class:`P2pfleetError` if a task on pictures has one of the options ``names``."""
+    for name in names:
+        if getattr(task, name):
+            raise usage_error(f"{graph.name} takes pictures, not texts.", f"Omit {option(name)}.")
 
 
 def _roles(graph: Graph) -> dict[str, Value]:
@@ -210,53 +285,7 @@ def load_tokenizer(source: ModelSource, spec: dict[str, Any], truncation: Any) -
         ) from error
 
 
-def _wordpiece(source: ModelSource, config: Any, settings: Any) -> dict[str, Any]:
-    """Describe the tokenizer of a BERT model that has only ``vocab.txt``, as older ones do."""
-    path = source.file("vocab.txt")
-    is_bert = config.get("model_type") in _WORDPIECE and settings.get("tokenizer_class") in (
-        None, *(f"{name}Tokenizer{fast}" for fast in ("", "Fast")
-                for name in ("Bert", "DistilBert", "Electra", "MobileBert")),
-    )  # fmt: skip
-    if path is None or not is_bert:
-        raise usage_error(
-            f"{source.name} has no tokenizer.json.",
-            "Put the model's tokenizer.json beside the ONNX file; in transformers, "
-            "tokenizer.save_pretrained(folder) writes it.",
-        )
-    words = path.read_text("utf-8").removesuffix("\n").split("\n")
-    vocabulary = {word: number for number, word in enumerate(words)}
-    flags = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized"), False)
-    return {
-        "version": "1.0",
-        "added_tokens": [
-            {"id": vocabulary[word], "content": word, "special": True, **flags}
-            for word in ("[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]")
-        ],
-        "normalizer": {
-            "type": "BertNormalizer",
-            "clean_text": True,
-            "handle_chinese_chars": settings.get("tokenize_chinese_chars", True),
-            "strip_accents": settings.get("strip_accents"),
-            "lowercase": settings.get("do_lower_case", True),
-        },
-        "pre_tokenizer": {"type": "BertPreTokenizer"},
-        "post_processor": {
-            "type": "BertProcessing",
-            "cls": ["[CLS]", vocabulary["[CLS]"]],
-            "sep": ["[SEP]", vocabulary["[SEP]"]],
-        },
-        "decoder": None,
-        "model": {
-            "type": "WordPiece",
-            "unk_token": "[UNK]",
-            "continuing_subword_prefix": "##",
-            "max_input_chars_per_word": 100,
-            "vocab": vocabulary,
-        },
-    }
-
-
-def _encode(tokenizer: Any, texts: list[str]) -> list[Array | BadItem]:
+def _encode(tokenizer: Any, texts: Sequence[object]) -> list[Array | BadItem]:
     try:
         found = tokenizer.encode_batch(texts)
     except Exception as error:  # such as a word outside a vocabulary without an unknown token
@@ -267,10 +296,10 @@ def _encode(tokenizer: Any, texts: list[str]) -> list[Array | BadItem]:
     return [row if len(row) else BadItem("the text has no tokens") for row in rows]
 
 
-def text_of(item: object) -> str:
+def text_of(item: object, *, strip: bool = True) -> str:
     """Return a string, or the content of a file. Raises :class:`BadItem` if it is unusable."""
     if isinstance(item, os.PathLike):
-        item = _read(Path(item))
+        item = _read(Path(item)).strip() if strip else _read(Path(item))
     if not isinstance(item, str):
         raise BadItem(f"expected a text, not a value of type {type(item).__name__}")
     if len(item) > MAX_CHARACTERS:
@@ -301,4 +330,4 @@ def _read(path: Path) -> str:
         text = "\0"
     if "\0" in text:
         raise BadItem("the file is not text in UTF-8, UTF-16 or Windows-1252")
-    return text.replace("\r\n", "\n").strip()
+    return text.replace("\r\n", "\n")

@@ -55,7 +55,8 @@ def test_any_opset_and_fixed_shape_gives_the_same_vectors(
 ) -> None:
     found = run(Embed(), text_model(tmp_path / "m", opset=opset, shape=shape), TEXTS)
     close(found.rows, MEANS)
-    assert any("--pooling" in note for note in found.files.notes)
+    (assumed,) = found.files.assumptions
+    assert all(word in assumed for word in ("mean", "unit length", "12 tokens", "hub name"))
     assert not found.files.warnings
     if opset >= 9:
         assert found.files.units == 7, "a fixed batch size does not make the units smaller"
@@ -83,7 +84,7 @@ def test_the_models_own_pooling_ignores_padding(
     write(model, {**modules("Pooling"), "1_Pooling/config.json": config})
     found = run(Embed(), model, TEXTS)
     close(found.rows, [pool(tokens_of(text)) for text in TEXTS])
-    assert not found.files.notes
+    assert not found.files.notes + found.files.assumptions
 
 
 def test_options_override_the_model(model: Path) -> None:
@@ -213,7 +214,7 @@ def test_unsuitable_models_are_refused_with_a_remedy(
 
 def test_other_files_are_no_text_encoders(tmp_path: Path) -> None:
     model = picture_model(tmp_path / "m")
-    with pytest.raises(P2pfleetError, match="not a text encoder"):
+    with pytest.raises(P2pfleetError, match="no vector per picture"):
         run(Embed(), model, ["red"])
     (model / "model.onnx").write_text("<html>Not found</html>")
     with pytest.raises(P2pfleetError, match="ONNX"):

@@ -15,9 +15,7 @@ from p2pfleet.adapters.inputs import Array, arrays_from_bundle
 from p2pfleet.adapters.inputs.bundle_file import read_bundles
 from p2pfleet.adapters.inputs.row_index import read_row_index
 from p2pfleet.jobs.submit.local_model import LocalModel
-from p2pfleet.jobs.tasks import PreparedTask, prepare_task
-from p2pfleet.jobs.tasks.classify import Classify
-from p2pfleet.jobs.tasks.embed import Embed
+from p2pfleet.jobs.tasks import PreparedTask, Task, prepare_task
 
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "red", "green", "blue", "cat", "dog", "é"]
 TABLE = np.random.default_rng(1).normal(size=(len(WORDS), 4)).astype(np.float32)
@@ -129,7 +127,7 @@ class Outcome:
     columns: list[dict[str, Any]]
 
 
-def run(task: Embed | Classify, model: Path, source: object) -> Outcome:
+def run(task: Task, model: Path, source: object) -> Outcome:
     """Prepare ``task`` and compute its units under the volunteers' admission rules."""
     files = prepare_task(task, model, source, Path(tempfile.mkdtemp(dir=model.parent)))
     local = LocalModel(files.model.read_bytes())

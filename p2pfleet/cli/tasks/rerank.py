@@ -1,0 +1,22 @@
+"""The command ``rerank``."""
+
+import click
+
+from p2pfleet.cli.tasks.command import max_tokens_option, task_command
+
+rerank = task_command(
+    "rerank",
+    "scores.csv",
+    """Score each pair of a query and a passage in INPUTS.
+
+    MODEL is a cross-encoder: hf:ORG/NAME, a model folder, or an ONNX file with its tokenizer.json.
+    INPUTS is a table. The output has its rows in the same order, its columns, and the column
+    'score'. A higher score means a more relevant passage.
+
+    \b
+    p2pfleet rerank ./reranker/ pairs.csv --query question --passage text --local
+    """,
+    click.option("--query", metavar="NAME", help="The table's column of queries."),
+    click.option("--passage", metavar="NAME", help="The table's column of passages."),
+    max_tokens_option,
+)

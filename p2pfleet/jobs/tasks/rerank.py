@@ -1,0 +1,64 @@
+"""The task ``rerank``: score pairs of a query and a passage with a cross-encoder."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from p2pfleet.adapters.inputs.row_index import TaskResults
+from p2pfleet.core.errors import usage_error
+from p2pfleet.jobs.tasks.builder import JobBuilder
+from p2pfleet.jobs.tasks.class_scores import class_labels, class_logits
+from p2pfleet.jobs.tasks.sentence_modules import activate, check_no_modules, pair_activation
+from p2pfleet.jobs.tasks.task import Task, check_count, register
+from p2pfleet.jobs.tasks.text_config import default_prompt
+from p2pfleet.jobs.tasks.texts import TextEncoder
+
+OUTPUT = "score"
+
+
+@register
+@dataclass(frozen=True, slots=True)
+class Rerank(Task):
+    """Score how well each passage answers its query, as ``CrossEncoder.predict`` does.
+
+    Attributes:
+        query: The table's column of queries.
+        passage: The table's column of passages.
+        max_tokens: Truncate pairs to this many tokens. ``None`` takes the model's limit.
+    """
+
+    kind = "rerank"
+    models = ("text classifier",)
+
+    query: str | None = None
+    passage: str | None = None
+    max_tokens: int | None = None
+
+    def __post_init__(self) -> None:
+        if self.max_tokens is not None:
+            check_count("max_tokens", self.max_tokens)
+
+    def prepare(self, job: JobBuilder) -> None:
+        """Apply the model's activation in the graph, and write batches of pairs."""
+        graph = job.graph()
+        check_no_modules(job.model)
+        logits = class_logits(graph)
+        if (count := len(class_labels(graph, job.model, logits, []))) != 1:
+            raise usage_error(
+                f"{graph.name} gives {count} scores for each pair; a reranker gives one.",
+                "Use classify, which also takes pairs.",
+            )
+        prompt = default_prompt(job.model)
+        pairs = TextEncoder(graph, job.model, self.max_tokens, prompt, pairs="LongestFirst")
+        scores = graph.cast(logits.name)
+        if not graph.is_probability(logits.name):
+            scores = activate(graph, scores, pair_activation(job.model) or "torch.nn.Sigmoid")
+        graph.finish(scores, OUTPUT, logits, 1)
+        job.write_batches(graph, pairs, job.read({"query": self.query, "passage": self.passage}))
+
+    @staticmethod
+    def results(about: Mapping[str, Any]) -> TaskResults:
+        """Give the column ``score``."""
+        return TaskResults(OUTPUT, lambda scores: {OUTPUT: scores[:, 0]}, 1)
