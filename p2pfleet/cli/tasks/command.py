@@ -124,7 +124,7 @@ def _run(
                 " ".join(prepared.warnings), "Nothing was published, because of --strict."
             )
         output.note(f"prepared {prepared.count:,} rows as {prepared.units:,} units")
-        submission.tell(output, prepared.warnings, prepared.notes)
+        submission.tell(output, prepared.assumptions + prepared.warnings, prepared.notes)
         submission.counts_tokens = prepared.decoding is not None
         fields = {"rows": str(prepared.rows.absolute()), "decoding": prepared.decoding}
         return with_files(request, prepared.model, [prepared.inputs], prepared.name, **fields)
