@@ -101,6 +101,12 @@ class Embed(Task):
 
 def _embed_pictures(graph: Graph, job: JobBuilder, task: Embed) -> None:
     """Make the vector that the model gives for a picture the graph's only output."""
+    if further := read_modules(job.model)[1:]:
+        raise usage_error(
+            f"{graph.name} needs the module {further[0].kind:.80} (modules.json), which is not "
+            "supported for pictures.",
+            "Use the picture encoder that it is built on.",
+        )
     found = graph.output("image_embeds", "pooler_output")
     tokens = graph.output("last_hidden_state")
     has_tokens = tokens is not None and len(tokens.shape) == 3

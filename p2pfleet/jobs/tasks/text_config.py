@@ -13,6 +13,7 @@ GENERIC_TOKENIZERS = ("PreTrainedTokenizerFast", "TokenizersBackend")
 """These classes take ``tokenizer.json`` as it is. Others apply ``tokenizer_config.json`` to it."""
 
 _WORDPIECE = ("bert", "distilbert", "electra", "mobilebert")
+_TOKEN_FLAGS = ("single_word", "lstrip", "rstrip", "normalized")
 _BERT_OPTIONS = {
     "do_lower_case": "lowercase", "strip_accents": "strip_accents",
     "tokenize_chinese_chars": "handle_chinese_chars",
@@ -78,6 +79,12 @@ def tokenizer_spec(source: ModelSource, config: Any, settings: Any, lower: bool)
             }
         if splitter.get("type") == "ByteLevel" and settings.get("add_prefix_space") is not None:
             splitter["add_prefix_space"] = settings["add_prefix_space"]
+    added = spec["added_tokens"] = spec.get("added_tokens") or []
+    known = {one["content"] for one in added}
+    for number, one in (settings.get("added_tokens_decoder") or {}).items():
+        if one["content"] not in known:
+            flags = {flag: bool(one.get(flag)) for flag in (*_TOKEN_FLAGS, "special")}
+            added.append({"id": int(number), "content": one["content"], **flags})
     if lower:
         steps = [{"type": "Lowercase"}, *filter(None, [normalizer])]
         spec["normalizer"] = {"type": "Sequence", "normalizers": steps}
@@ -99,7 +106,7 @@ def _wordpiece(source: ModelSource, config: Any, settings: Any) -> dict[str, Any
         )
     words = path.read_text("utf-8").removesuffix("\n").split("\n")
     vocabulary = {word: number for number, word in enumerate(words)}
-    flags = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized"), False)
+    flags = dict.fromkeys(_TOKEN_FLAGS, False)
     return {
         "version": "1.0",
         "added_tokens": [

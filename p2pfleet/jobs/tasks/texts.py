@@ -161,7 +161,7 @@ class TextEncoder(Encoder):
     def prefix_length(self) -> int:
         """Count the tokens that sentence-transformers attributes to the prefix."""
         tokens = self.tokenizer.encode(self._prefix)
-        return len(tokens) - sum(tokens.special_tokens_mask[-1:])
+        return len(tokens) - int(sum(tokens.special_tokens_mask[-1:]))
 
     def encode(self, items: Sequence[object]) -> list[Array | BadItem]:
         """Return each item's token ids and type ids as an array [tokens, 2], or its fault."""
