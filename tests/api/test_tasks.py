@@ -15,10 +15,20 @@ from PIL import Image
 from p2pfleet import Client, Job, JobWarning, P2pfleetError, open_client
 from p2pfleet.adapters.models import ModelSource
 from tests.api.lone_computer import LoneComputer, lone_link
-from tests.jobs.tasks.tiny import picture_model, text_model, tokens_of, unit
+from tests.jobs.tasks.tiny import (
+    pair_logits,
+    pair_model,
+    picture_model,
+    sigmoid,
+    text_model,
+    tokens_of,
+    unit,
+)
 
 TEXTS = ["red", "cat dog blue", "green cat", "dog"]
 VECTORS = np.stack([unit(tokens_of(text).mean(0)) for text in TEXTS])
+
+pytestmark = pytest.mark.filterwarnings("ignore:.* has no modules.json")
 
 
 @pytest.fixture(scope="module")
@@ -93,6 +103,37 @@ def test_classify_names_files_labels_and_errors(client: Client, tmp_path: Path) 
     assert sky.score == pytest.approx(0.889, abs=1e-3)
     assert (fire.label, broken.label, broken.scores) == ("red", None, ())
     assert "not a picture" in str(broken.error)
+
+
+def test_both_clients_rerank_and_mark_a_missing_text(client: Client, tmp_path: Path) -> None:
+    model = pair_model(tmp_path / "m", ["LABEL_0"])
+    expected = [sigmoid(pair_logits(query, "cat")[0]) for query in ("red", "dog")]
+    with pytest.warns(JobWarning, match="item 2"):
+        found = client.rerank(model, [("red", "cat"), ("dog", "cat"), ("red", None)])
+    np.testing.assert_allclose(found, [*expected, np.nan], atol=1e-5)
+
+    async def main() -> Any:
+        async with open_client() as opened:
+            frame = pd.DataFrame({"b": ["cat", "cat"], "a": ["red", "dog"]})
+            return await opened.rerank(model, frame, query="a", passage="b")
+
+    np.testing.assert_allclose(trio.run(main), expected, atol=1e-5)
+
+
+def test_chunks_say_where_they_are(client: Client, model: Path, tmp_path: Path) -> None:
+    with pytest.warns(JobWarning, match="no modules.json"):
+        found = client.embed(model, ["red", "cat dog blue"], max_tokens=4, chunk=True)
+    assert found[["document", "start", "end"]].tolist() == [(0, 0, 3), (1, 0, 7), (1, 8, 12)]
+    vectors = [unit(tokens_of(text).mean(0)) for text in ("red", "cat dog", "blue")]
+    np.testing.assert_allclose(found["embedding"], vectors, atol=1e-5)
+    (tmp_path / "texts").mkdir()
+    (tmp_path / "texts/a.txt").write_text("\ncat dog blue\n")
+    parts = client.classify(
+        pair_model(tmp_path / "nli", ["contradiction", "entailment"]), tmp_path / "texts",
+        labels=["red", "green"], template="{}", max_tokens=6, chunk=True,
+    )  # fmt: skip
+    assert [(one.file, one.start, one.end) for one in parts] == [("a.txt", 1, 8), ("a.txt", 9, 13)]
+    assert parts[1].label == max(("red", "green"), key=lambda one: pair_logits("blue", one)[1])
 
 
 def test_the_trio_client_has_both_tasks(computers: list[LoneComputer], tmp_path: Path) -> None:

@@ -88,16 +88,43 @@ def text_model(
     return write(folder, {"tokenizer.json": tokenizer, "config.json": config})
 
 
+def pair_model(folder: Path, labels: list[str], batch: int | str = "batch", **config: Any) -> Path:
+    """Write a classifier that computes ``pair_logits``."""
+    text_model(folder)
+    nodes = [
+        node("Gather", ["table", "input_ids"], ["vectors"]),
+        node("Add", ["attention_mask", "token_type_ids"], ["counts"]),
+        node("Cast", ["counts"], ["weights"], to=TensorProto.FLOAT),
+        node("Einsum", ["weights", "vectors"], ["logits"], equation="bt,btc->bc"),
+    ]
+    names = "input_ids", "attention_mask", "token_type_ids"
+    inputs = [info(name, TensorProto.INT64, [batch, "tokens"]) for name in names]
+    outputs = [info("logits", TensorProto.FLOAT, [batch, len(labels)])]
+    _save(folder, 17, nodes, inputs, outputs, table=TABLE[:, : len(labels)] / 8)
+    stated = {"max_position_embeddings": 12, "id2label": dict(enumerate(labels))}
+    return write(folder, {"config.json": stated | config})
+
+
+def pair_logits(first: str, second: str) -> Array:
+    """Sum the vectors of a pair's tokens, counting those of the second text twice."""
+    return (tokens_of(first).sum(0) + 2 * tokens_of(second)[1:].sum(0)) / 8
+
+
 def picture_model(
-    folder: Path, *, batch: int | str = "batch", opset: int = 17, side: int = 8
+    folder: Path,
+    *,
+    batch: int | str = "batch",
+    opset: int = 17,
+    side: int = 8,
+    output: str = "logits",
 ) -> Path:
     """The logits are the means of the three normalised channels of ``side`` x ``side`` pixels."""
     nodes = [
         node("GlobalAveragePool", ["pixel_values"], ["pictures"]),
-        node("Flatten", ["pictures"], ["logits"]),
+        node("Flatten", ["pictures"], [output]),
     ]
     inputs = [info("pixel_values", TensorProto.FLOAT, [batch, 3, side, side])]
-    _save(folder, opset, nodes, inputs, [info("logits", TensorProto.FLOAT, [batch, 3])])
+    _save(folder, opset, nodes, inputs, [info(output, TensorProto.FLOAT, [batch, 3])])
     steps = STEPS if side == 8 else {**STEPS, "size": side, "crop_size": side}
     return write(folder, {"config.json": COLOURS, "preprocessor_config.json": steps})
 
@@ -110,6 +137,11 @@ def tokens_of(text: str) -> Array:
 def unit(vector: Array) -> Array:
     """Scale ``vector`` to length 1."""
     return vector / np.linalg.norm(vector)
+
+
+def sigmoid(logits: Array) -> Array:
+    """Turn each logit into a probability."""
+    return 1 / (1 + np.exp(-logits))
 
 
 def softmax(logits: Array) -> Array:
