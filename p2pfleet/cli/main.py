@@ -50,8 +50,9 @@ _COMMANDS = {
         "node.agreement:agreement",
         "Show the volunteer agreement and whether it has been accepted.",
     ),
-    "embed": ("tasks.embed:embed", "Compute a vector for each text in INPUTS."),
+    "embed": ("tasks.embed:embed", "Compute a vector for each text or picture in INPUTS."),
     "classify": ("tasks.classify:classify", "Label each picture or text in INPUTS."),
+    "rerank": ("tasks.rerank:rerank", "Score each pair of a query and a passage in INPUTS."),
     "generate": ("tasks.generate:generate", "Answer each prompt in INPUTS with a language model."),
     "submit": ("jobs.submit:submit", "Publish a job that runs MODEL on each of INPUTS."),
     "convert": (
