@@ -17,10 +17,12 @@ from packaging.utils import canonicalize_name
 
 import p2pfleet
 from p2pfleet.extras import PACKAGES
+from p2pfleet.jobs.convert.conversion import EXPORTER
+from p2pfleet.jobs.convert.environment import REQUIREMENTS
 
 CHECKOUT = Path(__file__).parents[2]
 PYPROJECT: dict[str, Any] = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())
-FILES = ("release", "build", "dev", "peers")
+FILES = ("release", "build", "dev", "peers", "converter")
 PYTHONS = ("3.11", "3.12", "3.13")
 
 
@@ -50,8 +52,12 @@ def _applies(requirement: Requirement, python: str) -> bool:
     return requirement.marker is None or requirement.marker.evaluate(environment)
 
 
+def _file(name: str) -> Path:
+    return REQUIREMENTS if name == "converter" else CHECKOUT / "requirements" / f"{name}.txt"
+
+
 def _pins(name: str) -> list[Pin]:
-    text = (CHECKOUT / "requirements" / f"{name}.txt").read_text()
+    text = _file(name).read_text()
     text = re.sub(r"^\s*#.*\n?", "", text, flags=re.MULTILINE).replace("\\\n", " ")
     pins = []
     for line in filter(None, map(str.strip, text.splitlines())):
@@ -79,7 +85,7 @@ def test_every_pin_is_one_version_with_its_hashes(name: str) -> None:
 
 @pytest.mark.parametrize("name", FILES)
 def test_no_requirements_file_names_a_host_or_an_index(name: str) -> None:
-    text = (CHECKOUT / "requirements" / f"{name}.txt").read_text()
+    text = _file(name).read_text()
 
     assert "://" not in text
     assert "index" not in text
@@ -149,7 +155,8 @@ def test_every_imported_package_is_declared() -> None:
     wanted = project["dependencies"] + extras
     declared = {canonicalize_name(Requirement(one).name) for one in wanted}
     imported = set()
-    for path in (CHECKOUT / "p2pfleet").rglob("*.py"):
+    # The exporter runs in the converter's environment.
+    for path in set((CHECKOUT / "p2pfleet").rglob("*.py")) - {EXPORTER}:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Import):
                 imported |= {alias.name.partition(".")[0] for alias in node.names}

@@ -21,12 +21,13 @@ from typing import Any
 import torch
 import transformers
 
-OPSET = 18
+OPSET = 20
+"""The first with Gelu, which onnxruntime does not recognise in its expanded form."""
 ANSWER_TOKENS = 12
 NEAR_TIE = 1e-3
 """After two logits as close as this, either token is right and the answers may differ."""
 ANY = torch.export.Dim.DYNAMIC
-LOADING = {"dtype": torch.float32, "attn_implementation": "sdpa"}
+LOADING = {"dtype": torch.float32, "attn_implementation": "eager"}
 
 Check = dict[str, Any]
 
@@ -59,16 +60,16 @@ def export(
         value.name = names[value.name]
     for node in program.graph.all_nodes():
         node.metadata_props.clear()  # stack traces, with the publisher's paths
+        # With these shapes onnxruntime fuses SkipLayerNormalization, which is slower on a CPU.
+        for value in node.outputs:
+            value.shape = value.shape if value.is_graph_output() else None
     OnnxExporter.save_program(program, target / "model.onnx")
 
 
 def load(auto: Any, source: Path) -> Any:
     """Load the model. The library fills missing weights with random numbers, so refuse those."""
     options = {"use_safetensors": True, "trust_remote_code": False, "output_loading_info": True}
-    try:
-        model, info = auto.from_pretrained(source, **options, **LOADING)
-    except ValueError:  # not every architecture has sdpa
-        model, info = auto.from_pretrained(source, **options, dtype=torch.float32)
+    model, info = auto.from_pretrained(source, **options, **LOADING)
     missing = sorted(info["missing_keys"])
     if missing and auto is transformers.AutoModel and all("pooler." in one for one in missing):
         model.pooler = None
@@ -105,7 +106,7 @@ def text_encoder(source: Path, target: Path, probes: Mapping[str, Any]) -> list[
     export_text(load(auto, source), tokenizer_of(source, target), "last_hidden_state", target)
     library = SentenceTransformer(str(source), device="cpu", model_kwargs={"dtype": torch.float32})
     if not (source / "modules.json").exists():
-        # Its pooling is the library's assumption; convert.py warns about that.
+        # Its pooling is the library's assumption; the task warns about that.
         write(target / "1_Pooling/config.json", library[1].get_config_dict())
         kinds = (("", "Transformer"), ("1_Pooling", "Pooling"))
         modules = [{"path": path, "type": f"sentence_transformers.models.{k}"} for path, k in kinds]
@@ -121,20 +122,32 @@ def text_classifier(source: Path, target: Path, probes: Mapping[str, Any]) -> li
 
     model = load(transformers.AutoModelForSequenceClassification, source)
     tokenizer = tokenizer_of(source, target)
+    pairs = [tuple(one) for one in probes["pairs"].values()]
     if model.config.num_labels == 1:
         library = CrossEncoder(str(source), device="cpu", model_kwargs={"dtype": torch.float32})
         library.max_seq_length = min(library.max_seq_length, probes["longest"])
-        scores = library.predict([tuple(one) for one in probes["pairs"].values()], batch_size=1)
-        check = {"task": "rerank", "probes": "pairs", "values": scores[:, None].tolist()}
+        scores = library.predict(pairs, batch_size=1)
+        checks = [{"task": "rerank", "probes": "pairs", "values": scores[:, None].tolist()}]
     else:
         positions = getattr(model.config, "max_position_embeddings", probes["longest"])
         limit = min(tokenizer.model_max_length, positions, probes["longest"])
         pipeline = transformers.pipeline("text-classification", model, tokenizer=tokenizer)
-        texts = list(probes["texts"].values())
-        found = pipeline(texts, top_k=None, truncation=True, max_length=limit)
-        check = {"task": "classify", "probes": "texts", "labels": labels(found)}
+        rows = {"pairs": [{"text": first, "text_pair": second} for first, second in pairs]}
+        if not is_cross_encoder(source, model.config):
+            rows["texts"] = list(probes["texts"].values())
+        options = {"top_k": None, "truncation": True, "max_length": limit}
+        checks = [
+            {"task": "classify", "probes": name, "labels": labels(pipeline(given, **options))}
+            for name, given in rows.items()
+        ]
     export_text(model, tokenizer, "logits", target)
-    return [check]
+    return checks
+
+
+def is_cross_encoder(source: Path, config: Any) -> bool:
+    """Whether the model says that it takes only pairs."""
+    marks = ("sentence_transformers", "sbert_ce_default_activation_function")
+    return (source / "modules.json").exists() or any(hasattr(config, mark) for mark in marks)
 
 
 def labels(found: Any) -> list[list[tuple[str, float]]]:

@@ -104,7 +104,7 @@ class Classify(Task):
             from p2pfleet.jobs.tasks.pictures import PictureEncoder
 
             refuse_text_options(graph, self, "max_tokens", "labels", "pair", "chunk")
-            pictures = PictureEncoder(graph, job.model)
+            pictures = PictureEncoder(graph, job.model, job.assumptions)
             self._store(job, _extend(graph, job))
             job.write_batches(graph, pictures, job.read({"column": self.column}, pictures=True))
             return

@@ -55,7 +55,7 @@ class Embed(Task):
     """
 
     kind = "embed"
-    models = ("text encoder", "picture encoder", "picture classifier")
+    models = ("text encoder", "picture encoder")
 
     column: str | None = None
     normalize: bool | None = None
@@ -83,7 +83,7 @@ class Embed(Task):
             from p2pfleet.jobs.tasks.pictures import PictureEncoder
 
             refuse_text_options(graph, self, "max_tokens", "prefix", "chunk")
-            pictures = PictureEncoder(graph, job.model)
+            pictures = PictureEncoder(graph, job.model, job.assumptions)
             _embed_pictures(graph, job, self)
             job.write_batches(graph, pictures, job.read({"column": self.column}, pictures=True))
             return
@@ -197,6 +197,12 @@ def _embed_texts(graph: Graph, job: JobBuilder, task: Embed, texts: TextEncoder)
     graph.finish(normalized(graph, vector) if task.normalize else vector, OUTPUT, like, width)
     if not modules and task.max_tokens is None and not transformer_config(source):
         assumed["max_tokens"] = f"a limit of {texts.limit:,} tokens"
+    if task.pooling is None and read_json(source, "conversion.json").get("assumes_pooling"):
+        job.assumptions.append(
+            f"{graph.name} does not state its pooling, so this job assumes {modes[0]} pooling, as "
+            f"sentence-transformers does. Set {option('pooling')} by its model card, or choose a "
+            "model that was trained for embeddings."
+        )
     if assumed:
         job.assumptions.append(
             f"{graph.name} has no {f'{folder}/config.json' if modules else 'modules.json'}, so "

@@ -36,7 +36,7 @@ FORMATS = ("JPEG", "PNG", "WEBP", "AVIF", "TIFF", "GIF", "BMP", "PPM", "JPEG2000
 class PictureEncoder(Encoder):
     """Turns pictures into the input of ``graph``, and prepends their normalisation to it."""
 
-    def __init__(self, graph: Graph, source: ModelSource) -> None:
+    def __init__(self, graph: Graph, source: ModelSource, assumptions: list[str]) -> None:
         self.notes: list[str] = []
         old = graph.inputs[0]
         channels_last = old.shape[1] not in (1, 3) and old.shape[3] in (1, 3)
@@ -45,11 +45,11 @@ class PictureEncoder(Encoder):
         channels = channels or 3
         if len(graph.inputs) > 1 or old.dtype.kind != "f" or channels not in (1, 3):
             raise usage_error(
-                f"{graph.name} is not an image classifier: its inputs are {graph.inputs}.",
+                f"{graph.name} is not a model for pictures: its inputs are {graph.inputs}.",
                 "Use a model with one floating-point input [batch, channels, height, width].",
             )
         fixed = (width, height) if width and height else None
-        config = self._config = read_picture_config(source, fixed, self.notes)
+        config = self._config = read_picture_config(source, fixed, assumptions)
         if fixed not in (None, config.crop) or {len(config.mean), len(config.std)} - {1, channels}:
             raise usage_error(
                 f"{graph.name} takes {old}, but its configuration gives pictures of "
