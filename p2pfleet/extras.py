@@ -13,6 +13,7 @@ PACKAGES = {
         "huggingface_hub": "huggingface-hub",
         "jinja2": "jinja2",
         "onnx": "onnx",
+        "openpyxl": "openpyxl",
         "PIL": "pillow",
         "pip": "pip",
         "pyarrow": "pyarrow",

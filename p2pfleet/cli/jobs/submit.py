@@ -22,6 +22,7 @@ from p2pfleet.cli.jobs.terms import (
     job_options,
     parse_tolerances,
     parse_volunteers,
+    sheet_option,
 )
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output
@@ -79,6 +80,7 @@ class JobSource:
     help="Columns of a table to use as the model's input, in order; FIRST:LAST selects a range. "
     "For a model with several inputs, one column for each.",
 )  # fmt: skip
+@sheet_option
 @job_options()
 @located
 @common
@@ -89,7 +91,7 @@ def submit(
     """Publish a job that runs MODEL on each of INPUTS.
 
     MODEL is an ONNX file, a model folder, or hf:ORG/NAME[/FILE]. INPUTS are arrays (.npz, .npy,
-    .safetensors), tables (.parquet, .csv, .tsv, .jsonl), folders of them, or quoted patterns
+    .safetensors), tables (.parquet, .csv, .tsv, .jsonl, .xlsx), folders of them, or quoted patterns
     ('scans/*.npy'). An array file is one work unit and a table gives units of up to 1,000 rows,
     unless --split is given. The first line printed is the job's id; by then the job is saved on
     disk and survives a restart.

@@ -111,6 +111,11 @@ def term_option(keyword: str, **settings: Any) -> Callable[[Command], Command]:
     return click.option(option(keyword), keyword, **usual | settings)
 
 
+sheet_option = click.option(
+    "--sheet", metavar="NAME", help="The sheet of an Excel workbook, if several have data."
+)
+
+
 def job_options(brief: bool = False) -> Callable[[Command], Command]:
     """Add the shared options to a command. With ``brief``, ``--help`` leaves out the terms."""
     name = "Display name of the job (default: the model's file name)."

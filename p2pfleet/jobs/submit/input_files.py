@@ -15,6 +15,9 @@ INPUT_SUFFIXES = (".npz", ".npy", ".safetensors", ".parquet")
 TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".ndjson", ".arrow", ".feather")
 """Taken only from a folder without ``INPUT_SUFFIXES``: beside arrays they are labels or logs."""
 
+WORKBOOK_SUFFIXES = (".xlsx", ".xlsm")
+"""Taken only from a folder without other tables, which are often their exports."""
+
 _DIGITS = re.compile(r"([0-9]+)")
 
 
@@ -57,11 +60,12 @@ def check_file(path: Path, what: str) -> None:
 def _meant(path: Path) -> list[Path]:
     if path.is_dir():
         found = [file for file in path.iterdir() if file.suffix.lower() in INPUT_SUFFIXES]
-        found = found or [file for file in path.iterdir() if _is_table(file)]
+        for suffixes in (TABLE_SUFFIXES, WORKBOOK_SUFFIXES):
+            found = found or [file for file in path.iterdir() if _is_table(file, suffixes)]
         if not found:
             raise usage_error(
                 f"the folder {path} holds no {', '.join(INPUT_SUFFIXES[:-1])} or "
-                f"{INPUT_SUFFIXES[-1]} file, and no .csv, .tsv or .jsonl table.",
+                f"{INPUT_SUFFIXES[-1]} file, and no .csv, .tsv, .jsonl or .xlsx table.",
                 "Name a folder with inputs, or the files themselves.",
             )
         return sorted(found, key=_natural)
@@ -75,10 +79,11 @@ def _meant(path: Path) -> list[Path]:
     return sorted(found, key=_natural)
 
 
-def _is_table(file: Path) -> bool:
+def _is_table(file: Path, suffixes: tuple[str, ...]) -> bool:
     # Hidden files include the "._name" companions that macOS writes on foreign file systems.
+    # Excel puts "~$name" beside a workbook while it is open.
     name = file.name.lower().removesuffix(".gz")
-    return name.endswith(TABLE_SUFFIXES) and not name.startswith(".")
+    return name.endswith(suffixes) and not name.startswith((".", "~$"))
 
 
 def _natural(path: Path) -> tuple[list[str | int], str]:

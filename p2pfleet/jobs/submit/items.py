@@ -116,6 +116,7 @@ class InputFiles:
                 self._signature,
                 split,
                 columns=request.columns,
+                sheet=request.sheet,
                 rows=rows,
                 note=self.notes.append,
             )

@@ -74,6 +74,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         split: ``AXIS`` or ``AXIS:SIZE``.
         unit_seconds: Split the inputs so that a unit takes about this long here.
         columns: The columns of input tables, as a list or in the syntax of ``--columns``.
+        sheet: The sheet of input workbooks.
         rows: The path of a row index that the client made; the node copies it.
         units: For a retry, the units to keep, in ascending order.
         decoding: Makes this a generation job, whose inputs are prompts.
@@ -95,6 +96,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     decoding: Decoding | None = None
     tolerances: tuple[OutputTolerance, ...] = ()
     full_optimization: bool = True
+    sheet: str | None = None
 
     # fmt: off
     quorum: Annotated[int | None, Term(

@@ -66,11 +66,11 @@ def comparable(request: SubmitRequest) -> dict[str, Any]:
     """Return a request's fields as release 0.1.0 stored them, to compare two requests.
 
     A limit that is not given has its old default. ``rows`` and ``full_optimization`` are left out,
-    and so are ``columns``, ``batch``, ``decoding`` and ``max_wrong`` unless they are used.
+    and so are the other newer fields unless they are used.
     """
     fields: dict[str, Any] = msgspec.to_builtins(msgspec.structs.asdict(request))
     del fields["rows"], fields["full_optimization"]
-    for newer in ("columns", "batch", "decoding", "max_wrong"):
+    for newer in ("columns", "sheet", "batch", "decoding", "max_wrong"):
         if fields[newer] is None:
             del fields[newer]
     return fields | {name: least for name, least in LEAST_LIMITS.items() if fields[name] is None}

@@ -1,4 +1,4 @@
-"""Stream tables as Arrow record batches: CSV, TSV, JSONL, text lines, Parquet, Arrow, DataFrames.
+"""Stream tables as Arrow record batches: CSV, JSONL, text, Excel, Parquet, Arrow, DataFrames.
 
 Importing this package does not import pyarrow; opening a table does.
 """

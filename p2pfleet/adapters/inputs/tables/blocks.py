@@ -26,7 +26,7 @@ _Shape = tuple[int, ...]
 
 def read_blocks(path: Path, request: Request) -> Iterator[Block]:
     """Yield a block for each batch of the table. Raises :class:`P2pfleetError`."""
-    with open_table(path) as table:
+    with open_table(path, request.sheet) as table:
         batches = table.batches()
         first = next(batches, None)
         if first is None:
@@ -64,7 +64,9 @@ class _Converter:
         errors = dict(batch.errors)
 
         def place(row: int) -> str:
-            return f"row {start + row + 1}" if batch.lines is None else f"line {batch.lines[row]}"
+            if batch.lines is None:
+                return f"row {start + row + 1}"
+            return f"{'row' if self._table.format == 'excel' else 'line'} {batch.lines[row]}"
 
         inputs: list[list[cells.Cells]] = []
         for spec in self._specs:
@@ -183,15 +185,19 @@ def _notes(table: Table, specs: Sequence[TensorSpec], choice: Choice, guessed: b
             for kind in kinds
             if cells.is_numeric(kind)
         } - {spec.dtype}
-        if given and table.format != "json":  # JSON numbers have no type to convert from
+        if given and table.format not in ("json", "excel"):  # their numbers have no declared type
             notes.append(cast_note(spec.name, " and ".join(sorted(given)), spec.dtype))
     return notes
 
 
 def _ambiguous(table: Table, place: str, name: str, cell: str) -> P2pfleetError:
     first, second = sorted(readings(cell).values(), key=lambda number: abs(float(number)))
+    problem = (
+        f"{table.name}, {place}, column {name[:60]!r}: {cell[:40]!r} can mean {first} or {second}"
+    )
+    if table.format == "excel":
+        return usage_error(f"{problem}.", "Convert the numbers that the sheet stores as text.")
     return usage_error(
-        f"{table.name}, {place}, column {name[:60]!r}: {cell[:40]!r} can mean {first} or {second}, "
-        "and no other cell shows the decimal mark.",
+        f"{problem}, and no other cell shows the decimal mark.",
         "Save the numbers without thousands separators; for decimals, add a 0 to this one.",
     )

@@ -65,12 +65,16 @@ class DecimalMarks:
 
     def of(self, column: str) -> str | None:
         """Return the decimal mark of ``column``, or None if nothing shows it."""
+        if self._table.format == "excel":  # a column of strings may mix typed numbers and texts
+            return None
         votes = self._votes.get(column) or self._votes.get("")
         return votes.most_common(1)[0][0] if votes else None
 
     @property
     def usual(self) -> str | None:
         """The mark to assume without evidence. Semicolons come from decimal-comma locales."""
+        if self._table.format == "excel":
+            return None if self._votes[""][","] else "."
         return None if self._table.delimiter == ";" else "."
 
     @cached_property

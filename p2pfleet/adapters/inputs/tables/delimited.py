@@ -17,7 +17,15 @@ from pathlib import Path
 import pyarrow as pa
 
 from p2pfleet.adapters.inputs.tables import text
-from p2pfleet.adapters.inputs.tables.layout import ONE_COLUMN, Layout, find_layout, is_tabular
+from p2pfleet.adapters.inputs.tables.layout import (
+    HEAD_CHARS,
+    HEAD_ROWS,
+    ONE_COLUMN,
+    Layout,
+    find_layout,
+    is_tabular,
+    is_total,
+)
 from p2pfleet.adapters.inputs.tables.table import (
     Table,
     TableBatch,
@@ -27,8 +35,6 @@ from p2pfleet.adapters.inputs.tables.table import (
 )
 from p2pfleet.core.errors import usage_error
 
-_HEAD_LINES, _HEAD_CHARS = 200, 2**20
-_TOTAL = re.compile(r"\s*((grand )?totals?|sum|summe|gesamt):?\s*", re.IGNORECASE)
 _SHORT = "has rows with too few cells, whose last columns were left empty"
 _GARBLED = "has bytes that are not UTF-8"
 
@@ -61,7 +67,7 @@ def open_delimited(path: Path) -> Table:
                     add_note(notes, f"{path.name} {_SHORT} (first: line {short})")
                 yield last
         line, _, cells = last
-        if isinstance(cells, list) and len(cells) > 1 and any(map(_TOTAL.fullmatch, cells[:2])):
+        if isinstance(cells, list) and is_total(cells):
             add_note(notes, f"line {line} of {path.name} looks like a total, but is used as a row")
 
     return Table(
@@ -95,7 +101,7 @@ def _head(path: Path, notes: list[str]) -> list[str]:
         for line in file.lines():
             head.append(line)
             size += len(line)
-            if len(head) == _HEAD_LINES or (size > _HEAD_CHARS and len(head) > 2):
+            if len(head) == HEAD_ROWS or (size > HEAD_CHARS and len(head) > 2):
                 break
     return head
 

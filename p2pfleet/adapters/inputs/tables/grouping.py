@@ -58,6 +58,7 @@ class Grouping:
     columns: str | tuple[str, ...] | None
     rows: RowIndexWriter | None
     note: Callable[[str], None]
+    sheet: str | None = None
 
     def groups(self, path: Path, unit: int) -> Iterator[Group]:
         """Yield the groups of a table; the first becomes unit number ``unit`` of the job.
@@ -66,7 +67,9 @@ class Grouping:
             P2pfleetError: The table is refused, or has no usable row.
         """
         index = None if self.size == 0 else self.rows
-        request = Request(self.signature.inputs, self.columns, self.axis, index is not None)
+        request = Request(
+            self.signature.inputs, self.columns, self.axis, index is not None, sheet=self.sheet
+        )
         group: Group | None = None
         first_unit, start, unusable, reason = unit, 0, 0, ""
         with closing(blocks_from_process(path, request)) as blocks:

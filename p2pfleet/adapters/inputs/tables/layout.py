@@ -19,10 +19,13 @@ from p2pfleet.adapters.inputs.tables.text import FENCE
 
 ONE_COLUMN = "\x1f"
 """The delimiter of a file that has none."""
+HEAD_ROWS, HEAD_CHARS = 200, 2**20
+"""How much of a file shows its layout."""
 
 # On a tie the earlier wins: commas also occur in numbers and prose.
 _DELIMITERS = "\t;,|"
 _DECLARED = re.compile(r'"?sep=([^\w"\r\n])"?[,;\t]*\s*', re.IGNORECASE)
+_TOTAL = re.compile(r"\s*((grand )?totals?|sum|summe|gesamt):?\s*", re.IGNORECASE)
 _TITLE_ROWS = 30
 _SAMPLE_ROWS, _SAMPLE_COLUMNS = 20, 200
 
@@ -47,7 +50,9 @@ class Layout:
 
 
 @dataclass(frozen=True, slots=True)
-class _Record:
+class Record:
+    """The cells of a row with content, and the numbers of its first and last line."""
+
     first: int
     last: int
     cells: list[str]
@@ -67,7 +72,7 @@ def find_layout(head: Sequence[str]) -> Layout | None:
     records = list(_records(lines, delimiter))
     if not records or not any(line.strip(f"{_DELIMITERS} \r\n") for line in lines):
         return None
-    position = _header_position(records)
+    position, is_header = find_header(records)
     top, body = records[position], records[position + 1 :]
     line = lines[top.first - 1].rstrip()
     padded = delimiter == " " or line.count(delimiter) == line.count(f"{delimiter} ") > 0
@@ -75,7 +80,7 @@ def find_layout(head: Sequence[str]) -> Layout | None:
     while not any("".join(row.cells[width - 1 : width]).strip() for row in (top, *body)):
         width -= 1
     layout = Layout(delimiter, padded, top.cells[:width], top.last)
-    if _is_data(top, body):
+    if not is_header:
         note = f"has no header: line {top.first} holds numbers and is the first row"
         layout = Layout(delimiter, padded, [""] * width, top.first - 1, (note,))
     elif any(map(is_number, top.cells[:_SAMPLE_COLUMNS])):
@@ -86,6 +91,17 @@ def find_layout(head: Sequence[str]) -> Layout | None:
         note = f"starts at line {top.first}; the title above it was skipped"
         layout = replace(layout, notes=(*layout.notes, note))
     return layout
+
+
+def find_header(records: Sequence[Record]) -> tuple[int, bool]:
+    """Return the position of the first record below any title, and whether it is a header."""
+    position = _header_position(records)
+    return position, not _is_data(records[position], records[position + 1 :])
+
+
+def is_total(cells: Sequence[str]) -> bool:
+    """Tell whether a table's last row seems to sum up the others."""
+    return len(cells) > 1 and any(map(_TOTAL.fullmatch, cells[:2]))
 
 
 def is_tabular(head: Sequence[str]) -> bool:
@@ -105,13 +121,13 @@ def _is_matrix(lines: Sequence[str], between: str) -> bool:
     )
 
 
-def _records(lines: Sequence[str], delimiter: str) -> Iterator[_Record]:
+def _records(lines: Sequence[str], delimiter: str) -> Iterator[Record]:
     """Yield the records that have any content."""
     reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=True)
     last = 0
     with suppress(csv.Error):
         for cells in reader:
-            record = _Record(last + 1, reader.line_num, cells)
+            record = Record(last + 1, reader.line_num, cells)
             last = record.last
             if record.filled:
                 yield record
@@ -136,7 +152,7 @@ def _delimiter(lines: Sequence[str]) -> str:
     return best
 
 
-def _is_one_column(lines: Sequence[str], records: Sequence[_Record], delimiter: str) -> bool:
+def _is_one_column(lines: Sequence[str], records: Sequence[Record], delimiter: str) -> bool:
     """Tell a column whose cells contain the delimiter from a table with a title."""
     if len(records[0].cells) > 1:
         return False
@@ -158,7 +174,7 @@ def _is_one_column(lines: Sequence[str], records: Sequence[_Record], delimiter: 
     return prose and not _numeric_columns(table[1:])
 
 
-def _header_position(records: Sequence[_Record]) -> int:
+def _header_position(records: Sequence[Record]) -> int:
     """Return the first record that is about as wide as the table, passing over a title."""
     usual = Counter(record.filled for record in reversed(records)).most_common(1)[0][0]
     numeric = _numeric_columns(records[-_SAMPLE_ROWS:])
@@ -186,13 +202,13 @@ def _header_position(records: Sequence[_Record]) -> int:
     return position
 
 
-def _names_all(record: _Record, columns: Sequence[int]) -> bool:
+def _names_all(record: Record, columns: Sequence[int]) -> bool:
     """Tell whether ``record`` has text above each of these columns, of which there are some."""
     cells = [record.cells[place].strip() if place < len(record.cells) else "" for place in columns]
     return bool(cells) and all(cell[:1].isalpha() and not is_number(cell) for cell in cells)
 
 
-def _numeric_columns(records: Sequence[_Record]) -> list[int]:
+def _numeric_columns(records: Sequence[Record]) -> list[int]:
     sample = records[:_SAMPLE_ROWS]
     counts = Counter(
         place
@@ -203,7 +219,7 @@ def _numeric_columns(records: Sequence[_Record]) -> list[int]:
     return sorted(place for place, count in counts.items() if count > len(sample) / 2)
 
 
-def _is_data(top: _Record, body: Sequence[_Record]) -> bool:
+def _is_data(top: Record, body: Sequence[Record]) -> bool:
     """Tell whether the first record is a row, although headers can hold years or wavelengths."""
     cells = [cell.strip() for cell in top.cells[:_SAMPLE_COLUMNS]]
     numbers = [cell for cell in cells if is_number(cell)]

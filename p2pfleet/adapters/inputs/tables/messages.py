@@ -17,6 +17,7 @@ class Request(msgspec.Struct, frozen=True):
         axis: The axis along which units are split.
         carry: Send the columns that the model does not use.
         keywords: Messages name options as keyword arguments; see ``for_caller``.
+        sheet: The sheet of a workbook.
     """
 
     inputs: tuple[TensorSpec, ...]
@@ -24,6 +25,7 @@ class Request(msgspec.Struct, frozen=True):
     axis: int = 0
     carry: bool = False
     keywords: bool = msgspec.field(default_factory=uses_keywords)
+    sheet: str | None = None
 
 
 class Numbers(msgspec.Struct, frozen=True, array_like=True):

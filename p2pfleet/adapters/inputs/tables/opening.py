@@ -6,19 +6,24 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import IO
 
 from p2pfleet import extras
 from p2pfleet.adapters.inputs.reading import open_regular
 from p2pfleet.adapters.inputs.tables.table import Table
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import option, usage_error
 
 PARQUET_MAGIC = b"PAR1"
 ARROW_MAGIC = b"ARROW1"
 _DELIMITED = (".csv", ".tsv", ".tab")
 _JSON = (".jsonl", ".ndjson", ".json")
 _BINARY = (".parquet", ".arrow", ".feather")
-_WORKBOOKS = (".xlsx", ".xlsm", ".xls", ".ods", ".numbers")
-_WORKBOOK_MAGICS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
+_EXCEL = (".xlsx", ".xlsm")
+_OTHER_WORKBOOKS = (".xls", ".xlsb", ".ods", ".numbers")
+_ZIP_MAGIC = b"PK\x03\x04"
+_COMPOUND_MAGIC = b"\xd0\xcf\x11\xe0"
+"""Starts both an encrypted workbook and one of Excel 97-2003."""
+_SAVE_AS = 'save it as "Excel Workbook (.xlsx)" or "CSV UTF-8".'
 
 
 def table_suffix(path: Path) -> str:
@@ -30,12 +35,12 @@ def is_table(source: object) -> bool:
     """Tell whether :func:`open_table` is the reader for ``source``.
 
     Args:
-        source: A path, which is judged by its suffix, or any other object. A spreadsheet counts
+        source: A path, which is judged by its suffix, or any other object. Any spreadsheet counts
             as a table, so that opening it gives the remedy.
     """
     if isinstance(source, str | os.PathLike):
         path = Path(os.fsdecode(source))
-        known = (*_DELIMITED, *_JSON, ".txt", *_BINARY, *_WORKBOOKS)
+        known = (*_DELIMITED, *_JSON, ".txt", *_BINARY, *_EXCEL, *_OTHER_WORKBOOKS)
         return table_suffix(path) in known and not os.path.isdir(path)
     kind = type(source)
     # A Series or an Arrow array is a stream too, but has no columns.
@@ -44,11 +49,12 @@ def is_table(source: object) -> bool:
 
 
 @contextmanager
-def open_table(source: object) -> Iterator[Table]:
+def open_table(source: object, sheet: str | None = None) -> Iterator[Table]:
     """Open a table for streaming.
 
     Args:
         source: A path, a pandas DataFrame, or an object that exports an Arrow stream.
+        sheet: The name of a sheet, if the source is an Excel workbook with several.
 
     Yields:
         The table, to be read inside the block.
@@ -58,8 +64,17 @@ def open_table(source: object) -> Iterator[Table]:
             batches raises it for damage, or a line beyond the limit, later in the file.
     """
     if isinstance(source, str | os.PathLike):
-        yield _open_file(Path(os.fsdecode(source)).expanduser())
+        path = Path(os.fsdecode(source)).expanduser()
+        with open_regular(path) as stream:
+            start = stream.read(len(ARROW_MAGIC))
+            is_workbook = table_suffix(path) in (*_EXCEL, *_OTHER_WORKBOOKS)
+            if is_workbook or start.startswith((_ZIP_MAGIC, _COMPOUND_MAGIC)):
+                yield _open_workbook(path, stream, start, sheet)
+                return
+        check_no_sheet(sheet, str(path))
+        yield _open_file(path, start)
         return
+    check_no_sheet(sheet, f"a {type(source).__name__}")
     if not is_table(source):
         raise usage_error(
             f"a {type(source).__name__} is not a table.",
@@ -69,6 +84,14 @@ def open_table(source: object) -> Iterator[Table]:
     from p2pfleet.adapters.inputs.tables import columnar
 
     yield columnar.open_object(source)
+
+
+def check_no_sheet(sheet: str | None, source: str) -> None:
+    """Raise :class:`P2pfleetError` if a sheet is named for ``source``, which is no workbook."""
+    if sheet is not None:
+        raise usage_error(
+            f"{option('sheet')} applies only to an Excel workbook, not to {source}.", "Omit it."
+        )
 
 
 def write_table_input(source: object, folder: Path) -> Path:
@@ -92,15 +115,34 @@ def write_table_input(source: object, folder: Path) -> Path:
     return path
 
 
-def _open_file(path: Path) -> Table:
-    with open_regular(path) as stream:
-        start = stream.read(len(ARROW_MAGIC))
+def _open_workbook(path: Path, stream: IO[bytes], start: bytes, sheet: str | None) -> Table:
     suffix = table_suffix(path)
-    if suffix in _WORKBOOKS or start.startswith(_WORKBOOK_MAGICS):
+    if start.startswith(_COMPOUND_MAGIC) and suffix != ".xls":
         raise usage_error(
-            f"{path} is a spreadsheet workbook or an archive, which p2pfleet does not read.",
-            'Save the sheet as "CSV UTF-8", or pass pandas.read_excel(...) in Python.',
+            f"{path} is encrypted, or has the format of Excel 97-2003.",
+            f"Open it in a spreadsheet program, remove any password, and {_SAVE_AS}",
         )
+    if suffix in _OTHER_WORKBOOKS:
+        raise usage_error(
+            f"{path} cannot be read: of spreadsheet formats, p2pfleet reads .xlsx and .xlsm.",
+            f"Open it in a spreadsheet program, and {_SAVE_AS}",
+        )
+    if not start.startswith(_ZIP_MAGIC):
+        raise usage_error(
+            f"{path} is not an Excel workbook, despite its name.",
+            f"If it is CSV, rename it to .csv. If a spreadsheet program opens it, {_SAVE_AS}",
+        )
+    if not isinstance(sheet, str | None):
+        raise usage_error(f"{option('sheet')} cannot be {sheet!r}.", "Give the sheet's name.")
+    for module in ("openpyxl", "pyarrow"):
+        extras.require(module, f"reading {path}")
+    from p2pfleet.adapters.inputs.tables import sheets
+
+    return sheets.open_sheet(path, stream, sheet)
+
+
+def _open_file(path: Path, start: bytes) -> Table:
+    suffix = table_suffix(path)
     extras.require("pyarrow", f"reading {path}")
     from p2pfleet.adapters.inputs.tables import columnar, delimited, json_rows
 

@@ -26,7 +26,7 @@ class TableBatch:
     Attributes:
         rows: The cells. A row that cannot be read is present, with nulls.
         errors: Why a row cannot be read, by its position in ``rows``.
-        lines: For a text file, the line on which each row starts.
+        lines: For a text file, the line on which each row starts; for a sheet, its row numbers.
     """
 
     rows: pa.RecordBatch
@@ -50,7 +50,7 @@ class Table:
     """
 
     name: str
-    format: Literal["csv", "json", "text", "parquet", "arrow"]
+    format: Literal["csv", "json", "text", "parquet", "arrow", "excel"]
     schema: pa.Schema
     batches: Callable[[], Iterator[TableBatch]]
     notes: list[str] = field(default_factory=list)
@@ -60,10 +60,7 @@ class Table:
 
     def find(self, asked: str) -> list[str]:
         """Return the column named ``asked``, or else those that differ in case or outer spaces."""
-        names: list[str] = self.schema.names
-        if asked in names:
-            return [asked]
-        return [name for name in names if _folded(name) == _folded(asked)]
+        return matching(asked, self.schema.names)
 
     def column(self, asked: str) -> str:
         """Return the table's spelling of a column name.
@@ -107,6 +104,13 @@ def text_batches(
             held, lines, errors, size = [], [], {}, 0
     if held:
         yield TableBatch(convert(held), errors, lines)
+
+
+def matching(asked: str, names: Sequence[str]) -> list[str]:
+    """Return ``asked`` if it is among ``names``, or else those that differ in case or spaces."""
+    if asked in names:
+        return [asked]
+    return [name for name in names if _folded(name) == _folded(asked)]
 
 
 def listed(names: Sequence[str]) -> str:

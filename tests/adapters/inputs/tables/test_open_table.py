@@ -251,7 +251,7 @@ def test_a_json_array_is_streamed(
 
 
 def test_files_that_are_not_tables_get_a_remedy(tmp_path: Path) -> None:
-    assert "CSV UTF-8" in refusal(save(tmp_path, b"PK\x03\x04", "t.xlsx"))
+    assert "is damaged" in refusal(save(tmp_path, b"PK\x03\x04", "t.xlsx"))
     assert "workbook" in refusal(save(tmp_path, b"PK\x03\x04"))
     assert "not a text file" in refusal(save(tmp_path, bytes(range(256))))
     assert "is empty" in refusal(save(tmp_path, "\n,,\n"))
