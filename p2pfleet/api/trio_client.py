@@ -73,6 +73,7 @@ class Job:
         unit_seconds: Split into units of about this duration, along the axis that ``split`` names
             (default 0).
         columns: The columns of a table that are the model's features, or ``"first:last"``.
+        sheet: The sheet of an Excel workbook.
         name: Display name of the job.
         **terms: :class:`Terms` that override the client's defaults.
 
@@ -88,6 +89,7 @@ class Job:
         split: str | None = None,
         unit_seconds: float | None = None,
         columns: Sequence[str] | str | None = None,
+        sheet: str | None = None,
         name: str | None = None,
         **terms: Unpack[Terms],
     ) -> None:
@@ -96,12 +98,13 @@ class Job:
         self.split = split
         self.unit_seconds = unit_seconds
         self.columns = columns
+        self.sheet = sheet
         self.name = name
         self.terms: Mapping[str, Any] = checked_terms(terms)
 
     def _fields(self) -> dict[str, Any]:
         """Return the fields of the ``SubmitRequest`` that are not terms."""
-        return {"split": self.split, "unit_seconds": self.unit_seconds, "columns": self.columns}
+        return {name: getattr(self, name) for name in ("split", "unit_seconds", "columns", "sheet")}
 
 
 class KnownModel:
@@ -344,6 +347,7 @@ class TrioClient:
 
                 unfinished = await trio.to_thread.run_sync(first_unit_names, self._files.data_dir)
                 prepare = partial(prepare_task, show_download=status.shown, unfinished=unfinished)
+                prepare = partial(prepare, sheet=source.sheet)
                 task_files = await trio.to_thread.run_sync(
                     prepare, task, model, items, folder, progress
                 )
@@ -408,9 +412,9 @@ class TrioClient:
         paths, units = await trio.to_thread.run_sync(_told_apart, iter(inputs))
         if paths:
             return await self._ask_files(method, path, paths, terms, name, job)
-        if (job.split, job.unit_seconds, job.columns) != (None, None, None):
+        if any(value is not None for value in job._fields().values()):
             raise usage_error(
-                "split, unit_seconds and columns do not apply to an iterable of units.",
+                "split, unit_seconds, columns and sheet do not apply to an iterable of units.",
                 "Omit them, or pass one dictionary of arrays.",
             )
         signature = await self._signature(path, terms)

@@ -16,7 +16,7 @@ import click
 from p2pfleet.cli.jobs.destination import FORMAT_NAMES, unused_path
 from p2pfleet.cli.jobs.publication import Submission
 from p2pfleet.cli.jobs.submit import JobSource, launch
-from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options
+from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options, sheet_option
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError, usage_error
@@ -59,6 +59,7 @@ def task_command(
         help=f"A {FORMAT_NAMES} file, or a results folder with certificates (default: "
         f"INPUT-{default}).",
     )  # fmt: skip
+    @sheet_option
     @job_options(brief=True)
     @located
     @common
@@ -89,7 +90,7 @@ def _run(
     options: dict[str, Any],
 ) -> int:
     """Publish a task with its ``own`` options and the ``options`` of the job."""
-    to = options["to"]
+    to, sheet = options["to"], options.pop("sheet")
     if to is not None and to.suffix.lower() in _OTHER_FORMATS and not to.is_dir():
         raise usage_error(
             f"results cannot be written as {to.suffix}.",
@@ -118,7 +119,9 @@ def _run(
         with output.while_busy(lambda: f"preparing: {read:,} rows read" if read else ""):
             source = inputs[0] if len(inputs) == 1 else list(inputs)
             unfinished = first_unit_names(data_dir)
-            prepared = prepare_task(task, model, source, folder, count, unfinished=unfinished)
+            prepared = prepare_task(
+                task, model, source, folder, count, unfinished=unfinished, sheet=sheet
+            )
         if request.strict and prepared.warnings:
             raise P2pfleetError(
                 " ".join(prepared.warnings), "Nothing was published, because of --strict."

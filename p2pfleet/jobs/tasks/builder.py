@@ -119,6 +119,7 @@ class JobBuilder:
         folder: Path,
         progress: Callable[[int], None],
         unfinished: Collection[str] = (),
+        sheet: str | None = None,
     ) -> None:
         self.model = model
         self.about: dict[str, Any] = {}
@@ -127,7 +128,7 @@ class JobBuilder:
         self.decoding: Decoding | None = None
         self.count = self._failed = self._units = 0
         self._source, self._folder, self._progress = source, folder, progress
-        self._onnx = model.onnx
+        self._onnx, self._sheet = model.onnx, sheet
         self._unfinished, self._as_0_2_0 = unfinished, False
         self._first_fault, self._takes = "", "texts"
         self._open = ExitStack()
@@ -176,7 +177,9 @@ class JobBuilder:
     ) -> Iterator[Chunk]:
         """Yield the user's rows, reporting progress. The arguments are those of ``read_source``."""
         self._takes, count = "pictures" if pictures else "texts", 0
-        chunks = read_source(self._source, columns, self.notes, pictures=pictures, choose=choose)
+        chunks = read_source(
+            self._source, columns, self.notes, pictures=pictures, choose=choose, sheet=self._sheet
+        )
         for chunk in self._open.enter_context(closing(chunks)):
             count += len(chunk.items)
             yield chunk

@@ -17,6 +17,7 @@ import numpy as np
 
 from p2pfleet.adapters.inputs.row_index import printable
 from p2pfleet.adapters.inputs.tables import Table, is_table, open_table
+from p2pfleet.adapters.inputs.tables.opening import check_no_sheet
 from p2pfleet.core.errors import option, usage_error
 
 if TYPE_CHECKING:
@@ -67,6 +68,7 @@ def read_source(
     *,
     pictures: bool,
     choose: Callable[[Table], str | None] = lambda table: None,
+    sheet: str | None = None,
 ) -> Generator[Chunk]:
     """Yield the rows of ``source`` in order.
 
@@ -77,6 +79,7 @@ def read_source(
         notes: Receives the choices that were made for the user.
         pictures: The values are pictures or their paths, not texts.
         choose: May name a table's single column, which is then read whatever its type.
+        sheet: The sheet of an Excel workbook.
 
     Raises:
         P2pfleetError: The source cannot be read, or a column is missing or ambiguous.
@@ -87,8 +90,9 @@ def read_source(
     if isinstance(source, str | os.PathLike):
         source = _existing(source)
     if not (isinstance(source, Path) and source.is_dir()) and is_table(source):
-        yield from _table(source, columns, notes, pictures, size, choose)
+        yield from _table(source, columns, notes, pictures, size, choose, sheet)
         return
+    check_no_sheet(sheet, "other files or lists")
     for word, column in columns.items():
         if column is not None:
             raise usage_error(
@@ -246,9 +250,10 @@ def _table(
     pictures: bool,
     size: int,
     choose: Callable[[Table], str | None],
+    sheet: str | None,
 ) -> Iterator[Chunk]:
     folder = source.parent if isinstance(source, Path) else Path()
-    with open_table(source) as table:
+    with open_table(source, sheet) as table:
         batches = table.batches()
         first = next((batch for batch in batches if batch.rows.num_rows), None)
         if first is None:

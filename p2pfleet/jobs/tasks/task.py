@@ -75,6 +75,7 @@ def prepare_task(
     *,
     show_download: bool = True,
     unfinished: Collection[str] = (),
+    sheet: str | None = None,
 ) -> PreparedTask:
     """Write the model, units and row index of a task. Equal arguments give equal files.
 
@@ -88,6 +89,7 @@ def prepare_task(
         show_download: Show the progress of a model's download on standard error.
         unfinished: The name of the first unit of each of the publisher's unfinished jobs. If
             release 0.2.0 started this one, it gets that release's units, so that it is resumed.
+        sheet: The sheet to read, if ``source`` is an Excel workbook.
 
     Returns:
         The files to publish as an ordinary job.
@@ -99,7 +101,8 @@ def prepare_task(
     for module in task.packages:
         require(module, task.kind)
     found = resolve_model(model, progress=show_download)
-    return JobBuilder(found, source, folder, progress, unfinished).build(task.kind, task.prepare)
+    builder = JobBuilder(found, source, folder, progress, unfinished, sheet)
+    return builder.build(task.kind, task.prepare)
 
 
 def check_count(name: str, value: object) -> None:

@@ -32,7 +32,13 @@ def prepared(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...
     calls: list[tuple[Any, ...]] = []
 
     def prepare(
-        task: object, model: str, source: object, folder: Path, _: object, unfinished: object
+        task: object,
+        model: str,
+        source: object,
+        folder: Path,
+        _: object,
+        unfinished: object,
+        **__: object,
     ) -> PreparedTask:
         assert unfinished == {home}
         calls.append((task, model, source))
