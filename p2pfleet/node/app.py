@@ -408,7 +408,7 @@ async def _running(
             executor=executor,
             clock=clock,
             signer=signer,
-            submitter=Submitter(config, driver, packs, clock, prepare_job),
+            submitter=Submitter(config, driver, packs, clock, prepare_job, finished_jobs.unfetched),
             finished=finished_jobs,
             read_signature=partial(
                 read_signature, sandbox=executors.own, most=most, spare=spare, packs=packs

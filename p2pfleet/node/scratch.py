@@ -20,18 +20,18 @@ def scratch_folder(data_dir: Path) -> Iterator[Path]:
     home = data_dir / "client"
     home.mkdir(mode=0o700, exist_ok=True)
     with ExitStack() as stack:
-        with _locked(home):
+        with locked(home):
             for left in home.iterdir():
-                with suppress(OSError), _locked(left, wait=False):
+                with suppress(OSError), locked(left, wait=False):
                     shutil.rmtree(left, ignore_errors=True)
             folder = Path(tempfile.mkdtemp(dir=home))
-            stack.enter_context(_locked(folder))
+            stack.enter_context(locked(folder))
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
         yield folder
 
 
 @contextmanager
-def _locked(folder: Path, wait: bool = True) -> Iterator[None]:
+def locked(folder: Path, wait: bool = True) -> Iterator[None]:
     """Lock ``folder`` during the block. The kernel releases the lock if the process dies."""
     import fcntl  # not at the top: Windows has none, and the API must still import there
 

@@ -1,4 +1,4 @@
-"""A local network in a temporary folder, for ``--local``, ``Client.local`` and the demo."""
+"""A local network in a temporary folder, for ``Client.local`` and the demo."""
 
 from __future__ import annotations
 

@@ -6,12 +6,13 @@
 
 from __future__ import annotations
 
+import io
 import os
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 from p2pfleet.adapters.inputs.array_writers import write_npz, write_tensors
 from p2pfleet.adapters.inputs.bundles import Array
@@ -44,6 +45,7 @@ def write_joined(
     stack: bool,
     job: JobInputs | None = None,
     note: Callable[[str], None] = lambda text: None,
+    check: Callable[[], None] = lambda: None,
 ) -> Written:
     """Write the results of a job to one file, which replaces an earlier one atomically.
 
@@ -54,6 +56,7 @@ def write_joined(
         stack: Store each item's outputs as one row instead of concatenating them.
         job: The job's inputs and failures, if they are known.
         note: Receives remarks for the user, such as a renamed column.
+        check: Called before each write to the disk. It may raise, which leaves no file.
 
     Raises:
         P2pfleetError: The file cannot be written, or there is nothing to write.
@@ -68,7 +71,7 @@ def write_joined(
                 "Check the job's progress with: p2pfleet job list",
             )
         try:
-            with part.open("xb") as stream:
+            with io.BufferedWriter(_CheckedFile(part, check)) as stream:
                 _write(stream, form, join, path.parent)
                 stream.flush()
                 os.fsync(stream.fileno())
@@ -76,6 +79,16 @@ def write_joined(
         finally:
             part.unlink(missing_ok=True)
         return Written(int(join.done.sum()), join.row_counts())
+
+
+class _CheckedFile(io.FileIO):
+    def __init__(self, path: Path, check: Callable[[], None]) -> None:
+        super().__init__(path, "xb")
+        self._check = check
+
+    def write(self, data: Any, /) -> int:
+        self._check()
+        return super().write(data)
 
 
 def joined_table(

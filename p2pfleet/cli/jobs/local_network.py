@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import math
+import os
 import signal
 import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+import click
+from msgspec.structs import replace
 
 from p2pfleet.cli.hints import without_folder_commands
 from p2pfleet.cli.jobs.destination import Destination, unused_path
@@ -18,13 +23,15 @@ from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.output import Output
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.config.toml_file import write_file
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.ids import sha256
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.jobs.submit.request import VOLUNTEER_MEMORY_MB, SubmitRequest
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system import usable_cores, usable_memory
-from p2pfleet.testnet.temporary import temporary_network
+from p2pfleet.testnet.cluster import LocalNetwork
+from p2pfleet.testnet.kept import KEPT_DAYS, KeptFolder, kept_folder
 
 if TYPE_CHECKING:
     from p2pfleet.api.link import Link
@@ -36,6 +43,7 @@ CONFIDENCE_VOLUNTEERS = 6
 """With ``--confidence``, unknown volunteers need several votes for each unit."""
 DISK_MB = 2**20
 """No quota in effect: the nodes hold one job, and notice a full disk themselves."""
+_NOT_THE_JOB = ("to", "anew", "yes", "wait", "wait_for_peers")
 
 
 def network_size(request: SubmitRequest, cores: int, memory_mb: int) -> tuple[int, int]:
@@ -46,81 +54,145 @@ def network_size(request: SubmitRequest, cores: int, memory_mb: int) -> tuple[in
     return volunteers, max(1, min(math.ceil(cores / volunteers), fit // volunteers))
 
 
+@dataclass(frozen=True)
+class LocalRun:
+    """The network of one command.
+
+    Attributes:
+        place: The publisher's data folder.
+        folder: The folder of all nodes.
+        wait: Waits until the nodes are connected.
+    """
+
+    place: DataDir
+    folder: KeptFolder
+    wait: Callable[[Output], None]
+
+    async def submit(self, link: Link, output: Output, request: SubmitRequest) -> Any:
+        """Publish the job, or resume that of the interrupted command; return the node's reply."""
+        hours = (
+            24.0 * KEPT_DAYS
+            if request.expires_h == SubmitRequest().expires_h
+            else request.expires_h
+        )
+        request = replace(request, expires_h=hours, resume_completed=True)
+        answer = await link.call("submit", **request.params())
+        if self.folder.is_kept and not answer["resumed"]:
+            if request.resume:
+                output.note(
+                    "starting anew: the model or the inputs have changed since the interruption, "
+                    "or that job has expired"
+                )
+            for job in await link.call("jobs"):
+                if job["id"] != answer["job"] and not is_over(job):
+                    await link.call("cancel", job=job["id"])
+        self.folder.keep(answer["job"])
+        return answer
+
+
 @contextmanager
-def temporary_place(
-    interruptions: Interruptions, request: SubmitRequest
-) -> Iterator[tuple[DataDir, Callable[[Output], None]]]:
+def local_run(interruptions: Interruptions, request: SubmitRequest) -> Iterator[LocalRun]:
     """Start a publisher and volunteers that suit ``request``, while the block prepares the job.
 
-    Errors in the block suggest no command that needs the network or its folders.
-
-    Yields:
-        The publisher's data folder, and a function that waits until the nodes are connected.
+    The nodes of an interrupted command are started again with their data. Errors in the block say
+    how to resume a job, and suggest no command that needs the network.
     """
+    with kept_folder(_command_key(), interruptions) as folder:
+        try:
+            with _running(folder.path, interruptions, request) as (place, wait):
+                yield LocalRun(place, folder, wait)
+        except (P2pfleetError, KeyboardInterrupt) as caught:
+            stop = P2pfleetError("interrupted.", code=ExitCode.INTERRUPTED)
+            error = caught if isinstance(caught, P2pfleetError) else stop
+            error.advice = without_folder_commands(error.advice)
+            if folder.is_kept:
+                cause = "" if error.code == ExitCode.INTERRUPTED else error.advice
+                error.advice = (
+                    f"{cause} To go on, run the same command again in this folder"
+                    f"{'' if request.resume else ', without --anew'}. The finished work is kept "
+                    f"for up to {KEPT_DAYS} days in {folder.path}"
+                ).lstrip()
+            if error is stop:
+                raise stop from None
+            raise
+
+
+def _command_key() -> str:
+    """Name what the user typed. The nodes start before the inputs are read and fingerprinted."""
+    context = click.get_current_context()
+    given = sorted(one for one in context.params.items() if one[0] not in _NOT_THE_JOB)
+    return sha256(ascii((os.getcwd(), context.command.name, given)).encode()).hex()[:12]
+
+
+@contextmanager
+def _running(
+    folder: Path, interruptions: Interruptions, request: SubmitRequest
+) -> Iterator[tuple[DataDir, Callable[[Output], None]]]:
     memory_mb = usable_memory().total // 2**20
     volunteers, slots = network_size(request, usable_cores(), memory_mb)
     # The user owns these volunteers, so they accept any job that the machine can hold.
     unit_mb = min(2**20, max(memory_mb, VOLUNTEER_MEMORY_MB, request.memory_mb or 0))
     limits = f"memory_mb = {unit_mb}\nunit_cpu_s = 86400\ndisk_mb = {DISK_MB}\nmdns = false\n"
-    with temporary_network("local", interruptions, lambda _: None) as (_, network):
-        for folder in map(network.folder, range(volunteers + 1)):
-            make_folder(folder)
-            write_file(folder / NODE_FILE, limits)
-        starter = ThreadPoolExecutor(1)
+    network = LocalNetwork(folder, lambda _: None)
+    network.down(interruptions)  # the nodes of a killed command may still be ending
+    for node_folder in map(network.folder, range(volunteers + 1)):
+        make_folder(node_folder)
+        write_file(node_folder / NODE_FILE, limits)
+    starter = ThreadPoolExecutor(1)
 
-        def wait(output: Output) -> None:
-            some = f"{volunteers} volunteers" if volunteers > 1 else "1 volunteer"
-            output.note(f"starting a temporary network of {some} on this machine")
-            started.result()
+    def wait(output: Output) -> None:
+        some = f"{volunteers} volunteers" if volunteers > 1 else "1 volunteer"
+        output.note(f"starting a temporary network of {some} on this machine")
+        started.result()
 
-        try:
-            with interruptions.held():
-                # Signals reach only the main thread, so the other one has nothing to defer.
-                started = starter.submit(
-                    network.up, volunteers + 1, 0, Interruptions(),
-                    slots=slots, while_we_live=True, foreground=True, publisher=True,
-                )  # fmt: skip
-            yield DataDir(network.folder(0), None), wait
-        except P2pfleetError as error:
-            error.advice = without_folder_commands(error.advice)
-            raise
-        finally:
-            with interruptions.held():
-                network.abandon()
-                starter.shutdown()
-                for node in network.nodes:  # their folders are deleted, so nothing needs saving
-                    network.signal(node.number, signal.SIGKILL)
+    try:
+        with interruptions.held():
+            # Signals reach only the main thread, so the other one has nothing to defer.
+            started = starter.submit(
+                network.up, volunteers + 1, 0, Interruptions(),
+                slots=slots, while_we_live=True, foreground=True, publisher=True,
+            )  # fmt: skip
+        yield DataDir(network.folder(0), None), wait
+    finally:
+        with interruptions.held():
+            network.abandon()
+            starter.shutdown()
+            for node in network.nodes:  # a node stores each result before it announces it
+                network.signal(node.number, signal.SIGKILL)
+            network.down(interruptions)
 
 
-def rescue_results(output: Output, place: DataDir, job: str, to: Destination) -> None:
-    """Save what is settled before the temporary folder is deleted, and say where.
+def rescue_results(
+    output: Output, run: LocalRun, job: str, to: Destination, interrupted: bool
+) -> None:
+    """Save what is settled beside ``to``, which stays free for the whole results, and say where.
 
-    An existing file is never replaced by partial results. If no file can be written, a results
-    folder is, in the system's temporary folder as a last resort.
+    If no file can be written, a results folder is, in the system's temporary folder as a last
+    resort. A job that has ended is saved only if ``to`` could not be written.
     """
 
     async def body(link: Link) -> list[Saved]:
         found = await link.call("job", job=job)
-        if not found["settled"]:
+        if not found["settled"] or (interrupted and is_over(found)):
             return []
-        stem, parent = to.path.stem, to.path.parent
+        stem, parent = to.path.name if to.form is None else to.path.stem, to.path.parent
         choices = [
             Destination(unused_path(f"{stem}-results", "", folder))
             for folder in (parent, Path(tempfile.gettempdir()))
         ]
-        if to.form is None:
-            choices.insert(0, to)
-        elif not is_over(found):
-            choices.insert(
-                0, Destination(unused_path(f"{stem}-partial", to.path.suffix, parent), to.form)
-            )
+        if not is_over(found):
+            suffix = "" if to.form is None else to.path.suffix
+            choices.insert(0, Destination(unused_path(f"{stem}-partial", suffix, parent), to.form))
         for choice in choices:
             with suppress(P2pfleetError):
-                return [await save_results(link, output, place.folder, job, choice)]
+                saved = await save_results(link, output, run.place.folder, job, choice)
+                if is_over(found):
+                    run.folder.release()
+                return [saved]
         return []
 
     with suppress(P2pfleetError):  # the error that brought us here is the one to report
-        for saved in with_job_node(output, place, body):
+        for saved in with_job_node(output, run.place, body):
             output.note(
                 f"saved the {saved.job['settled']} of {saved.job['units']} units that were done"
             )

@@ -41,6 +41,7 @@ class Submission:
         detached: Volunteers take over from this publisher.
         local: The data folder and the network end with the command.
         output: The ``--output`` of suggested commands, if not a folder named after the job.
+        saving: Writing the results has begun.
         saved: The results, once they are written.
         counts_tokens: The job generates text, so progress shows tokens a second.
     """
@@ -55,6 +56,7 @@ class Submission:
     output: Path | None = None
     saved: Saved | None = None
     counts_tokens: bool = False
+    saving: bool = False
 
     def published(self, output: Output, answer: dict[str, Any]) -> None:
         """Record the node's reply, and print the job's id and the findings of the checks."""
@@ -62,7 +64,7 @@ class Submission:
         self.resumed = answer.get("resumed", False)
         output.early(self.job)
         if self.resumed:
-            output.note("resuming the identical job that is already active (--anew: a new one)")
+            output.note("resuming the identical job that was started earlier (--anew: a new one)")
         self.tell(output, answer.get("warnings", []), answer.get("notes", []))
 
     def tell(self, output: Output, warnings: Iterable[str], notes: Iterable[str]) -> None:
@@ -156,7 +158,7 @@ def publish(
         return found
 
     async def save(link: Link, to: Destination) -> None:
-        job = submission.first or submission.job
+        job, submission.saving = submission.first or submission.job, True
         try:
             submission.saved = await save_results(link, output, place.folder, job, to)
         except P2pfleetError as error:
@@ -184,6 +186,8 @@ def publish(
         watch = command(place, "job", "watch", submission.job[:12])
         message, code = "interrupted.", ExitCode.INTERRUPTED
         advice = "" if submission.local else f"The job continues on the node: {watch}"
+        if to is not None and not submission.local:
+            advice += f"   Then get its results: {submission.fetch_command(place)}"
     except P2pfleetError as error:
         if not submission.job:
             raise

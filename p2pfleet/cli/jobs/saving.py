@@ -57,7 +57,9 @@ async def save_results(
         else:
             call = from_thread(link.call)
             results = JobResults(call, data_dir, job, lambda text: output.note(f"note: {text}"))
-            units, rows = await trio.to_thread.run_sync(results.write, to.path, to.form, to.stack)
+            units, rows = await trio.to_thread.run_sync(
+                results.write, to.path, to.form, to.stack, trio.from_thread.check_cancelled
+            )
             retries = results.views[1:]
     found = await link.call("job", job=job)
     with suppress(P2pfleetError):  # the data then stays on disk, which is no reason to fail

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -28,14 +28,17 @@ from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE
-from p2pfleet.core.errors import usage_error
-from p2pfleet.jobs.results.folder import check_results_folder
+from p2pfleet.core.errors import ExitCode, usage_error
+from p2pfleet.jobs.results.folder import check_results_folder, clear_results_folder
 from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.keywords import check_complete, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.submit.request import TERMS, SubmitRequest
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.signals import Interruptions
+
+if TYPE_CHECKING:
+    from p2pfleet.api.link import Link
 
 LOCAL_TIMEOUT_S = 120.0
 """Local volunteers are known to be there, but a busy machine may delay their first claim."""
@@ -115,8 +118,8 @@ def submit(
     With --detach the publisher can go offline. Volunteers finish the job and store the results
     until it returns ('p2pfleet job results' or 'p2pfleet run') or the job expires.
 
-    With --local the job runs on a temporary network, which is deleted afterwards. The results go to
-    --output or to the folder MODEL-results.
+    With --local the job runs on a temporary network, which is deleted when the job ends. After
+    Ctrl-C, the same command resumes it. The results go to --output or to the folder MODEL-results.
     """
 
     def prepare(_: ExitStack, __: Path, request: SubmitRequest, ___: Submission) -> SubmitRequest:
@@ -166,26 +169,39 @@ def launch(
                 _reserve_folder(held, target.path)
             if to is None:
                 output.note(f"the results will be written to {source.default_output}")
+        run = None
         if local:
-            from p2pfleet.cli.jobs import local_network
+            from p2pfleet.cli.jobs.local_network import local_run, rescue_results
 
-            place, up = held.enter_context(local_network.temporary_place(interruptions, request))
+            if target is not None and target.form is None:
+                held.callback(_remove_unfinished, target.path, submission)
+            run = held.enter_context(local_run(interruptions, request))
+            place = run.place
         request = source.prepare(held, place.folder, request, submission)
-        if local:
-            up(output)
+        if run is not None:
+            run.wait(output)
         if dry_run:
             return show_estimate(output, place, request.params())
         timeout_s = LOCAL_TIMEOUT_S if local else VOLUNTEER_TIMEOUT_S
+
+        def start(link: Link) -> Awaitable[Any]:
+            if run is None:
+                return link.call("submit", **request.params())
+            return run.submit(link, output, request)
+
         try:
             found = publish(
-                output, place, lambda link: link.call("submit", **request.params()), submission,
+                output, place, start, submission,
                 to=target, timeout_s=None if wait_for_peers else timeout_s,
                 wait=wait or wait_for_peers or target is not None,
             )  # fmt: skip
-        except BaseException:
-            if local and submission.job and target is not None:
-                local_network.rescue_results(output, place, submission.job, target)
+        except BaseException as error:
+            if run is not None and submission.job and target is not None:
+                interrupted = getattr(error, "code", None) == ExitCode.INTERRUPTED
+                rescue_results(output, run, submission.job, target, interrupted)
             raise
+        if run is not None:
+            run.folder.release()
     return finish(output, found, submission, place)
 
 
@@ -199,6 +215,12 @@ def _reserve_folder(held: ExitStack, folder: Path) -> None:
     if not os.path.lexists(folder):
         held.callback(remove_if_empty)
     check_results_folder(folder)
+
+
+def _remove_unfinished(folder: Path, submission: Submission) -> None:
+    """Empty a results folder whose writing was cut off, or the same command would refuse it."""
+    if submission.saving and submission.saved is None:
+        clear_results_folder(folder, submission.job)
 
 
 def _check_network(place: DataDir) -> None:

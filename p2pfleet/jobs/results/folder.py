@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
+from contextlib import suppress
 from pathlib import Path
 
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.extras import require
 
 FORMATS = ("npz", "safetensors", "parquet", "csv", "tsv", "jsonl")
@@ -72,6 +74,18 @@ def check_results_folder(folder: Path, job: str | None = None) -> Path:
             "Choose a new or empty folder for --output; a results folder contains exactly one job.",
         )
     return folder
+
+
+def clear_results_folder(folder: Path, job: str) -> None:
+    """Delete the results of ``job`` in ``folder``, unless it holds anything else."""
+    from p2pfleet.jobs.results.writer import OWN_NAMES
+
+    with suppress(P2pfleetError, OSError):
+        for entry in check_results_folder(folder, job).iterdir():
+            if entry.name in OWN_NAMES and entry.is_dir():
+                shutil.rmtree(entry)
+            elif entry.name.startswith(OWN_NAMES):  # also a file that is not renamed yet
+                entry.unlink()
 
 
 def _holds_nothing_else(folder: Path, names: list[str], job: str) -> bool:

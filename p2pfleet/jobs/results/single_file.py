@@ -67,10 +67,12 @@ class JobResults:
         self._reasons: dict[int, str] = {}
         self._rejected: dict[int, str] = {}
 
-    def write(self, path: Path, form: str, stack: bool = False) -> Written:
+    def write(
+        self, path: Path, form: str, stack: bool = False, check: Callable[[], None] = lambda: None
+    ) -> Written:
         """Write one file in input order; see :func:`write_joined`."""
         inputs = self._inputs()
-        written = write_joined(path, form, self._outputs(), stack, inputs, self._note)
+        written = write_joined(path, form, self._outputs(), stack, inputs, self._note, check)
         self._tell_rejected()
         return written
 

@@ -80,6 +80,8 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         decoding: Makes this a generation job, whose inputs are prompts.
         tolerances: Tolerances for single outputs.
         full_optimization: Whether the job may use onnxruntime's highest optimisation level.
+        resume_completed: ``resume`` also finds a completed job whose results were never fetched.
+            It always does for a task, which has ``rows``.
 
     Raises:
         P2pfleetError: A term is out of range, or two contradict each other.
@@ -97,6 +99,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     tolerances: tuple[OutputTolerance, ...] = ()
     full_optimization: bool = True
     sheet: str | None = None
+    resume_completed: bool = False
 
     # fmt: off
     quorum: Annotated[int | None, Term(

@@ -65,11 +65,11 @@ def lease_ms(request: SubmitRequest) -> int:
 def comparable(request: SubmitRequest) -> dict[str, Any]:
     """Return a request's fields as release 0.1.0 stored them, to compare two requests.
 
-    A limit that is not given has its old default. ``rows`` and ``full_optimization`` are left out,
-    and so are the other newer fields unless they are used.
+    A limit that is not given has its old default. Newer fields are left out, unless they are used
+    and change the job.
     """
     fields: dict[str, Any] = msgspec.to_builtins(msgspec.structs.asdict(request))
-    del fields["rows"], fields["full_optimization"]
+    del fields["rows"], fields["full_optimization"], fields["resume_completed"]
     for newer in ("columns", "sheet", "batch", "decoding", "max_wrong"):
         if fields[newer] is None:
             del fields[newer]

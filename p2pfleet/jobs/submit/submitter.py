@@ -48,6 +48,7 @@ class Submitter:
     """Publishes the jobs of one node, and remembers where each came from.
 
     ``prepare`` makes a draft of a request: :func:`p2pfleet.jobs.submit.prepare.prepare`.
+    ``unfetched`` returns those of some ended jobs whose results were never fetched.
     """
 
     def __init__(
@@ -57,8 +58,10 @@ class Submitter:
         packs: FilePacks,
         clock: SystemClock,
         prepare: Callable[..., Any],
+        unfetched: Callable[[Sequence[JobId]], list[JobId]] = lambda jobs: [],
     ) -> None:
         self.prepare = prepare
+        self._unfetched = unfetched
         self._network = config.network.id
         self._most = config.unit_limits
         self._data_dir = config.data_dir
@@ -83,6 +86,10 @@ class Submitter:
         """
         node = self._driver.node
         own = [job.id for job in node.jobs.values() if job.own] if request.resume else []
+        if request.resume and (request.resume_completed or request.rows):
+            ended = [job.id for job in node.ended.values() if job.own and job.state == "completed"]
+            await self._driver.durable()
+            own[:0] = await trio.to_thread.run_sync(self._unfetched, ended)
         notes = await trio.to_thread.run_sync(lambda: {job: self._read(job) for job in own})
         async with self._staging(request) as (holder, rows):
             try:

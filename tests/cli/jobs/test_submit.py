@@ -363,10 +363,10 @@ def test_a_job_that_is_under_way_is_gone_on_with_unless_a_new_one_is_asked_for(
 ) -> None:
     node.answers["submit"] = lambda params: {"job": JOB, "resumed": "resume" in params}
     result = invoke("submit", "model.onnx", "in")
-    assert "already active" in result.stderr
+    assert "resuming" in result.stderr
     new = invoke("submit", "model.onnx", "in", "--anew", "--json")
     assert document(new)["resumed"] is False
-    assert "already active" not in new.stderr
+    assert "resuming" not in new.stderr
     assert [sent.get("resume", False) for sent in node.of("submit")] == [True, False]
 
 
