@@ -92,12 +92,8 @@ LEASE: Final = Resource("lease_s", "cpu_ms", 1000, "s", "lease", 3, _TIMES_S, _T
 BY_FAULT: Final = {"memory": MEMORY, "cpu": CPU, "output": OUTPUT}
 
 
-def fitted(request: SubmitRequest, usage: Usage) -> tuple[SubmitRequest, tuple[str, ...]]:
-    """Fill in the limits that a request leaves open.
-
-    Returns:
-        The request with all limits set, and a note on those that are above their lowest value.
-    """
+def fitted(request: SubmitRequest, usage: Usage) -> SubmitRequest:
+    """Fill in the limits that a request leaves open."""
     chosen = {
         one: one.fit(one.of(usage))
         for one in (MEMORY, CPU, OUTPUT, LEASE)
@@ -108,16 +104,7 @@ def fitted(request: SubmitRequest, usage: Usage) -> tuple[SubmitRequest, tuple[s
         chosen[MEMORY] = weights_mb + MEMORY.fit(usage.memory_bytes - usage.weights_bytes)
         if usage.memory_bytes <= MEMORY.usual * MIB:
             chosen[MEMORY] = min(chosen[MEMORY], MEMORY.usual)
-    raised = [
-        f"{one.noun} {one.text(limit * one.scale)}"
-        + ("" if one is LEASE else f" (a unit needs about {one.text(one.of(usage))})")
-        for one, limit in chosen.items()
-        if limit > LEAST_LIMITS[one.term]
-    ]
-    return (
-        msgspec.structs.replace(request, **{one.term: limit for one, limit in chosen.items()}),
-        (f"limits fitted to the trial run: {', '.join(raised)}",) if raised else (),
-    )
+    return msgspec.structs.replace(request, **{one.term: limit for one, limit in chosen.items()})
 
 
 def shortfall(exceeded: Iterable[Resource], limits: Limits, usage: Usage) -> tuple[str, str]:

@@ -106,7 +106,7 @@ class PreparedJob(msgspec.Struct, frozen=True):
     Attributes:
         names: The name of each item.
         warnings: Reasons why volunteers may not agree.
-        notes: What was chosen, was not tested or took long.
+        notes: Choices that the user may want to change.
         ringers: Secret, like ``ringers_secret``, until the job ends.
         fingerprint: Equal for equal requests; ``inputs`` is equal for equal inputs.
         split: How the inputs were cut.
@@ -387,8 +387,8 @@ class _Preparation:
         """Test that rows are independent where inputs were cut, then fit the open limits."""
         if self.request.split or self.request.rows or files.were_cut:
             await self.trial.check_rows(self.quantised)
-        self.request, notes = fitted(self.request, self.bench.usage)
-        self.notes += (*files.notes, *notes)
+        self.request = fitted(self.request, self.bench.usage)
+        self.notes += files.notes
         if self.size == 1 and self.request.decoding is None:
             self.notes += small_units(self.request, len(self.names), self.first.cpu_ms)
 

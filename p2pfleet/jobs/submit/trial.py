@@ -37,24 +37,20 @@ from p2pfleet.ports.sandbox import (
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.comparison import same_answer
 
-LONG_TRIAL_S = 10
-
 
 class TrialReport(msgspec.Struct, frozen=True):
-    """``warnings``: why volunteers may not agree; ``notes``: what was not tested or took long."""
+    """``warnings``: why volunteers may not agree; ``notes``: what the user may want to change."""
 
     warnings: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
 
 
 class FirstUnit(msgspec.Struct, frozen=True):
-    """The first unit, by ``name``: its ``work``, how it took being run again, and how long that
-    took in all."""
+    """The first unit, by ``name``: its ``work``, and how it took being run again."""
 
     name: str
     work: int
     conditioning: Conditioning
-    seconds: float
 
 
 class Trial:
@@ -67,7 +63,7 @@ class Trial:
         first_us: Its CPU time in a warm child.
         slowest_us: The longest CPU time of an item.
         warnings: Why volunteers may not agree.
-        notes: What was not tested or took long.
+        notes: What the user may want to change.
     """
 
     def __init__(self, bench: FittingBench, request: SubmitRequest) -> None:
@@ -198,7 +194,6 @@ async def run_first(bench: FittingBench, request: SubmitRequest, unit: Sample) -
     Raises:
         P2pfleetError: It cannot be run, or not within the limits that were given.
     """
-    started = trio.current_time()
     try:
         work = await bench.count(unit.inputs)
         found = await bench.attempt(lambda child: examine(child, unit.inputs))
@@ -208,7 +203,7 @@ async def run_first(bench: FittingBench, request: SubmitRequest, unit: Sample) -
     if bench.exceeded:
         problem, remedy = shortfall(bench.exceeded, limits_of(request), bench.usage)
         raise P2pfleetError(f"The first unit ({unit.name}) cannot be run: {problem}.", remedy)
-    return FirstUnit(unit.name, work, found, trio.current_time() - started)
+    return FirstUnit(unit.name, work, found)
 
 
 def item_us(found: Conditioning) -> int:
@@ -315,28 +310,18 @@ def findings(
             f"The job was not published; {where}{found.sentence}.",
             f"Make smaller units with {option('split', 'AXIS:SIZE')}, or omit {option('strict')}.",
         )
-    if found.verdict in ("too long", "untested"):
-        compared = ""
-        if floats_exact:
-            compared = (
-                "; its floating-point outputs are compared byte for byte, so volunteers with "
-                f"different processors may disagree; use {option('tolerance')} in place of "
-                f"{option('exact')}"
-            )
-        elif floats:
-            compared = "; its floating-point outputs are compared within a tolerance"
-        notes.append(where + found.sentence + compared)
+    if found.verdict in ("too long", "untested") and floats_exact:
+        notes.append(
+            f"{where}{found.sentence}; its floating-point outputs are compared byte for byte, so "
+            f"volunteers with different processors may disagree; use {option('tolerance')} in "
+            f"place of {option('exact')}"
+        )
     if found.verdict == "steady" and floats_exact and found.shifted:
         outputs = ", ".join(repr(output) for output in found.shifted[:3])
         notes.append(
             f"{where}the last digits of {outputs} are sensitive to rounding but compared byte for "
             "byte, so volunteers with different processors may disagree; use "
             f"{option('tolerance')} in place of {option('exact')}"
-        )
-    if first.seconds >= LONG_TRIAL_S:
-        notes.append(
-            f"testing the first unit ({first.name}) here took {first.seconds:.0f} s; running it "
-            f"once takes {found.first.cpu_ms / 1000:.1f} s of processor time"
         )
     warnings = _instability(first, floats_exact, strict)
     return TrialReport(warnings, tuple(notes))
@@ -391,7 +376,7 @@ async def ringers_of(
     if asked == 0 or (asked is None and request.confidence is None):
         return Ringers(), TrialReport()
     if found.verdict == "not deterministic":
-        return Ringers(), TrialReport(notes=("no ringers: the model is not deterministic",))
+        return Ringers(), TrialReport()
     batch = options_of(table).batch
     item_ms = item_us(found) / 1000 if batch else found.first.wall_ms
     count = how_many(len(names), asked, item_ms, batch or 1)
@@ -399,7 +384,6 @@ async def ringers_of(
         took = found.first.wall_ms / 1000
         note = f"no ringers: a unit takes {took:.0f} s here ({option('ringers')} forces them)"
         return Ringers(), TrialReport(notes=(note,))
-    started = trio.current_time()
     try:
         limits = limits_of(request)
         await bench.fix(limits)
@@ -420,10 +404,4 @@ async def ringers_of(
             f"The job was not published: {warnings[0]}",
             f"Correct the model or the input, or omit {option('strict')} to publish it anyway.",
         )
-    notes = []
-    seconds = trio.current_time() - started
-    if seconds >= LONG_TRIAL_S:
-        notes.append(f"computing {len(ringers.ringers)} ringers here took {seconds:.0f} s")
-    if not ringers.ringers:
-        notes.append("no ringers: none of the sampled units can be run here")
-    return ringers, TrialReport(warnings, tuple(notes))
+    return ringers, TrialReport(warnings)

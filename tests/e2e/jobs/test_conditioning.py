@@ -17,7 +17,7 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.core.model.job import Limits
-from p2pfleet.jobs.submit import conditioning, trial
+from p2pfleet.jobs.submit import conditioning
 from p2pfleet.jobs.submit.conditioning import (
     HALF_STEP,
     LONG_UNIT_MS,
@@ -369,20 +369,15 @@ async def test_a_tolerance_is_no_advice_where_it_is_set_or_sets_nothing(tmp_path
 
 
 @guarded
-async def test_what_was_not_tested_or_took_long_is_noted(
+async def test_an_untested_unit_is_mentioned_only_with_strict(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trial, "LONG_TRIAL_S", 0)
     draft = await prepared(tmp_path, *JOBS["whole numbers"][:2])
-    assert draft.warnings == ()
-    untested, slow = draft.notes
-    assert "no floating-point input" in untested
-    assert "took" in slow
+    assert draft.warnings == draft.notes == ()
 
     monkeypatch.setattr(conditioning, "LONG_UNIT_MS", -1)
     draft = await prepared(tmp_path, *CHAOS[:2])
-    assert draft.warnings == ()
-    assert "was not tested" in draft.notes[0]
+    assert draft.warnings == draft.notes == ()
     with pytest.raises(P2pfleetError) as caught:
         await prepared(tmp_path, *CHAOS[:2], strict=True)
     assert "was not tested" in caught.value.message

@@ -27,13 +27,11 @@ def test_a_limit_has_a_margin_a_floor_and_a_plain_value(
     assert resource.fit(need * resource.scale) == limit
 
 
-def test_given_limits_stay_and_raised_ones_are_noted() -> None:
+def test_given_limits_stay_and_open_ones_are_fitted() -> None:
     asked = SubmitRequest("m.onnx", (), "job", cpu_s=100.0)
-    request, (note,) = fitted(asked, Usage(1_310 * MIB, 40_000, 10))
+    request = fitted(asked, Usage(1_310 * MIB, 40_000, 10))
     limits = (request.memory_mb, request.cpu_s, request.output_mb, request.lease_s)
     assert limits == (2_048, 100.0, 64, 120)
-    assert "memory 2,048 MiB (a unit needs about 1,310 MiB), lease 120 s" in note
-    assert fitted(asked, Usage(MIB, 5, 10))[1] == ()
 
 
 def chosen(*shapes: tuple[int, int], leading: int = 1) -> list[int]:

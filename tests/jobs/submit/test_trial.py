@@ -174,12 +174,10 @@ def needing(memory_mb: int) -> Any:
 def test_memory_is_fitted_to_the_largest_unit(publisher: Publisher) -> None:
     small = publisher.draft(HUNGRY, needing(1))
     assert small.manifest.limits == Limits(512 * MIB, 60_000, 64 * MIB)
-    assert not any("fitted" in note for note in small.notes)
 
     large = publisher.draft(HUNGRY, needing(1), needing(520), needing(2), ringers=1)
     assert large.manifest.limits.memory_bytes in (768 * MIB, 1024 * MIB, 1536 * MIB)
-    assert any("limits fitted" in note for note in large.notes)
-    assert large.warnings == ()
+    assert large.warnings == large.notes == ()
 
 
 def test_a_given_limit_that_is_too_small_is_answered_with_the_need(publisher: Publisher) -> None:
@@ -214,9 +212,10 @@ def test_the_trial_stops_at_what_the_node_and_the_machine_can_give(
     assert "more than 0.15 s of CPU time; the limit is 0.05 s" in said
 
 
-def test_integer_inputs_get_a_note_on_how_floats_are_compared(publisher: Publisher) -> None:
-    (note,) = publisher.draft(HUNGRY, needing(1)).notes
-    assert "compared within a tolerance" in note
+def test_integer_inputs_get_a_note_only_if_floats_are_compared_exactly(
+    publisher: Publisher,
+) -> None:
+    assert publisher.draft(HUNGRY, needing(1)).notes == ()
     note = publisher.draft(HUNGRY, needing(1), tolerance=False).notes[-1]
     assert "use --tolerance in place of --exact" in note
 
