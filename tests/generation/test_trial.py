@@ -107,7 +107,7 @@ def test_the_trial_loads_the_model_once(draft, running, monkeypatch):  # noqa: F
 
 def test_separate_weights_do_not_push_a_limit_past_default_volunteers():
     usage = Usage(1900 * 2**20, weights_bytes=900 * 2**20)
-    assert fitted(SubmitRequest("model.onnx"), usage)[0].memory_mb == 2048
+    assert fitted(SubmitRequest("model.onnx"), usage).memory_mb == 2048
 
 
 def test_without_audits_every_class_may_regenerate(draft):
