@@ -18,7 +18,8 @@ from msgspec.structs import replace
 
 from p2pfleet.cli.hints import without_folder_commands
 from p2pfleet.cli.jobs.destination import Destination, unused_path
-from p2pfleet.cli.jobs.saving import Saved, save_results, saved_lines
+from p2pfleet.cli.jobs.publication import Submission
+from p2pfleet.cli.jobs.saving import Saved, saved_lines
 from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.output import Output
 from p2pfleet.config.node_file import NODE_FILE
@@ -163,7 +164,7 @@ def _running(
 
 
 def rescue_results(
-    output: Output, run: LocalRun, job: str, to: Destination, interrupted: bool
+    output: Output, run: LocalRun, submission: Submission, to: Destination, interrupted: bool
 ) -> None:
     """Save what is settled beside ``to``, which stays free for the whole results, and say where.
 
@@ -172,7 +173,7 @@ def rescue_results(
     """
 
     async def body(link: Link) -> list[Saved]:
-        found = await link.call("job", job=job)
+        found = await link.call("job", job=submission.job)
         if not found["settled"] or (interrupted and is_over(found)):
             return []
         stem, parent = to.path.name if to.form is None else to.path.stem, to.path.parent
@@ -185,7 +186,7 @@ def rescue_results(
             choices.insert(0, Destination(unused_path(f"{stem}-partial", suffix, parent), to.form))
         for choice in choices:
             with suppress(P2pfleetError):
-                saved = await save_results(link, output, run.place.folder, job, choice)
+                saved = await submission.save(link, output, run.place, choice)
                 if is_over(found):
                     run.folder.release()
                 return [saved]

@@ -24,6 +24,7 @@ from p2pfleet.cli.jobs.session import Stopped, with_embedded_node, with_running_
 from p2pfleet.cli.jobs.waiting import outcome, poll, succeeded, wait_for_job
 from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
 
@@ -41,7 +42,7 @@ class Submission:
         detached: Volunteers take over from this publisher.
         local: The data folder and the network end with the command.
         output: The ``--output`` of suggested commands, if not a folder named after the job.
-        saving: Writing the results has begun.
+        unfinished: The results folders whose writing has begun, but not ended.
         saved: The results, once they are written.
         counts_tokens: The job generates text, so progress shows tokens a second.
     """
@@ -56,7 +57,7 @@ class Submission:
     output: Path | None = None
     saved: Saved | None = None
     counts_tokens: bool = False
-    saving: bool = False
+    unfinished: set[Path] = field(default_factory=set)
 
     def published(self, output: Output, answer: dict[str, Any]) -> None:
         """Record the node's reply, and print the job's id and the findings of the checks."""
@@ -74,6 +75,14 @@ class Submission:
             output.note(f"warning: {text}")
         for text in notes:
             output.note(f"note: {text}")
+
+    async def save(self, link: Link, output: Output, place: DataDir, to: Destination) -> Saved:
+        """Write the results, with those of any retries."""
+        if to.form is None:
+            self.unfinished.add(check_results_folder(to.path, self.first or self.job))
+        saved = await save_results(link, output, place.folder, self.first or self.job, to)
+        self.unfinished.discard(to.path.absolute())
+        return saved
 
     def fetch_command(self, place: DataDir) -> str:
         """Return the command that saves the results later."""
@@ -158,9 +167,9 @@ def publish(
         return found
 
     async def save(link: Link, to: Destination) -> None:
-        job, submission.saving = submission.first or submission.job, True
+        job = submission.first or submission.job
         try:
-            submission.saved = await save_results(link, output, place.folder, job, to)
+            submission.saved = await submission.save(link, output, place, to)
         except P2pfleetError as error:
             if not submission.local:
                 error.advice += f"   The results are kept: {results_command(place, job)}"

@@ -13,7 +13,12 @@ import click
 
 from p2pfleet.adapters.control.socket_path import SOCKET_NAME
 from p2pfleet.adapters.models import resolve_model
-from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination, unused_path
+from p2pfleet.cli.jobs.destination import (
+    FORMAT_NAMES,
+    Destination,
+    checked_destination,
+    unused_path,
+)
 from p2pfleet.cli.jobs.estimate import show_estimate
 from p2pfleet.cli.jobs.publication import Submission, finish, publish
 from p2pfleet.cli.jobs.terms import (
@@ -173,8 +178,7 @@ def launch(
         if local:
             from p2pfleet.cli.jobs.local_network import local_run, rescue_results
 
-            if target is not None and target.form is None:
-                held.callback(_remove_unfinished, target.path, submission)
+            held.callback(_remove_unfinished, submission, target)  # once the nodes have ended
             run = held.enter_context(local_run(interruptions, request))
             place = run.place
         request = source.prepare(held, place.folder, request, submission)
@@ -198,7 +202,7 @@ def launch(
         except BaseException as error:
             if run is not None and submission.job and target is not None:
                 interrupted = getattr(error, "code", None) == ExitCode.INTERRUPTED
-                rescue_results(output, run, submission.job, target, interrupted)
+                rescue_results(output, run, submission, target, interrupted)
             raise
         if run is not None:
             run.folder.release()
@@ -217,10 +221,13 @@ def _reserve_folder(held: ExitStack, folder: Path) -> None:
     check_results_folder(folder)
 
 
-def _remove_unfinished(folder: Path, submission: Submission) -> None:
-    """Empty a results folder whose writing was cut off, or the same command would refuse it."""
-    if submission.saving and submission.saved is None:
+def _remove_unfinished(submission: Submission, target: Destination | None) -> None:
+    """Delete half-written results folders. The same command would refuse such a ``target``."""
+    for folder in submission.unfinished:
         clear_results_folder(folder, submission.job)
+        if target is None or folder != target.path:
+            with suppress(OSError):
+                folder.rmdir()
 
 
 def _check_network(place: DataDir) -> None:

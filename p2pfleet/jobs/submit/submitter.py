@@ -88,8 +88,9 @@ class Submitter:
         own = [job.id for job in node.jobs.values() if job.own] if request.resume else []
         if request.resume and (request.resume_completed or request.rows):
             ended = [job.id for job in node.ended.values() if job.own and job.state == "completed"]
-            await self._driver.durable()
-            own[:0] = await trio.to_thread.run_sync(self._unfetched, ended)
+            if ended:
+                await self._driver.durable()  # the store must know that they have ended
+                own[:0] = await trio.to_thread.run_sync(self._unfetched, ended)
         notes = await trio.to_thread.run_sync(lambda: {job: self._read(job) for job in own})
         async with self._staging(request) as (holder, rows):
             try:

@@ -103,8 +103,11 @@ class EmbeddedNode:
         if method == "results":
             (Path(params["output"]) / "report.json").write_text(json.dumps({"job": {"id": JOB}}))
             return {"job": DONE}
+        if method == "jobs":
+            return app.others
         if method == "cancel":
-            app.states[:] = [job(state="cancelled")]
+            app.cancelled.append(params["job"])
+            app.states[:] = [job(state="cancelled")] if params["job"] == JOB else app.states
         assert method in ("cancel", "fetched")
         return {}
 
@@ -121,6 +124,8 @@ class FakeApp(ModuleType):
         self.draft = PreparedJob()
         self.requests: list[SubmitRequest] = []
         self.configs: list[NodeConfig] = []
+        self.others: list[dict[str, Any]] = []
+        self.cancelled: list[str] = []
         self.closed = 0
         self.hangs = False
         self.opening_hangs = False

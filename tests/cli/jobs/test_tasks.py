@@ -8,7 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 
+from p2pfleet.cli.jobs import publication
 from p2pfleet.cli.jobs.local_network import network_size
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.results.single_file import JobResults
@@ -21,7 +23,7 @@ from p2pfleet.node.data_dir import join_network
 from p2pfleet.testnet.cluster import LocalNetwork
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import ESTIMATE, JOB, KEPT, NETWORK, PEER, FakeNode, job
-from tests.cli.jobs.test_submit import FakeApp, signal_once
+from tests.cli.jobs.test_submit import DONE, FakeApp, signal_once
 
 UNREADABLE = "1 of 3 rows cannot be read."
 
@@ -146,6 +148,7 @@ def local(home: Path, monkeypatch: pytest.MonkeyPatch) -> FakeApp:
         join_network(network.folder(0), NETWORK)
 
     app = FakeApp()
+    monkeypatch.setenv("XDG_CACHE_HOME", str(home.with_name("cache")))
     monkeypatch.setitem(sys.modules, "p2pfleet.node.app", app)
     monkeypatch.setattr(LocalNetwork, "up", up)
     for name in ("model.onnx", "in.npz"):
@@ -190,15 +193,52 @@ def test_local_results_survive_a_file_that_cannot_be_written(
     assert "p2pfleet job" not in result.stderr
 
 
-def test_an_interrupted_local_job_saves_what_is_settled(invoke: Invoke, local: FakeApp) -> None:
+def test_an_interrupted_local_job_keeps_its_nodes_for_the_same_command(
+    invoke: Invoke, local: FakeApp
+) -> None:
+    command = ("submit", "model.onnx", "in.npz", "--local", "--output", "out")
     local.states = [job(settled=4)]
     signal_once(local, signal.SIGINT)
-    result = invoke("submit", "model.onnx", "in.npz", "--local", "--output", "out")
+    result = invoke(*command)
+    kept = local.configs[0].data_dir
     assert result.exit_code == ExitCode.INTERRUPTED
-    assert Path("out/report.json").exists()
+    assert Path("out-partial/report.json").exists()
+    assert not Path("out").exists()
     assert "4 of 10 units" in result.stderr
     assert "p2pfleet run" not in result.stderr
-    assert not local.configs[0].data_dir.exists()
+    assert "same command" in result.stderr
+    assert str(kept.parent) in result.stderr
+
+    local.states = [DONE]
+    assert invoke(*command[:-2], "--quorum", "1").exit_code == ExitCode.OK
+    assert local.configs[-1].data_dir != kept
+    Path("in.npz").rename("gone")
+    assert invoke(*command).exit_code == ExitCode.USAGE
+    assert kept.exists()
+
+    Path("gone").rename("in.npz")
+    local.others = [job(), job(id="of the earlier inputs")]
+    assert invoke(*command).exit_code == ExitCode.OK
+    assert local.cancelled == ["of the earlier inputs"]
+    assert local.configs[-1].data_dir == kept
+    assert local.requests[-1].resume_completed
+    assert list(Path("cache/p2pfleet/local").iterdir()) == []
+
+
+def test_ctrl_c_while_saving_keeps_the_local_job_and_no_half_written_folder(
+    invoke: Invoke, local: FakeApp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def cut_off(*_: object) -> None:
+        await trio.Path("out/outputs").mkdir()
+        await trio.Path("out/frames.jsonl.7.new").touch()
+        signal.raise_signal(signal.SIGINT)
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(publication, "save_results", cut_off)
+    result = invoke("submit", "model.onnx", "in.npz", "--local", "--output", "out")
+    assert result.exit_code == ExitCode.INTERRUPTED
+    assert list(Path().glob("out*")) == []
+    assert local.configs[0].data_dir.exists()
 
 
 @pytest.mark.parametrize(

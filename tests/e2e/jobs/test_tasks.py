@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -25,6 +26,20 @@ WORDS = ("[PAD]", "[UNK]", "red", "green", "blue")
 VECTORS = np.arange(len(WORDS) * 4, dtype=np.float32).reshape(-1, 4) ** 2
 TABLE = "id,text\n007,red green\n008,\n009,blue blue red\n"
 EMBED = ("embed", "tiny model", "my texts.csv", "--column", "text", "--pooling", "mean")
+CTRL_C_WHILE_SAVING = """
+import os, signal, time
+from p2pfleet.adapters.inputs import joined
+from p2pfleet.cli.main import main
+
+def write(stream, *_):
+    os.kill(os.getpid(), signal.SIGINT)
+    while True:
+        stream.write(bytes(2**14))
+        time.sleep(0.05)
+
+joined._write = write
+main()
+"""
 
 
 @pytest.fixture(scope="module")
@@ -90,18 +105,30 @@ def test_a_detached_job_gives_the_same_table_later_without_a_node(net: Testnet) 
     check_table("later.parquet")
 
 
-def test_local_needs_no_set_up_and_leaves_only_the_results(
+def test_local_needs_no_set_up_survives_ctrl_c_and_leaves_only_the_results(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     temporary = tmp_path_factory.mktemp("tmp")
     monkeypatch.setenv("TMPDIR", str(temporary))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(temporary))
+    command = (*EMBED, "--no-normalize", "--local", "--output", "vectors.parquet")
 
-    done = succeed(*EMBED, "--no-normalize", "--local", "--output", "vectors.parquet")
+    first = subprocess.run(
+        [sys.executable, "-c", CTRL_C_WHILE_SAVING, *command],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert first.returncode == 130, first.stderr
+    assert "Traceback" not in first.stderr
+    assert list(tmp_path.glob("*vectors*")) == []
+    done = succeed(*command)
 
     check_table("vectors.parquet")
     assert "p2pfleet job" not in done.stderr
     assert not (tmp_path / "my data").exists()
-    assert list(temporary.glob("p2pfleet-local-*")) == []
+    assert done.stdout == first.stdout, "the same job"
+    assert list(temporary.glob("p2pfleet/local/*")) == []
     for process in psutil.process_iter():
         with suppress(psutil.Error):
             assert str(temporary) not in " ".join(process.cmdline())

@@ -36,10 +36,11 @@ class Desk:
         self.asked = msgspec.structs.replace(ASKED, inputs=(str(folder / "x.npz"),))
         self.looked_at: list[SubmitRequest] = []
         self.requests: list[SubmitRequest] = []  # those that came to a job
+        self.fetched: set[JobId] = set()
         self.inputs = "as they were"
         self.model = cid_of(b"model")
         self.node = SimpleNamespace(
-            me=bytes(32), jobs={}, clock_fault="", snapshot_for=lambda _: None,
+            me=bytes(32), jobs={}, ended={}, clock_fault="", snapshot_for=lambda _: None,
             book=SimpleNamespace(knows=lambda _: True),
         )  # fmt: skip
         config = SimpleNamespace(
@@ -47,10 +48,16 @@ class Desk:
         )
         self.submitter = Submitter(
             cast("Any", config),
-            cast("Any", SimpleNamespace(node=self.node, publish=self.publish)),
+            cast(
+                "Any",
+                SimpleNamespace(
+                    node=self.node, publish=self.publish, durable=trio.lowlevel.checkpoint
+                ),
+            ),
             FilePacks(folder / "packs", 2**30, 0),
             cast("Any", SimpleNamespace(wall_ms=lambda: 1)),
             self.prepare,
+            lambda jobs: [job for job in jobs if job not in self.fetched],
         )
 
     async def publish(self, manifest: Any) -> None:
@@ -100,6 +107,24 @@ def test_the_same_request_goes_on_with_an_unfinished_job_if_it_says_so(desk: Des
     desk.node.jobs.clear()
     assert desk.submit(resume=True) != job, "it is over"
     assert len(desk.requests) == 4
+
+
+@pytest.mark.parametrize("how", ["resume_completed", "rows"])
+def test_a_completed_job_is_resumed_until_its_results_are_fetched(desk: Desk, how: str) -> None:
+    job = desk.submit()
+    desk.node.ended[job] = SimpleNamespace(id=job, own=True, state="completed")
+    (desk.folder / "rows").write_bytes(b"rows")
+    asked = {how: str(desk.folder / "rows") if how == "rows" else True}
+
+    def resumes(**changes: Any) -> bool:
+        desk.node.jobs.clear()
+        return desk.submit(**changes) == job
+
+    assert resumes(resume=True, **asked)
+    assert not resumes(resume=True)
+    assert not resumes(**asked)
+    desk.fetched.add(job)
+    assert not resumes(resume=True, **asked)
 
 
 def test_what_failed_is_asked_for_again_with_other_limits_and_nothing_else(desk: Desk) -> None:

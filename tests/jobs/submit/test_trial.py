@@ -76,7 +76,7 @@ class Publisher:
         self.members.candidates = lambda: [*self.members.offers, *self.members.older]
         self.connect(current=2)
         self.node = SimpleNamespace(
-            me=bytes(32), jobs={}, clock_fault="", snapshot_for=lambda _: None,
+            me=bytes(32), jobs={}, ended={}, clock_fault="", snapshot_for=lambda _: None,
             book=SimpleNamespace(knows=lambda _: True), membership=self.members,
         )  # fmt: skip
         config = SimpleNamespace(
