@@ -24,6 +24,7 @@ from p2pfleet.cli.jobs.session import Stopped, with_embedded_node, with_running_
 from p2pfleet.cli.jobs.waiting import outcome, poll, succeeded, wait_for_job
 from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
 
@@ -41,6 +42,7 @@ class Submission:
         detached: Volunteers take over from this publisher.
         local: The data folder and the network end with the command.
         output: The ``--output`` of suggested commands, if not a folder named after the job.
+        unfinished: The results folders whose writing has begun, but not ended.
         saved: The results, once they are written.
         counts_tokens: The job generates text, so progress shows tokens a second.
     """
@@ -55,6 +57,7 @@ class Submission:
     output: Path | None = None
     saved: Saved | None = None
     counts_tokens: bool = False
+    unfinished: set[Path] = field(default_factory=set)
 
     def published(self, output: Output, answer: dict[str, Any]) -> None:
         """Record the node's reply, and print the job's id and the findings of the checks."""
@@ -62,7 +65,7 @@ class Submission:
         self.resumed = answer.get("resumed", False)
         output.early(self.job)
         if self.resumed:
-            output.note("resuming the identical job that is already active (--anew: a new one)")
+            output.note("resuming the identical job that was started earlier (--anew: a new one)")
         self.tell(output, answer.get("warnings", []), answer.get("notes", []))
 
     def tell(self, output: Output, warnings: Iterable[str], notes: Iterable[str]) -> None:
@@ -72,6 +75,14 @@ class Submission:
             output.note(f"warning: {text}")
         for text in notes:
             output.note(f"note: {text}")
+
+    async def save(self, link: Link, output: Output, place: DataDir, to: Destination) -> Saved:
+        """Write the results, with those of any retries."""
+        if to.form is None:
+            self.unfinished.add(check_results_folder(to.path, self.first or self.job))
+        saved = await save_results(link, output, place.folder, self.first or self.job, to)
+        self.unfinished.discard(to.path.absolute())
+        return saved
 
     def fetch_command(self, place: DataDir) -> str:
         """Return the command that saves the results later."""
@@ -158,7 +169,7 @@ def publish(
     async def save(link: Link, to: Destination) -> None:
         job = submission.first or submission.job
         try:
-            submission.saved = await save_results(link, output, place.folder, job, to)
+            submission.saved = await submission.save(link, output, place, to)
         except P2pfleetError as error:
             if not submission.local:
                 error.advice += f"   The results are kept: {results_command(place, job)}"
@@ -184,6 +195,8 @@ def publish(
         watch = command(place, "job", "watch", submission.job[:12])
         message, code = "interrupted.", ExitCode.INTERRUPTED
         advice = "" if submission.local else f"The job continues on the node: {watch}"
+        if to is not None and not submission.local:
+            advice += f"   Then get its results: {submission.fetch_command(place)}"
     except P2pfleetError as error:
         if not submission.job:
             raise

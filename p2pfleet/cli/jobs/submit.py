@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from p2pfleet.adapters.control.socket_path import SOCKET_NAME
 from p2pfleet.cli.jobs.convert import converter, yes_option
-from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination, unused_path
+from p2pfleet.cli.jobs.destination import (
+    FORMAT_NAMES,
+    Destination,
+    checked_destination,
+    unused_path,
+)
 from p2pfleet.cli.jobs.estimate import show_estimate
 from p2pfleet.cli.jobs.publication import Submission, finish, publish
 from p2pfleet.cli.jobs.terms import (
@@ -22,19 +27,23 @@ from p2pfleet.cli.jobs.terms import (
     job_options,
     parse_tolerances,
     parse_volunteers,
+    sheet_option,
 )
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE
-from p2pfleet.core.errors import usage_error
-from p2pfleet.jobs.results.folder import check_results_folder
+from p2pfleet.core.errors import ExitCode, usage_error
+from p2pfleet.jobs.results.folder import check_results_folder, clear_results_folder
 from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.keywords import check_complete, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.submit.request import TERMS, SubmitRequest
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.signals import Interruptions
+
+if TYPE_CHECKING:
+    from p2pfleet.api.link import Link
 
 LOCAL_TIMEOUT_S = 120.0
 """Local volunteers are known to be there, but a busy machine may delay their first claim."""
@@ -80,6 +89,7 @@ class JobSource:
     "For a model with several inputs, one column for each.",
 )  # fmt: skip
 @yes_option
+@sheet_option
 @job_options()
 @located
 @common
@@ -90,7 +100,7 @@ def submit(
     """Publish a job that runs MODEL on each of INPUTS.
 
     MODEL is an ONNX file, a model folder, or hf:ORG/NAME[/FILE]. INPUTS are arrays (.npz, .npy,
-    .safetensors), tables (.parquet, .csv, .tsv, .jsonl), folders of them, or quoted patterns
+    .safetensors), tables (.parquet, .csv, .tsv, .jsonl, .xlsx), folders of them, or quoted patterns
     ('scans/*.npy'). An array file is one work unit and a table gives units of up to 1,000 rows,
     unless --split is given. The first line printed is the job's id; by then the job is saved on
     disk and survives a restart.
@@ -114,8 +124,8 @@ def submit(
     With --detach the publisher can go offline. Volunteers finish the job and store the results
     until it returns ('p2pfleet job results' or 'p2pfleet run') or the job expires.
 
-    With --local the job runs on a temporary network, which is deleted afterwards. The results go to
-    --output or to the folder MODEL-results.
+    With --local the job runs on a temporary network, which is deleted when the job ends. After
+    Ctrl-C, the same command resumes it. The results go to --output or to the folder MODEL-results.
     """
 
     yes = options.pop("yes")
@@ -169,26 +179,38 @@ def launch(
                 _reserve_folder(held, target.path)
             if to is None:
                 output.note(f"the results will be written to {source.default_output}")
+        run = None
         if local:
-            from p2pfleet.cli.jobs import local_network
+            from p2pfleet.cli.jobs.local_network import local_run, rescue_results
 
-            place, up = held.enter_context(local_network.temporary_place(interruptions, request))
+            held.callback(_remove_unfinished, submission, target)  # once the nodes have ended
+            run = held.enter_context(local_run(interruptions, request))
+            place = run.place
         request = source.prepare(held, place.folder, request, submission)
-        if local:
-            up(output)
+        if run is not None:
+            run.wait(output)
         if dry_run:
             return show_estimate(output, place, request.params())
         timeout_s = LOCAL_TIMEOUT_S if local else VOLUNTEER_TIMEOUT_S
+
+        def start(link: Link) -> Awaitable[Any]:
+            if run is None:
+                return link.call("submit", **request.params())
+            return run.submit(link, output, request)
+
         try:
             found = publish(
-                output, place, lambda link: link.call("submit", **request.params()), submission,
+                output, place, start, submission,
                 to=target, timeout_s=None if wait_for_peers else timeout_s,
                 wait=wait or wait_for_peers or target is not None,
             )  # fmt: skip
-        except BaseException:
-            if local and submission.job and target is not None:
-                local_network.rescue_results(output, place, submission.job, target)
+        except BaseException as error:
+            if run is not None and submission.job and target is not None:
+                interrupted = getattr(error, "code", None) == ExitCode.INTERRUPTED
+                rescue_results(output, run, submission, target, interrupted)
             raise
+        if run is not None:
+            run.folder.release()
     return finish(output, found, submission, place)
 
 
@@ -202,6 +224,15 @@ def _reserve_folder(held: ExitStack, folder: Path) -> None:
     if not os.path.lexists(folder):
         held.callback(remove_if_empty)
     check_results_folder(folder)
+
+
+def _remove_unfinished(submission: Submission, target: Destination | None) -> None:
+    """Delete half-written results folders. The same command would refuse such a ``target``."""
+    for folder in submission.unfinished:
+        clear_results_folder(folder, submission.job)
+        if target is None or folder != target.path:
+            with suppress(OSError):
+                folder.rmdir()
 
 
 def _check_network(place: DataDir) -> None:

@@ -74,11 +74,14 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         split: ``AXIS`` or ``AXIS:SIZE``.
         unit_seconds: Split the inputs so that a unit takes about this long here.
         columns: The columns of input tables, as a list or in the syntax of ``--columns``.
+        sheet: The sheet of input workbooks.
         rows: The path of a row index that the client made; the node copies it.
         units: For a retry, the units to keep, in ascending order.
         decoding: Makes this a generation job, whose inputs are prompts.
         tolerances: Tolerances for single outputs.
         full_optimization: Whether the job may use onnxruntime's highest optimisation level.
+        resume_completed: ``resume`` also finds a completed job whose results were never fetched.
+            It always does for a task, which has ``rows``.
 
     Raises:
         P2pfleetError: A term is out of range, or two contradict each other.
@@ -95,6 +98,8 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     decoding: Decoding | None = None
     tolerances: tuple[OutputTolerance, ...] = ()
     full_optimization: bool = True
+    sheet: str | None = None
+    resume_completed: bool = False
 
     # fmt: off
     quorum: Annotated[int | None, Term(

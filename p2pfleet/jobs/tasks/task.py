@@ -73,6 +73,7 @@ def prepare_task(
     progress: Callable[[int], None] = lambda rows: None,
     *,
     unfinished: Collection[str] = (),
+    sheet: str | None = None,
 ) -> PreparedTask:
     """Write the model, units and row index of a task. Equal arguments give equal files.
 
@@ -85,6 +86,7 @@ def prepare_task(
         progress: Called with the number of rows read so far.
         unfinished: The name of the first unit of each of the publisher's unfinished jobs. If
             release 0.2.0 started this one, it gets that release's units, so that it is resumed.
+        sheet: The sheet to read, if ``source`` is an Excel workbook.
 
     Returns:
         The files to publish as an ordinary job.
@@ -94,7 +96,8 @@ def prepare_task(
             rows is usable.
     """
     found = model if isinstance(model, ModelSource) else resolve_model(model)
-    return JobBuilder(found, source, folder, progress, unfinished).build(task.kind, task.prepare)
+    builder = JobBuilder(found, source, folder, progress, unfinished, sheet)
+    return builder.build(task.kind, task.prepare)
 
 
 def check_count(name: str, value: object) -> None:
