@@ -56,7 +56,7 @@ def test_any_opset_and_fixed_shape_gives_the_same_vectors(
     found = run(Embed(), text_model(tmp_path / "m", opset=opset, shape=shape), TEXTS)
     close(found.rows, MEANS)
     (assumed,) = found.files.assumptions
-    assert all(word in assumed for word in ("mean", "unit length", "12 tokens", "hub name"))
+    assert all(word in assumed for word in ("mean", "unit length", "limit", "hub name"))
     assert not found.files.warnings
     if opset >= 9:
         assert found.files.units == 7, "a fixed batch size does not make the units smaller"
