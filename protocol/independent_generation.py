@@ -74,4 +74,6 @@ def answer(
         else:
             last, draft = row.choose(), []
         tokens.append(last)
+        if any(tokens[-len(stop) :] == stop for stop in fields.get("stops", ())):
+            break
     return tokens

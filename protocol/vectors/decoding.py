@@ -60,16 +60,31 @@ def generation() -> Iterable[dict[str, Any]]:
                 **{"table": TABLE, "prompt": [5, 1], "max_tokens": 8, "end_tokens": ends},
                 **{"draft": draft, "gap": GAP, "answer": _answer(sampling, draft, ends)},
             }
+        for about, draft, stops in (
+            ("a stop sequence", [], [[7, 7, 7, 7], right[1:3]]),
+            ("a draft beyond a stop sequence", right, [right[1:3]]),
+            ("a stop sequence that begins in the prompt", [], [[5, 1, right[0]]]),
+        ):
+            yield {
+                "about": f"{about}, temperature {sampling.temperature}",
+                **sampling._asdict(),
+                **{"table": TABLE, "prompt": [5, 1], "max_tokens": 8, "end_tokens": []},
+                **{"stops": stops, "draft": draft, "gap": GAP},
+                "answer": _answer(sampling, draft, [], stops),
+            }
 
 
-def _answer(sampling: Sampling, draft: list[int], ends: list[int]) -> list[int]:
+def _answer(
+    sampling: Sampling, draft: list[int], ends: list[int], stops: Iterable[list[int]] = ()
+) -> list[int]:
     def run(names: list[str], feeds: dict[str, Any]) -> list[Any]:
         ids = feeds["input_ids"]
         return [np.array(TABLE)[ids], np.append(feeds["past_key_values.0"], ids, axis=1)]
 
     ids, cache = Spec("input_ids", "int64", ()), Spec("past_key_values.0", "int64", (1, None))
     layout = Layout([ids, cache], [ids._replace(name=name) for name in ("logits", "present.0")])
-    found, reader = Answer([5, 1], 8, sampling, ends, draft, GAP), Reader(run, layout)
+    found = Answer([5, 1], 8, sampling, ends, draft, GAP, set(map(tuple, stops)))
+    reader = Reader(run, layout)
     reader.read(found, reference=True)
     reader.finish(found)
     return found.tokens

@@ -6,6 +6,7 @@ import numpy as np
 import onnx
 import pytest
 import trio
+from msgspec.structs import replace
 
 from p2pfleet.adapters.inputs import arrays_from_bundle
 from p2pfleet.adapters.sandbox.config import SandboxConfig
@@ -16,7 +17,13 @@ from p2pfleet.adapters.sandbox.pool import open_sandbox
 from p2pfleet.adapters.sandbox.unconfined import open_unconfined
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import Limits, RunOptions
-from p2pfleet.core.wire.generation import draft_of, prompt_bundle, tokens_of, with_draft
+from p2pfleet.core.wire.generation import (
+    UnitDecoding,
+    draft_of,
+    prompt_bundle,
+    tokens_of,
+    with_draft,
+)
 from p2pfleet.jobs.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.executor.comparison import verdict
@@ -75,6 +82,25 @@ def test_a_sandbox_generates_and_checks_what_plain_onnxruntime_generates(opened)
                 child.kill()
 
     trio.run(main)
+
+
+def test_a_unit_has_its_own_sampling_and_stop_sequences():
+    loop, sampled = Loop(decoder(), replace(GREEDY, seed=SAMPLED.seed)), Loop(decoder(), SAMPLED)
+    right = tokens_of(sampled(prompt_bundle(PROMPT)))
+
+    def unit(*stops, sampling=(900_000, 900_000)):
+        return prompt_bundle(PROMPT, own=UnitDecoding(*sampling, stops))
+
+    assert tokens_of(loop(unit())) == right != tokens_of(loop(prompt_bundle(PROMPT)))
+    stopping = unit([PROMPT[-1], right[0]], [right[1] ^ 1, right[2]], right[4:6])
+    assert tokens_of(loop(stopping)) == right[:6]
+    assert (tokens_of(loop(stopping, right)), loop.calls) == (right[:6], [28])
+    for bad in (
+        unit([1] * 4096),
+        *(unit(sampling=one) for one in ((-1, 1), (10**7 + 1, 1), (1, 0))),
+    ):
+        with pytest.raises(ModelError, match="out of bounds"):
+            loop(bad)
 
 
 def test_killing_a_child_ends_its_answer_in_the_middle():

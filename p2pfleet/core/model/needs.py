@@ -21,6 +21,8 @@ GENERATION = "generation"
 """Each unit is a prompt for the decoding loop."""
 DRAFTS = "drafts"
 """One volunteer generates an answer, and the others check it."""
+UNIT_DECODING = "unit_decoding"
+"""Some prompts have their own temperature, top-p and stop sequences."""
 WEIGHTS = "weights"
 """The model's weights are blobs of their own."""
 CLASS = "class "
@@ -29,7 +31,7 @@ CLASS = "class "
 NEEDS_MAX = 16
 EVERY_NEED = frozenset(
     {ALL_CONTRIB_OPS, CLASS, CONTRIB_OPS, MANY_TENSORS}
-    | {BATCHES, DRAFTS, FULL_OPTIMIZATION, GENERATION, WEIGHTS}
+    | {BATCHES, DRAFTS, FULL_OPTIMIZATION, GENERATION, UNIT_DECODING, WEIGHTS}
 )
 """The needs that this version knows. ``CLASS`` stands for the need of a node's own class."""
 DEFAULT_ACCEPTS = tuple(sorted(EVERY_NEED - {ALL_CONTRIB_OPS, CLASS}))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.decoding import TOKENS_MAX
@@ -13,19 +14,41 @@ TOKEN_BYTES = 4
 """A sequence of tokens, and so a draft, is little-endian int32 without a header."""
 
 
-def prompt_bundle(tokens: Sequence[int], max_tokens: int = TOKENS_MAX, stream: int = 0) -> bytes:
+class UnitDecoding(NamedTuple):
+    """A unit's own sampling, in place of the job's, and the token sequences that end its answer."""
+
+    temperature_ppm: int
+    top_p_ppm: int
+    stops: Sequence[Sequence[int]] = ()
+
+
+def prompt_bundle(
+    tokens: Sequence[int],
+    max_tokens: int = TOKENS_MAX,
+    stream: int = 0,
+    own: UnitDecoding | None = None,
+) -> bytes:
     """Return the input of a unit.
 
     Args:
         tokens: The prompt.
         max_tokens: A limit for this answer; the job's own limit holds too.
         stream: Selects the sampling noise. Equal prompts with equal streams get equal answers.
+        own: A job with such a unit has the need ``unit_decoding``.
     """
-    return encode_bundle((
-        Tensor("prompt", "int32", (len(tokens),), struct.pack(f"<{len(tokens)}i", *tokens)),
+    tensors = [
+        _integers("prompt", tokens),
         Tensor("max_tokens", "int32", (), struct.pack("<i", max_tokens)),
         Tensor("stream", "int64", (), struct.pack("<q", stream)),
-    ))  # fmt: skip
+    ]
+    if own is not None:
+        stops = [token for sequence in own.stops for token in (*sequence, -1)]
+        tensors += _integers("sampling", own[:2]), _integers("stops", stops)
+    return encode_bundle(tuple(tensors))
+
+
+def _integers(name: str, values: Sequence[int]) -> Tensor:
+    return Tensor(name, "int32", (len(values),), struct.pack(f"<{len(values)}i", *values))
 
 
 def with_draft(inputs: bytes, draft: bytes, gap_ppm: int) -> bytes:
@@ -34,7 +57,8 @@ def with_draft(inputs: bytes, draft: bytes, gap_ppm: int) -> bytes:
         tensors = decode_bundle(inputs, len(inputs))
     except Malformed:
         return inputs
-    if not draft or len(draft) % TOKEN_BYTES or len(tensors) != 3:
+    is_unit = len(tensors) == 3 or [one.name for one in tensors[3:]] == ["sampling", "stops"]
+    if not draft or len(draft) % TOKEN_BYTES or not is_unit:
         return inputs
     return encode_bundle((
         *tensors,

@@ -17,6 +17,7 @@ from p2pfleet.core.errors import Malformed, P2pfleetError, option, usage_error
 from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
 from p2pfleet.core.model.decoding import DRAFT_TOKENS_MAX, Decoding
 from p2pfleet.core.model.job import Exact, RunOptions
+from p2pfleet.core.model.needs import UNIT_DECODING
 from p2pfleet.core.wire.generation import TOKEN_BYTES, draft_of, prompt_bundle, with_draft
 from p2pfleet.jobs.submit.fitting_bench import FittingBench
 from p2pfleet.jobs.submit.items import Sample, Samples
@@ -39,13 +40,18 @@ SKETCH_TOLERANCE: Final = Tolerance((OutputTolerance("sketch", 10**9, 100_000),)
 
 
 class Prompts(Samples):
-    """Keeps the prompt that can reach the longest text, while the inputs stream past."""
+    """Keeps the prompt that can reach the longest text, while the inputs stream past.
+
+    Attributes:
+        needs: What the units require of volunteers, beyond the job's options.
+    """
 
     def __init__(self, decoding: Decoding) -> None:
         super().__init__()
         self._max_tokens = decoding.max_tokens
         self.count = self.total = self.total_answers = self.longest_text = self.longest_answer = 0
         self.name = ""
+        self.needs: tuple[str, ...] = ()
         self.tokens: list[int] = []
 
     def add(self, sample: Sample) -> None:
@@ -61,6 +67,8 @@ class Prompts(Samples):
                 f"The prompt {sample.name} is empty, has a negative token id, or allows no answer.",
                 "Give each prompt at least one token, and a max_tokens of at least 1.",
             )
+        if "sampling" in arrays:
+            self.needs = (UNIT_DECODING,)
         self.count += 1
         self.total += len(prompt) + limit
         self.total_answers += limit

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
+from itertools import groupby
 from typing import Any
 
 import numpy as np
@@ -22,6 +23,9 @@ INPUTS = (
     Spec("max_tokens", "int32", ()),
     Spec("stream", "int64", ()),
 )
+OWN_INPUTS = (Spec("sampling", "int32", (2,)), Spec("stops", "int32", (None,)))
+"""What follows in a unit that has its own decoding."""
+STOP_NUMBERS_MAX = 4_096
 CHECK_INPUTS = (Spec("draft", "int32", (None,)), Spec("gap", "float64", ()))
 """What the node appends to a unit's input to have a draft checked."""
 OUTPUTS = (Spec("tokens", "int32", (None,)), Spec("sketch", "float32", (None, SKETCH_COLUMNS)))
@@ -76,8 +80,9 @@ class Decoder(Model):
             self.group.add(number, None)
 
     def _expected(self, entries: list[Entry]) -> tuple[Spec, ...]:
-        checking = INPUTS + CHECK_INPUTS
-        return checking if len(entries) == len(checking) else INPUTS
+        unit = INPUTS + OWN_INPUTS if any(one.name == "sampling" for one in entries) else INPUTS
+        checking = unit + CHECK_INPUTS
+        return checking if len(entries) == len(checking) else unit
 
     def _answer(self, feeds: dict[str, Any]) -> Answer:
         prompt, limit = feeds["prompt"].tolist(), min(int(feeds["max_tokens"]), self._max_tokens)
@@ -85,9 +90,18 @@ class Decoder(Model):
             raise ModelError(
                 "input", "a prompt needs at least one token, none negative, and max_tokens >= 1"
             )
-        sampling = Sampling(self._temperature, self._top_p, self._seed, int(feeds["stream"]))
+        temperature, top_p, stops = self._temperature, self._top_p, frozenset[tuple[int, ...]]()
+        if "sampling" in feeds:
+            temperature, top_p = (one / 10**6 for one in feeds["sampling"].tolist())
+            if not (0 <= temperature <= 10 and 0 < top_p <= 1) or (
+                len(feeds["stops"]) > STOP_NUMBERS_MAX
+            ):
+                raise ModelError("input", "its temperature, top-p or stops are out of bounds")
+            runs = groupby(feeds["stops"].tolist(), lambda token: token >= 0)
+            stops = frozenset(tuple(run) for is_sequence, run in runs if is_sequence)
+        sampling = Sampling(temperature, top_p, self._seed, int(feeds["stream"]))
         draft = feeds["draft"].tolist() if "draft" in feeds else []
-        return Answer(prompt, limit, sampling, self._ends, draft, float(feeds.get("gap", 0)))
+        return Answer(prompt, limit, sampling, self._ends, draft, float(feeds.get("gap", 0)), stops)
 
     def _call(self, feeds: dict[str, Any]) -> list[Any]:
         answer = self._answer(feeds)

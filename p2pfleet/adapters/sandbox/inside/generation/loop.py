@@ -25,6 +25,7 @@ class Answer:
 
     Attributes:
         draft: Untrusted tokens to check, up to ``gap``. It may be empty.
+        stops: Sequences of tokens that end the answer and are part of it.
         tokens: The tokens so far, with the end token if there was one.
         sketch: One row for each token.
     """
@@ -35,13 +36,17 @@ class Answer:
     ends: Collection[int]
     draft: list[int]
     gap: float
+    stops: Collection[tuple[int, ...]] = ()
     tokens: list[int] = field(default_factory=list, init=False)
     sketch: list[Array] = field(default_factory=list, init=False)
 
     @property
     def complete(self) -> bool:
-        """Whether it has reached its limit or an end token. It must have a token."""
-        return len(self.tokens) >= self.limit or self.tokens[-1] in self.ends
+        """Whether it has reached its limit, an end token or a stop. It must have a token."""
+        tokens, last = self.tokens, self.tokens[-1]
+        if len(tokens) >= self.limit or last in self.ends:
+            return True
+        return any(one[-1] == last and tuple(tokens[-len(one) :]) == one for one in self.stops)
 
     def extend(self, logits: Array, proposed: int | None = None) -> bool:
         """Append ``proposed`` if the gap rule accepts it, else the chosen token. Return which."""
