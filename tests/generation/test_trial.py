@@ -9,6 +9,7 @@ import onnx
 import pytest
 from msgspec.structs import replace
 
+from p2pfleet.adapters.inputs.bundle_file import SUFFIX, write_bundles
 from p2pfleet.adapters.models import reading
 from p2pfleet.adapters.sandbox.config import ENGINE_SINCE
 from p2pfleet.core.errors import P2pfleetError
@@ -17,6 +18,7 @@ from p2pfleet.core.model.job import Exact
 from p2pfleet.core.model.needs import accepted_needs
 from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.consent import unaccepted
+from p2pfleet.core.wire.generation import UnitDecoding, prompt_bundle
 from p2pfleet.jobs.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.jobs.submit.limits import Usage, fitted
 from p2pfleet.jobs.submit.request import SubmitRequest
@@ -36,6 +38,15 @@ def draft(publisher):  # noqa: F811
         return publisher.run(publisher.submitter.draft, request)
 
     return make
+
+
+def test_a_unit_with_its_own_decoding_keeps_older_volunteers_away(publisher):  # noqa: F811
+    file = publisher.files / f"units{SUFFIX}"
+    write_bundles(file, [prompt_bundle([5, 6], own=own) for own in (None, UnitDecoding(0, 1))])
+    request = replace(publisher.request(decoder(), decoding=DECODING), inputs=(str(file),))
+    needs = publisher.run(publisher.submitter.draft, request).table.needs
+    assert "newer version" in unaccepted(needs, {*accepted_needs(None)} - {"unit_decoding"})
+    assert not unaccepted(needs, accepted_needs(None))
 
 
 def test_a_model_that_passes_its_own_check_is_checked_by_draft(draft):

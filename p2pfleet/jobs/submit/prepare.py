@@ -346,6 +346,8 @@ class _Preparation:
         size, note = choose()
         table = await trio.to_thread.run_sync(pack_items, items, size, self.keep, self.lock)
         await trial.measure(samples)
+        if isinstance(samples, generation.Prompts):
+            self.needs += samples.needs
         better, remark = choose()
         if _recut(request, size, better):
             again = all_stored_items(self.packs, table, size > 1, self.lock)
