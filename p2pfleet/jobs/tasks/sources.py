@@ -259,6 +259,11 @@ def _table(
             return
         if (chosen := choose(table)) is not None:
             names = [chosen]
+        elif not any(asked.values()) and is_batch_file(table):
+            raise usage_error(
+                f"{table.name} is an OpenAI batch file, which this task cannot read.",
+                "Use generate, or embed with a text model, or put the inputs into a table.",
+            )
         elif list(asked.values()) == [None]:
             sample = first.rows.slice(0, SAMPLE_ROWS)
             names = [_only_column(table.name, sample, pictures, *asked)]
@@ -279,6 +284,17 @@ def _table(
                 ]
                 yield Chunk(items, rows, table.name, read=names)
         notes.extend(table.notes)
+
+
+def is_batch_file(table: Table) -> bool:
+    """Whether ``table`` holds OpenAI requests, and not texts in a column named 'body'."""
+    import pyarrow as pa
+
+    if len(found := table.find("body")) != 1:
+        return False
+    nested = isinstance(table.schema.field(found[0]).type, pa.JsonType | pa.StructType)
+    addressed = bool(table.find("method") and table.find("url"))
+    return nested + addressed + bool(table.find("custom_id")) > 1
 
 
 def _named_column(table: Table, word: str, asked: str | None, pictures: bool) -> str:
