@@ -76,9 +76,10 @@ def test_a_retry_completes_the_answers_of_a_table(net, model):
 
 def test_local_shows_tokens_a_second():
     Path("in.txt").write_text("Hello\n")
-    done = succeed("generate", "tiny", "in.txt", "--max-tokens", "4", "--local")
+    options = ("--max-tokens", "4", "--n", "2", "--stop", "one", "--stop", "two", "--local")
+    done = succeed("generate", "tiny", "in.txt", *options)
     assert "tokens/s" in done.stderr
-    assert [row["completion_tokens"] for row in lines("in-answers.jsonl")] == [4]
+    assert [row["completion_tokens"] for row in lines("in-answers.jsonl")] == [4, 4]
 
 
 def test_the_example_outvotes_its_liar(model, tmp_path):
@@ -108,3 +109,22 @@ def test_the_client_answers_in_order_and_samples_by_seed(net, model):
     assert (empty.text, empty.error) == (None, "the text is empty")
     assert sampled[0] == sampled[1] != sampled[2]
     assert sampled[0][0].tokens != sampled[0][1].tokens
+
+
+def test_volunteers_sample_each_request_as_it_asks_and_end_at_its_stop_string(net, model):
+    tokens = expected(model, "Hello", 24)
+    at = next(at for at in range(2, 20) if tokenizer().decode([tokens[at]]).isalnum())
+    stop = tokenizer().decode([tokens[at]])
+    bodies = {"stop": stop}, {"temperature": 2, "n": 2}, {}
+    requests = (
+        {"custom_id": at, "body": {"messages": [{"role": "user", "content": "Hello"}], **body}}
+        for at, body in enumerate(bodies)
+    )
+    Path("in.jsonl").write_text("\n".join(map(json.dumps, requests)))
+    with Client(net.network) as client:
+        cut, one, two, whole = client.generate(model, Path("in.jsonl"), max_tokens=24)
+    assert list(whole.tokens) == tokens
+    assert (cut.text, cut.finish_reason) == (whole.text.partition(stop)[0], "stop")
+    assert list(cut.tokens) == tokens[: tokens.index(tokens[at]) + 1]
+    assert (one.custom_id, two.custom_id) == ("1", "1")
+    assert len({one.tokens, two.tokens, whole.tokens}) == 3

@@ -21,7 +21,13 @@ from p2pfleet.adapters.inputs.bundles import Array
 from p2pfleet.adapters.inputs.misfits import row_misfits, task_misfits
 from p2pfleet.adapters.inputs.output_spool import Cells, Integers, Mask, SpooledOutput
 from p2pfleet.adapters.inputs.reading import Refused
-from p2pfleet.adapters.inputs.row_index import IndexedRows, TaskResults, printable, read_row_index
+from p2pfleet.adapters.inputs.row_index import (
+    IndexedRows,
+    TaskResults,
+    WithData,
+    printable,
+    read_row_index,
+)
 from p2pfleet.core.errors import option
 
 if TYPE_CHECKING:
@@ -392,7 +398,8 @@ class Join:
             if not self._attributed:
                 files = [name or batch.source or None for name in self._names(some)]
             errors = self._errors(some, batch.errors.take(at).to_pylist())
-            yield Rows(some, number + at, files, errors, inputs, *self._results(some, places))
+            results = self._results(some, places, batch.data.take(at))
+            yield Rows(some, number + at, files, errors, inputs, *results)
 
     def _names(self, items: Integers) -> Texts:
         names = {item: self.job.name_of(item) for item in np.unique(items).tolist()}
@@ -406,7 +413,9 @@ class Join:
                 errors[row] = printable(self.job.error_of(int(items[row])))
         return errors
 
-    def _results(self, items: Integers, offsets: Integers) -> tuple[dict[str, Cells | Texts], Any]:
+    def _results(
+        self, items: Integers, offsets: Integers, data: pa.Array | None = None
+    ) -> tuple[dict[str, Cells | Texts], Any]:
         """Return the ``results`` and ``values`` of some :class:`Rows`."""
         present = self.done[items] & (offsets != NONE)
         results: dict[str, Cells | Texts] = {}
@@ -416,7 +425,10 @@ class Join:
                 wanted = present & (offsets == 0) if whole else present
                 results[name] = one.read(items, offsets, wanted, whole)
             return results, None
-        values = self._values(self.task, items[present], offsets[present])
+        values: Any = self._values(self.task, items[present], offsets[present])
+        if self.task.whole and data is not None:
+            pairs = zip(values, data.filter(present).to_pylist(), strict=True)
+            values = [value if text is None else WithData(value, text) for value, text in pairs]
         for name, column in self.task.columns(values).items():
             if isinstance(column, list):
                 texts = iter(column)

@@ -13,12 +13,12 @@ from __future__ import annotations
 import json
 import os
 import secrets
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
-from typing import IO, TYPE_CHECKING, Any, Self
+from typing import IO, TYPE_CHECKING, Any, NamedTuple, Self
 
 from p2pfleet.adapters.inputs.bundles import Array
 from p2pfleet.core.errors import ExitCode, P2pfleetError
@@ -29,9 +29,18 @@ if TYPE_CHECKING:
 
 _KEY = b"p2pfleet.rows"
 _OWN_COLUMNS = 3
+ROW_DATA = "p2pfleet.data"
+"""A column of texts that a task may add to the rows for its own use. Results do not show it."""
 
 ResultColumns = dict[str, Array | list[str | None]]
 """Columns by name, with one entry for each row: an array of numbers, or a list of texts."""
+
+
+class WithData(NamedTuple):
+    """The whole output of a row that has ``ROW_DATA``."""
+
+    value: Array
+    data: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,19 +50,20 @@ class TaskResults:
     Attributes:
         output: The model's output that holds the results.
         columns: Computes the columns of the rows that have a result, from float32 [rows, width],
-            or from a list of arrays if ``whole``. Without rows it gives their names and types.
+            or if ``whole`` from a list of arrays or :class:`WithData`. Without rows it gives their
+            names and types.
         width: The length of a row of the output, if the task knows it.
         fault: Given if each unit is one row, whose value is the whole output, of any length.
             Returns why that output is malformed, or an empty string.
-        json_row: Returns the object for a line of a JSONL file, in place of the row. It takes the
-            row's number, the row, and the Unix time at which the job was published.
+        json_lines: Yields the lines of a JSONL file, in place of the rows. It takes the rows, each
+            with its ``ROW_DATA``, and the Unix time at which the job was published.
     """
 
     output: str
     columns: Callable[[Any], ResultColumns]
     width: int | None = None
     fault: Callable[[Array], str] | None = None
-    json_row: Callable[[int, Mapping[str, Any], int], Mapping[str, Any]] | None = None
+    json_lines: Callable[[Iterable[Mapping[str, Any]], int], Iterable[object]] | None = None
 
     @property
     def whole(self) -> bool:
@@ -194,6 +204,7 @@ class IndexedRows:
     offsets: pa.Array
     errors: pa.Array
     columns: pa.RecordBatch
+    data: pa.Array
 
 
 def read_row_index(path: Path) -> Iterator[IndexedRows]:
@@ -213,8 +224,11 @@ def read_row_index(path: Path) -> Iterator[IndexedRows]:
                 for batch in stream:
                     columns = batch.select(range(_OWN_COLUMNS, batch.num_columns))
                     units, offsets, errors = batch.columns[:_OWN_COLUMNS]
+                    data = pa.nulls(len(units))
+                    if about["task"] and ROW_DATA in columns.schema.names:
+                        data, columns = columns[ROW_DATA], columns.drop_columns(ROW_DATA)
                     yield IndexedRows(
-                        about["source"], about["task"], units, offsets, errors, columns
+                        about["source"], about["task"], units, offsets, errors, columns, data
                     )
     except (OSError, ValueError, KeyError) as error:
         raise P2pfleetError(

@@ -26,6 +26,7 @@ from p2pfleet.adapters.inputs.result_rows import (
     Names,
     ResultColumn,
 )
+from p2pfleet.adapters.inputs.row_index import ROW_DATA, read_row_index
 
 _GROUP_BYTES = 16 * 2**20
 _GROUP_BATCHES = 1024
@@ -97,12 +98,12 @@ def write_parquet(stream: IO[bytes], join: Join) -> None:
 def write_jsonl(stream: IO[bytes], join: Join) -> None:
     """Write one JSON object a line: each row, or what the task makes of it."""
     table = _Table(join)
-    if join.task and join.task.json_row and join.job.row_index:
-        published = int(join.job.row_index.stat().st_mtime)
+    if join.task and join.task.json_lines and (index := join.job.row_index):
         rows = (row for batch in table.batches() for row in batch.to_pylist())
-        for number, row in enumerate(rows):
-            line = json.dumps(join.task.json_row(number, row, published), default=str)
-            stream.write(f"{line}\n".encode())
+        data = (text for batch in read_row_index(index) for text in batch.data.to_pylist())
+        whole = ({**row, ROW_DATA: text} for row, text in zip(rows, data, strict=True))
+        for line in join.task.json_lines(whole, int(index.stat().st_mtime)):
+            stream.write(f"{json.dumps(line, default=str)}\n".encode())
         return
     for columns in table.columns():
         lines = json_objects(table.schema.names, columns).cast(pa.binary()).to_pylist()

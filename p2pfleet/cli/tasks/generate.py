@@ -40,4 +40,12 @@ generate = task_command(
     click.option(
         "--raw", is_flag=True, help="Continue each text as it is, without the chat template."
     ),
+    click.option(
+        "--stop", metavar="TEXT", multiple=True,
+        help="End an answer before this text. May be repeated.",
+    ),
+    click.option(
+        "--n", metavar="N", type=int,
+        help="Answers per prompt, each in its own row (default: a batch request's own n, or 1).",
+    ),
 )  # fmt: skip

@@ -9,7 +9,9 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 import pytest
-from tokenizers import Tokenizer, models, pre_tokenizers
+from openai.types import Completion
+from openai.types.chat import ChatCompletion
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from p2pfleet.adapters.inputs import arrays_from_bundle
 from p2pfleet.adapters.inputs.bundle_file import read_bundles
@@ -21,7 +23,7 @@ from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.jobs.results.single_file import task_of
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.generate import Generate, chat_template
-from tests.generation.tiny_model import END, START, chat, tokenizer, write_model
+from tests.generation.tiny_model import END, START, TEMPLATE, chat, tokenizer, write_model
 
 HELLO = [{"role": "user", "content": "Hello"}]
 
@@ -38,7 +40,8 @@ def prepare(source, **options):
 
 def units(prepared, name="prompt"):
     bundles = dict(read_bundles(prepared.inputs)).values()
-    return [arrays_from_bundle(one, len(one))[name].tolist() for one in bundles]
+    found = (arrays_from_bundle(one, len(one)).get(name) for one in bundles)
+    return [None if one is None else one.tolist() for one in found]
 
 
 def errors(prepared):
@@ -63,6 +66,33 @@ def inputs(count, index):
     return JobInputs(count, row_index=index, task=task_of(index))
 
 
+def results(prepared, *answers):
+    job = inputs(prepared.units, prepared.rows)
+    return joined_table(Path(), list(enumerate(answers)), job).to_pylist()
+
+
+def responses(prepared, *answers):
+    job = inputs(prepared.units, prepared.rows)
+    write_joined(Path("out.jsonl"), "jsonl", list(enumerate(answers)), False, job)
+    return [json.loads(line) for line in Path("out.jsonl").read_text().splitlines()]
+
+
+def text_requests(*bodies):
+    return batch_file(*({"messages": None, **body} for body in bodies), url="/v1/completions")
+
+
+def sentencepiece(model, *words):
+    """Give the model a tokenizer like Llama 2's, and return what writes answers in it."""
+    vocabulary = {word: at for at, word in enumerate(("<unk>", "<0x61>", "▁a", *words))}
+    pieces = Tokenizer(models.Unigram([(word, -1) for word in vocabulary], 0))
+    pieces.pre_tokenizer = pre_tokenizers.Metaspace()
+    steps = decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse()
+    pieces.decoder = decoders.Sequence([*steps, decoders.Strip(" ", 1, 0)])
+    pieces.add_special_tokens(["<|start|>", "<|end|>"])
+    pieces.save(str(model / "tokenizer.json"))
+    return lambda *some: {"tokens": np.int32([vocabulary[word] for word in some])}
+
+
 def test_texts_and_conversations_get_the_chat_template():
     talk = [{"role": "developer", "content": [{"type": "text", "text": "Be kind"}]}, *HELLO]
     prepared = prepare(["Grüß dich", talk], system="Be brief", temperature=0.7, top_p=0.9, seed=5)
@@ -83,7 +113,7 @@ def test_the_builders_files_give_the_template_the_context_and_the_end_token(mode
     )
     prepared = prepare(["<"])
     assert units(prepared) == [tokenizer().encode('Q"<"').ids]
-    assert prepared.decoding == Decoding(5, (7,))
+    assert prepared.decoding == Decoding(5, (7, END))
 
 
 def test_special_tokens_in_a_message_stay_text_unless_the_prompt_is_raw():
@@ -147,13 +177,6 @@ def test_a_model_without_a_template_continues_texts(model):
     assert "one message" in errors(prepared)[1]
 
 
-def test_weights_in_another_format_get_the_export_command(model):
-    (model / "model.onnx").rename(model / "model.safetensors")
-    with pytest.raises(P2pfleetError) as refused:
-        prepare(["a"])
-    assert "--model tiny --task text-generation-with-past exported" in refused.value.advice
-
-
 def test_tables_hold_prompts_or_messages():
     Path("a.csv").write_text("title,Prompt\nA long title,Hello\n")
     Path("b.jsonl").write_text(json.dumps({"messages": HELLO}))
@@ -174,12 +197,14 @@ def test_a_batch_file_sets_limits_seeds_and_sampling():
 @pytest.mark.parametrize(
     ("body", "fields", "said"),
     [
-        ({"n": 2, "stop": ["\n"], "top_k": 5}, {}, "request 2 .* 'n', 'stop', 'top_k'"),
+        ({"logprobs": True, "top_k": 5}, {}, "request 2 .* 'logprobs', 'top_k'"),
+        ({"stop": ["a", ""]}, {}, "stop in request 2"),
+        ({"n": 129}, {}, "n in request 2"),
         ({"response_format": {"type": "json_object"}}, {}, "'response_format'"),
-        ({"temperature": 1}, {}, "one temperature, but request 1 .* request 2"),
         ({"top_p": "high"}, {}, "top_p in request 2"),
         ({"max_tokens": 0}, {}, "max_tokens in request 2"),
-        ({}, {"url": "/v1/embeddings"}, "/v1/embeddings"),
+        ({}, {"url": "/v1/embeddings"}, "/v1/embeddings.* Use embed"),
+        ({}, {"url": "/v1/responses"}, "/v1/responses"),
         ({}, {"custom_id": "same"}, "repeats the custom_id 'same'"),
     ],
 )
@@ -189,7 +214,17 @@ def test_what_a_batch_file_cannot_ask_for_is_refused_by_name(body, fields, said)
 
 
 @pytest.mark.parametrize(
-    "option", [{"temperature": float("nan")}, {"top_p": 2}, {"seed": -1}, {"max_tokens": 1.5}]
+    "option",
+    [
+        {"temperature": float("nan")},
+        {"top_p": 2},
+        {"seed": -1},
+        {"max_tokens": 1.5},
+        {"n": 0},
+        {"stop": ""},
+        {"stop": [1]},
+        {"stop": "\ud800"},
+    ],
 )
 def test_options_out_of_range_are_refused(option):
     with pytest.raises(P2pfleetError, match="cannot be"):
@@ -212,6 +247,7 @@ def test_a_batch_file_gets_the_batch_output():
     sent = len(chat("user Hello"))
     usage = {"prompt_tokens": sent, "completion_tokens": 4, "total_tokens": sent + 4}
     assert first["usage"] == usage
+    ChatCompletion.model_validate(first, strict=True)
 
 
 def test_a_table_gets_an_answer_column_and_keeps_its_own(tmp_path):
@@ -229,3 +265,160 @@ def test_a_table_gets_an_answer_column_and_keeps_its_own(tmp_path):
     with np.load("out.npz") as arrays:
         assert arrays["answer"].tolist() == ["=1+1", ""]
         assert arrays["completion_tokens"].tolist() == [5, 0]
+
+
+@pytest.mark.parametrize(
+    ("template", "named"),
+    [("{{ messages[0].content }}", "<|end|>"), ("{{ messages[-1].content }}\n<|end|>\n", None)],
+)
+def test_a_chat_also_ends_where_the_tokenizer_or_the_template_ends_a_turn(model, template, named):
+    write_model(model, ends=(7,))
+    settings = {"chat_template": template, "eos_token": named}
+    (model / "tokenizer_config.json").write_text(json.dumps(settings))
+    assert prepare(["a"]).decoding.end_tokens == (7, END)
+    assert prepare(["a"], raw=True).decoding.end_tokens == (7,)
+
+
+@pytest.mark.parametrize(("content", "kept"), [("", "It is "), (" | trim", "It is")])
+def test_a_last_message_of_the_assistant_is_continued(model, content, kept):
+    write_model(model, TEMPLATE.replace("['content']", f"['content']{content}"))
+    prepared = prepare([[*HELLO, {"role": "assistant", "content": "It is "}], "Hello"])
+    begun = chat("user Hello") + tokenizer().encode(kept).ids
+    assert units(prepared) == [begun, chat("user Hello")]
+    assert "1 of the prompts is the assistant's" in prepared.notes[0]
+
+
+def test_a_template_that_drops_the_begun_message_gives_an_error(model):
+    write_model(model, "{{ messages[0].content }}")
+    assert "drops" in errors(prepare(["a", [*HELLO, {"role": "assistant", "content": "x"}]]))[1]
+
+
+def test_a_sentencepiece_continuation_keeps_its_first_space(model):
+    write = sentencepiece(model, "▁time", "s")
+    rows = results(prepare(["a", "a"], raw=True), write("▁time", "s"), write("s", "▁time"))
+    assert [row["answer"] for row in rows] == [" times", "s time"]
+    prepared = prepare(["a", [*HELLO, {"role": "assistant", "content": "a"}]], stop=" times")
+    rows = results(prepared, *[write("▁time", "s")] * 2)
+    assert [row["answer"] for row in rows] == ["times", ""]
+    # A new message loses its first space, so these tokens are not always the stop string.
+    assert [stops[:3] == [3, 4, -1] for stops in units(prepared, "stops")] == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("stop", "text", "cut", "count"),
+    [
+        ("END", "a ENb END c END", "a ENb ", 9),
+        (["c", "b"], "abc", "a", 2),
+        (["abcd", "bc"], "abcd", "a", 3),
+        (["c", "bc"], "abc", "a", 3),
+        ("ü", "grün", "gr", 4),
+        ("a", "a", "", 1),
+        ("\n<|start|>", "a<|start|>b\n<|start|>c", "ab", 5),
+        ("start", "a<|start|>b", None, 3),
+    ],
+)
+def test_an_answer_is_cut_before_the_first_stop_string(stop, text, cut, count):
+    (row,) = results(prepare(["a"], stop=stop, raw=True), answer(text))
+    wanted = ("ab", "length") if cut is None else (cut, "stop")
+    assert (row["answer"], row["finish_reason"], row["completion_tokens"]) == (*wanted, count)
+
+
+def test_units_get_the_spellings_of_a_stop_string(model):
+    write = sentencepiece(model, "\n", ".\n", "Q", ":", ":\n", "\nQ:!", "▁Q")
+    (stops,) = units(prepare(["a"], stop="\nQ:"), "stops")
+    spellings = (
+        ("\n", "Q", ":"),
+        (".\n", "Q", ":"),
+        (":\n", "Q", ":"),
+        ("\n", "Q", ":\n"),
+        ("\nQ:!",),
+    )
+    assert stops == [token for one in spellings for token in (*write(*one)["tokens"], -1)]
+
+
+def test_n_gives_each_answer_a_row_and_a_sample_of_its_own():
+    table = pa.table({"prompt": pa.array(["a", "", "b"], pa.string_view())})
+    prepared = prepare(table, n=2, temperature=1)
+    streams = units(prepared, "stream")
+    assert (streams[::2], len(set(streams))) == ([0, 2], 4)
+    assert "row 2: the text is empty" in prepared.warnings[0]
+    rows = results(prepared, *map(answer, "wxyz"))
+    assert [(row["prompt"], row["choice"], row["answer"]) for row in rows] == [
+        ("a", 0, "w"), ("a", 1, "x"), ("", 0, None), ("", 1, None), ("b", 0, "y"), ("b", 1, "z"),
+    ]  # fmt: skip
+    greedy = prepare(["a"], n=3)
+    assert (greedy.units, [row["answer"] for row in results(greedy, answer("x"))]) == (1, ["x"] * 3)
+
+
+def test_each_request_has_its_own_sampling_stop_strings_and_n():
+    warm = {"temperature": 0.5}
+    file = batch_file(warm, {"temperature": 1, "top_p": 0.9, "n": 2}, {**warm, "stop": "b"})
+    prepared = prepare(file)
+    assert prepared.decoding == Decoding(256, (END,), 500_000)
+    assert units(prepared, "sampling") == [None, *[[10**6, 900_000]] * 2, [500_000, 10**6]]
+    lines = responses(prepared, *map(answer, ("abc", "b", "bb", "abc")))
+    found = [ChatCompletion.model_validate(one["response"]["body"], strict=True) for one in lines]
+    assert [[(one.index, one.message.content) for one in each.choices] for each in found] == [
+        [(0, "abc")], [(0, "b"), (1, "bb")], [(0, "a")],
+    ]  # fmt: skip
+    usage = found[1].usage
+    assert (usage.prompt_tokens, usage.completion_tokens) == (len(chat("user Hello")), 3)
+    rows = results(prepare(file, n=1, stop="c"), *[answer("abc")] * 3)
+    assert [row["answer"] for row in rows] == ["ab", "ab", "a"]
+    assert list(rows[0])[:3] == ["custom_id", "prompt_tokens", "answer"]
+
+
+def test_a_batch_of_completions_is_answered_without_the_template():
+    several = {"prompt": ["a", "bcd"], "n": 2, "best_of": 2, "temperature": 1}
+    file = text_requests({"prompt": "Once", "echo": False}, several, {"prompt": [1, 2]}, {})
+    prepared = prepare(file)
+    assert list(map(tokenizer().decode, units(prepared))) == ["Once", "a", "a", "bcd", "bcd"]
+    *good, ids, empty = responses(prepared, answer(" upon", END), *map(answer, "wxyz"))
+    one, four = (Completion.model_validate(one["response"]["body"], strict=True) for one in good)
+    assert [(each.text, each.finish_reason) for each in one.choices] == [(" upon", "stop")]
+    assert [(each.index, each.text) for each in four.choices] == list(enumerate("wxyz"))
+    assert (four.usage.prompt_tokens, four.usage.total_tokens) == (4, 8)
+    assert "token ids" in ids["error"]["message"]
+    assert (empty["custom_id"], empty["error"]["message"]) == (
+        "request-4",
+        "the body has no prompt",
+    )
+    late = responses(prepared, *map(answer, "vwx"))[1]
+    assert (late["response"], late["error"]["code"]) == (None, "request_failed")
+
+
+@pytest.mark.parametrize("body", [{"echo": True}, {"logprobs": 0}, {"best_of": 3}, {"suffix": "."}])
+def test_what_a_completion_cannot_ask_for_is_refused_by_name(body):
+    with pytest.raises(P2pfleetError, match=repr(*body)):
+        prepare(text_requests({"prompt": "a", **body}))
+
+
+def test_a_file_has_one_endpoint():
+    first = batch_file({}, custom_id="chat").read_text()
+    file = text_requests({"prompt": "a"})
+    file.write_text(first + file.read_text())
+    with pytest.raises(P2pfleetError, match=r"request 2 .* /v1/completions, but the job"):
+        prepare(file)
+
+
+@pytest.mark.parametrize("file", ["generation_config", "config", "genai_config"])
+def test_settings_of_the_model_that_are_not_applied_are_named(model, file):
+    (model / "generation_config.json").unlink()
+    settings = {
+        "do_sample": True, "temperature": 0.7, "top_k": 20, "repetition_penalty": 1.1,
+        "forced_bos_token_id": 0, "suppress_tokens": [5], "num_beams": 1, "pad_token_id": 3,
+        "stop_strings": ["b"], "mirostat": 2,
+    }  # fmt: skip
+    content = {"search": settings} if file == "genai_config" else settings
+    (model / f"{file}.json").write_text(json.dumps(content))
+    greedy, sampled = prepare(["a"]), prepare(["a"], temperature=1)
+
+    def named(texts):
+        return {key for key in settings if f"'{key}'" in " ".join(texts)} - unknown
+
+    unknown = {"mirostat"} if file == "config" else set()
+    lost = {"repetition_penalty", "forced_bos_token_id", "suppress_tokens"}
+    assert (named(greedy.assumptions), named(sampled.assumptions)) == (lost, {*lost, "top_k"})
+    assert named(greedy.notes) == {"temperature", "mirostat"} - unknown
+    assert named(sampled.notes) == {"mirostat"} - unknown
+    assert results(greedy, answer("abc"))[0]["answer"] == "a"

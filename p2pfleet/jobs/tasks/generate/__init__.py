@@ -1,31 +1,31 @@
-"""The task ``generate``: prompts become tokens on the publisher, one unit for each.
+"""The task ``generate``: prompts become tokens on the publisher, one unit for each answer.
 
 ``requests`` reads prompts and OpenAI batch files, ``tokenizer`` applies the model's
-``chat_template``, and ``answers`` decodes the results.
+``chat_template``, ``units`` writes the job, and ``answers`` decodes the results.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.core.errors import option, usage_error
-from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.core.wire.generation import prompt_bundle
-from p2pfleet.jobs.tasks.builder import JobBuilder, Place
-from p2pfleet.jobs.tasks.generate.answers import CUSTOM_ID, PROMPT_TOKENS, AnswerDecoder, batch_line
-from p2pfleet.jobs.tasks.generate.requests import RANGES, Request, RequestReader, check_decoding
+from p2pfleet.jobs.tasks.builder import JobBuilder
+from p2pfleet.jobs.tasks.generate.answers import AnswerDecoder, response_body
+from p2pfleet.jobs.tasks.generate.requests import (
+    RANGES,
+    RequestReader,
+    check_decoding,
+    checked_stops,
+)
+from p2pfleet.jobs.tasks.generate.settings import ModelSettings
 from p2pfleet.jobs.tasks.generate.tokenizer import PromptEncoder
-from p2pfleet.jobs.tasks.sources import BadItem
+from p2pfleet.jobs.tasks.generate.units import UnitWriter
+from p2pfleet.jobs.tasks.openai_batch import CHAT, COMPLETIONS, response_lines
 from p2pfleet.jobs.tasks.task import Task, register
-
-if TYPE_CHECKING:
-    import pyarrow as pa
-
-DEFAULT_ANSWER_TOKENS = 256
 
 
 @register
@@ -36,12 +36,14 @@ class Generate(Task):
     Attributes:
         column: The table's column of prompts. ``None`` takes 'prompt', 'messages' or the only
             plausible one.
-        max_tokens: The longest answer; by default ``DEFAULT_ANSWER_TOKENS``.
+        max_tokens: The longest answer; by default 256 tokens.
         temperature: 0, the default, is greedy decoding.
         top_p: Sample from the most probable tokens that together have this probability.
         seed: The seed for sampling.
         system: A system message for the prompts that have none.
         raw: Continue each text as it is, without the chat template.
+        stop: End an answer before the first of these strings. By default, the model's own.
+        n: The number of answers to each prompt.
     """
 
     kind = "generate"
@@ -62,82 +64,60 @@ class Generate(Task):
         for name in RANGES:
             if (value := getattr(self, name)) is not None or name == "seed":
                 check_decoding(name, value, option(name))
+        checked_stops(self.stop, option("stop"))
         if not isinstance(self.system, str):
             raise usage_error(f"{option('system')} cannot be {self.system!r}.", "Give a string.")
 
     def prepare(self, job: JobBuilder) -> None:
-        """Write one unit for each prompt, and set the job's decoding. The model stays as it is."""
-        encoder = PromptEncoder(job.model, self.raw, job.notes)
-        sampling = {"temperature": self.temperature, "top_p": self.top_p}
-        reader = RequestReader(self.column, self.system, sampling, job.notes)
-        if self.system and encoder.template is None:
-            raise usage_error(
-                f"{option('system')} needs a chat template.", "Put the text into each prompt."
-            )
-        longest = shortened = 0
+        """Write one unit for each answer, and set the job's decoding. The model stays as it is."""
+        settings = ModelSettings(job.model)
+        stop = checked_stops(self.stop, option("stop")) or settings.stop
+        options = {name: getattr(self, name) for name in RANGES}
+        n = int(self.n or 1)
+        options.update(stop=stop, n=self.n and n)
+        reader = RequestReader(self.column, self.system, options, job.notes)
+        writer = None
         for chunk in job.read({"column": self.column}, choose=reader.column):
-            job.about.update(model=job.model.name, batch_file=reader.is_batch)
-            job.about.update(end_tokens=encoder.end_tokens, tokenizer=encoder.packed)
-            requests = list(reader.read(chunk, job.count))
-            usable = [one.messages for one in requests if isinstance(one, Request)]
-            encoded = iter(encoder.encode(usable))
-            places: list[Place] = []
-            lengths: list[int | None] = [None] * len(requests)
-            for at, request in enumerate(requests):
-                tokens = request if isinstance(request, BadItem) else next(encoded)
-                if not isinstance(tokens, BadItem) and len(tokens) >= encoder.context:
-                    tokens = BadItem(
-                        f"the prompt has {len(tokens):,} tokens, which leaves no room for an "
-                        f"answer in the model's context of {encoder.context:,}"
-                    )
-                if isinstance(tokens, BadItem):
-                    places.append(tokens)
-                    continue
-                assert isinstance(request, Request)
-                limits = filter(None, (request.max_tokens, self.max_tokens))
-                asked = int(min(limits, default=DEFAULT_ANSWER_TOKENS))
-                limit = min(asked, encoder.context - len(tokens))
-                shortened += limit < asked
-                longest, lengths[at] = max(longest, limit), len(tokens)
-                seed = job.count + at if request.seed is None else request.seed
-                places.append((job.add_unit(prompt_bundle(tokens, limit, seed)), 0))
-            columns = _carried(chunk.columns, lengths, reader.is_batch)
-            job.add_rows(replace(chunk, columns=columns), places)
-        temperature, top_p = reader.sampling("temperature"), reader.sampling("top_p")
-        if not temperature and (self.top_p is not None or self.seed):
+            requests = list(reader.read(chunk))
+            if writer is None:
+                job.about.update(model=job.model.name, batch_file=bool(reader.batch))
+                job.about.update(stop=stop, n=n)
+                writer = UnitWriter(job, self._encoder(job, reader), self.max_tokens, self.seed)
+            writer.write(chunk, requests)
+        if writer is None:
+            return
+        writer.finish()
+        job.notes += settings.notes(reader.stated)
+        job.assumptions += settings.warnings(writer.sampled)
+        if not writer.sampled and (self.top_p is not None or self.seed):
             job.notes.append(
                 f"{option('top_p')} and {option('seed')} have no effect without a temperature "
                 "above 0"
             )
-        if escaped := encoder.escaped:
-            job.notes.append(f"special tokens in {escaped:,} of the prompts are read as plain text")
-        if shortened:
-            job.warnings.append(
-                f"the model's context of {encoder.context:,} tokens lowers the token limit of "
-                f"{shortened:,} of the answers."
+        if any("\\n" in one for one in stop):
+            job.notes.append(
+                f"\\n in {option('stop')} is a backslash and a letter; a shell writes a line break "
+                "as $'\\n'"
             )
-        millionths = round(temperature * 10**6), max(1, round(top_p * 10**6))
-        job.decoding = Decoding(longest, encoder.end_tokens, *millionths, int(self.seed))
+
+    def _encoder(self, job: JobBuilder, reader: RequestReader) -> PromptEncoder:
+        """Return the encoder for the source, whose first requests have been read."""
+        raw = self.raw
+        if (batch := reader.batch) is not None:
+            job.about["endpoint"] = batch.endpoint = batch.endpoint or CHAT
+            raw |= batch.endpoint == COMPLETIONS
+        encoder = PromptEncoder(job.model, raw, job.notes)
+        if self.system and encoder.template is None:
+            raise usage_error(
+                f"{option('system')} needs a chat template, and these prompts get none.",
+                "Put the text into each prompt.",
+            )
+        return encoder
 
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:
         """Give the columns ``answer``, ``finish_reason`` and ``completion_tokens``."""
-        decoder = AnswerDecoder(about)
-        json_row = partial(batch_line, about["model"]) if about.get("batch_file") else None
-        return TaskResults("tokens", decoder.columns, fault=decoder.fault, json_row=json_row)
-
-
-def _carried(given: pa.RecordBatch, lengths: list[int | None], is_batch: bool) -> pa.RecordBatch:
-    """Return the columns to carry over into the results, with the prompts' lengths."""
-    import pyarrow as pa
-
-    names: list[str] = given.schema.names
-    if is_batch:
-        place = [name.lower() for name in names].index(CUSTOM_ID)
-        given = pa.record_batch({CUSTOM_ID: given.column(place)})
-    elif PROMPT_TOKENS in names:
-        free = PROMPT_TOKENS
-        while free in names:
-            free = f"input_{free}"
-        given = given.rename_columns([free if one == PROMPT_TOKENS else one for one in names])
-    return given.append_column(PROMPT_TOKENS, pa.array(lengths, pa.int64()))
+        decoder, lines = AnswerDecoder(about), None
+        if about.get("batch_file"):
+            lines = partial(response_lines, partial(response_body, about))
+        return TaskResults("tokens", decoder.columns, fault=decoder.fault, json_lines=lines)

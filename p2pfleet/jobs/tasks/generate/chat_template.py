@@ -31,7 +31,7 @@ class ChatTemplate:
         self._name = name
         self._settings = {
             "template": source,
-            "values": {**values, "add_generation_prompt": True, "tools": None, "documents": None},
+            "values": {**values, "tools": None, "documents": None},
             "cpu_s": CPU_S,
             "memory_bytes": MEMORY_BYTES,
             "characters": ADDED_CHARACTERS,
@@ -39,6 +39,8 @@ class ChatTemplate:
 
     def render(self, conversations: Sequence[Messages]) -> list[str | BadItem]:
         """Return each conversation as the model reads it, or why the template refuses it.
+
+        The text opens a turn of the assistant, unless the last message is the assistant's.
 
         Raises:
             P2pfleetError: The template is invalid, leaves the sandbox or exceeds a limit.
@@ -89,13 +91,18 @@ def read_template(model: ModelSource, settings: Mapping[str, Any]) -> ChatTempla
             source = {one["name"]: one["template"] for one in source}["default"]
         if not source:
             return None
+    return ChatTemplate(model.name, source, named_tokens(model, settings))
+
+
+def named_tokens(model: ModelSource, settings: Mapping[str, Any]) -> dict[str, str]:
+    """Return the tokens such as ``eos_token``. ``settings`` is the tokenizer_config.json."""
+    with interpreting(model, "tokenizer_config.json"):
         named = {**read_json(model, "special_tokens_map.json"), **settings}
-        values = {
+        return {
             name: token["content"] if isinstance(token, dict) else token
             for name, token in named.items()
             if name.endswith("_token") and isinstance(token, str | dict)
         }
-    return ChatTemplate(model.name, source, values)
 
 
 def _shown(text: str) -> str:

@@ -81,7 +81,9 @@ def main() -> None:
     try:
         template = _compile(settings["template"])
         for line in sys.stdin:
-            values = {**settings["values"], "messages": json.loads(line)}
+            messages = json.loads(line)
+            new_turn = messages[-1]["role"] != "assistant"
+            values = {**settings["values"], "messages": messages, "add_generation_prompt": new_turn}
             _answer(_render(template, values, 2 * len(line) + settings["characters"]))
     except Exception as error:
         reason = "it needs too much memory" if isinstance(error, MemoryError) else str(error)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from numbers import Real
 from typing import Any
@@ -15,71 +14,90 @@ from p2pfleet.adapters.inputs.tables.table import Table, add_note
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.decoding import TEMPERATURE_MAX, TOKENS_MAX
 from p2pfleet.jobs.tasks.generate.chat_template import Messages
-from p2pfleet.jobs.tasks.sources import BadItem, Chunk
+from p2pfleet.jobs.tasks.openai_batch import (
+    COMPLETIONS,
+    CUSTOM_ID,
+    BatchReader,
+    check_fields,
+    parsed,
+    texts_of,
+)
+from p2pfleet.jobs.tasks.sources import BadItem, Chunk, is_batch_file
 from p2pfleet.jobs.tasks.texts import MAX_CHARACTERS, text_of
 
-ENDPOINT = "/chat/completions"
 RANGES = {
     "max_tokens": (1, TOKENS_MAX, True),
     "temperature": (0, TEMPERATURE_MAX, False),
     "top_p": (0, 1, False),
     "seed": (0, 2**63 - 1, True),
+    "n": (1, 128, True),
 }
 """The lowest and highest value of each decoding option, and whether it is a whole number."""
+STOPS_MAX, STOP_CHARACTERS_MAX = 8, 256
+"""The stop strings of one source. Those of an option and a request together have to fit a unit."""
 _ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant"}
-_PER_JOB = {"temperature": 0.0, "top_p": 1.0}
+_REPLACED = ("temperature", "top_p", "n")
 _LIMITS = ("max_completion_tokens", "max_tokens")
-_USED = ("messages", "seed", *_LIMITS, *_PER_JOB)
+_NUMBERS = ("seed", *_LIMITS, *_REPLACED)
 _NO_EFFECT = (
-    "model", "metadata", "prompt_cache_key", "safety_identifier", "service_tier", "store", "user",
+    "metadata", "model", "parallel_tool_calls", "prediction", "prompt_cache_key",
+    "prompt_cache_options", "prompt_cache_retention", "safety_identifier", "service_tier", "store",
+    "stream_options", "user",
 )  # fmt: skip
 # Unsupported options are accepted with the value that turns them off.
 _OFF: dict[str, object] = {
-    "frequency_penalty": 0, "logit_bias": {}, "logprobs": False, "modalities": ["text"], "n": 1,
-    "presence_penalty": 0, "response_format": {"type": "text"}, "stop": [], "stream": False,
-    "tool_choice": "none", "tools": [], "top_logprobs": 0,
+    "frequency_penalty": 0, "logit_bias": {}, "presence_penalty": 0, "stream": False,
+}  # fmt: skip
+_OFF_IN_CHAT = _OFF | {
+    "function_call": "none", "functions": [], "logprobs": False, "modalities": ["text"],
+    "response_format": {"type": "text"}, "tool_choice": "none", "tools": [], "top_logprobs": 0,
 }  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """One prompt, with its own token limit and seed if it has them."""
+    """One row of the input: its prompts or their faults, and how each gets ``n`` answers.
 
-    messages: Messages
+    ``max_tokens`` and ``seed`` are the request's own. The other fields include the task's options.
+    """
+
+    prompts: Sequence[Messages | BadItem] = ()
     max_tokens: int | None = None
     seed: int | None = None
+    temperature: float = 0
+    top_p: float = 1
+    n: int = 1
+    stop: tuple[str, ...] = ()
 
 
 class RequestReader:
     """Turns the chunks of a source into requests. The arguments are options of the task.
 
     Attributes:
-        is_batch: The source is an OpenAI batch file.
+        batch: Reads the source if it is an OpenAI batch file.
+        stated: The decoding options that the task or some request sets.
     """
 
     def __init__(
-        self,
-        column: str | None,
-        system: str,
-        sampling: Mapping[str, float | None],
-        notes: list[str],
+        self, column: str | None, system: str, options: Mapping[str, Any], notes: list[str]
     ) -> None:
-        self.is_batch = False
-        self._column, self._system, self._sampling = column, system, sampling
+        self.batch: BatchReader | None = None
+        self.stated = {key for key, value in options.items() if value is not None}
+        self._column, self._system, self._notes = column, system, notes
+        self._given = {key: options[key] for key in _REPLACED if key in self.stated}
+        self._usual = Request(stop=options["stop"], **self._given)
         self._note = partial(add_note, notes)
         self._as_json = False
-        self._ids: set[str] = set()
-        self._first: dict[str, tuple[float, str]] = {}
 
     def column(self, table: Table) -> str | None:
         """Return the column of requests or conversations, or the one named 'prompt', if any."""
         import pyarrow as pa
 
         asked = self._column
-        if asked is None and table.find("custom_id") and table.find("body"):
-            self.is_batch = True
+        if asked is None and table.find("body") and (table.find(CUSTOM_ID) or is_batch_file(table)):
+            self.batch = BatchReader("generate", self._notes)
             return table.column("body")
-        if ignored := [name for name in (*_PER_JOB, *_LIMITS, "seed") if table.find(name)]:
+        if ignored := [name for name in (*_NUMBERS, "stop") if table.find(name)]:
             self._note(f"these columns are copied and set no options: {', '.join(ignored)}")
         if asked is None and not (table.find("prompt") or table.find("messages")):
             return None
@@ -90,81 +108,53 @@ class RequestReader:
             self._note(f"using the column {name!r} of {table.name}")
         return name
 
-    def sampling(self, name: str) -> float:
-        """Return the job's ``temperature`` or ``top_p``, once all requests are read."""
-        given = self._sampling[name]
-        return self._first.get(name, (_PER_JOB[name], ""))[0] if given is None else given
-
-    def read(self, chunk: Chunk, first_row: int) -> Iterator[Request | BadItem]:
-        """Yield each row's request, or its fault.
+    def read(self, chunk: Chunk) -> Iterator[Request]:
+        """Yield each row's request.
 
         Raises:
             P2pfleetError: A request of a batch file asks for something that is not supported.
         """
-        rows = chunk.columns.to_pylist() if self.is_batch else []
-        for at, item in enumerate(chunk.items):
-            try:
-                if isinstance(item, BadItem):
-                    raise item
-                if self.is_batch:
-                    row = {name.lower(): value for name, value in rows[at].items()}
-                    yield self._request(row, f"request {first_row + at + 1} of {chunk.source}")
-                else:
-                    yield Request(self._messages(_parsed(item) if self._as_json else item))
-            except BadItem as fault:
-                yield fault
-
-    def _request(self, row: Mapping[str, Any], where: str) -> Request:
-        if row["custom_id"] in (None, ""):
-            raise BadItem("the request has no custom_id")
-        name = str(row["custom_id"])
-        if name in self._ids:
-            raise usage_error(
-                f"{where} repeats the custom_id {name[:80]!r}.", "Make each one unique."
-            )
-        self._ids.add(name)
-        url = str(row.get("url") or ENDPOINT)
-        if not url.strip().rstrip("/").endswith(ENDPOINT):
-            raise usage_error(
-                f"{where} has the url {url[:80]!r}, which is not supported.",
-                f"Use /v1{ENDPOINT}, or a table with a column 'prompt'.",
-            )
-        body = _parsed(row["body"])
-        if not isinstance(body, dict):
-            raise BadItem("the body is not a JSON object")
-        body = {key: value for key, value in body.items() if value is not None}
-        unknown = [key for key in body if key not in (*_USED, *_NO_EFFECT)]
-        if unsupported := [key for key in unknown if body[key] != _OFF.get(key)]:
-            raise usage_error(
-                f"{where} has options that are not supported: "
-                f"{', '.join(repr(key[:40]) for key in unsupported[:10])}.",
-                f"Remove them. The supported ones are {', '.join(_USED)}.",
-            )
-        if "model" in body:
-            self._note("the field 'model' of the requests is ignored")
-        for key in _USED[1:]:
-            if key in body:
-                kind = "max_tokens" if key in _LIMITS else key
-                check_decoding(kind, body[key], f"{key} in {where}")
-        for key, default in _PER_JOB.items():
-            self._agree(key, body.get(key, default), key in body, where)
-        if "messages" not in body:
-            raise BadItem("the body has no messages")
-        limit = next((int(body[key]) for key in _LIMITS if key in body), None)
-        seed = int(body["seed"]) if "seed" in body else None
-        return Request(self._messages(body["messages"]), limit, seed)
-
-    def _agree(self, key: str, value: float, stated: bool, where: str) -> None:
-        if (given := self._sampling[key]) is not None:
-            if stated and value != given:
-                self._note(f"{option(key)} replaces the value in the requests")
+        if self.batch is None:
+            for item in chunk.items:
+                yield replace(self._usual, prompts=[self._prompt(item, self._as_json)])
             return
-        first, named = self._first.setdefault(key, (value, where))
-        if value != first:
-            raise usage_error(
-                f"a job has one {key}, but {named} has {first:g} and {where} has {value:g}.",
-                f"Split the file, or give {option(key)} to use one value for all.",
-            )
+        for body, where in self.batch.read(chunk):
+            if isinstance(body, BadItem):
+                yield replace(self._usual, prompts=[body])
+            else:
+                yield self._request(body, where, self.batch.endpoint == COMPLETIONS)
+
+    def _request(self, body: Mapping[str, Any], where: str, is_text: bool) -> Request:
+        field, off = "messages", _OFF_IN_CHAT
+        if is_text:
+            field, off = "prompt", _OFF | {"best_of": body.get("n", 1), "echo": False, "suffix": ""}
+        check_fields(body, where, (field, "stop", *_NUMBERS), _NO_EFFECT, off)
+        own: dict[str, Any] = {}
+        for key in (key for key in _NUMBERS if key in body):
+            name = "max_tokens" if key in _LIMITS else key
+            check_decoding(name, body[key], f"{key} in {where}")
+            own.setdefault(name, int(body[key]) if RANGES[name][2] else body[key])
+            if self._given.get(key, body[key]) != body[key]:
+                self._note(f"{option(key)} replaces the value in the requests")
+        self.stated.update(own)
+        if "temperature" not in own | self._given:
+            self._note("requests without a temperature are decoded greedily; OpenAI's default is 1")
+        stop = self._usual.stop + checked_stops(body.get("stop", ()), f"stop in {where}")
+        try:
+            if field not in body:
+                raise BadItem(f"the body has no {field}")
+            prompts = list(map(self._prompt, texts_of(body, field) if is_text else [body[field]]))
+        except BadItem as fault:
+            prompts = [fault]
+        return Request(prompts, stop=tuple(dict.fromkeys(stop)), **own | self._given)
+
+    def _prompt(self, item: object, as_json: bool = False) -> Messages | BadItem:
+        try:
+            if isinstance(item, BadItem):
+                return item
+            return self._messages(parsed(item) if as_json else item)
+        except BadItem as fault:
+            return fault
 
     def _messages(self, item: object) -> Messages:
         if isinstance(item, list | tuple | np.ndarray):
@@ -191,14 +181,20 @@ def check_decoding(name: str, value: Any, subject: str) -> None:
         )
 
 
-def _parsed(cell: object) -> object:
-    """Parse a cell in which a table holds nested values as JSON text."""
-    if not isinstance(cell, str) or not cell.lstrip().startswith(("[", "{")):
-        return cell
-    try:
-        return json.loads(cell)
-    except (ValueError, RecursionError) as error:
-        raise BadItem(f"the value is not valid JSON: {error!s:.100}") from None
+def checked_stops(value: Any, subject: str) -> tuple[str, ...]:
+    """Return one stop string or several as a tuple, or raise :class:`P2pfleetError`."""
+    stops = [value] if isinstance(value, str) else () if value is None else value
+    if not (
+        isinstance(stops, list | tuple)
+        and len(stops) <= STOPS_MAX
+        and all(isinstance(one, str) and 0 < len(one) <= STOP_CHARACTERS_MAX for one in stops)
+        and all(one.encode(errors="replace").decode() == one for one in stops)
+    ):
+        raise usage_error(
+            f"{subject} cannot be {value!r:.80}.",
+            f"Give at most {STOPS_MAX} texts of 1 to {STOP_CHARACTERS_MAX} characters.",
+        )
+    return tuple(stops)
 
 
 def _message(message: object) -> dict[str, str]:

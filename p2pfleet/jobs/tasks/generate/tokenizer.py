@@ -5,14 +5,16 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Sequence
+from itertools import compress
 from typing import Any
 
 from p2pfleet.adapters.models import ModelSource
 from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.decoding import END_TOKENS_MAX
 from p2pfleet.extras import require
-from p2pfleet.jobs.tasks.generate.answers import packed_tokenizer
-from p2pfleet.jobs.tasks.generate.chat_template import Messages, read_template
+from p2pfleet.jobs.tasks.generate.answers import names_pattern, packed_tokenizer
+from p2pfleet.jobs.tasks.generate.chat_template import Messages, named_tokens, read_template
+from p2pfleet.jobs.tasks.generate.stops import StopSpeller
 from p2pfleet.jobs.tasks.model_config import interpreting, read_json
 from p2pfleet.jobs.tasks.sources import BadItem
 from p2pfleet.jobs.tasks.texts import load_tokenizer, stated_limit
@@ -29,6 +31,7 @@ class PromptEncoder:
         packed: The tokenizer, for the row index.
         template: ``None`` if texts are continued as they are.
         escaped: The number of prompts in which a special token was read as plain text.
+        speller: Spells stop strings in the model's tokens.
     """
 
     def __init__(self, model: ModelSource, raw: bool, notes: list[str]) -> None:
@@ -45,6 +48,8 @@ class PromptEncoder:
             )
         self._model, self._spec = model, spec
         self._tokenizer = load_tokenizer(model, spec, None)
+        self._mark = secrets.token_hex(16)
+        self._end_mark = f"{secrets.token_hex(16)} "
         self.packed = packed_tokenizer(spec)
         self.template = None if raw else read_template(model, settings)
         if self.template is None and not raw:
@@ -56,33 +61,50 @@ class PromptEncoder:
                 text.get("n_positions"), settings.get("model_max_length"),
             )  # fmt: skip
             context = next(filter(None, map(stated_limit, limits)), None)
-            self.end_tokens = self._end_tokens((generation, built, text), settings.get("eos_token"))
             added = spec.get("added_tokens") or ()
             self._special = {one["content"]: one for one in added if one["special"]}
+            self._names = names_pattern(self._special)
+            named = named_tokens(model, settings).get("eos_token")
+            self.end_tokens = self._end_tokens((generation, built, text), named)
         if context is None:
             notes.append(f"the model states no context length; using {DEFAULT_CONTEXT:,} tokens")
         if not self.end_tokens:
             notes.append("the model states no end token, so every answer runs to its limit")
         self.context = context or DEFAULT_CONTEXT
         self.escaped = 0
-        names = sorted(self._special, key=len, reverse=True)
-        self._names = re.compile("|".join(map(re.escape, names)) or "(?!)")
-        self._mark = secrets.token_hex(16)
+        self.speller = StopSpeller(self._tokenizer)
         self._literal: tuple[Any, dict[int, int]] | None = None
 
-    def _end_tokens(self, configs: Sequence[Any], named: Any) -> tuple[int, ...]:
+    def _end_tokens(self, configs: Sequence[Any], named: str | None) -> tuple[int, ...]:
+        """Return the configuration's end tokens, and those that end a turn of a chat.
+
+        A chat model's configuration often still has the end token of its base model.
+        """
         stated = (config.get("eos_token_id") for config in configs)
-        found = next((one for one in stated if one is not None), None)
-        if found is None and named:
-            name = named["content"] if isinstance(named, dict) else named
-            found = self._tokenizer.token_to_id(name)
-        tokens = found if isinstance(found, list) else [] if found is None else [found]
+        found: Any = next((one for one in stated if one is not None), [])
+        tokens = list(found) if isinstance(found, list) else [found]
+        if self.template is not None or not tokens:
+            for name in filter(None, (named, self._end_of_turn())):
+                if (token := self._tokenizer.token_to_id(name)) not in (None, *tokens):
+                    tokens.append(token)
         if len(tokens) > END_TOKENS_MAX or not all(0 <= one < 2**31 for one in tokens):
             raise ValueError(f"eos_token_id must be at most {END_TOKENS_MAX} token ids")
         return tuple(map(int, tokens))
 
+    def _end_of_turn(self) -> str | None:
+        """Return the special token with which the template closes a message of the assistant."""
+        if self.template is None:
+            return None
+        talk = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": self._mark}]
+        (text,) = self.template.render([talk])
+        found = self._names.match(str(text).partition(self._mark)[2].lstrip())
+        return found[0] if found else None
+
     def encode(self, conversations: Sequence[Messages]) -> list[list[int] | BadItem]:
-        """Return the tokens of each conversation, or its fault."""
+        """Return the tokens of each conversation, or its fault.
+
+        A last message of the assistant is left open, as by transformers' continue_final_message.
+        """
         if self.template is None:
             return [
                 _tokens(self._tokenizer, one[0]["content"], add_special_tokens=True)
@@ -94,12 +116,26 @@ class PromptEncoder:
             [{**message, "content": self._hide(message["content"])} for message in one]
             for one in conversations
         ]
+        begun = [one[-1]["role"] == "assistant" for one in hidden]
+        for one in compress(hidden, begun):
+            one[-1]["content"] += self._end_mark
+        texts = [
+            self._left_open(text) if is_begun and isinstance(text, str) else text
+            for text, is_begun in zip(self.template.render(hidden), begun, strict=True)
+        ]
         return [
             text if isinstance(text, BadItem)
             else self._literally(text) if self._mark in text
             else _tokens(self._tokenizer, text)
-            for text in self.template.render(hidden)
+            for text in texts
         ]  # fmt: skip
+
+    def _left_open(self, text: str) -> str | BadItem:
+        """Cut what follows the last message. A template that trims messages trims this one too."""
+        before, found, after = text.rpartition(self._end_mark.strip())
+        if not found:
+            return BadItem("the chat template drops the assistant's last message")
+        return before if after.startswith(" ") else before.rstrip()
 
     def _hide(self, text: str) -> str:
         """Disguise the special tokens in a message, to tell them from the template's own."""
