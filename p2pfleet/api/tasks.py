@@ -29,7 +29,7 @@ from p2pfleet.jobs.results.failures import failure_text
 from p2pfleet.jobs.results.single_file import task_of
 from p2pfleet.jobs.results.token_rate import TokenRate
 from p2pfleet.jobs.tasks.chunking import DOCUMENT, END, START
-from p2pfleet.jobs.tasks.generate.answers import CUSTOM_ID, PROMPT_TOKENS
+from p2pfleet.jobs.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
 from p2pfleet.node.data_dir import folder_option
 
 log = logging.getLogger(__name__)

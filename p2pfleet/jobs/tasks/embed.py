@@ -15,6 +15,7 @@ from p2pfleet.core.errors import option, usage_error
 from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.builder import JobBuilder
 from p2pfleet.jobs.tasks.chunking import split_documents
+from p2pfleet.jobs.tasks.embedding_batch import read_texts, with_responses
 from p2pfleet.jobs.tasks.model_config import ADVICE, read_json
 from p2pfleet.jobs.tasks.pooling import pool, read_pooling
 from p2pfleet.jobs.tasks.sentence_modules import (
@@ -89,14 +90,14 @@ class Embed(Task):
             return
         prefix = self.prefix or default_prompt(job.model)
         texts = TextEncoder(graph, job.model, self.max_tokens, prefix)
-        _embed_texts(graph, job, self, texts)
-        rows = job.read({"column": self.column})
+        width = _embed_texts(graph, job, self, texts)
+        rows = read_texts(job, self.column, texts, width, self.chunk)
         job.write_batches(graph, texts, split_documents(rows, texts) if self.chunk else rows)
 
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:
         """Give the column ``embedding``."""
-        return TaskResults(OUTPUT, lambda vectors: {OUTPUT: vectors})
+        return with_responses(TaskResults(OUTPUT, lambda vectors: {OUTPUT: vectors}), about)
 
 
 def _embed_pictures(graph: Graph, job: JobBuilder, task: Embed) -> None:
@@ -129,8 +130,8 @@ def _embed_pictures(graph: Graph, job: JobBuilder, task: Embed) -> None:
     graph.finish(normalized(graph, vector) if task.normalize else vector, OUTPUT, found, width)
 
 
-def _embed_texts(graph: Graph, job: JobBuilder, task: Embed, texts: TextEncoder) -> None:
-    """Make ``embedding`` [rows, dimensions] the graph's only output.
+def _embed_texts(graph: Graph, job: JobBuilder, task: Embed, texts: TextEncoder) -> int | None:
+    """Make ``embedding`` [rows, dimensions] the graph's only output, and return its width.
 
     Raises:
         P2pfleetError: The model is no encoder, or needs a module that is not supported.
@@ -198,6 +199,7 @@ def _embed_texts(graph: Graph, job: JobBuilder, task: Embed, texts: TextEncoder)
             "sentence-transformers model, give the original's hub name, which is converted "
             f"automatically. Otherwise set {', '.join(map(option, assumed))} by its model card."
         )
+    return width
 
 
 def _truncate_dim(source: ModelSource) -> int | None:
