@@ -115,8 +115,11 @@ class Converter:
                 child.kill()
         if child.returncode < 0:
             return f"signal {-child.returncode} ended it, perhaps for lack of memory"
-        last = log.read_text("utf-8", "replace").strip().rpartition("\n")[2].rstrip(".")
-        return (last or f"exit code {child.returncode}") if child.returncode else ""
+        if not child.returncode:
+            return ""
+        lines = [f"exit code {child.returncode}", *log.read_text("utf-8", "replace").splitlines()]
+        errors = [line for line in lines if line.startswith("ERROR: ")]  # pip's
+        return (errors or list(filter(None, lines)))[-1].removeprefix("ERROR: ").rstrip(".")
 
     @contextmanager
     def locked(self, folder: Path) -> Iterator[None]:

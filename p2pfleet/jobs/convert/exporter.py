@@ -184,6 +184,7 @@ def picture_model(source: Path, target: Path, probes: Mapping[str, Any], head: b
 
     pixels = [steps(picture) for picture in pictures]
     values = torch.cat([call(pixel_values=one[None]) for one in pixels])
+    freeze_positions(model, lambda: call(pixel_values=pixels[0][None]))
     output, inputs = "logits" if head else "image_embeds", {"pixel_values": torch.stack(pixels[:2])}
     export(model, lambda **x: [call(**x)], inputs, lambda _: (0,), [output], target)
     if not head:
@@ -192,6 +193,20 @@ def picture_model(source: Path, target: Path, probes: Mapping[str, Any], head: b
     scores = (values.sigmoid() if independent else values.softmax(1)).tolist()
     found = [list(zip(names, row, strict=True)) for row in scores]
     return [{"task": "classify", "probes": "pictures", "labels": found}]
+
+
+def freeze_positions(model: Any, run: Callable[[], object]) -> None:
+    """Scale the position embeddings once: all pictures have one size, and onnxruntime cannot."""
+    embeddings = getattr(model, "base_model", model)._modules.get("embeddings")
+    if scale := getattr(embeddings, "interpolate_pos_encoding", None):
+
+        def once(*arguments: Any) -> Any:
+            scaled = scale(*arguments)
+            embeddings.interpolate_pos_encoding = lambda *_: scaled
+            return scaled
+
+        embeddings.interpolate_pos_encoding = once
+        run()
 
 
 def timm_model(source: Path, target: Path, head: bool) -> tuple[Any, Any, Any, list[str]]:

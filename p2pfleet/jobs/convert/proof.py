@@ -86,7 +86,8 @@ def prove(model: ModelSource, probes_file: Path) -> dict[str, float]:
                 for at, (name, row) in enumerate(zip(named, rows, strict=True)):
                     distances[name] = _compare(check, at, name, *row)
             except ModelError as error:
-                raise Mismatch(f"volunteers could not run it: {error.reason}") from None
+                reason = " ".join(error.reason.split()).rstrip(".")
+                raise Mismatch(f"volunteers could not run it: {reason:.300}") from None
     return distances
 
 

@@ -12,7 +12,7 @@ import pytest
 from huggingface_hub import constants
 from huggingface_hub.utils._http import default_client_factory
 
-from p2pfleet.adapters.models import read_model, resolve_model
+from p2pfleet.adapters.models import hub_spec, read_model, resolve_model
 from p2pfleet.core.errors import P2pfleetError
 from tests.adapters.models.test_reading import WEIGHTS, computed, external
 from tests.hostile.building import model, node
@@ -66,8 +66,10 @@ def test_what_is_no_model_is_refused_with_the_way_on(tmp_path: Path) -> None:
     weights = folder_with(tmp_path / "bert", "model.safetensors")
 
     assert "onnx/decoder.onnx, onnx/encoder.onnx" in refusal(several)
-    assert f"optimum-cli export onnx --model {weights}" in refusal(weights)
-    assert "optimum-cli export onnx" in refusal(weights / "model.safetensors")
+    for spec in (weights, weights / "model.safetensors"):
+        assert f"p2pfleet convert {weights} bert-onnx" in refusal(spec)
+    assert "pickle" in refusal(folder_with(tmp_path / "old", "pytorch_model.bin"))
+    assert "p2pfleet convert" in refusal(folder_with(several, "model.safetensors"))
     assert "has no ONNX file" in refusal(tmp_path)
     assert "write hf:org/name" in refusal("org/name")
 
@@ -87,6 +89,7 @@ class Hub:
         self.downloaded: set[str] = set()
         self.failure: httpx2.Response | None = None
         self.reachable = True
+        self.limited = 0
 
     def answer(self, request: httpx2.Request) -> httpx2.Response:
         if not self.reachable:
@@ -94,9 +97,14 @@ class Hub:
         if self.failure is not None:
             return self.failure
         path = request.url.path
-        if path.startswith("/api/models/org/name/"):
+        if path.startswith(("/api/models/org/name/", "/api/models/name/")):
+            self.limited -= 1
+            if self.limited >= 0:
+                return httpx2.Response(429, headers={"Retry-After": "7"})
             siblings = [{"rfilename": name, "size": len(data)} for name, data in self.files.items()]
-            return httpx2.Response(200, json={"id": "org/name", "siblings": siblings})
+            return httpx2.Response(
+                200, json={"id": "org/name", "sha": COMMIT, "siblings": siblings}
+            )
         name = path.removeprefix("/org/name/resolve/").partition("/")[2]
         if name not in self.files:
             return httpx2.Response(404)
@@ -110,6 +118,7 @@ class Hub:
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     mock = Hub()
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr(constants, "HF_ASSETS_CACHE", str(tmp_path / "assets"))
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
     monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
     monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
@@ -140,6 +149,49 @@ def test_a_download_is_used_again_without_a_network(hub: Hub, spec: str) -> None
         assert "not in the cache" in refusal(other)
 
 
+def test_a_partial_cache_is_not_used_while_the_hub_is_down(hub: Hub) -> None:
+    for file in ("onnx/small.onnx", "tokenizer.json"):
+        huggingface_hub.hf_hub_download("org/name", file)  # by another program
+    hub.reachable = False
+    assert "list of its files is not in the cache" in refusal("hf:org/name/small.onnx")
+
+    hub.reachable = True
+    resolve_model("hf:org/name/small.onnx").file("1_Pooling/config.json").unlink()
+    hub.reachable = False
+    assert "1_Pooling/config.json is not in the cache" in refusal("hf:org/name/small.onnx")
+
+
+def test_a_rate_limit_is_waited_out(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    waits: list[float] = []
+    monkeypatch.setattr("time.sleep", waits.append)
+    hub.limited = 2
+
+    assert computed(resolve_model("hf:org/name").onnx) == [2, 3, 4, 5]
+    assert len(waits) == 2
+    assert min(waits) >= 7
+
+
+@pytest.mark.parametrize("spec", ["hf:name", "https://huggingface.co/org/name"])
+def test_a_short_name_and_an_address_name_the_same_model(hub: Hub, spec: str) -> None:
+    assert resolve_model(spec) == resolve_model("hf:org/name")
+
+
+@pytest.mark.parametrize(
+    ("address", "spec"),
+    [
+        ("https://huggingface.co/gpt2/tree/main", "hf:gpt2@main"),
+        ("huggingface.co/org/name/?library=transformers", "hf:org/name"),
+        ("https://hf.co/org/name#usage", "hf:org/name"),
+        ("https://hf.co/org/name/blob/v2/README.md", "hf:org/name@v2"),
+        ("https://hf.co/org/name/tree/main/large", "hf:org/name@main/large"),
+        ("hf.co/o/n/resolve/refs%2Fpr%2F1/a.onnx?download=true", "hf:o/n@refs%2Fpr%2F1/a.onnx"),
+        ("https://huggingface.co.example/org/name", None),
+    ],
+)  # fmt: skip
+def test_a_pasted_address_keeps_its_revision_and_file(address: str, spec: str | None) -> None:
+    assert hub_spec(address) == spec
+
+
 def test_a_model_cannot_make_the_publisher_fetch_from_outside_its_folder(hub: Hub) -> None:
     hub.files["onnx/model.onnx"] = model([], {"w": external("../model.safetensors")})
 
@@ -164,8 +216,8 @@ def test_a_refusal_of_the_hub_is_explained(hub: Hub, status: int, code: str, exp
 
 def test_a_wrong_name_is_refused_before_any_download(hub: Hub) -> None:
     assert "onnx/model.onnx, onnx/small.onnx" in refusal("hf:org/name/large.onnx")
-    for spec in ("hf:", "hf:name", "hf:org/na me", "hf:org/name/../x.onnx", "hf:org/name@.."):
+    for spec in ("hf:", "hf:org/na me", "hf:org/name/../x.onnx", "hf:org/name@.."):
         assert "Write hf:org/name" in refusal(spec)
     hub.files = {"model.safetensors": b"weights"}
-    assert "optimum-cli export onnx --model org/name" in refusal("hf:org/name")
+    assert "p2pfleet convert hf:org/name name-onnx" in refusal("hf:org/name")
     assert not hub.downloaded

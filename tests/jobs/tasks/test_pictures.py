@@ -159,6 +159,11 @@ TIMM = {"input_size": [3, 224, 224], "crop_pct": 0.95, "mean": [0.5] * 3, "std":
             (256, 256),
             (224, 224),
         ),
+        ({"image_processor_type": "DeiTImageProcessor"}, (256, 256), (224, 224)),
+        ({"image_processor_type": "PoolFormerImageProcessor"}, 248, (224, 224)),
+        ({"image_processor_type": "BitImageProcessor", "crop_pct": 0.5}, 224, (224, 224)),
+        ({"image_processor_type": "ViTImageProcessor", "crop_size": 9}, (224, 224), (224, 224)),
+        (TIMM, 235, (224, 224)),
         ({"pretrained_cfg": TIMM}, 235, (224, 224)),
         ({"pretrained_cfg": {**TIMM, "crop_mode": "squash"}}, (235, 235), (224, 224)),
     ],
@@ -166,12 +171,23 @@ TIMM = {"input_size": [3, 224, 224], "crop_pct": 0.95, "mean": [0.5] * 3, "std":
 def test_sizes_follow_the_models_configuration(
     tmp_path: Path, steps: Any, resize: Any, crop: Any
 ) -> None:
-    write(
-        tmp_path,
-        {"config.json" if "pretrained_cfg" in steps else "preprocessor_config.json": steps},
-    )
+    is_timm = "pretrained_cfg" in steps or steps is TIMM
+    write(tmp_path, {"config.json" if is_timm else "preprocessor_config.json": steps})
     config = read_picture_config(ModelSource(tmp_path / "model.onnx", "m"), None, [])
     assert (config.resize, config.crop) == (resize, crop)
+
+
+def test_unstated_values_are_the_processors_own_and_an_unknown_one_is_named(tmp_path: Path) -> None:
+    source, assumptions = ModelSource(tmp_path / "model.onnx", "m"), []
+    steps = {"image_processor": {"image_processor_type": "CLIPImageProcessor"}}
+    write(tmp_path, {"processor_config.json": steps})
+    config = read_picture_config(source, None, assumptions)
+    assert (config.mean[0], config.resample, assumptions) == (0.48145466, 3, [])
+
+    steps = {"image_processor": {"image_processor_type": "OddImageProcessor", "size": 8}}
+    write(tmp_path, {"processor_config.json": steps})
+    read_picture_config(source, None, assumptions)
+    assert "OddImageProcessor" in assumptions[0]
 
 
 def test_the_centre_is_what_scaling_and_then_cropping_gives() -> None:
@@ -186,6 +202,8 @@ def test_the_centre_is_what_scaling_and_then_cropping_gives() -> None:
     [
         ({}, "does not say how"),
         ({"size": 16}, "16 x 16"),
+        ({"size": 8, "do_pad": True}, "do_pad"),
+        ({"size": {"shortest_edge": 8, "longest_edge": 9}, "crop_size": 8}, "longest_edge"),
         ({"size": 10**6}, "invalid value"),
         ({"size": 8, "image_processor_type": "LevitImageProcessor"}, "Levit"),
     ],

@@ -1,0 +1,84 @@
+"""Ask the models' own libraries, at their defaults. This runs in the converter's environment.
+
+``python library.py FUNCTION MODEL`` reads ``rows.json`` and writes ``expected.json``.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from importlib import import_module
+from pathlib import Path
+
+import torch
+
+try:
+    import_module("torchvision")
+except RuntimeError:  # see exporter.py
+    for name in ("nms", "qnms"):
+        torch.library.define(f"torchvision::{name}", "(Tensor a, Tensor b, float c) -> Tensor")
+transformers, sentence = import_module("transformers"), import_module("sentence_transformers")
+
+
+def sentences(model, rows):
+    return sentence.SentenceTransformer(model).encode(rows).tolist()
+
+
+def cross_encoder(model, rows):
+    return sentence.CrossEncoder(model).predict([tuple(row) for row in rows]).tolist()
+
+
+def zero_shot(model, rows):
+    pipeline = transformers.pipeline("zero-shot-classification", model)
+    found = pipeline(rows, ["sport", "politics", "science"])
+    return [{"label": one["labels"][0], "score": one["scores"][0]} for one in found]
+
+
+def text_labels(model, rows):
+    return transformers.pipeline("text-classification", model)(rows, truncation=True)
+
+
+def picture_labels(model, rows):
+    """For a timm model, transformers calls timm and its preprocessing."""
+    return [best for best, *_ in transformers.pipeline("image-classification", model)(rows)]
+
+
+def picture_vectors(model, rows):
+    pipeline = transformers.pipeline("image-feature-extraction", model, pool=True)
+    return [one for (one,) in pipeline(rows)]
+
+
+def greedy(model, rows):
+    pipeline = transformers.pipeline("text-generation", model, dtype=torch.float32)
+    if pipeline.tokenizer.chat_template:
+        rows = [[{"role": "user", "content": row}] for row in rows]
+    options = {"return_full_text": False, "clean_up_tokenization_spaces": False}
+    found = [pipeline(row, do_sample=False, max_new_tokens=32, **options) for row in rows]
+    return [one["generated_text"] for (one,) in found]
+
+
+def build_and_embed(model, rows):
+    """Save a tiny encoder with every setting that an export can lose, and embed with it."""
+    torch.manual_seed(0)
+    letters = [chr(code) for code in range(33, 127)]
+    words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *letters, *(f"##{c}" for c in letters)]
+    sizes = {"hidden_size": 16, "intermediate_size": 32, "initializer_range": 0.3}
+    config = transformers.BertConfig(
+        vocab_size=len(words), num_hidden_layers=1, num_attention_heads=2, **sizes
+    )
+    transformers.BertModel(config).save_pretrained("base")
+    transformers.BertTokenizer({word: at for at, word in enumerate(words)}).save_pretrained("base")
+    parts = import_module("sentence_transformers.sentence_transformer.modules")
+    modules = [
+        parts.Transformer("base", max_seq_length=40),
+        parts.Pooling(16, ("max", "mean"), include_prompt=False),
+        parts.Dense(32, 8),
+    ]
+    prompt = {"prompts": {"query": "query: "}, "default_prompt_name": "query"}
+    sentence.SentenceTransformer(modules=modules, **prompt).save(model, create_model_card=False)
+    return sentences(model, rows)
+
+
+if __name__ == "__main__":
+    expected = globals()[sys.argv[1]](sys.argv[2], json.loads(Path("rows.json").read_bytes()))
+    Path("expected.json").write_text(json.dumps(expected))

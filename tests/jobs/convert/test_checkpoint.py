@@ -1,0 +1,118 @@
+"""What a repository can be converted to, judged by its configuration alone."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from p2pfleet import P2pfleetError
+from p2pfleet.adapters.models import open_repository
+from p2pfleet.jobs.convert import Converter, find_model
+from p2pfleet.jobs.convert.checkpoint import Checkpoint
+from p2pfleet.jobs.tasks.embed import Embed
+from tests.adapters.models.test_resolving import hub  # noqa: F401
+from tests.jobs.tasks.tiny import write
+
+TEXT = {"tokenizer.json": {}}
+PICTURES = {"preprocessor_config.json": {"size": 224}}
+MODULES = [
+    {"path": "", "type": "sentence_transformers.models.Transformer"},
+    {"path": "1_Pooling", "type": "sentence_transformers.sentence_transformer.modules.Pooling"},
+]
+
+
+def config(name="BertModel", model_type="bert", **more):
+    return {"config.json": {"architectures": [name], "model_type": model_type, **more}}
+
+
+def checkpoint(folder, files, wanted=()):
+    return Checkpoint(open_repository(write(folder, {"model.safetensors": 0, **files})), wanted)
+
+
+@pytest.mark.parametrize(
+    ("files", "wanted", "kind"),
+    [
+        (config("BertForMaskedLM") | TEXT, (), "text encoder"),
+        (config("BartForSequenceClassification", "bart") | TEXT, (), "text classifier"),
+        (config("GPT2LMHeadModel", "gpt2", activation_function="gelu") | TEXT, (),
+         "language model"),
+        (config("Qwen3ForCausalLM", "qwen3") | TEXT | {"modules.json": MODULES}, (),
+         "text encoder"),
+        (config("Dinov2Model", "dinov2") | PICTURES, (), "picture encoder"),
+        (config("ViTForImageClassification", "vit") | PICTURES, (), "picture classifier"),
+        (config("ViTForImageClassification", "vit") | PICTURES, Embed.models, "picture encoder"),
+        ({"config.json": {"architecture": "resnet18"}}, (), "picture classifier"),
+        ({"config.json": {"architecture": "resnet18", "num_classes": 0}}, (), "picture encoder"),
+    ],
+)  # fmt: skip
+def test_the_kind_follows_the_architecture_and_the_task(tmp_path, files, wanted, kind):
+    assert checkpoint(tmp_path, files, wanted).kind == kind
+
+
+@pytest.mark.parametrize(
+    ("files", "words"),
+    [
+        (config("T5ForConditionalGeneration", "t5") | TEXT, "T5ForConditionalGeneration"),
+        (config("T5Model", "t5", is_encoder_decoder=True) | TEXT, "T5Model"),
+        (config("BertForTokenClassification") | TEXT, "BertForTokenClassification"),
+        (config("CLIPModel", "clip") | TEXT | PICTURES, "CLIPModel"),
+        (config("Wav2Vec2Model", "wav2vec2") | {"preprocessor_config.json": {"sampling_rate": 1}},
+         "Wav2Vec2Model"),
+        (config("NewForCausalLM", "brand_new") | TEXT, "brand_new"),
+        (config("GPT2LMHeadModel", "gpt2") | TEXT, "Use it with generate"),
+        (config(quantization_config={}) | TEXT, "quantised"),
+        (config(), "no tokenizer"),
+        (TEXT, "no config.json"),
+        (config() | TEXT | {"modules.json": [3]}, "invalid value"),
+        # Each of these would make a library import or read what the repository chooses.
+        (config(auto_map={"AutoModel": "own.Model"}) | TEXT, "auto_map"),
+        (config() | TEXT | {"tokenizer_config.json": {"auto_map": ["own.T"]}}, "auto_map"),
+        (config(_attn_implementation="org/kernel") | TEXT, "_attn_implementation"),
+        (config(sentence_transformers={"activation_fn": "own.F"}) | TEXT, "activation_fn"),
+        (config() | TEXT | {"2_Dense/config.json": {"activation_function": "own.F"}}, "2_Dense"),
+        (config() | TEXT | {"modules.json": [{"path": "", "type": "own.Module"}]}, "own.Module"),
+        (config() | TEXT | {"modules.json": [MODULES[1] | {"path": "../1_x"}]}, "../1_x"),
+        ({"config.json": {"architecture": "hf-hub:org/other"}}, "no architecture of timm"),
+        ({"config.json": {"architecture": "r", "model_args": {"checkpoint_path": "x"}}}, "_path"),
+    ],
+)  # fmt: skip
+def test_what_is_unsupported_or_unsafe_is_refused_by_name(tmp_path, files, words):
+    with pytest.raises(P2pfleetError, match=words):
+        checkpoint(tmp_path, files, Embed.models)
+
+
+def test_only_settings_and_safetensors_reach_the_exporter(tmp_path):
+    others = (
+        "modeling.py",
+        "pytorch_model.bin",
+        "2_Dense/pytorch_model.bin",
+        "adapter_config.json",
+    )
+    dense = {"2_Dense/config.json": {}, "2_Dense/model.safetensors": 0}
+    found = checkpoint(tmp_path, config() | TEXT | dense | dict.fromkeys(others))
+    assert {*found.settings, *found.weights()} == {*config(), *TEXT, *dense, "model.safetensors"}
+
+    (tmp_path / "model.safetensors").rename(tmp_path / "model-1.safetensors")
+    index = "model.safetensors.index.json"
+    write(tmp_path, {index: {"weight_map": {"a": "model-1.safetensors"}}})
+    assert Checkpoint(open_repository(tmp_path)).weights() == [index, "model-1.safetensors"]
+    write(tmp_path, {index: {"weight_map": {"a": "pytorch_model.bin"}}})
+    with pytest.raises(P2pfleetError, match="not among its weights"):
+        Checkpoint(open_repository(tmp_path)).weights()
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [("T5ForConditionalGeneration", "no task supports"), ("T5EncoderModel", "MB")],
+)
+def test_no_weights_are_downloaded_before_a_refusal(hub, tmp_path, monkeypatch, name, words):  # noqa: F811
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "ours"))
+    files = config(name, "t5") | TEXT | {"model.safetensors": 0}
+    hub.files = {file: json.dumps(content).encode() for file, content in files.items()}
+
+    with pytest.raises(P2pfleetError, match=words):
+        find_model("hf:org/name", Embed(), Converter())
+
+    assert hub.downloaded == {"config.json"}
+    assert not (tmp_path / "ours").exists()

@@ -1,0 +1,208 @@
+"""Installing, checking and caching. A script stands in for the exporter, which needs torch."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import shutil
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import numpy as np
+import psutil
+import pytest
+from click.testing import CliRunner
+
+from p2pfleet import P2pfleetError
+from p2pfleet.cli.main import cli
+from p2pfleet.jobs.convert import Converter, conversion, environment, find_model, proof
+from p2pfleet.jobs.tasks.embed import Embed
+from tests.jobs.convert.test_checkpoint import MODULES
+from tests.jobs.tasks.tiny import TABLE, run, softmax, text_model, tokens_of, write
+
+TEXTS = {"a short text": "red cat", "a long text": "dog " * 5 + "blue " * 20}
+MEANS = [tokens_of(" ".join(text.split()[:10])).mean(0) for text in TEXTS.values()]
+STAND_IN = """
+import os, shutil, sys
+from pathlib import Path
+here, (kind, source, target, probes) = Path(__file__).parent, map(Path, sys.argv[1:])
+with (here / "runs").open("a") as runs:
+    print(sorted(os.environ), file=runs)
+shutil.copy(here / "model.onnx", target)
+shutil.copy(here / "checks.json", probes.parent)
+"""
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    return tmp_path / "cache" / "p2pfleet"
+
+
+@pytest.fixture
+def model(tmp_path, monkeypatch):
+    """A text encoder with mean pooling, whose library gives ``MEANS``."""
+    folder = text_model(tmp_path / "tiny")
+    (folder / "model.onnx").rename(tmp_path / "model.onnx")
+    (tmp_path / "exporter.py").write_text(STAND_IN)
+    monkeypatch.setattr(conversion, "EXPORTER", tmp_path / "exporter.py")
+    monkeypatch.setattr(Converter, "python", lambda *_: Path(sys.executable))
+    monkeypatch.setattr(environment, "POLL_S", 0.01)
+    monkeypatch.setattr(proof, "TEXTS", TEXTS)
+    expect(folder, task="embed", values=np.array(MEANS).tolist())
+    return write(folder, {
+        "model.safetensors": 0,
+        "config.json": {"model_type": "bert", "max_position_embeddings": 12},
+        "modules.json": MODULES,
+        "1_Pooling/config.json": {"pooling_mode": "mean"},
+    })  # fmt: skip
+
+
+def expect(model, **check):
+    write(model.parent, {"checks.json": [{"probes": "texts", **check}]})
+
+
+def runs(model):
+    return (model.parent / "runs").read_text().splitlines()
+
+
+def test_a_conversion_is_used_again_until_the_model_changes_or_a_file_is_lost(model, monkeypatch):
+    monkeypatch.setenv("HF_TOKEN", "secret")
+    first = find_model(model, Embed(), Converter())
+    np.testing.assert_allclose(run(Embed(), first.onnx.parent, ["red cat"]).rows, MEANS[:1], 1e-5)
+    assert find_model(model, Embed(), Converter()) == first
+    (variables,) = runs(model)
+    assert "HF_HUB_OFFLINE" in variables
+    assert "HF_TOKEN" not in variables
+
+    first.file("1_Pooling/config.json").unlink()
+    assert find_model(model, Embed(), Converter()).file("1_Pooling/config.json")
+    write(model, {"model.safetensors": 1})
+    assert find_model(model, Embed(), Converter()) != first
+    assert len(runs(model)) == 3
+
+
+@pytest.mark.parametrize(
+    ("values", "words"),
+    [
+        ([5 * one for one in MEANS], "for a short text, .* cosine 1.00000 .* length"),
+        ([MEANS[0], tokens_of(TEXTS["a long text"]).mean(0)], "for a long text, .* cosine 0"),
+        ([one[:3] for one in MEANS], "4 numbers, not 3"),
+        ([one * np.nan for one in MEANS], "for a short text"),
+    ],
+)
+def test_a_mismatch_is_a_refusal_that_names_it_and_is_not_cached(model, cache, values, words):
+    expect(model, task="embed", values=np.array(values).tolist())
+    with pytest.raises(P2pfleetError, match=words):
+        find_model(model, Embed(), Converter())
+    assert [one for one in (cache / "converted").iterdir() if one.is_dir()] == []
+
+
+def test_labels_and_their_probabilities_are_compared(model):
+    shutil.copy(text_model(model.parent / "other", pooled="logits") / "model.onnx", model.parent)
+    about = {"architectures": ["BertForSequenceClassification"], "model_type": "bert"}
+    write(model, {"config.json": about | {"id2label": dict(enumerate("abcd"))}, "modules.json": []})
+    scores = [softmax(TABLE[word]).tolist() for word in (5, 9)]
+    for names, words in (
+        ("abdc", "the label '[cd]' has the probability"),
+        ("abcx", "labels differ"),
+    ):
+        expect(
+            model, task="classify", labels=[list(zip(names, one, strict=True)) for one in scores]
+        )
+        with pytest.raises(P2pfleetError, match=words):
+            find_model(model, None, Converter())
+    expect(model, task="classify", labels=[list(zip("abcd", one, strict=True)) for one in scores])
+    assert find_model(model, None, Converter()).onnx.exists()
+
+
+@pytest.mark.parametrize(
+    ("prompt", "answer", "ends", "words"),
+    [([1], [7, 8], [9], "other tokens"), ([1, 2], [7, 6], [9], "is answered"),
+     ([1, 2], [7, 8, 8], [9], "is answered"), ([1, 2], [7, 8], [9, 4], "end token 4 is lost")],
+)  # fmt: skip
+def test_prompts_answers_and_end_tokens_are_compared(prompt, answer, ends, words):
+    ours = {"end_tokens": [9]}, {"prompt": np.array([1, 2])}, np.array([7, 8])
+    assert proof._compare({"answers": [([1, 2], [7, 8])], "end_tokens": [9]}, 0, "it", *ours) == 0
+    with pytest.raises(proof.Mismatch, match=words):
+        proof._compare({"answers": [(prompt, answer)], "end_tokens": ends}, 0, "it", *ours)
+
+
+def test_an_exporter_that_fails_hangs_or_is_interrupted_leaves_nothing(model, cache, monkeypatch):
+    def interrupt(step):
+        if step.startswith("converting"):
+            raise KeyboardInterrupt
+
+    before = psutil.Process().children()
+    conversion.EXPORTER.write_text("raise SystemExit('its weights lack 2 tensors')")
+    with pytest.raises(P2pfleetError, match="cannot be converted: its weights lack 2 tensors"):
+        find_model(model, Embed(), Converter())
+    conversion.EXPORTER.write_text("import time; time.sleep(9000)")
+    with pytest.raises(KeyboardInterrupt):
+        find_model(model, Embed(), Converter(status=interrupt))
+    monkeypatch.setattr(conversion, "EXPORT_S", 0)
+    with pytest.raises(P2pfleetError, match="does not finish"):
+        find_model(model, Embed(), Converter())
+    assert set(psutil.Process().children()) <= set(before)
+    assert [one for one in (cache / "converted").iterdir() if one.is_dir()] == []
+
+
+def test_the_command_writes_a_folder_that_is_a_model_and_overwrites_nothing(model):
+    target = model.parent / "new" / "onnx-model"
+    done = CliRunner().invoke(cli, ["convert", str(model), str(target), "--json"])
+    assert json.loads(done.stdout)["distances"].keys() == TEXTS.keys()
+    np.testing.assert_allclose(run(Embed(), target, ["red cat"]).rows, MEANS[:1], 1e-5)
+    again = CliRunner().invoke(cli, ["convert", str(model), str(target)])
+    assert (again.exit_code, "not an empty folder" in again.stderr) == (2, True)
+
+
+def test_assumed_pooling_is_warned_of_at_every_use(model):
+    folder = find_model(model, Embed(), Converter()).onnx.parent
+    assert run(Embed(), folder, ["red"]).files.assumptions == ()
+    write(folder, {conversion.RECORD: {"assumes_pooling": True}})
+    assert "assumes mean pooling" in run(Embed(), folder, ["red"]).files.assumptions[0]
+
+
+def publish_wheel(index, name):
+    """Put a package into a folder that pip can read as an index, and return its hash."""
+    (index / name).mkdir(parents=True)
+    wheel = index / name / f"{name}-1-py3-none-any.whl"
+    with zipfile.ZipFile(wheel, "w") as archive:
+        archive.writestr(f"{name}.py", "")
+        info = f"{name}-1.dist-info"
+        archive.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: 1\n")
+        archive.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
+        archive.writestr(f"{info}/RECORD", "")
+    (index / name / "index.html").write_text(f'<a href="{wheel.name}">{wheel.name}</a>')
+    return hashlib.sha256(wheel.read_bytes()).hexdigest()
+
+
+def test_the_environment_is_installed_once_after_asking_and_only_as_pinned(
+    tmp_path, cache, monkeypatch
+):
+    publish_wheel(tmp_path / "pytorch", "torch")
+    digest = publish_wheel(tmp_path / "pypi", "exporter")
+    for name in [name for name in os.environ if name.startswith("PIP_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("PIP_CONFIG_FILE", os.devnull)
+    monkeypatch.setenv("PIP_INDEX_URL", (tmp_path / "pypi").as_uri())
+    monkeypatch.setattr(environment, "TORCH", "torch==1")
+    monkeypatch.setattr(environment, "TORCH_INDEX", (tmp_path / "pytorch").as_uri())
+    monkeypatch.setattr(environment, "REQUIREMENTS", tmp_path / "pins.txt")
+    environment.REQUIREMENTS.write_text(f"exporter==1 --hash=sha256:{'0' * 64}")
+    agreeing = Converter(lambda question: "400 MB" in question)
+
+    with pytest.raises(P2pfleetError, match=r"400 MB.*add --yes"):
+        Converter().python("m")
+    assert not cache.exists()
+    with pytest.raises(P2pfleetError, match=r"cannot be installed: .*HASHES"):
+        agreeing.python("m")
+    assert [one for one in cache.iterdir() if one.is_dir()] == []
+
+    environment.REQUIREMENTS.write_text(f"exporter==1 --hash=sha256:{digest}")
+    python = agreeing.python("m")
+    subprocess.run([python, "-I", "-c", "import torch, exporter"], check=True)
+    assert Converter().python("m") == python
