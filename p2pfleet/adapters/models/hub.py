@@ -33,7 +33,9 @@ _COMPANIONS = frozenset((
     "tokenizer.json", "tokenizer_config.json", "vocab.txt",
     "chat_template.jinja", "genai_config.json", "generation_config.json", "conversion.json",
 ))  # fmt: skip
-_MODULE_FILE = re.compile(r"\d+_\w+/config\.json|\d+_Dense/model\.safetensors")
+_MODULE_FILE = re.compile(
+    r"\d+_\w+/config\.json|\d+_Dense/model\.safetensors|(\d+_\w+/)?sentence_[\w-]+_config\.json"
+)
 _LISTING_TIMEOUT_S = 20
 _TOO_MANY_REQUESTS = 429
 
