@@ -14,6 +14,7 @@ from p2pfleet.adapters.inputs.tables import Table
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.jobs.tasks.builder import JobBuilder
 from p2pfleet.jobs.tasks.openai_batch import (
+    EMBEDDINGS,
     PROMPT_TOKENS,
     BatchReader,
     Row,
@@ -57,7 +58,7 @@ def read_texts(
         job.about.update(batch_file=True, model=job.model.name)
         return table.column("body")
 
-    reader, first = BatchReader("embed", job.notes), 0
+    reader, first = BatchReader([EMBEDDINGS], job.notes), 0
     for chunk in job.read({"column": column}, choose=choose):
         if not job.about.get("batch_file"):
             yield chunk

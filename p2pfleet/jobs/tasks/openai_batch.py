@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 CUSTOM_ID, PROMPT_TOKENS = "custom_id", "prompt_tokens"
 CHAT, COMPLETIONS, EMBEDDINGS = "/v1/chat/completions", "/v1/completions", "/v1/embeddings"
 _ENDPOINTS = {
-    CHAT: ("messages", "generate"),
-    COMPLETIONS: ("prompt", "generate"),
-    EMBEDDINGS: ("input", "embed"),
+    CHAT: ("messages", "Use generate."),
+    COMPLETIONS: ("prompt", "Use generate."),
+    EMBEDDINGS: ("input", "Use embed."),
 }
-"""The field that holds each endpoint's input, and the task that answers it."""
+"""The field that holds each endpoint's input, and the advice for another task."""
 INPUTS_MAX = 2048
 """The most texts in one request, as at OpenAI."""
 
@@ -36,15 +36,15 @@ Row = Mapping[str, Any]
 
 
 class BatchReader:
-    """Reads the requests of a batch file for the task ``kind``.
+    """Reads the requests of a batch file for a task that answers ``endpoints``.
 
     Attributes:
         endpoint: The endpoint of all requests; empty until one has been read.
     """
 
-    def __init__(self, kind: str, notes: list[str]) -> None:
+    def __init__(self, endpoints: Sequence[str], notes: list[str]) -> None:
         self.endpoint = ""
-        self._kind, self._notes = kind, notes
+        self._endpoints, self._notes = endpoints, notes
         self._ids: set[str] = set()
         self._count = 0
 
@@ -75,8 +75,6 @@ class BatchReader:
     def _body(self, row: Row, where: str) -> dict[str, Any]:
         if row.get(CUSTOM_ID) in (None, ""):
             raise BadItem("the request has no custom_id")
-        if str(method := row.get("method") or "POST").strip().upper() != "POST":
-            raise BadItem(f"the method is {method!r:.40}, not POST")
         body = parsed(row["body"])
         if not isinstance(body, dict):
             raise BadItem("the body is not a JSON object")
@@ -94,11 +92,11 @@ class BatchReader:
         path = f"/{url.partition('?')[0].strip().strip('/')}"
         known = (one for one in _ENDPOINTS if path.endswith(one.removeprefix("/v1")))
         endpoint = next(known, None)
-        if endpoint is None or _ENDPOINTS[endpoint][1] != self._kind:
-            own = " or ".join(one for one, (_, kind) in _ENDPOINTS.items() if kind == self._kind)
+        if endpoint is None or endpoint not in self._endpoints:
             raise usage_error(
-                f"{where} is for {url[:80]!r}, but {self._kind} answers requests for {own}.",
-                f"Use {_ENDPOINTS[endpoint][1]}." if endpoint else "Rewrite the requests.",
+                f"{where} is for {url[:80]!r}, but this task answers only "
+                f"{' and '.join(self._endpoints)}.",
+                _ENDPOINTS[endpoint][1] if endpoint else "Rewrite the requests.",
             )
         self.endpoint = self.endpoint or endpoint
         if endpoint != self.endpoint:

@@ -336,6 +336,14 @@ def test_units_get_the_spellings_of_a_stop_string(model):
     assert stops == [token for one in spellings for token in (*write(*one)["tokens"], -1)]
 
 
+def test_a_blank_line_is_also_spelled_as_before_a_word(model):
+    pieces = Tokenizer(models.BPE({"Ċ": 0, "ĊĊ": 1, "a": 2}, [("Ċ", "Ċ")]))
+    pieces.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    pieces.decoder = decoders.ByteLevel()
+    pieces.save(str(model / "tokenizer.json"))
+    assert units(prepare(["a"], stop="\n\n", raw=True), "stops")[0][:5] == [1, -1, 0, 0, -1]
+
+
 def test_n_gives_each_answer_a_row_and_a_sample_of_its_own():
     table = pa.table({"prompt": pa.array(["a", "", "b"], pa.string_view())})
     prepared = prepare(table, n=2, temperature=1)

@@ -23,9 +23,11 @@ from p2pfleet.jobs.tasks.generate.requests import (
 )
 from p2pfleet.jobs.tasks.generate.settings import ModelSettings
 from p2pfleet.jobs.tasks.generate.tokenizer import PromptEncoder
-from p2pfleet.jobs.tasks.generate.units import UnitWriter
+from p2pfleet.jobs.tasks.generate.units import DEFAULT_ANSWER_TOKENS, UnitWriter
 from p2pfleet.jobs.tasks.openai_batch import CHAT, COMPLETIONS, response_lines
 from p2pfleet.jobs.tasks.task import Task, register
+
+__all__ = ["DEFAULT_ANSWER_TOKENS", "Generate"]
 
 
 @register
@@ -36,7 +38,7 @@ class Generate(Task):
     Attributes:
         column: The table's column of prompts. ``None`` takes 'prompt', 'messages' or the only
             plausible one.
-        max_tokens: The longest answer; by default 256 tokens.
+        max_tokens: The longest answer; by default ``DEFAULT_ANSWER_TOKENS``.
         temperature: 0, the default, is greedy decoding.
         top_p: Sample from the most probable tokens that together have this probability.
         seed: The seed for sampling.

@@ -15,6 +15,7 @@ from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.decoding import TEMPERATURE_MAX, TOKENS_MAX
 from p2pfleet.jobs.tasks.generate.chat_template import Messages
 from p2pfleet.jobs.tasks.openai_batch import (
+    CHAT,
     COMPLETIONS,
     CUSTOM_ID,
     BatchReader,
@@ -95,7 +96,7 @@ class RequestReader:
 
         asked = self._column
         if asked is None and table.find("body") and (table.find(CUSTOM_ID) or is_batch_file(table)):
-            self.batch = BatchReader("generate", self._notes)
+            self.batch = BatchReader([CHAT, COMPLETIONS], self._notes)
             return table.column("body")
         if ignored := [name for name in (*_NUMBERS, "stop") if table.find(name)]:
             self._note(f"these columns are copied and set no options: {', '.join(ignored)}")

@@ -11,7 +11,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
-from itertools import accumulate, islice
+from itertools import accumulate, islice, product
 from typing import Any
 
 from p2pfleet.jobs.tasks.generate.answers import Detokenizer
@@ -41,15 +41,17 @@ class StopSpeller:
             return all(self._text.has(stop, tokens, one) for one in (True, continues))
 
         usual: list[tuple[int, ...]] = []
-        for lead in ("", " ", "\n"):
+        for lead, trail in product(("", " ", "\n"), ("", "a")):
             with suppress(Exception):  # the library's error for a word that it does not know
-                tokens = self._tokenizer.encode(lead + stop, add_special_tokens=False).ids
+                tokens = self._tokenizer.encode(lead + stop + trail, add_special_tokens=False).ids
+                while tokens[1:] and holds(tokens[:-1]):
+                    del tokens[-1]
                 while tokens[1:] and holds(tokens[1:]):
                     del tokens[0]
                 usual += [tuple(tokens)] if tokens else []
-        found = list(usual)
+        found = list(dict.fromkeys(usual))
         # The string may begin or end inside a longer token, such as ".\n" or ":\n".
-        for one in (one for one in usual if len(one) > 1):
+        for one in [one for one in found if len(one) > 1]:
             first, last = (self._text.decode([token], True) for token in (one[0], one[-1]))
             found += [(token, *one[1:]) for token in self._with(f"{first}\0", VARIANTS_MAX)]
             found += [(*one[:-1], token) for token in self._with(f"\0{last}", VARIANTS_MAX)]
