@@ -525,8 +525,9 @@ class Client:
             **terms: :class:`Terms` that override the client's defaults.
 
         Returns:
-            One :class:`Completion` per prompt, in input order. A prompt that is empty or too long,
-            or whose unit failed, has an ``error``, and a :class:`JobWarning` is issued.
+            One :class:`Completion` per answer, in input order; the ``n`` answers to a prompt are
+            consecutive. If a prompt is empty or too long, or a unit failed, the answer has an
+            ``error``, and a :class:`JobWarning` is issued.
 
         Raises:
             UnitFailed: Volunteers could answer none of the prompts.
