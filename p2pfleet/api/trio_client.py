@@ -34,6 +34,7 @@ from p2pfleet.api.pending import Outputs, PendingUnit
 from p2pfleet.api.tasks import Classification, Status, TaskRows, TaskSource
 from p2pfleet.api.terms import Terms
 from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
+from p2pfleet.jobs.convert import Converter, find_model
 from p2pfleet.jobs.results.error_bound import ErrorBound
 from p2pfleet.jobs.submit.keywords import check_complete, merged, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
@@ -74,6 +75,7 @@ class Job:
         unit_seconds: Split into units of about this duration, along the axis that ``split`` names
             (default 0).
         columns: The columns of a table that are the model's features, or ``"first:last"``.
+        sheet: The sheet of an Excel workbook.
         name: Display name of the job.
         **terms: :class:`Terms` that override the client's defaults.
 
@@ -89,6 +91,7 @@ class Job:
         split: str | None = None,
         unit_seconds: float | None = None,
         columns: Sequence[str] | str | None = None,
+        sheet: str | None = None,
         name: str | None = None,
         **terms: Unpack[Terms],
     ) -> None:
@@ -97,12 +100,13 @@ class Job:
         self.split = split
         self.unit_seconds = unit_seconds
         self.columns = columns
+        self.sheet = sheet
         self.name = name
         self.terms: Mapping[str, Any] = checked_terms(terms)
 
     def _fields(self) -> dict[str, Any]:
         """Return the fields of the ``SubmitRequest`` that are not terms."""
-        return {"split": self.split, "unit_seconds": self.unit_seconds, "columns": self.columns}
+        return {name: getattr(self, name) for name in ("split", "unit_seconds", "columns", "sheet")}
 
 
 class KnownModel:
@@ -365,15 +369,21 @@ class TrioClient:
             trio.from_thread.check_cancelled()
             status.update(f"{count:,} rows read")
 
+        def step(text: str) -> None:
+            trio.from_thread.check_cancelled()
+            status.update(text)
+
+        converter = Converter(lambda _: source.install_converter, step, status.shown)
         try:
             with self._files.folder() as folder, self._plain():
                 # The store needs a POSIX system, and this module must import on any.
                 from p2pfleet.jobs.results.unfinished import first_unit_names
 
                 unfinished = await trio.to_thread.run_sync(first_unit_names, self._files.data_dir)
-                prepare = partial(prepare_task, show_download=status.shown, unfinished=unfinished)
+                found = await trio.to_thread.run_sync(find_model, model, task, converter)
+                prepare = partial(prepare_task, unfinished=unfinished, sheet=source.sheet)
                 task_files = await trio.to_thread.run_sync(
-                    prepare, task, model, items, folder, progress
+                    prepare, task, found, items, folder, progress
                 )
                 rows = await trio.to_thread.run_sync(TaskRows, task_files.rows, self._files)
                 status.update(f"{task_files.count:,} rows read; testing the first unit", now=True)
@@ -436,9 +446,9 @@ class TrioClient:
         paths, units = await trio.to_thread.run_sync(_told_apart, iter(inputs))
         if paths:
             return await self._ask_files(method, path, paths, terms, name, job)
-        if (job.split, job.unit_seconds, job.columns) != (None, None, None):
+        if any(value is not None for value in job._fields().values()):
             raise usage_error(
-                "split, unit_seconds and columns do not apply to an iterable of units.",
+                "split, unit_seconds, columns and sheet do not apply to an iterable of units.",
                 "Omit them, or pass one dictionary of arrays.",
             )
         signature = await self._signature(path, terms)

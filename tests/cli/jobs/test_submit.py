@@ -103,8 +103,11 @@ class EmbeddedNode:
         if method == "results":
             (Path(params["output"]) / "report.json").write_text(json.dumps({"job": {"id": JOB}}))
             return {"job": DONE}
+        if method == "jobs":
+            return app.others
         if method == "cancel":
-            app.states[:] = [job(state="cancelled")]
+            app.cancelled.append(params["job"])
+            app.states[:] = [job(state="cancelled")] if params["job"] == JOB else app.states
         assert method in ("cancel", "fetched")
         return {}
 
@@ -121,6 +124,8 @@ class FakeApp(ModuleType):
         self.draft = PreparedJob()
         self.requests: list[SubmitRequest] = []
         self.configs: list[NodeConfig] = []
+        self.others: list[dict[str, Any]] = []
+        self.cancelled: list[str] = []
         self.closed = 0
         self.hangs = False
         self.opening_hangs = False
@@ -363,10 +368,10 @@ def test_a_job_that_is_under_way_is_gone_on_with_unless_a_new_one_is_asked_for(
 ) -> None:
     node.answers["submit"] = lambda params: {"job": JOB, "resumed": "resume" in params}
     result = invoke("submit", "model.onnx", "in")
-    assert "already active" in result.stderr
+    assert "resuming" in result.stderr
     new = invoke("submit", "model.onnx", "in", "--anew", "--json")
     assert document(new)["resumed"] is False
-    assert "already active" not in new.stderr
+    assert "resuming" not in new.stderr
     assert [sent.get("resume", False) for sent in node.of("submit")] == [True, False]
 
 
