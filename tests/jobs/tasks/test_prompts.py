@@ -288,6 +288,14 @@ def test_a_last_message_of_the_assistant_is_continued(model, content, kept):
     assert "1 of the prompts is the assistant's" in prepared.notes[0]
 
 
+def test_a_token_that_only_the_tokenizers_configuration_adds_counts(model):
+    added = {END + 1: {"content": "<turn>", "special": True}}
+    settings = {"chat_template": "{{ messages[-1].content }}<turn>", "added_tokens_decoder": added}
+    (model / "tokenizer_config.json").write_text(json.dumps(settings))
+    prepared = prepare(["a"])
+    assert (units(prepared)[0][1:], prepared.decoding.end_tokens) == ([END + 1], (END, END + 1))
+
+
 def test_a_template_that_drops_the_begun_message_gives_an_error(model):
     write_model(model, "{{ messages[0].content }}")
     assert "drops" in errors(prepare(["a", [*HELLO, {"role": "assistant", "content": "x"}]]))[1]

@@ -17,6 +17,7 @@ from p2pfleet.jobs.tasks.generate.chat_template import Messages, named_tokens, r
 from p2pfleet.jobs.tasks.generate.stops import StopSpeller
 from p2pfleet.jobs.tasks.model_config import interpreting, read_json
 from p2pfleet.jobs.tasks.sources import BadItem
+from p2pfleet.jobs.tasks.text_config import tokenizer_spec
 from p2pfleet.jobs.tasks.texts import load_tokenizer, stated_limit
 
 DEFAULT_CONTEXT = 2048
@@ -40,12 +41,13 @@ class PromptEncoder:
             read_json(model, f"{name}config.json")
             for name in ("", "generation_", "genai_", "tokenizer_")
         )
-        spec = read_json(model, "tokenizer.json")
-        if not spec:
+        if model.file("tokenizer.json") is None:
             raise usage_error(
                 f"{model.name} has no tokenizer.json.",
                 "Put the model's tokenizer.json and configuration files beside the ONNX file.",
             )
+        with interpreting(model, "the tokenizer's configuration"):
+            spec = tokenizer_spec(model, config, settings, lower=False)
         self._model, self._spec = model, spec
         self._tokenizer = load_tokenizer(model, spec, None)
         self._mark = secrets.token_hex(16)
