@@ -47,6 +47,7 @@ MAX_CELLS = 100_000_000
 """Rows times columns. Empty cells take no room in the file, but they do in the table."""
 
 _EXACT_BELOW = 10**15
+_TITLES = 6
 _Cells = Mapping[int, Value]
 
 
@@ -77,12 +78,13 @@ def open_sheet(path: Path, stream: IO[bytes], asked: str | None) -> Table:
     used = frozenset(columns)
 
     def rows() -> Iterator[tuple[int, int, _Cells]]:
-        last = None
+        last, size = None, 0
         for row in _filled(
             (one for one in book.read(sheet) if isinstance(one, Row)), survey.merges
         ):
             if row.number >= start and not used.isdisjoint((*row.cells, *row.errors)):
-                last = row
+                last, size = row, size + row.size
+                _check_text(path, where, size)  # merged cells were counted only once so far
                 yield row.number, row.size + 8 * len(columns), row.cells
         if last and is_total([_text(last.cells.get(one, "")) for one in columns]):
             add_note(
@@ -102,6 +104,11 @@ def open_sheet(path: Path, stream: IO[bytes], asked: str | None) -> Table:
         return text_batches(rows(), {}, convert)
 
     return Table(path.name, "excel", schema, batches, notes)
+
+
+def _check_text(path: Path, where: str, size: int) -> None:
+    if size > MAX_UNPACKED_BYTES:
+        raise too_large(path, f"{where} has too much text", f"{MAX_UNPACKED_BYTES:,} characters")
 
 
 def _named_sheet(book: Workbook, asked: str) -> Sheet:
@@ -126,7 +133,7 @@ def _only_sheet(book: Workbook, notes: list[str]) -> Sheet:
         raise usage_error(
             f"{book.path} has data {'in several' if visible else 'only in hidden'} sheets: "
             f"{listed(names)}.",
-            f"Choose one with {option('sheet', names[0])}.",
+            f"Choose one with {option('sheet')}.",
         )
     if hidden := [sheet.name for sheet in filled if sheet.hidden]:
         notes.append(
@@ -168,9 +175,8 @@ class _Survey:
                 for column in found.cells.keys() - self.first.keys():
                     self.first[column] = found.number
             self.rows += 1
-            if (size := size + found.size + len(found.cells)) > MAX_UNPACKED_BYTES:
-                limit = f"{MAX_UNPACKED_BYTES:,} characters"
-                raise too_large(book.path, f"{where} has too much text", limit)
+            size += found.size + len(found.cells)
+            _check_text(book.path, where, size)
 
     def add_types(self, row: Row) -> None:
         for column, value in row.cells.items():
@@ -214,11 +220,12 @@ def _header(survey: _Survey, where: str, notes: list[str]) -> tuple[_Cells, int]
         raise usage_error(f"{where} is empty.", f"Choose another with {option('sheet')}.")
     wide = {(one.top, one.left): one for one in survey.merges if one.right > one.left}
     first = head[0].number
-    while len(head) > 1 and len(head[0].cells) == 1:  # a title that is merged across the table
-        title = wide.get((head[0].number, *head[0].cells))
-        if title is None:
-            break
-        head = [row for row in head if row.number > title.bottom] or head[-1:]
+    # A title is merged across the table, but so may be every row of a single column.
+    lone = [len(row.cells) == 1 and (row.number, *row.cells) in wide for row in head]
+    if not all(lone[:_TITLES]):
+        titles = [wide[row.number, min(row.cells)] for row in head[: lone.index(False)]]
+        end = max((title.bottom for title in titles), default=0)
+        head = [row for row in head if row.number > end] or head
     columns = sorted(set[int]().union(*(row.cells for row in head)))
     position, is_header = find_header(
         [

@@ -137,6 +137,8 @@ def test_titles_empty_rows_and_headers_in_two_rows_give_the_same_table(
 
 def test_a_doubtful_header_is_named_or_refused() -> None:
     assert read(saved(book([["Title"], ["text"], ["a"]], "A1:D1")))[0] == {"text": ["a"]}
+    merged = book([["text"], ["a"], ["b"]], "A1:D1", "A2:D2", "A3:D3")
+    assert read(saved(merged)) == ({"text": ["a", "b"]}, {}, "")
     assert "row 1 of" in read(saved(book([["Title"], [], ["text"], ["a"]])))[2]
     columns, _, notes = read(saved(book([[1.5, 2], [3, 4]])))
     assert (columns, "no header" in notes) == ({"column_1": [1.5, 3], "column_2": [2, 4]}, True)
@@ -271,6 +273,12 @@ def test_cells_and_text_are_limited(
 ) -> None:
     monkeypatch.setattr(module, limit, 5)
     assert "the limit is 5 " in refusal(saved(book()))
+
+
+def test_a_merged_text_counts_in_each_of_its_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sheets, "MAX_UNPACKED_BYTES", 200)
+    rows: list[list[Any]] = [["text", "n"], ["a" * 100, 1], [None, 2], [None, 3]]
+    assert "too much text" in refusal(saved(book(rows, "A2:A4")))
 
 
 def declaring(size: int, part: str, path: Path) -> Path:
