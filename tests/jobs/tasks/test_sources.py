@@ -13,6 +13,7 @@ import pytest
 from PIL import Image
 
 from p2pfleet import P2pfleetError
+from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
 from p2pfleet.jobs.tasks.sources import BadItem, read_source
@@ -26,6 +27,16 @@ def model(tmp_path: Path) -> Path:
 
 def is_vector_of(row: Any, text: str) -> bool:
     return np.allclose(row, unit(tokens_of(text).mean(0)), atol=1e-5)
+
+
+def test_a_task_reads_the_named_sheet_of_a_workbook(model: Path) -> None:
+    path = model.parent / "papers.xlsx"
+    with pd.ExcelWriter(path, engine="openpyxl") as book:
+        for sheet, texts in (("old", ["red cat"]), ("new", ["blue dog", "red dog"])):
+            pd.DataFrame({"text": texts}).to_excel(book, sheet_name=sheet, index=False)
+    assert prepare_task(Embed(), model, path, model.parent, sheet="new").count == 2
+    with pytest.raises(P2pfleetError, match="only to an Excel workbook"):
+        prepare_task(Embed(), model, ["red cat"], model.parent, sheet="new")
 
 
 def test_a_table_keeps_its_columns_and_its_only_prose_is_embedded(model: Path) -> None:
