@@ -35,8 +35,8 @@ def read_model(path: Path) -> tuple[bytes, tuple[str, ...]]:
             hub's cache it is a symbolic link.
 
     Returns:
-        The model, and a note for each change. A model that needs no change keeps its exact bytes.
-        So does a malformed one, which the sandbox then refuses with the reason.
+        The model, and a note for each change of its outputs. A model that needs no change keeps
+        its exact bytes. So does a malformed one, which the sandbox then refuses with the reason.
 
     Raises:
         P2pfleetError: The model or a side file cannot be read, a side file is outside the model's
@@ -84,9 +84,9 @@ def read_parts(
     more = f" and {len(names) - _SHOWN_FILES} more files" if len(names) > _SHOWN_FILES else ""
     size = max((offset + source.size for source, offset in weights.items()), default=0)
     check_weights(f"The model {path}", size)
-    how = "were folded into the model"
-    if weights:
-        how = f"({size / 2**20:,.0f} MiB) travel beside the model and count in its memory limit"
+    if not weights:
+        return _join(path, pieces), weights, notes
+    how = f"({size / 2**20:,.0f} MiB) travel beside the model and count in its memory limit"
     note = f"the weights in {', '.join(names[:_SHOWN_FILES])}{more} {how}"
     return _join(path, pieces), weights, (note, *notes)
 

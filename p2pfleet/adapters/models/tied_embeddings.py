@@ -28,7 +28,7 @@ _MAX_TABLES = 16
 
 
 def gather_before_transpose(editor: GraphEditor) -> tuple[str, ...]:
-    """Rewrite every such lookup whose indices have a declared rank, and return notes."""
+    """Rewrite every such lookup whose indices have a declared rank. The results stay the same."""
     tables = [node for node in editor.nodes("Transpose") if _is_table(editor, node)][:_MAX_TABLES]
     if not tables:
         return ()
@@ -44,8 +44,7 @@ def gather_before_transpose(editor: GraphEditor) -> tuple[str, ...]:
         editor.changes.update({head: nodes for head, nodes in lookups.items() if nodes})
         if readers and all(lookups.values()) and table.outputs[0] not in outputs:
             editor.changes[table.field.head] = []
-    note = "the lookup of tied embeddings was rewritten to run faster; its results are the same"
-    return (note,) if editor.changes else ()
+    return ()
 
 
 def _is_table(editor: GraphEditor, node: Node) -> bool:

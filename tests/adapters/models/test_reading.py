@@ -69,10 +69,8 @@ def test_weights_that_onnx_saved_beside_the_model_are_folded_in(
         size_threshold=0,
     )
 
-    data, (note,) = read_model(path)
-
-    assert path.read_bytes() != expected == data
-    assert ("'model.onnx.data'" if one_file else "'a', 'b'") in note
+    assert read_model(path) == (expected, ())
+    assert path.read_bytes() != expected
 
 
 def test_attributes_subgraphs_functions_and_sparse_tensors_are_folded(tmp_path: Path) -> None:
@@ -223,7 +221,7 @@ def test_a_damaged_model_raises_nothing_but_a_user_error(
         normalised, notes = read_model(folder / "damaged.onnx")
     except P2pfleetError:
         return
-    assert notes or normalised == data
+    assert notes or normalised == data or b"w.bin" not in normalised
 
 
 @pytest.mark.filterwarnings("ignore")

@@ -43,7 +43,7 @@ def operators(model):
 @pytest.mark.parametrize("ids", [[[3, 19_999], [0, -2]], [7, 8], 5])
 def test_tied_embeddings_are_gathered_before_they_are_transposed(tmp_path, ids):
     model, notes = read_model(saved(tmp_path, lookup(), [None] * np.ndim(ids)))
-    assert (operators(model), len(notes)) == (["Gather", "Transpose"], 1)
+    assert (operators(model), len(notes)) == (["Gather", "Transpose"], 0)
     (found,) = ort.InferenceSession(model).run(None, {"ids": np.array(ids)})
     np.testing.assert_array_equal(found, TABLE.T[np.array(ids)])
 
