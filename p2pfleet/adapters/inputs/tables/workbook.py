@@ -14,10 +14,10 @@ from array import array
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from datetime import datetime, time
+from datetime import datetime, time, timedelta
 from math import isfinite
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, cast
 from xml.etree.ElementTree import Element, ParseError, XMLPullParser
 from xml.parsers import expat
 
@@ -188,24 +188,21 @@ class Workbook:
 
     def _formatted(self, value: Any, form: str) -> Value:
         """Return a date or a zero-padded number as text, and any other number as it is stored."""
-        if type(value) in (int, float) and form.startswith("0"):
-            if value < 0 or value != int(value):
-                return value  # type: ignore[no-any-return]
+        is_number = type(value) in (int, float)
+        if is_number and form.startswith("0") and value >= 0 and value == int(value):
             digits = list(str(int(value)).zfill(form.count("0")))
             tail = [digits.pop() if sign == "0" else sign for sign in reversed(form)]
             return "".join([*digits, *reversed(tail)])
-        if type(value) in (int, float) and form:
+        if is_number and form in ("date", "duration"):
             with suppress(OverflowError, ValueError):  # Excel cannot show it as a date either
                 value = from_excel(value, self._epoch, timedelta=form == "duration")
-        if isinstance(value, int | float):
-            return value
-        if hasattr(value, "total_seconds"):
+        if isinstance(value, timedelta):
             minutes, seconds = divmod(abs(value.total_seconds()), 60)
             clock = f"{minutes // 60:.0f}:{minutes % 60:02.0f}:{seconds:06.3f}"
             return "-" * (value.days < 0) + clock.removesuffix(".000")
-        return str(
-            value.date() if isinstance(value, datetime) and value.time() == time() else value
-        )
+        if isinstance(value, datetime) and value.time() == time():
+            return str(value.date())
+        return cast("Value", value) if isinstance(value, int | float) else str(value)
 
     def _read_strings(self, part: str | None) -> _Strings:
         strings = _Strings()
