@@ -23,8 +23,10 @@ from p2pfleet.jobs.submit.generation.decoder import store_decoder
 from p2pfleet.jobs.tasks import prepare_task, task_class, task_results
 from p2pfleet.jobs.tasks.texts import DEFAULT_MAX_TOKENS
 
-TOLERANCE = {"texts": 1e-3, "pairs": 1e-3, "pictures": 1e-2}
-"""The largest relative difference of two vectors or probabilities. Scaling rounds pixels."""
+TOLERANCE = 1e-3
+"""The largest relative difference of two vectors, scores or probabilities."""
+PICTURE_TOLERANCE = {"values": 1e-2, "labels": 5e-2}
+"""Scaling only a picture's centre rounds a few pixels the other way."""
 
 _LONG = " ".join(
     f"On day {day} the river {('rose', 'froze', 'dried up')[day // 40 % 3]} near the old mill."
@@ -176,6 +178,7 @@ def _compare(
             else f"the vector has the cosine {found @ expected / (length * other + 1e-30):.5f} to "
             f"the library's, and the length {length:.4g} instead of {other:.4g}"
         )
-    if not distance <= TOLERANCE[check["probes"]]:
+    of_pictures = PICTURE_TOLERANCE["labels" if "labels" in check else "values"]
+    if not distance <= (of_pictures if check["probes"] == "pictures" else TOLERANCE):
         raise Mismatch(f"for {name}, {difference}")
     return distance
