@@ -121,9 +121,13 @@ def test_the_tasks_of_the_readme(machine):
     Path("prompts.jsonl").write_text('{"prompt": "Hello"}\n')
     Path("photos").mkdir()
     Image.new("RGB", (8, 8), (0, 128, 255)).save("photos/sky.png")
-    picture_model(Path("resnet50"))
     write_model(Path("smollm2"))
-    type_in(machine("laptop"), tasks, {"hf:Xenova/all-MiniLM-L6-v2": [text_model(Path("minilm"))]})
+    models = {
+        "hf:sentence-transformers/all-MiniLM-L6-v2": [text_model(Path("minilm"))],
+        "hf:microsoft/resnet-50": [picture_model(Path("resnet50"))],
+        "hf:HuggingFaceTB/SmolLM2-135M-Instruct": [Path("smollm2")],
+    }
+    type_in(machine("laptop"), tasks, models)
     papers = pq.read_table("vectors.parquet").to_pylist()
     assert [(row["title"], len(row["embedding"])) for row in papers] == [("One", 4), ("Two", 4)]
     (photo,) = csv.DictReader(Path("labels.csv").read_text().splitlines())

@@ -14,7 +14,7 @@ classify = task_command(
     has a row for each picture or text, with its file name or columns, its labels and their scores.
 
     \b
-    p2pfleet classify ./resnet50/ photos/ --top 3 --output labels.csv --local
+    p2pfleet classify hf:microsoft/resnet-50 photos/ --top 3 --output labels.csv --local
     p2pfleet classify hf:facebook/bart-large-mnli posts.csv --labels sport,politics --local
     """,
     click.option(

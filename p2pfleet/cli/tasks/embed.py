@@ -14,7 +14,7 @@ embed = task_command(
     or pictures. The output has the input's rows and columns, and the column 'embedding'.
 
     \b
-    p2pfleet embed hf:Xenova/all-MiniLM-L6-v2 papers.csv --column abstract --local
+    p2pfleet embed hf:sentence-transformers/all-MiniLM-L6-v2 papers.csv --column abstract --local
     """,
     column_option,
     max_tokens_option,

@@ -14,7 +14,7 @@ rerank = task_command(
     'score'. A higher score means a more relevant passage.
 
     \b
-    p2pfleet rerank ./reranker/ pairs.csv --query question --passage text --local
+    p2pfleet rerank hf:cross-encoder/ms-marco-MiniLM-L6-v2 pairs.csv --query q --passage text
     """,
     click.option("--query", metavar="NAME", help="The table's column of queries."),
     click.option("--passage", metavar="NAME", help="The table's column of passages."),

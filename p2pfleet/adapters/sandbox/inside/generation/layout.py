@@ -22,8 +22,8 @@ Shapes = Callable[[], Mapping[str, tuple[int, ...]]]
 
 _STEP_INPUTS = ("input_ids", "attention_mask", "position_ids", "use_cache_branch")
 _REMEDY = (
-    "Export it with `optimum-cli export onnx --task text-generation-with-past`, or with "
-    "onnxruntime-genai's builder for the CPU."
+    "Name the original model, which is converted, or export it with `optimum-cli export onnx "
+    "--task text-generation-with-past`."
 )
 
 
