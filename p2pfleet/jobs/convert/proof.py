@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import tempfile
 from collections.abc import Iterator, Mapping
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -145,10 +146,9 @@ def _compare(
     if isinstance(found, str):
         raise Mismatch(f"{name} is refused: {found}")
     if "answers" in check:
-        prompt, answer = check["answers"][at]
-        ours = found.tolist()
         if lost := set(check["end_tokens"]) - set(about["end_tokens"]):
             raise Mismatch(f"the end token {min(lost)} is lost")
+        (prompt, answer), ours = check["answers"][at], found.tolist()
         if inputs["prompt"].tolist() != prompt:
             raise Mismatch(f"{name} gets other tokens than in transformers")
         # The tokenizer may name an end token that transformers runs past.
@@ -157,28 +157,37 @@ def _compare(
             raise Mismatch(f"{name} is answered with the tokens {ours}, not {answer}")
         return 0.0
     if "labels" in check:
-        # Sorted by label, then by probability: two classes may have one name.
-        ours, theirs = sorted(zip(about["labels"], found, strict=True)), sorted(check["labels"][at])
-        if [label for label, _ in ours] != [label for label, _ in theirs]:
-            raise Mismatch("its labels differ from those of its library")
-        logs = np.log([[float(p) + _NEGLIGIBLE for _, p in row] for row in (ours, theirs)])
-        worst = int(np.argmax(np.abs(logs[0] - logs[1])))
-        distance = float(abs(logs[0, worst] - logs[1, worst]))
-        (label, one), (_, other) = ours[worst], theirs[worst]
-        difference = f"the label {label!r:.80} has the probability {one:.4g}, not {other:.4g}"
+        labelled = zip(about["labels"], found.tolist(), strict=True)
+        distance, difference = _of_labels(sorted(labelled), sorted(check["labels"][at]))
     else:
-        expected = np.array(check["values"][at])
-        if found.shape != expected.shape:
-            raise Mismatch(f"{name} gives {found.size} numbers, not {expected.size}")
-        length, other = np.linalg.norm(found), np.linalg.norm(expected)
-        distance = float(np.linalg.norm(found - expected) / max(other, found.size == 1, 1e-12))
-        difference = (
-            f"the score is {found[0]:.4g}, not {expected[0]:.4g}"
-            if found.size == 1
-            else f"the vector has the cosine {found @ expected / (length * other + 1e-30):.5f} to "
-            f"the library's, and the length {length:.4g} instead of {other:.4g}"
-        )
+        distance, difference = _of_values(found, np.array(check["values"][at]))
     of_pictures = PICTURE_TOLERANCE["labels" if "labels" in check else "values"]
     if not distance <= (of_pictures if check["probes"] == "pictures" else TOLERANCE):
         raise Mismatch(f"for {name}, {difference}")
     return distance
+
+
+def _of_labels(ours: list[Any], theirs: list[Any]) -> tuple[float, str]:
+    """Measure and describe the difference of two sorted lists of labels with probabilities."""
+    if [label for label, _ in ours] != [label for label, _ in theirs]:
+        return inf, "the labels differ from those of its library"
+    logs = np.log([[score + _NEGLIGIBLE for _, score in row] for row in (ours, theirs)])
+    distances = np.abs(logs[0] - logs[1])
+    (label, one), (_, other) = ours[distances.argmax()], theirs[distances.argmax()]
+    return (
+        distances.max(),
+        f"the label {label!r:.80} has the probability {one:.4g}, not {other:.4g}",
+    )
+
+
+def _of_values(ours: Array, theirs: Array) -> tuple[float, str]:
+    """Measure and describe the difference of two vectors or scores."""
+    if ours.shape != theirs.shape:
+        return inf, f"it gives {ours.size} numbers, not {theirs.size}"
+    length, other, apart = (float(np.linalg.norm(one)) for one in (ours, theirs, ours - theirs))
+    if ours.size == 1:
+        return apart / max(other, 1), f"the score is {ours[0]:.4g}, not {theirs[0]:.4g}"
+    return apart / (other + 1e-12), (
+        f"the vector has the cosine {ours @ theirs / (length * other + 1e-12):.5f} to the "
+        f"library's, and the length {length:.4g} instead of {other:.4g}"
+    )
