@@ -121,8 +121,8 @@ def test_only_its_module_its_command_and_its_client_methods_name_a_task() -> Non
             is_own = where.startswith(
                 (f"jobs/tasks/{kind}.py", f"jobs/tasks/{kind}/", f"cli/tasks/{kind}.py")
             )
-            # The exporter computes, with each model's library, what a task must give.
-            is_own |= where == "jobs/convert/exporter.py"
+            # The converter says which task takes a model, and what that task must give for it.
+            is_own |= where in ("jobs/convert/checkpoint.py", "jobs/convert/exporter.py")
             if is_own or not re.search(rf"\b({kind}|{name})\b", text):
                 continue
             tree = ast.parse(text)
