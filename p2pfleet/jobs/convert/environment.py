@@ -24,7 +24,7 @@ REQUIREMENTS = Path(__file__).with_name("requirements.txt")
 TORCH = "torch==2.13.0" + "+cpu" * (sys.platform == "linux")
 """On Linux, PyPI has only the CUDA build, which is several GB larger."""
 TORCH_INDEX = "https://download.pytorch.org/whl/cpu"
-DOWNLOAD_MB, DISK_MB = 400, 1600
+DOWNLOAD_MB, DISK_MB = 400, 1700
 POLL_S = 0.2
 
 
