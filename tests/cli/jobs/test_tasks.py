@@ -52,6 +52,7 @@ def prepared(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...
         return PreparedTask(model_file, units, rows, "mini", 3, (), (UNREADABLE,), 1, 1)
 
     monkeypatch.setattr("p2pfleet.jobs.tasks.prepare_task", prepare)
+    monkeypatch.setattr("p2pfleet.jobs.convert.find_model", lambda model, *_: model)
     monkeypatch.setattr("p2pfleet.jobs.results.unfinished.first_unit_names", lambda _: {home})
     Path("texts.csv").write_text("text\na\n")
     return calls
