@@ -1,0 +1,102 @@
+"""The port for browser tabs that execute models (``protocol/tabs.md``). A tab may lie."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Protocol
+
+import msgspec
+
+from p2pfleet.core.model.job import RunOptions
+from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.ports.sandbox import ModelSignature, SandboxJob
+
+
+class TabWork(msgspec.Struct, frozen=True):
+    """A job that suits tabs, and whose model has passed admission.
+
+    ``read`` returns the model's bytes, and blocks.
+    """
+
+    manifest: Manifest
+    options: RunOptions
+    signature: ModelSignature
+    read: Callable[[], bytes]
+
+
+class Unsuited(Exception):
+    """A job is not for tabs. The message says why, as in "it is compared exactly"."""
+
+
+Admit = Callable[[Manifest, RunOptions, tuple[str, ...], Callable[[], bytes]], Awaitable[TabWork]]
+"""Checks a job, given its options, needs and model. Raises :class:`Unsuited`."""
+
+
+class TabGone(Exception):
+    """The tab has closed, or has broken the protocol."""
+
+
+class Tab(Protocol):
+    """One connection to a tab whose user has pressed Start.
+
+    Attributes:
+        address: Its IP address, as far as a trusted proxy told it; empty if unknown.
+        browser: A short name for display, such as "Chrome on Android".
+        secret: What it presented: a pairing code, what it was told to remember, or nothing.
+        memory_bytes: The most that a job may ask for.
+        download_bytes: The largest model that its user agreed to.
+    """
+
+    address: str
+    browser: str
+    secret: str
+    memory_bytes: int
+    download_bytes: int
+
+    @property
+    def ready(self) -> bool:
+        """Whether it computes now: it is not paused by its battery, and answers within seconds."""
+        ...
+
+    @property
+    def gpu(self) -> bool:
+        """Whether it uses its GPU for the current job."""
+        ...
+
+    async def changed(self) -> None:
+        """Return when ``ready`` has changed."""
+        ...
+
+    def start(self, work: TabWork) -> SandboxJob:
+        """Return a child with this model. A tab has one child; an earlier one is killed.
+
+        Its faults never blame the job. ``killed``: the tab closed, froze or paused, or on our own
+        order. ``wall``: it was too slow. ``unsuited``: the model or a unit failed there, ran out of
+        memory, or gave a malformed output. After any fault the child is dead.
+        """
+        ...
+
+    def remember(self, secret: str) -> None:
+        """Make the tab present ``secret`` when it reconnects or is reloaded."""
+        ...
+
+    def show(self, text: str) -> None:
+        """Tell its user why it has no work; an empty text withdraws that."""
+        ...
+
+    async def solve(self, prefix: bytes, point: bytes, bits: int) -> int:
+        """Ask for a ``k`` below 2**53 such that SHA-256 of ``prefix`` and the Ed25519 point
+        ``point + k * B`` begins with ``bits`` zero bits. The answer is not checked.
+
+        Raises:
+            TabGone: It did not answer.
+        """
+        ...
+
+
+class TabRefused(Exception):
+    """Raised by a handler to dismiss its tab with this message, so that it does not reconnect."""
+
+
+TabHandler = Callable[[Tab], Awaitable[None]]
+"""Uses a tab. It is cancelled when the tab closes, and the connection closes when it returns."""
