@@ -114,6 +114,8 @@ class NodeConfig(msgspec.Struct, frozen=True):
     page: PageConfig = PageConfig()
     agreed: bool = False
     display_name: str = ""
+    visitors: bool = False
+    visitors_max: int = 500
     sources: tuple[Any, ...] = ()
     slow_s: float = 0.0
     foreground: bool = False
@@ -173,6 +175,8 @@ NODE_KEYS: dict[str, Any] = {
     "agreed": bool,
     "display_name": DisplayName,
     "heard_days": Annotated[int, Meta(ge=0, le=7)],
+    "visitors": bool,
+    "visitors_max": Annotated[int, Meta(ge=1, le=10_000)],
     "energy": dict[str, Any],
     "meter": dict[str, Any],
     "work": dict[str, Any],
@@ -313,6 +317,8 @@ def load_config(
                 "agreed",
                 "display_name",
                 "heard_days",
+                "visitors",
+                "visitors_max",
             )
             if key in values
         },
