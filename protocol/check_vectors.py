@@ -132,6 +132,12 @@ def records(case: dict[str, Any]) -> Iterator[Any]:
     yield rules.judge_record(record, network, bits, case["wall_ms"]), case["verdict"]
 
 
+def visitors(case: dict[str, Any]) -> Iterator[Any]:
+    _, visitor = rules.verified(case["visitor"])
+    network, bits = rules.network_id(**case["network"]), case["network"]["puzzle_bits"]
+    yield rules.judge_visitor(visitor, network, bits, case["sender"]), case["verdict"]
+
+
 def requirements(case: dict[str, Any]) -> Iterator[Any]:
     name, requirement = rules.verified(case.get("requirement") or case["description"])
     yield name, case["hash"]
@@ -520,6 +526,7 @@ FILES: dict[str, Callable[[dict[str, Any]], Iterator[Any]]] = {
     "cids": cids, "job_ids": job_ids, "messages": messages, "refused": refused,
     "sealed": sealed, "bundles": bundles,
     "records": records, "requirements": requirements, "versions": versions,
+    "visitors": visitors,
     "descriptions": requirements, "jobs": jobs, "frames": frames, "claims": claims,
     "commitments": commitments, "sortition": sortition, "decisions": decisions,
     "rankings": rankings, "certificates": certificates, "snapshots": snapshots,

@@ -202,6 +202,7 @@ BODY = tagged(
     ("p2pfleet/1/requirement", "Requirement", record(
         network=HASH, owner=HASH, sequence=COUNT, issued_ms=COUNT,
         onnxruntime=text(0, 32, r"[0-9]{1,6}(\.[0-9]{1,6}){0,3}"))),
+    ("p2pfleet/1/visitor", "Visitor", record(network=HASH, job=HASH, peer=HASH, gateway=HASH)),
     ("p2pfleet/1/description", "Description", record(
         network=HASH, owner=HASH, sequence=COUNT, issued_ms=COUNT, name=text(1, 80, f"{LINE}*"),
         purpose=text(0, 4000, f"({LINE}|\n)*"), contact=text(0, 200, f"{LINE}*"),
@@ -437,7 +438,7 @@ def open_sealed(sealed: dict[str, Any]) -> dict[str, Any]:
              "Requirement": "owner", "Frame": "author", "Snapshot": "publisher",
              "Receipt": "publisher", "Members": "owner", "Invitation": "owner",
              "Admission": "key", "Acceptance": "member", "JobsRecord": "publisher",
-             "Description": "owner"}  # fmt: skip
+             "Description": "owner", "Visitor": "peer"}  # fmt: skip
     need(value[named[value["is"]]] == sealed["signer"], "signer")
     if value["is"] in ("Admission", "Acceptance"):
         inner = "invitation" if value["is"] == "Admission" else "admission"
@@ -505,6 +506,14 @@ def judge_record(peer: dict[str, Any], network: str, bits: int, wall_ms: int) ->
     if not fits(network, peer["peer"], bits):
         return "reject puzzle"
     return [*wrong, *late, "accept"][0]
+
+
+def judge_visitor(visitor: dict[str, Any], network: str, bits: int, sender: str) -> str:
+    if visitor["network"] != network:
+        return "reject network"
+    if not fits(network, visitor["peer"], bits):
+        return "reject puzzle"
+    return "accept" if visitor["gateway"] == sender != visitor["peer"] else "reject gateway"
 
 
 def judge_requirement(

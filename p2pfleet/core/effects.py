@@ -150,6 +150,13 @@ class SaveSpent(_Effect, frozen=True, tag="SaveSpent"):
     measured: bool
 
 
+class SaveVisitor(_Effect, frozen=True, tag="SaveVisitor"):
+    """Store a visitor's statement. The first one of a key in a job stays."""
+
+    job: JobId
+    statement: Sealed
+
+
 class SaveSnapshot(_Effect, frozen=True, tag="SaveSnapshot"):
     """Store a trust snapshot that weighs the job's votes."""
 
@@ -253,6 +260,7 @@ Write = (
     | SaveReceipt
     | SaveSpent
     | SaveSnapshot
+    | SaveVisitor
     | SaveProof
     | SaveRequirement
     | SaveMembers
@@ -554,6 +562,19 @@ class KeepName(_Effect, frozen=True, tag="KeepName"):
     name: str
 
 
+class AdmitToTabs(_Effect, frozen=True, tag="AdmitToTabs"):
+    """Find out whether visitors may have an open job. Answered by ``TabsAdmitted``."""
+
+    job: JobId
+
+
+class ForVisitor(_Effect, frozen=True, tag="ForVisitor"):
+    """Carry out ``act`` as the visitor ``peer``. Answered by ``FromVisitor``."""
+
+    peer: PeerId
+    act: Execute | MakeCommitments | Compare
+
+
 Act = (
     Sign
     | Send
@@ -585,5 +606,7 @@ Act = (
     | Unlock
     | KeepDescription
     | KeepName
+    | AdmitToTabs
+    | ForVisitor
 )
 Effect = Write | Act

@@ -35,6 +35,7 @@ from p2pfleet.core.wire.verified import (
     VerifiedRecord,
     VerifiedRequirement,
     VerifiedSnapshot,
+    VerifiedVisitor,
 )
 
 
@@ -100,6 +101,7 @@ class JobRestored(_Event, frozen=True, tag="JobRestored"):
     audits: AuditTally = AuditTally()
     keys_given: tuple[KeyGiven, ...] = ()
     delegation: bytes | None = None
+    visitors: tuple[VerifiedVisitor, ...] = ()
 
 
 class FrameRestored(_Event, frozen=True, tag="FrameRestored"):
@@ -642,6 +644,45 @@ class EventBatch(_Event, frozen=True, tag="Several"):
 
 UnitNews = UnitExecuted | BlobArrived | CommitmentsChecked
 
+# ---- visitors --------------------------------------------------------------------------------
+
+
+class VisitorReady(_Event, frozen=True, tag="VisitorReady"):
+    """A visitor's tab takes jobs within these limits. ``address`` is a multiaddress, or empty."""
+
+    peer: PeerId
+    address: str
+    memory_bytes: int
+    download_bytes: int
+
+
+class VisitorGone(_Event, frozen=True, tag="VisitorGone"):
+    """A visitor's tab has closed, frozen or paused."""
+
+    peer: PeerId
+
+
+class TabsAdmitted(_Event, frozen=True, tag="TabsAdmitted"):
+    """The answer to ``AdmitToTabs``: why the job is not for visitors; empty if it is."""
+
+    job: JobId
+    reason: str
+
+
+class FromVisitor(_Event, frozen=True, tag="FromVisitor"):
+    """The answer to a ``ForVisitor``."""
+
+    peer: PeerId
+    event: UnitExecuted | UnitFaulted | UnitUnavailable | CommitmentsMade | Compared
+
+
+class VisitorReceived(_Event, frozen=True, tag="VisitorReceived"):
+    """``source`` delivered a visitor's statement, or this node signed one."""
+
+    source: PeerId
+    visitor: VerifiedVisitor
+
+
 Event = (
     EventBatch
     | Started
@@ -684,6 +725,11 @@ Event = (
     | RecordSigned
     | RequirementReceived
     | DescriptionReceived
+    | VisitorReady
+    | VisitorGone
+    | TabsAdmitted
+    | FromVisitor
+    | VisitorReceived
     | NameChosen
     | NameReceived
     | ChoiceMade

@@ -82,6 +82,8 @@ def body_event(peer: PeerId, verified: vf.Verified) -> ev.Event | Ignore:
             return ev.ClosureReceived(peer, verified)
         case vf.VerifiedRequirement():
             return ev.RequirementReceived(peer, verified)
+        case vf.VerifiedVisitor():
+            return ev.VisitorReceived(peer, verified)
         case vf.VerifiedDescription():
             return ev.DescriptionReceived(peer, verified)
         case vf.VerifiedSnapshot():

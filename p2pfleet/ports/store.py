@@ -135,6 +135,10 @@ class Store(AddressBook, Protocol):
         """Return this node's seeds in a job, in order of saving."""
         ...
 
+    def visitors(self, job: JobId) -> list[Sealed]:
+        """Return the statements of a job's visitors, sorted by key."""
+        ...
+
     def snapshots(self, job: JobId) -> list[Sealed]:
         """Return a job's trust snapshots, in order of saving."""
         ...

@@ -43,6 +43,7 @@ def basis_view(
         "findings": tally.findings,
         "skipped": tally.skipped,
         "ratchet": tally.ratchet,
+        "one_gateway": tally.one_gateway,
         "covered": tally.covered,
         "unaudited": error_bound.unaudited(tally, settled),
         "block": block,
@@ -96,8 +97,13 @@ def bound_text(share: float, unchecked: int) -> str:
 
 
 def caveats_text(tally: AuditTally, token_gap: float) -> str:
-    """Say which differences the audits accept. Each clause begins with a semicolon."""
+    """Say what limits the votes and the audits. Each clause begins with a semicolon."""
     text = ""
+    if tally.one_gateway:
+        text += (
+            f"; for {tally.one_gateway:,} unit{'s' * (tally.one_gateway > 1)} the whole quorum "
+            "came through one gateway for browser tabs"
+        )
     if tally.near:
         text += (
             "; no bound covers the differences beyond the tolerance that release 0.2.0 accepted "

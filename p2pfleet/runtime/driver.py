@@ -38,6 +38,7 @@ from p2pfleet.core.wire.messages import (
     SignedBody,
     Spent,
     UnitKeys,
+    signer_of,
 )
 from p2pfleet.core.wire.verified import VerifiedFrame
 from p2pfleet.ports.clock import Clock
@@ -45,6 +46,7 @@ from p2pfleet.ports.network import Network, PeerGone
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.private_jobs import JobCipher, entrusting
 from p2pfleet.runtime.crypto.signing import Signer, open_sealed
+from p2pfleet.runtime.crypto.visitor_keys import VisitorKey
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.executor import Executor, ExecutorEffect
 from p2pfleet.runtime.recording import Recorder
@@ -125,6 +127,7 @@ class Driver:
         self._recorder = recorder
         self._disk = disk or DiskWatch()
         self.traffic = Traffic()
+        self.visitor_keys: dict[PeerId, VisitorKey] = {}
         self.on_units: Callable[[ef.SaveUnits], None] = lambda saved: None
         self.on_project: Callable[[ef.KeepDescription | ef.KeepName], None] = lambda kept: None
         self._send_events, self._events = trio.open_memory_channel[tuple[Event, trio.Event | None]](
@@ -272,7 +275,8 @@ class Driver:
         return done
 
     def _sign(self, body: SignedBody) -> Event:
-        return signed_event(self._signer.peer, self._signer.signed(body))
+        signer = self.visitor_keys.get(signer_of(body), self._signer)
+        return signed_event(self._signer.peer, signer.signed(body))
 
     # ---- effects ------------------------------------------------------------------------------
 

@@ -101,6 +101,7 @@ _BODIES = (
     ev.ReceiptReceived,
     ev.RequirementReceived,
     ev.SnapshotReceived,
+    ev.VisitorReceived,
 )
 
 

@@ -37,6 +37,7 @@ from p2pfleet.core.wire.verified import (
     VerifiedReceipt,
     VerifiedRequirement,
     VerifiedSnapshot,
+    VerifiedVisitor,
 )
 from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.membership import opened_pages
@@ -175,6 +176,7 @@ def _job(store: Store, stored: StoredJob) -> ev.JobRestored | None:
         closure=closure if isinstance(closure, VerifiedClosure) else None,
         units=tuple(UnitRow(*row) for row in store.units(stored.job)),
         moves=tuple(store.moves(stored.job)),
+        visitors=tuple(_verified(store.visitors(stored.job), VerifiedVisitor, "a statement")),
         snapshots=tuple(
             _verified(store.snapshots(stored.job), VerifiedSnapshot, "a trust snapshot")
         ),

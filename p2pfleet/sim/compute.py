@@ -157,19 +157,17 @@ class Compute:
         """Begin what the core asked for."""
         match effect:
             case ef.OpenJob(job=job):
-                self._for_job(job, FETCH_MS, self._opened, effect)
+                self.for_job(job, FETCH_MS, self._opened, effect)
             case ef.Fetch(job=job):
-                self._for_job(job, FETCH_MS, self._fetched, effect)
+                self.for_job(job, FETCH_MS, self._fetched, effect)
             case ef.Challenge(job=job):
-                self._for_job(job, FETCH_MS, self._challenged, effect)
-            case ef.MakeCommitments(job=job):
-                self._for_job(job, READ_MS, self._commit, effect)
+                self.for_job(job, FETCH_MS, self._challenged, effect)
+            case ef.MakeCommitments() | ef.Compare():
+                self.vote(effect, None)
             case ef.CheckCommitments(job=job):
-                self._for_job(job, READ_MS, self._check, effect)
-            case ef.Compare(job=job):
-                self._for_job(job, FETCH_MS, self._compare, effect)
+                self.for_job(job, READ_MS, self._check, effect)
             case ef.CheckItems(job=job):
-                self._for_job(job, READ_MS, self._check_items, effect)
+                self.for_job(job, READ_MS, self._check_items, effect)
             case ef.Execute(job=job, unit=unit):
                 task = (job, unit)
                 if job in self._open and task not in self._under_way:
@@ -201,10 +199,22 @@ class Compute:
                     self.kernel.later(0, self._alive, self.host.life, self._finish, (task, token))
                 self._work()
 
+    def vote(self, effect: ef.MakeCommitments | ef.Compare, visitor: PeerId | None) -> None:
+        """Commit or compare, for this machine or for one of its visitors."""
+        if isinstance(effect, ef.Compare):
+            self.for_job(effect.job, FETCH_MS, self._compare, effect, visitor)
+        else:
+            self.for_job(effect.job, READ_MS, self._commit, effect, visitor)
+
+    def _tell(
+        self, event: ev.CommitmentsMade | ev.UnitUnavailable | ev.Compared, visitor: PeerId | None
+    ) -> None:
+        self.host.tell(event if visitor is None else ev.FromVisitor(visitor, event))
+
     def _later(self, span: tuple[int, int], act: Callable[..., None], *what: object) -> None:
         self.kernel.later(self.kernel.draw(span), self._alive, self.host.life, act, what)
 
-    def _for_job(
+    def for_job(
         self, job: JobId, span: tuple[int, int], act: Callable[..., None], *what: object
     ) -> None:
         """Plan something for a job; nothing comes of it once the job is shut."""
@@ -287,7 +297,7 @@ class Compute:
         disks = [self.host.disk, *self.host.reach(sources, digest)]
         return any(disk.outputs.get(job, {}).get(digest) == length for disk in disks)
 
-    def _has_input(self, task: Task, sources: tuple[PeerId, ...]) -> bool:
+    def has_input(self, task: Task, sources: tuple[PeerId, ...]) -> bool:
         job, unit = task
         mine = self.host.disk.inputs.setdefault(job, {})
         if unit not in mine and any(
@@ -298,22 +308,22 @@ class Compute:
 
     # ---- kept outputs ------------------------------------------------------------------------
 
-    def _commit(self, effect: ef.MakeCommitments) -> None:
+    def _commit(self, effect: ef.MakeCommitments, visitor: PeerId | None) -> None:
         job, kept = effect.job, self.host.disk.outputs.get(effect.job, {})
         seed = self.kernel.random.randbytes(SEED_BYTES)
         items: list[RevealItem] = []
         made: list[bytes] = []
-        me = self.host.peer
+        me = visitor or self.host.peer
         for item in effect.items:
             output = output_of(item.digest) if item.digest in kept else None
             output = self.host.committed_bytes(item.digest) if output is None else output
             if output is not None:
                 items.append(item)
                 made.append(commitment(NETWORK, job, item.unit, item.attempt, me, seed, output))
-        self.host.tell(ev.CommitmentsMade(job, seed, tuple(items), tuple(made)))
+        self._tell(ev.CommitmentsMade(job, seed, tuple(items), tuple(made)), visitor)
         for item in effect.items:
             if item not in items:
-                self.host.tell(ev.UnitUnavailable(job, item.unit, "the output is not here"))
+                self._tell(ev.UnitUnavailable(job, item.unit, "the output is not here"), visitor)
 
     def _check(self, effect: ef.CheckCommitments) -> None:
         job, digest = effect.job, effect.digest
@@ -330,7 +340,7 @@ class Compute:
             found.append((item.unit, item.attempt, item.peer))
         self.host.tell(ev.CommitmentsChecked(job, digest, tuple(good), tuple(bad)))
 
-    def _compare(self, effect: ef.Compare) -> None:
+    def _compare(self, effect: ef.Compare, visitor: PeerId | None) -> None:
         job, unit, candidate = effect.job, effect.unit, Digest(effect.candidate.sha256)
         verdict = "unavailable"
         if (
@@ -339,7 +349,7 @@ class Compute:
             and self._can_be_had(job, candidate, effect.candidate.length, effect.sources)
         ):
             verdict = self.verdict(job, unit, candidate, effect.own)
-        self.host.tell(ev.Compared(job, unit, candidate, effect.own, verdict))
+        self._tell(ev.Compared(job, unit, candidate, effect.own, verdict), visitor)
 
     def verdict(self, job: JobId, unit: int, candidate: Digest, own: Digest | None = None) -> str:
         """Compare an output with ``own``, by default the right one of this machine's class."""
@@ -362,7 +372,7 @@ class Compute:
             manifest = self._manifest(job)
             if count or (effect.failures and manifest and manifest.trust.audit_ppm):
                 wait_ms = self.kernel.draw(FETCH_MS)
-                if not self._has_input((job, unit), effect.sources):
+                if not self.has_input((job, unit), effect.sources):
                     verdict, count = "unavailable", 0
         self.executed += count
         self.audited += count
@@ -371,7 +381,7 @@ class Compute:
                 verdict = "unable"
             wait_ms += self._on_a_core(count * self.host.unit_ms())
         answer = ev.ItemsChecked(job, unit, digest, verdict, failed)
-        self._for_job(job, (wait_ms, wait_ms), self.host.tell, answer)
+        self.for_job(job, (wait_ms, wait_ms), self.host.tell, answer)
 
     def _on_a_core(self, work_ms: int) -> int:
         """Queue work for an own job on the core that is free first; return how long it takes."""
@@ -406,7 +416,7 @@ class Compute:
     def _begin(self, task: Task, token: int, sources: tuple[PeerId, ...]) -> None:
         if self._under_way.get(task) != token:
             return
-        if not self._has_input(task, sources):
+        if not self.has_input(task, sources):
             del self._under_way[task]
             self.host.tell(ev.UnitUnavailable(*task, "nobody here has the input"))
             self._work()

@@ -33,6 +33,7 @@ from p2pfleet.core.wire.verified import (
     VerifiedRecord,
     VerifiedRequirement,
     VerifiedSnapshot,
+    VerifiedVisitor,
 )
 from p2pfleet.sim.signatures import opened, unseal
 
@@ -53,6 +54,7 @@ class StoredJob:
         self.moves: dict[tuple[int, PeerId], str] = {}
         self.seeds: dict[bytes, ef.OwnSeed] = {}
         self.snapshots: dict[Digest, Sealed] = {}
+        self.visitors: dict[PeerId, Sealed] = {}
         self.earnings: dict[tuple[int, PeerId], int] = {}
         self.receipts: dict[PeerId, Sealed] = {}
         self.spent: dict[PeerId, tuple[int, bool]] = {}
@@ -188,6 +190,8 @@ class Disk:
                 job = self.jobs[write.job]
                 if peer in job.receipts:
                     job.spent.setdefault(peer, (write.step, write.measured))
+            case ef.SaveVisitor(statement=statement):
+                self.jobs[write.job].visitors.setdefault(statement.signer, statement)
             case ef.SaveSnapshot(snapshot=snapshot):
                 self.jobs[write.job].snapshots.setdefault(Digest(snapshot.hash), snapshot)
             case ef.SaveProof(peer=peer, first=first, second=second):
@@ -221,6 +225,7 @@ class Disk:
                 forgotten.units.clear()
                 forgotten.seeds.clear()
                 forgotten.snapshots.clear()
+                forgotten.visitors.clear()
                 forgotten.state = "removed" if forgotten.own else forgotten.state
                 self.frames = {k: v for k, v in self.frames.items() if k[0] != write.job}
             case _:
@@ -261,6 +266,7 @@ class Disk:
                 tuple(ef.Earning(*of, credit) for of, credit in earnings) if due else (),
                 tuple(receipts) if due or not stored.own else (),
                 stored.audits,
+                visitors=tuple(opened(one, VerifiedVisitor) for one in stored.visitors.values()),
             )
         for (job, *_), sealed in self.frames.items():
             if self.jobs[job].state == "active":
@@ -317,6 +323,9 @@ class Disk:
                 return sealed in self.acceptances.values()
             case VerifiedJobsRecord():
                 return self.jobs_records.get(sealed.signer) == sealed
+            case VerifiedVisitor(visitor=visitor):
+                stored = self.jobs[visitor.job]
+                return visitor.peer in stored.visitors or stored.state != "active"
             case VerifiedDescription():
                 return False
             case VerifiedRecord() | VerifiedInvitation() | VerifiedAdmission():

@@ -29,6 +29,7 @@ from p2pfleet.sim.kernel import Clock, Kernel
 from p2pfleet.sim.network import Network
 from p2pfleet.sim.scenario import MachineKind
 from p2pfleet.sim.signatures import delivered, heard, opened, peer_of, signed, unseal
+from p2pfleet.sim.tabs import TABS_CLASS, SimulatedTab, Tabs
 from p2pfleet.sim.trace import Trace
 
 EVENTS_MAX = 256
@@ -49,7 +50,8 @@ class Witness(Protocol):
 class World:
     """What all machines share. ``divergent`` is the share of units by job, see ``right_digest``;
     ``salts`` are those of the jobs' manifests, which the right answers follow from. ``by_peer``
-    keeps the identities that a machine once had. ``detached`` tells whether any job is."""
+    keeps the identities that a machine once had. ``detached`` tells whether any job is, and
+    ``visitors`` has all tabs so far."""
 
     def __init__(self, kernel: Kernel, network: Network, trace: Trace) -> None:
         self.kernel, self.network, self.trace = kernel, network, trace
@@ -61,9 +63,14 @@ class World:
         self.salts: dict[JobId, bytes] = {}
         self.manifests: dict[JobId, ms.Manifest] = {}
         self.publishers: dict[PeerId, bool] = {}
+        self.visitors: dict[PeerId, SimulatedTab] = {}
         self.sync_ms = (1, 1)
         self.dropped = 0
         self.detached = False
+
+    def party(self, peer: PeerId) -> Machine | SimulatedTab:
+        """Return the machine or tab that has, or had, this key."""
+        return self.visitors.get(peer) or self.by_peer[peer]
 
 
 class Machine:
@@ -79,6 +86,7 @@ class Machine:
         self.disk = Disk()
         self.compute = Compute(world.kernel, self, world.batches)
         self.behaviour: Behaviour = Behaviour(self)
+        self.tabs = Tabs(self)
         self.clock = Clock(0, skew, drift)
         self.node: Node | None = None
         self.life = 0
@@ -135,6 +143,7 @@ class Machine:
             self.world.witness.restored(self)
         self.world.network.rewire(self.number)
         self.behaviour.started()
+        self.tabs.start()
 
     def crash(self) -> None:
         """Cut the power, now."""
@@ -299,6 +308,8 @@ class Machine:
                 | ef.Compare() | ef.CheckItems()
             ):  # fmt: skip
                 self.compute.act(act)
+            case ef.AdmitToTabs() | ef.ForVisitor():
+                self.tabs.act(act)
             case ef.PublishRecord():
                 pass  # there is no DHT here: peers hand records on
             case ef.Prove():
@@ -398,6 +409,7 @@ class Machine:
     def right_digests(self, job: JobId, unit: int) -> frozenset[Digest]:
         """What honest machines get for a unit, those of every numeric class in the world."""
         classes = {machine.kind.numeric_class for machine in self.world.machines}
+        classes |= {TABS_CLASS} if self.world.visitors else set()
         divergent = self.world.divergent.get(job, 0.0)
         return right_digests(self.world.salts.get(job, job), unit, sorted(classes), divergent)
 

@@ -105,6 +105,20 @@ class ClockQuality(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     drift_ppm: Annotated[int, Meta(ge=0, le=10_000)] = 50
 
 
+class TabPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """``count`` browser tabs that visit a machine.
+
+    The first ``lying`` of them agree on a wrong answer for a share ``rate`` of the units. A tab
+    ``closes`` during that share of its units, and returns with a new key.
+    """
+
+    count: Annotated[int, Meta(ge=0, le=1_000)] = 0
+    lying: Annotated[int, Meta(ge=0, le=1_000)] = 0
+    rate: Share = 1.0
+    closes: Share = 0.0
+    unit_ms: Range = (200, 1_400)
+
+
 class MachineKind(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """``count`` machines, called ``name``-0, ``name``-1 and so on.
 
@@ -115,6 +129,7 @@ class MachineKind(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     passed before. ``keys`` is how many a forger writes frames for. A wrong batch has ``items``
     wrong items (0: all of them), which with ``as_failures`` are marked as failed. A ``greedy``
     machine ignores assignments and claims whatever it can. A publisher audits on ``cores`` at once.
+    A machine with ``tabs`` is their gateway.
     """
 
     name: Name
@@ -133,6 +148,7 @@ class MachineKind(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     as_failures: bool = False
     greedy: bool = False
     cores: Annotated[int, Meta(ge=1, le=1_024)] = 1
+    tabs: TabPlan = TabPlan()
 
 
 class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

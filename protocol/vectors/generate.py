@@ -45,6 +45,7 @@ def main(arguments: list[str]) -> None:
         ("bundles", "encoding.md", canonical.bundles()),
         ("records", "identity.md", verdicts.records()),
         ("requirements", "identity.md", verdicts.requirements()),
+        ("visitors", "tabs.md", verdicts.visitors()),
         ("descriptions", "projects.md", verdicts.descriptions()),
         ("versions", "volunteers.md", outcomes.versions()),
         ("jobs", "jobs.md", verdicts.jobs()),

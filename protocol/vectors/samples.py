@@ -104,6 +104,7 @@ from p2pfleet.core.wire.messages import (
     Sync,
     Synced,
     UnitKeys,
+    Visitor,
     VoteRef,
     Wanted,
     job_id,
@@ -300,6 +301,7 @@ VALID_BODIES: tuple[tuple[str, str, Any], ...] = (
     ("body", "a requirement, everything at its least", Requirement(ID, OWNER.peer, 0, 0, "0")),
     ("body", "a requirement, everything at its most",
      Requirement(ID, OWNER.peer, 2**53 - 1, 2**53 - 1, ".".join(["999999"] * 4))),
+    ("body", "a visitor", Visitor(ID, JOB, ALICE.peer, OWNER.peer)),
     ("body", "a description", DESCRIPTION),
     ("body", "a description, everything at its least", Description(
         ID, OWNER.peer, 0, 0, "a", "", "", (OWNER.peer,), (), "http://a", 0, 0)),

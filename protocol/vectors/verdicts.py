@@ -42,6 +42,7 @@ from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import (
     Claim,
     Closure,
+    Visitor,
     job_id,
 )
 
@@ -102,6 +103,26 @@ def records() -> Iterable[Case]:
             "hash": sealed.hash.hex(),
             "network": _network(network),
             "wall_ms": wall_ms,
+            "verdict": verdict_text(verdict, check),
+        }
+
+
+def visitors() -> Iterable[Case]:
+    """``sender`` is the peer that delivers the statement."""
+    for about, check, signer, gateway, sender, named in (
+        ("from its gateway", "", ALICE, OWNER, OWNER, PUZZLE_NETWORK),
+        ("of another network", "network", ALICE, OWNER, OWNER, NETWORK),
+        ("a key that does not fit", "puzzle", BOB, OWNER, OWNER, PUZZLE_NETWORK),
+        ("forwarded", "gateway", ALICE, OWNER, MALLORY, PUZZLE_NETWORK),
+        ("its own gateway", "gateway", ALICE, ALICE, ALICE, PUZZLE_NETWORK),
+    ):
+        body = Visitor(network_id(named), JOB, signer.peer, gateway.peer)
+        verdict = admission.judge_visitor(body, sender.peer, network_terms(PUZZLE_NETWORK))
+        yield {
+            "about": about,
+            "visitor": encode(signer.seal(body)).hex(),
+            "network": _network(PUZZLE_NETWORK),
+            "sender": sender.peer.hex(),
             "verdict": verdict_text(verdict, check),
         }
 

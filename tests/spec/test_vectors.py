@@ -64,6 +64,7 @@ from p2pfleet.core.rules import (
     shards,
     sortition,
 )
+from p2pfleet.core.rules.admission import judge_visitor
 from p2pfleet.core.rules.consent import judge_requirement, version_at_least
 from p2pfleet.core.rules.effort import part_of
 from p2pfleet.core.rules.evidence import fault
@@ -303,6 +304,13 @@ def test_what_somebody_asks_of_a_network_is_judged(case: Case) -> None:
     assert [effect.verdict for effect in effects if isinstance(effect, Report)] == [verdict]
     saved = [effect.requirement for effect in effects if isinstance(effect, SaveRequirement)]
     assert saved == ([asked.sealed] if case["verdict"] == "accept" else [])
+
+
+@pytest.mark.parametrize("case", cases("visitors"))
+def test_a_visitors_statement_is_judged(case: Case) -> None:
+    told, terms = open_bytes(bytes.fromhex(case["visitor"])), parameters(case["network"])
+    verdict = judge_visitor(told.visitor, bytes.fromhex(case["sender"]), network_terms(terms))
+    assert kind_of(verdict) == case["verdict"].split()[0]
 
 
 @pytest.mark.parametrize("case", cases("descriptions"))

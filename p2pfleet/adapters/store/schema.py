@@ -261,6 +261,15 @@ MIGRATIONS: tuple[Migration, ...] = (
     ),
     # Version 16. The audit counts of own jobs. Which votes count follows from ``moves``.
     statements("ALTER TABLE jobs ADD COLUMN audits BLOB", "DROP TABLE withdrawn"),
+    # Version 17. The statements by which browser tabs name their gateway (``SaveVisitor``).
+    statements(
+        """CREATE TABLE visitors (
+            job INTEGER NOT NULL REFERENCES jobs (number),
+            peer BLOB NOT NULL,
+            sealed BLOB NOT NULL,
+            PRIMARY KEY (job, peer)
+        ) WITHOUT ROWID"""
+    ),
 )
 
 STORE = DatabaseKind(

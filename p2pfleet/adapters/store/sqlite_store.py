@@ -325,6 +325,13 @@ class SqliteStore:
         )
         return [self._seed(seed_hash, data) for seed_hash, data in rows]
 
+    def visitors(self, job: JobId) -> list[Sealed]:
+        return self._all_sealed(
+            "SELECT sealed FROM visitors"
+            " WHERE job = (SELECT number FROM jobs WHERE job = ?) ORDER BY peer",
+            (job,),
+        )
+
     def snapshots(self, job: JobId) -> list[Sealed]:
         return self._all_sealed(
             "SELECT sealed FROM snapshots"

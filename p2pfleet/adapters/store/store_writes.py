@@ -34,6 +34,7 @@ from p2pfleet.core.effects import (
     SaveSnapshot,
     SaveSpent,
     SaveUnits,
+    SaveVisitor,
     Write,
 )
 from p2pfleet.core.errors import Malformed
@@ -63,7 +64,7 @@ class SeedData(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     items: tuple[RevealItem, ...]
 
 
-_FORGOTTEN = ("frames", "units", "seeds", "snapshots", "keys_given", "delegations")
+_FORGOTTEN = ("frames", "units", "seeds", "snapshots", "keys_given", "delegations", "visitors")
 _head_decoder = msgspec.msgpack.Decoder(_FrameHead)
 
 
@@ -279,6 +280,15 @@ def _save_snapshots(connection: sqlite3.Connection, writes: Sequence[SaveSnapsho
     )
 
 
+def _save_visitors(connection: sqlite3.Connection, writes: Sequence[SaveVisitor]) -> None:
+    connection.executemany(
+        "INSERT INTO visitors (job, peer, sealed)"
+        " VALUES ((SELECT number FROM jobs WHERE job = ?), ?, ?)"
+        " ON CONFLICT (job, peer) DO NOTHING",
+        [(write.job, write.statement.signer, codec.encode(write.statement)) for write in writes],
+    )
+
+
 def _save_proofs(connection: sqlite3.Connection, writes: Sequence[SaveProof]) -> None:
     for write in writes:
         for frame in (write.first, write.second):
@@ -390,6 +400,7 @@ _WRITERS: dict[type[Write], Any] = {
     SaveReceipt: _save_receipts,
     SaveSpent: _save_spent,
     SaveSnapshot: _save_snapshots,
+    SaveVisitor: _save_visitors,
     SaveProof: _save_proofs,
     SaveRequirement: _save_requirements,
     SaveMembers: _save_members,

@@ -22,6 +22,7 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
             others have ``audit``.
         skipped: Drawn results that the publisher could not execute.
         ratchet: 1 if the job asked for a bound, so that a raised sampling rate never falls.
+        one_gateway: Settled results whose whole quorum came through a single gateway.
     """
 
     executed: int = 0
@@ -33,3 +34,4 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
     checked: int = 0
     skipped: int = 0
     ratchet: int = 0
+    one_gateway: int = 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import get_args
 
 from p2pfleet.core.errors import ACCEPT, Ignore, Malformed, Reject, Verdict
-from p2pfleet.core.model.ids import cid_sha256, sha256
+from p2pfleet.core.model.ids import PeerId, cid_sha256, sha256
 from p2pfleet.core.model.job import (
     MAX_EXPIRY_MS,
     Exact,
@@ -37,6 +37,7 @@ from p2pfleet.core.wire.messages import (
     Release,
     Reveal,
     Snapshot,
+    Visitor,
 )
 from p2pfleet.core.wire.names import MAX_TABLE_BYTES
 from p2pfleet.core.wire.tables import needs_of, options_of
@@ -239,6 +240,17 @@ def table_fault(table: UnitTable, manifest: Manifest) -> str | None:
         except Malformed as error:
             return f"a pack of it is {error}"
     return None
+
+
+def judge_visitor(visitor: Visitor, source: PeerId, terms: NetworkTerms) -> Verdict:
+    """Validate a visitor's statement that ``source`` delivered. Only its gateway may."""
+    if visitor.network != terms.id:
+        return Reject("the visitor belongs to another network")
+    if not fits(terms, visitor.peer):
+        return Reject("the visitor's key does not solve the puzzle")
+    if visitor.gateway != source or visitor.peer == source:
+        return Reject("the statement does not come from the visitor's gateway")
+    return ACCEPT
 
 
 def judge_closure(closure: Closure, manifest: Manifest) -> Verdict:

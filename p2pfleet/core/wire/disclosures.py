@@ -379,6 +379,15 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         },
     ),
     Disclosure(
+        key="visitors",
+        what="the throw-away keys of the browser tabs that compute through your project's page",
+        to="everybody",
+        why="Peers fetch the tabs' outputs from your node, and count quorums of one gateway.",
+        off="Leave 'visitors' in node.toml off.",
+        publishing=True,
+        fields={"Visitor": "network job peer gateway"},
+    ),
+    Disclosure(
         key="model",
         what="the whole model file: weights, layer names and metadata",
         to="everybody",

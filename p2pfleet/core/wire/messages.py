@@ -187,6 +187,15 @@ class Description(_Body, frozen=True, tag="p2pfleet/1/description"):
         check_ascending(self.publishers, "publishers")
 
 
+class Visitor(_Body, frozen=True, tag="p2pfleet/1/visitor"):
+    """``peer`` is a browser tab for which ``gateway`` signs in ``job``. Since version 1.4."""
+
+    network: NetworkIdField
+    job: JobIdField
+    peer: PeerIdField
+    gateway: PeerIdField
+
+
 class PeerChecks(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """How many checks a peer has passed (k of the credibility rule)."""
 
@@ -484,6 +493,7 @@ SignedBody = (
     | Acceptance
     | JobsRecord
     | Description
+    | Visitor
 )
 
 
@@ -492,7 +502,7 @@ def signer_of(body: SignedBody) -> PeerId:
     match body:
         case Manifest() | Closure() | Snapshot() | Receipt() | JobsRecord():
             return body.publisher
-        case PeerRecord():
+        case PeerRecord() | Visitor():
             return body.peer
         case Requirement() | Description() | Members() | Invitation():
             return body.owner

@@ -29,6 +29,7 @@ from p2pfleet.core.wire.messages import (
     Sealed,
     SignedBody,
     Snapshot,
+    Visitor,
     signer_of,
 )
 
@@ -60,6 +61,13 @@ class VerifiedRequirement(msgspec.Struct, frozen=True, tag="requirement"):
 
     sealed: Sealed
     requirement: Requirement
+
+
+class VerifiedVisitor(msgspec.Struct, frozen=True, tag="visitor"):
+    """A statement that its visitor's key signed."""
+
+    sealed: Sealed
+    visitor: Visitor
 
 
 class VerifiedDescription(msgspec.Struct, frozen=True, tag="description"):
@@ -153,6 +161,7 @@ Verified = (
     | VerifiedAcceptance
     | VerifiedJobsRecord
     | VerifiedDescription
+    | VerifiedVisitor
 )
 
 
@@ -176,6 +185,8 @@ def as_verified(
             return VerifiedRecord(sealed, body)
         case Requirement():
             return VerifiedRequirement(sealed, body)
+        case Visitor():
+            return VerifiedVisitor(sealed, body)
         case Description():
             return VerifiedDescription(sealed, body)
         case Snapshot():

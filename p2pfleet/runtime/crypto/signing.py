@@ -59,7 +59,12 @@ class Signer:
 
     def signed(self, body: SignedBody) -> Verified:
         """Sign a body, and return it as verified without checking the signature."""
-        return as_verified(self.seal(body), body, _open_as)
+        return own_body(self.seal(body), body)
+
+
+def own_body(sealed: Sealed, body: SignedBody) -> Verified:
+    """Return a body that this node has just sealed as verified."""
+    return as_verified(sealed, body, _open_as)
 
 
 def signed_results(publisher: PeerId, job: JobId, report: bytes, signature: bytes) -> bool:

@@ -25,6 +25,7 @@ from p2pfleet.core.events import (
     CommitmentsMade,
     Compared,
     Event,
+    FromVisitor,
     JobOpened,
     JobUnavailable,
     UnitUnavailable,
@@ -64,6 +65,7 @@ from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs, ReadOutputs,
 from p2pfleet.runtime.executor.pipeline import GONE, Falsify, JobPipeline, PipelineContext
 from p2pfleet.runtime.executor.storage_challenges import UNASKED, StorageChallenges
 from p2pfleet.runtime.executor.unit_keys import SecretOf, UnitCiphers, may_read, own_lock
+from p2pfleet.runtime.executor.visitors import VisitorRuns
 from p2pfleet.runtime.executor.worker_pool import KEEP_WARM_S, Loaded, WarmChild, WorkerPool
 from p2pfleet.runtime.power.metering import Metering
 
@@ -86,6 +88,8 @@ ExecutorEffect = (
     | ef.Compare
     | ef.CheckItems
     | ef.Unlock
+    | ef.AdmitToTabs
+    | ef.ForVisitor
 )
 ManifestOf = Callable[[JobId], Manifest | None]
 
@@ -200,6 +204,7 @@ class Executor:
         self._own_context = replace(
             self._context, children=self._own_children, governor=unlimited, falsify=None, own=True
         )
+        self.visitors = VisitorRuns(self._context, self._pipelines)
 
     async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
         """Run until cancelled, then kill all children."""
@@ -290,21 +295,14 @@ class Executor:
                 ask = partial(self._challenges.ask, effect)
                 lost = ChallengeAnswered(job, effect.digest, effect.peer, UNASKED)
                 self._start(job, partial(self._answer, ask), lambda why: [lost])
-            case ef.MakeCommitments(job=job, items=items):
-                self._start(
-                    job,
-                    partial(self._answer, partial(self._outputs.commit, effect)),
-                    lambda why: [
-                        CommitmentsMade(job, bytes(SEED_BYTES), (), ()),
-                        *(UnitUnavailable(job, item.unit, why) for item in items),
-                    ],
-                )
-            case ef.Compare(job=job):
-                self._start(
-                    job,
-                    partial(self._compare, effect),
-                    lambda why: [compared(effect, UNAVAILABLE)],
-                )
+            case ef.MakeCommitments() | ef.Compare():
+                self._vote(effect, None)
+            case ef.ForVisitor(peer=peer, act=ef.Execute() as act):
+                self.visitors.execute(peer, act)
+            case ef.ForVisitor(peer=peer, act=ef.MakeCommitments() | ef.Compare() as act):
+                self._vote(act, peer)
+            case ef.AdmitToTabs(job=job):
+                self.visitors.admit(job)
             case ef.CheckItems(job=job):
                 check = partial(check_items, effect, self._checkers.get(job))
                 self._start(job, partial(self._answer, check), lambda why: [unable(effect)])
@@ -314,6 +312,25 @@ class Executor:
                     partial(self._unlock, effect),
                     lambda why: [UnitUnavailable(job, unit, why) for unit in effect.units],
                 )
+
+    def _vote(self, act: ef.MakeCommitments | ef.Compare, visitor: PeerId | None) -> None:
+        """Commit or compare, for this node or for one of its visitors."""
+
+        def told(events: Sequence[Any]) -> list[Event]:
+            return [one if visitor is None else FromVisitor(visitor, one) for one in events]
+
+        async def work() -> list[Event]:
+            if isinstance(act, ef.Compare):
+                return told([await self._compare(act)])
+            return told(await self._outputs.commit(act, visitor))
+
+        def failed(why: str) -> list[Event]:
+            if isinstance(act, ef.Compare):
+                return told([compared(act, UNAVAILABLE)])
+            lost = (UnitUnavailable(act.job, item.unit, why) for item in act.items)
+            return told([CommitmentsMade(act.job, bytes(SEED_BYTES), (), ()), *lost])
+
+        self._start(act.job, partial(self._answer, work), failed)
 
     def _start(
         self,
@@ -499,7 +516,7 @@ class Executor:
         for answer in await self._outputs.check(effects):
             await self._submit(answer)
 
-    async def _compare(self, effect: ef.Compare) -> None:
+    async def _compare(self, effect: ef.Compare) -> Compared:
         verdict = UNAVAILABLE
         if effect.job in self._pipelines:
             manifest: Manifest | None = self._pipelines[effect.job].manifest
@@ -517,7 +534,7 @@ class Executor:
                 verdict = await self._outputs.compare(effect, rule, cipher, model, batched)
                 if verdict == "different" and pipeline is not None:
                     verdict = await judge_tie(effect, pipeline, self._packs, self._bulk)
-        await self._submit(compared(effect, verdict))
+        return compared(effect, verdict)
 
     async def _ciphers(self, job: JobId, manifest: Manifest) -> UnitCiphers | None:
         """Return the ciphers of a job, or ``None`` if it is not private."""
@@ -555,6 +572,7 @@ class Executor:
         if job in self._pipelines:
             self._pipelines.pop(job).shut()
         self._checkers.pop(job, None)
+        self.visitors.shut(job)
         self.refused.pop(job, None)
         for children in (self._children, self._own_children):
             if children.end(job, keep_warm=True):

@@ -68,7 +68,7 @@ class Inputs:
         self, job: JobId, table: UnitTable, packs: Packs, fetch: Fetch, bulk: Bulk | None = None
     ) -> None:
         self._job = job
-        self.options = options_of(table)
+        self.options, self.needs = options_of(table), needs_of(table)
         self._table = table
         self._packs = packs
         self._fetch = fetch

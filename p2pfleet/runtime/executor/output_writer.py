@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 import trio
 
 from p2pfleet.core.errors import DiskTrouble, P2pfleetError
-from p2pfleet.core.events import Event, UnitExecuted, UnitUnavailable
-from p2pfleet.core.model.ids import Cid, Digest, JobId, cid_from_sha256
+from p2pfleet.core.events import Event, FromVisitor, UnitExecuted, UnitUnavailable
+from p2pfleet.core.model.ids import Cid, Digest, JobId, PeerId, cid_from_sha256
 from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.traffic import OverBudget, TrafficLimit
@@ -48,12 +48,17 @@ def keep_together(packs: Packs, job: JobId, outputs: Mapping[Cid, bytes]) -> Non
 
 
 class Finished(NamedTuple):
-    """An executed unit with its output bundle, duration and draft."""
+    """An executed unit with its output bundle, duration and draft, and the visitor that ran it."""
 
     unit: int
     output: bytes
     wall_ms: int
     draft: bytes = b""
+    visitor: PeerId | None = None
+
+    def report(self, event: UnitExecuted | UnitUnavailable) -> Event:
+        """Return the event by which the core learns what became of it."""
+        return event if self.visitor is None else FromVisitor(self.visitor, event)
 
 
 class OutputWriter:
@@ -119,7 +124,7 @@ class OutputWriter:
         try:
             digests = await self._store_with_retry(job, ready)
         except OverBudget as error:
-            released = [UnitUnavailable(job, item.unit, str(error)) for item in ready]
+            released = [item.report(UnitUnavailable(job, item.unit, str(error))) for item in ready]
             return [*released, self._set_aside(job, error)]
         except P2pfleetError as error:
             log.warning("outputs cannot be stored: %s", error)
@@ -129,10 +134,12 @@ class OutputWriter:
             why = f"{type(error).__name__}: {error}"
         else:
             return [
-                UnitExecuted(job, item.unit, digest, len(item.output), item.wall_ms, item.draft)
+                item.report(
+                    UnitExecuted(job, item.unit, digest, len(item.output), item.wall_ms, item.draft)
+                )
                 for item, digest in zip(ready, digests, strict=True)
             ]
-        return [UnitUnavailable(job, item.unit, why[:300]) for item in ready]
+        return [item.report(UnitUnavailable(job, item.unit, why[:300])) for item in ready]
 
     async def _store_with_retry(self, job: JobId, ready: Sequence[Finished]) -> list[Digest]:
         while True:

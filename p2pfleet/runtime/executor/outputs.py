@@ -77,11 +77,12 @@ class Outputs:
 
     # ---- commitments -------------------------------------------------------------------------
 
-    async def commit(self, effect: MakeCommitments) -> list[Event]:
+    async def commit(self, effect: MakeCommitments, visitor: PeerId | None = None) -> list[Event]:
         """Commit to the readable outputs, even if there are none, and report the others."""
-        return await trio.to_thread.run_sync(self._commit, effect, limiter=self.readers)
+        peer = visitor or self._me
+        return await trio.to_thread.run_sync(self._commit, effect, peer, limiter=self.readers)
 
-    def _commit(self, effect: MakeCommitments) -> list[Event]:
+    def _commit(self, effect: MakeCommitments, peer: PeerId) -> list[Event]:
         job, seed = effect.job, secrets.token_bytes(SEED_BYTES)
         items: list[RevealItem] = []
         made: list[bytes] = []
@@ -95,7 +96,7 @@ class Outputs:
             else:
                 items.append(item)
                 made.append(
-                    commitment(self._network, job, item.unit, item.attempt, self._me, seed, output)
+                    commitment(self._network, job, item.unit, item.attempt, peer, seed, output)
                 )
         answer = CommitmentsMade(job, seed, tuple(items), tuple(made))
         return [answer, *lost]
@@ -140,7 +141,7 @@ class Outputs:
         download has a timeout, because a source could trickle bytes and the core never withdraws a
         comparison.
         """
-        ref = effect.candidate
+        ref, sources = effect.candidate, [peer for peer in effect.sources if peer != self._me]
         async with self._comparing:
             # Keep it out of the packs: this node must not serve another's output.
             candidate = MemoryBlob(ref)
@@ -148,7 +149,7 @@ class Outputs:
                 if not await trio.to_thread.run_sync(self._packs.has, cid_from_sha256(ref.sha256)):
                     timeout_s = TIMEOUT_S + ref.length / SLOWEST_BYTES_PER_S
                     with trio.move_on_after(timeout_s) as deadline:
-                        await self._bulk.fetch(candidate, effect.sources)
+                        await self._bulk.fetch(candidate, sources)
                     if deadline.cancelled_caught:
                         return UNAVAILABLE
                 judge = partial(self.verdict, comparison=comparison, model=model, batched=batched)

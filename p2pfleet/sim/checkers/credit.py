@@ -180,7 +180,7 @@ class Credit(Checker):
                 said = (body.units, body.work, body.credit)
             right = (units, units * worth, total)
             if said != right and (over or any(a > b for a, b in zip(said, right, strict=True))):
-                name = self.cluster.world.by_peer[peer].name
+                name = self.cluster.world.party(peer).name
                 text = f"its receipt for {name} says {said} where {right} was earned"
                 self.violated(publisher.name, text, job)
 
@@ -194,7 +194,7 @@ class Credit(Checker):
                 continue
             missing = {*(self._expected(stored, job, unit) or ())} - paid.get(unit, set())
             if missing:
-                names = sorted(self.cluster.world.by_peer[peer].name for peer in missing)
+                names = sorted(self.cluster.world.party(peer).name for peer in missing)
                 text = f"gave no credit to {', '.join(names[:NAMED_MAX])}"
                 self.violated(publisher.name, text, job, unit)
 

@@ -44,7 +44,7 @@ class Evidence(Checker):
             known[verified.hash] = verified
 
     def _two(self, author: PeerId) -> None:
-        machine = self.cluster.world.by_peer[author]
+        machine = self.cluster.world.party(author)
         if machine.honest:
             self.violated(machine.name, "an honest machine equivocated")
         self.stories.setdefault(author, []).append(self.cluster.kernel.now)
@@ -54,7 +54,7 @@ class Evidence(Checker):
         for author, times in sorted(self.stories.items()):
             if len(times) <= STORIES_UNSEEN_MAX or times[STORIES_UNSEEN_MAX] > enough:
                 continue
-            name = self.cluster.world.by_peer[author].name
+            name = self.cluster.world.party(author).name
             for machine in self.cluster.machines:
                 if machine.on and machine.honest and author not in machine.disk.proofs:
                     text = f"has no proof against {name}, which equivocated"

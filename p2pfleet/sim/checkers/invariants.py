@@ -70,7 +70,7 @@ class Invariants(Checker):
             self._job(machine, job)
         for (_, peer), record in node.standing.current.items():
             if record.agreed < 0 or record.contradicted < 0 or record.milli < 0:
-                name = self.cluster.world.by_peer[peer].name
+                name = self.cluster.world.party(peer).name
                 self.violated(machine.name, f"its record of {name} is negative")
 
     def _job(self, machine: Machine, job: Job) -> None:

@@ -89,12 +89,12 @@ class Safety(Checker):
                 continue
             for job, stored in machine.disk.jobs.items():
                 for (unit, peer), kind in stored.moves.items():
-                    other = self.cluster.world.by_peer[peer]
+                    other = self.cluster.world.party(peer)
                     if other.honest and kind in CAUGHT:
                         text = f"penalised an honest node, {other.name}: {kind}"
                         self.violated(machine.name, text, job, unit)
             for peer in sorted(machine.node.standing.proved):
-                other = self.cluster.world.by_peer[peer]
+                other = self.cluster.world.party(peer)
                 if other.honest:
                     self.violated(machine.name, f"has a proof against an honest node, {other.name}")
 

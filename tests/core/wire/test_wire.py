@@ -71,6 +71,7 @@ SAMPLES: tuple[Any, ...] = (
     CLOSURE,
     RECORD,
     REQUIREMENT,
+    ms.Visitor(NETWORK, bytes(32), ALICE, BOB),
     ms.Description(NETWORK, ALICE, 5, 7, "a", "b", "c", (BOB,), ("/d",), "http://e", 1, 2),
     FRAME,
     MEMBER,

@@ -19,6 +19,7 @@ from p2pfleet.core.state.job.participants import Participants
 from p2pfleet.core.state.job.private import Private
 from p2pfleet.core.state.job.relay import Relay
 from p2pfleet.core.state.job.shards import Shards
+from p2pfleet.core.state.job.visitors import JobVisitors
 from p2pfleet.core.state.peers.publisher_liveness import PublisherLiveness
 from p2pfleet.core.state.publisher.publisher import Publisher
 from p2pfleet.core.state.replication.custody import Custody
@@ -83,6 +84,7 @@ class Job(msgspec.Struct):
         retired: The volunteer's state while this node has left the job.
         private: The key distribution, once the job is known to be private.
         needs: What the unit table requires of volunteers, once it is known.
+        visitors: This node's visitors in the job, once it has had any.
     """
 
     id: JobId
@@ -107,6 +109,7 @@ class Job(msgspec.Struct):
     private: Private | None = None
     needs: tuple[str, ...] = ()
     options: RunOptions = PLAIN
+    visitors: JobVisitors | None = None
 
     @classmethod
     def create(
@@ -133,6 +136,11 @@ class Job(msgspec.Struct):
     def joined(self) -> bool:
         """Whether this node takes part: it publishes the job, or has opened it as a volunteer."""
         return self.publisher is not None or (self.volunteer is not None and self.volunteer.open)
+
+    @property
+    def volunteers(self) -> int:
+        """The number of other nodes that take part, and of all visitors so far."""
+        return self.participants.volunteers() + len(self.settlement.gateways)
 
     def admit(
         self, frame: VerifiedFrame, wall_ms: int, bounded: bool, connected: bool = False
@@ -206,7 +214,7 @@ class Job(msgspec.Struct):
             closure=closure,
             counts={name: count for name, count in sorted(self.settlement.tally.items()) if count},
             votes=self.settlement.votes,
-            volunteers=self.participants.volunteers(),
+            volunteers=self.volunteers,
             lasted_ms=now - self.first_seen,
             failures=tuple(
                 (number, self.settlement.units[number].reason) for number in failed[:FAILURES_KEPT]
@@ -242,17 +250,21 @@ class Job(msgspec.Struct):
         A commitment does not entitle it: it could commit to junk, fetch the bytes, and commit to
         them in the next attempt. A peer that has revealed has no second answer.
         """
-        if self.publisher is not None:
+        numbers = None if self.visitors is None else self.visitors.outputs.get(digest)
+        if self.publisher is not None and numbers is None:
             return digest in self.publisher.judge.outputs.here or digest in self.publisher.wanted
         volunteer = self.volunteer or self.retired
-        numbers = None if volunteer is None else volunteer.answers.outputs.get(digest)
+        if volunteer is not None and digest in volunteer.answers.outputs:
+            numbers = [*(numbers or ()), *volunteer.answers.outputs[digest]]
         if numbers is None and self.custody.withholds(self.manifest, digest):
             numbers = self.custody.table.outputs.get(digest, [])
         if numbers is None or peer == self.manifest.publisher:
             return False
         units = [self.settlement.unit(number) for number in numbers]
-        if any(unit.final or peer in unit.votes for unit in units):
+        if any(peer in self.settlement.nodes_of(unit.votes) for unit in units):
             return False
+        if self.publisher is not None or any(unit.final for unit in units):
+            return self.publisher is not None
         for number, unit in zip(numbers, units, strict=True):
             aggregators = self.shards.aggregators(self.settlement.shard(number), lambda other: True)
             if peer in aggregators and unit.certificate and unit.certificate.digest == digest:
@@ -278,6 +290,8 @@ class Job(msgspec.Struct):
             self.private.delegation.left(peer)
         self.frame_sync.left(peer)
         self.relay.left(peer)
+        if self.visitors is not None:
+            self.visitors.told.pop(peer, None)
         if self.volunteer is not None:
             self.volunteer.assignments.left(peer)
 
@@ -301,7 +315,11 @@ class Job(msgspec.Struct):
         """Release every claim, and sign the frame at once."""
         if self.volunteer is not None:
             self.write(self.volunteer.leases.release_all(), now)
-        return self.flush(me, incarnation)
+        effects = self.flush(me, incarnation)
+        if self.visitors is not None:
+            self.visitors.release_all(self.settlement)
+            effects += self.visitors.flush(self.settlement, incarnation)
+        return effects
 
     def leave(self, me: PeerId, incarnation: int, now: Millis) -> list[Effect]:
         """Stop volunteering for this job, but keep the voted outputs for its publisher.
@@ -313,6 +331,8 @@ class Job(msgspec.Struct):
         self.write(self.volunteer.leave(self.settlement), now)
         effects = self.release(me, incarnation, now)
         self.custody.left()
+        if self.visitors is not None:
+            self.visitors.shut()
         self.retired, self.volunteer = self.volunteer, None
         return [*effects, ShutJob(self.id, keep=True)]
 
@@ -350,6 +370,8 @@ class Job(msgspec.Struct):
             joined = True
         if joined:
             times.append(self.frame_sync.due_at)
+            if self.visitors is not None and self.visitors.suits:
+                times += [self.visitors.sweep_at, self.visitors.flush_at]
             if self.publisher is None and self.sealed.manifest.shards > 1:
                 times.append(self.shards.look_at)
             times.append(self.custody.look_at)

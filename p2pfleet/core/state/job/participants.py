@@ -36,8 +36,12 @@ class Participants(msgspec.Struct):
         return sum(peer != self.publisher for peer in self.peers)
 
     def deserted(self, settlement: Settlement) -> bool:
-        """Whether volunteers take part and all of them are excluded."""
-        return bool(self.peers) and self.peers.keys() <= settlement.excluded.keys()
+        """Whether volunteers or visitors take part and all of them are excluded."""
+        if not settlement.excluded:
+            return False
+        mere_gateways = set(settlement.gateways.values()).difference(settlement.answered)
+        workers = {*self.peers, *settlement.gateways} - mere_gateways
+        return bool(workers) and workers <= settlement.excluded.keys()
 
     def join(self, peer: PeerId, shard: int | None = None) -> bool:
         """Add a participant, and the shard that it serves; return whether the latter is new."""

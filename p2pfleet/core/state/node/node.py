@@ -42,6 +42,7 @@ from p2pfleet.core.state.node.handlers import (
     shards,
     trust,
     units,
+    visitors,
 )
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.job_registry import JobRegistry, worked_for
@@ -400,5 +401,10 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.CommitmentsMade: units.on_commitments_made,
     ev.Compared: units.on_compared,
     ev.ItemsChecked: units.on_items_checked,
+    ev.VisitorReady: visitors.on_ready,
+    ev.VisitorGone: visitors.on_gone,
+    ev.TabsAdmitted: visitors.on_admitted,
+    ev.FromVisitor: visitors.on_answer,
+    ev.VisitorReceived: visitors.on_statement,
 }
 assert set(_HANDLERS) == set(get_args(Event)), "every event has its handler"

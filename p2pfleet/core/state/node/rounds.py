@@ -147,7 +147,7 @@ def _ended_early(job: Job, around: RoundContext, now: Millis, counting: Counts) 
         now,
         counting,
         deadline_at=deadline_at,
-        company=job.participants.volunteers() > 0,
+        company=job.volunteers > 0,
         busy=publisher.judge.tries,
         lost=publisher.lost_units,
         auditing=publisher.judge.busy,

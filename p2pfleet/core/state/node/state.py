@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from p2pfleet.core.effects import Effect, PeerTarget, Send, Sign
 from p2pfleet.core.model.ids import JobId, Millis, NetworkId, PeerId
 from p2pfleet.core.model.permission import FREE, Permission
 from p2pfleet.core.state.job.job import Ended, Job
 from p2pfleet.core.state.job.outbox import SendPacer
+from p2pfleet.core.state.job.visitors import Visit
 from p2pfleet.core.state.node.claim_quota import ClaimQuota
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.directory import Directory
@@ -46,6 +48,7 @@ class NodeState(msgspec.Struct):
         rationed: The jobs that this check found too large.
         refused: Banned peers, with the end of each ban.
         hindered: Why the disk takes no outputs; empty if it does.
+        visits: The visitors whose tabs are ready, if this node is a gateway.
         cursor: Picks the next peer for the periodic summary.
     """
 
@@ -74,6 +77,7 @@ class NodeState(msgspec.Struct):
     snapshot_at: dict[str, Millis] = {}
     refused: dict[PeerId, Millis] = {}
     proofs: dict[PeerId, Proof] = {}
+    visits: dict[PeerId, Visit] = {}
     executed: int = 0
     incarnation: int = 0
     software: str = ""
@@ -200,7 +204,9 @@ class NodeState(msgspec.Struct):
 
     def consents(self, job: Job) -> bool:
         """Return whether a job may run here; give it a volunteer, or else a reason."""
-        if self.slots == 0 or job.manifest.publisher == self.me:
+        # A gateway without slots opens the job for its visitors, and claims nothing itself.
+        opens = self.slots or self.visits or job.volunteer is not None
+        if not opens or job.manifest.publisher == self.me:
             return True
         job.reason = self.consent.to(job.manifest)
         if not self.roster.member(job.manifest.publisher):
@@ -241,7 +247,7 @@ class NodeState(msgspec.Struct):
             lambda: self.sources(job),
             lambda: job.participants.sharing(self.membership.volunteers()),
             self.still,
-            self.permission,
+            self.permission if self.slots else replace(self.permission, takes_units=False),
             self.membership.volunteers(),
             lambda length: self._has_room(job.manifest.publisher, length),
             lambda now: self.quotas.of(

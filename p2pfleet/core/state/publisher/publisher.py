@@ -110,9 +110,11 @@ class Publisher(msgspec.Struct):
                 self.failures.pop(digest, None)
                 self.unreached.pop(digest, None)
                 continue
-            sources = tuple(peer for peer in voters if here(peer))
+            nodes = settlement.nodes_of(voters)
+            sources = tuple(filter(here, nodes))
             sources += tuple(peer for peer in keepers(digest, here) if peer not in sources)
-            if not (self.stored.pop(digest, False) or sources):
+            local = self.stored.pop(digest, False) or settlement.manifest.publisher in nodes
+            if not (local or sources):
                 since = self.unreached.setdefault(digest, now)
                 dialled = any(peer in relayed for peer in voters)
                 if now - since >= max(self.reach_ms, PATIENCE_MS if dialled else 0):

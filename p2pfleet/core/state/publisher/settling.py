@@ -147,6 +147,8 @@ class Settling(msgspec.Struct):
         for number in numbers:
             self.overturned.pop(number, None)
             self.remove(number)
+            if settlement.gateways and _of_one_gateway(settlement, number):
+                self.count(one_gateway=self.lots.size(number))
             rows.append(settlement.settle(number))
         return SaveUnits(settlement.job, tuple(rows))
 
@@ -165,3 +167,10 @@ class Settling(msgspec.Struct):
             return []
         self.saved = self.tally
         return [SaveAudits(settlement.job, self.tally)]
+
+
+def _of_one_gateway(settlement: Settlement, number: int) -> bool:
+    """Whether a unit's certificate rests on several votes that one node could have cast alone."""
+    unit = settlement.units[number]
+    voted = unit.certificate is not None and unit.certificate.audit is None
+    return voted and len(unit.voters_for) > 1 and len(settlement.nodes_of(unit.voters_for)) == 1

@@ -67,7 +67,7 @@ def _compare(
     effects: list[Effect] = []
     for other in sorted(others):
         trial.waiting[other] = True
-        sources = tuple(peer for peer, _ in unit.holders(other) if fetch)
+        sources = tuple(settlement.nodes_of(peer for peer, _ in unit.holders(other) if fetch))
         ref = judge.outputs.ref(unit, other)
         effects.append(Compare(settlement.job, number, ref, trial.digest, sources, batched))
     return effects

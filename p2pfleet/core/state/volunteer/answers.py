@@ -423,7 +423,8 @@ class Answers(msgspec.Struct):
         if (known is not None and not again) or number in self.compare_at:
             return []
         holders = unit.holders(digest)
-        sources = tuple(peer for peer, _ in holders if present(peer))
+        nodes = settlement.nodes_of(peer for peer, _ in holders)
+        sources = tuple(peer for peer in nodes if present(peer) or peer == self.me)
         if not sources:
             self.compare_at[number] = Millis(now + COMPARE_RETRY_MS)
             return []

@@ -11,7 +11,7 @@ and ``budget`` limits further executions.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import islice
 
 import msgspec
@@ -101,6 +101,7 @@ class Settlement(msgspec.Struct):
     - ``tried``, ``spent``: with a budget, each author's executions and their count by shard.
     - ``whole``: the publisher's settled units that are not pruned yet, oldest first.
     - ``drafts``: by unit and author. ``drafting``: whether the unit table needs them.
+    - ``gateways``: by visitor, the node that signs for it and has its outputs.
     """
 
     job: JobId
@@ -146,6 +147,7 @@ class Settlement(msgspec.Struct):
     pruned_votes: int = 0
     drafting: bool = False
     drafts: dict[int, dict[PeerId, bytes]] = {}
+    gateways: dict[PeerId, PeerId] = {}
 
     @classmethod
     def create(cls, job: JobId, manifest: Manifest, since: Millis, judge: bool) -> Settlement:
@@ -203,6 +205,10 @@ class Settlement(msgspec.Struct):
         """Whether all units of a shard are settled or failed."""
         terms = self.manifest
         return self.finals.get(shard, 0) == shards.size_of(terms.units, terms.shards, shard)
+
+    def nodes_of(self, peers: Iterable[PeerId]) -> list[PeerId]:
+        """Return these voters with each visitor replaced by its gateway, without repetitions."""
+        return list(dict.fromkeys([self.gateways.get(peer, peer) for peer in peers]))
 
     def checks(self, peer: PeerId) -> int:
         """Return a peer's checks in the trust snapshot; 0 for a newcomer."""

@@ -6,6 +6,7 @@ from p2pfleet.core.effects import Effect, Sign
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.node.gateway import gateway_round
 from p2pfleet.core.state.node.handlers import models
 from p2pfleet.core.state.node.rounds import counts, publisher_round, volunteer_round
 from p2pfleet.core.state.node.state import NodeState
@@ -15,9 +16,18 @@ SNAPSHOT_EVERY_MS = 2_000
 
 
 def advance(node: NodeState, job: Job, now: Millis) -> list[Effect]:
-    """Run the publisher's or the volunteer's round of a job, or start opening the job."""
+    """Run this node's round of a job, and then that of its visitors."""
     if not node.restored or node.stopping or job.id not in node.book.open:
         return []
+    if job.visitors is None and not node.visits:
+        return _own_round(node, job, now)
+    if job.visitors is not None and job.visitors.suits:
+        job.visitors.touch({**job.settlement.touched, **job.settlement.dirty})
+    return _own_round(node, job, now) + gateway_round(node, job, now)
+
+
+def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
+    """Run the publisher's or the volunteer's round of a job, or start opening the job."""
     around = node.round_context(job)
     if job.publisher is not None:
         effects = publisher_round(job, around, now)

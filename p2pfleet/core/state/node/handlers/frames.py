@@ -42,7 +42,8 @@ def on_frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effe
     body = frame.frame
     author, shard = body.author, body.shard
     own = author == node.me
-    if not own and not job.takes(shard):  # this node has just left the shard, or the sender errs
+    hosted = not told and not own  # signed here, for a visitor
+    if not (own or hosted or job.takes(shard)):  # it has just left the shard, or the sender errs
         return (
             []
             if shard not in job.logs
@@ -50,9 +51,10 @@ def on_frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effe
         )
     before = 0 if job.own else room_taken(job)  # only others' jobs count against the limit
     connected = node.membership.here(author)
-    if job.id in node.rationed and not own and not _within_ration(node, job, frame, connected):
+    bounded = not (own or hosted)
+    if job.id in node.rationed and bounded and not _within_ration(node, job, frame, connected):
         return []
-    taken = job.admit(frame, node.wall_ms(now), not own, connected) is None
+    taken = job.admit(frame, node.wall_ms(now), bounded, connected) is None
     if told:
         job.frame_sync.heard(taken)
     if not taken:
@@ -66,7 +68,7 @@ def on_frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effe
         others = job.participants.mates(shard, node.membership.present())
         if others:
             effects.append(Send(others, Deliver(frame.sealed)))
-            node.pace.left(len(others), now)
+            node.pace.left(len(others) * own, now)
     else:
         if connected:
             job.participants.join(author, shard if source == author else None)
@@ -97,6 +99,8 @@ def on_frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effe
     volunteer = (job.volunteer or job.retired) if own else None
     if volunteer is not None:
         volunteer.written(job.settlement, frame.hash, body.entries, now)
+    if hosted and job.visitors is not None:
+        job.visitors.written(job.settlement, author, frame.hash, body.entries, now)
     if past and volunteer is not None:
         entries, more = volunteer.taken_back(job.settlement, frame.frame.entries)
         job.write(entries, now)

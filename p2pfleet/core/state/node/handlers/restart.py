@@ -11,6 +11,7 @@ from p2pfleet.core.state.job.private import Private
 from p2pfleet.core.state.node.handlers.advance import advance, sign_snapshot
 from p2pfleet.core.state.node.handlers.jobs import new_job
 from p2pfleet.core.state.node.handlers.trust import proved
+from p2pfleet.core.state.node.handlers.visitors import remember
 from p2pfleet.core.state.node.rounds import counts, rows
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.voting import decision
@@ -34,6 +35,8 @@ def on_job_restored(node: NodeState, event: ev.JobRestored, now: Millis) -> list
     lasted -= 0 if event.own else CLOCK_SKEW_MS
     job.settlement.since = Millis(now - max(0, lasted))
     job.restore(event.units, event.snapshots)
+    for statement in event.visitors:
+        remember(node, job, statement)
     if event.own:
         node.standing.apply(job.id, list(event.moves))
         node.ledger.open[job.id].restore(event.units, event.earnings, event.receipts, now)
@@ -73,6 +76,8 @@ def on_frame_restored(node: NodeState, event: ev.FrameRestored, now: Millis) -> 
     job.custody.applied(frame.frame)
     if own and job.volunteer is not None:
         job.volunteer.written(job.settlement, frame.hash, frame.frame.entries, now)
+    if job.visitors is not None and job.settlement.gateways.get(frame.author) == node.me:
+        job.visitors.written(job.settlement, frame.author, frame.hash, frame.frame.entries, now)
     return []
 
 

@@ -1,0 +1,99 @@
+"""Handle this node's visitors, and the statements by which other gateways name theirs."""
+
+from __future__ import annotations
+
+from p2pfleet.core import events as ev
+from p2pfleet.core.effects import Effect, Report, SaveVisitor, Send
+from p2pfleet.core.errors import Accept
+from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.rules.admission import judge_visitor
+from p2pfleet.core.rules.subnets import subnet
+from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.job.visitors import JobVisitors, Visit
+from p2pfleet.core.state.node.handlers.advance import advance
+from p2pfleet.core.state.node.state import NodeState
+from p2pfleet.core.wire.messages import Deliver
+from p2pfleet.core.wire.verified import VerifiedVisitor
+
+STATEMENTS_MAX = 2**14
+"""Of other gateways, in one job."""
+
+
+def on_ready(node: NodeState, event: ev.VisitorReady, now: Millis) -> list[Effect]:
+    first = not node.visits
+    node.visits[event.peer] = Visit(subnet(event.address), event.memory_bytes, event.download_bytes)
+    effects: list[Effect] = []
+    for job in list(node.jobs.values()) if first else ():
+        if job.volunteer is None:
+            node.consents(job)
+        effects += advance(node, job, now)
+    return effects
+
+
+def on_gone(node: NodeState, event: ev.VisitorGone, now: Millis) -> list[Effect]:
+    node.visits.pop(event.peer, None)
+    return []
+
+
+def on_admitted(node: NodeState, event: ev.TabsAdmitted, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is None or job.visitors is None or not job.visitors.asked:
+        return []
+    job.visitors.suits, job.visitors.refusal = not event.reason, event.reason
+    return advance(node, job, now)
+
+
+def on_answer(node: NodeState, event: ev.FromVisitor, now: Millis) -> list[Effect]:
+    peer, answer = event.peer, event.event
+    job = node.jobs.get(answer.job)
+    if job is None or job.visitors is None or not job.visitors.suits:
+        return []
+    visitors, settlement = job.visitors, job.settlement
+    answers = visitors.workers[peer].answers
+    match answer:
+        case ev.UnitExecuted():
+            visitors.executed(peer, answer.unit, answer.digest, answer.length, answer.wall_ms)
+        case ev.UnitFaulted():
+            visitors.failed(settlement, peer, answer.unit, answer.kind, now)
+        case ev.UnitUnavailable():
+            visitors.failed(settlement, peer, answer.unit, "", now)
+        case ev.CommitmentsMade():
+            # The seed is not stored: the visitor's key does not survive a restart either.
+            entries, _ = answers.committed(
+                settlement, answer.seed, answer.items, answer.commitments
+            )
+            visitors.write(settlement, peer, entries)
+            visitors.changed.setdefault(peer, [])
+        case ev.Compared():
+            entries = answers.compared_with(
+                settlement, answer.unit, answer.candidate, answer.verdict, now
+            )
+            visitors.write(settlement, peer, entries)
+            visitors.changed.setdefault(peer, []).append(answer.unit)
+    return advance(node, job, now)
+
+
+def on_statement(node: NodeState, event: ev.VisitorReceived, now: Millis) -> list[Effect]:
+    source, body, sealed = event.source, event.visitor.visitor, event.visitor.sealed
+    verdict = judge_visitor(body, source, node.membership.terms)
+    if not isinstance(verdict, Accept):
+        return [Report(source, verdict)]
+    job = node.jobs.get(body.job)
+    if job is None or body.peer in job.settlement.gateways:
+        return []
+    if source != node.me and len(job.settlement.gateways) >= STATEMENTS_MAX:
+        return []
+    remember(node, job, event.visitor)
+    effects: list[Effect] = [SaveVisitor(job.id, sealed)]
+    if source == node.me and job.visitors is not None and job.visitors.told:
+        effects.append(Send(tuple(sorted(job.visitors.told)), Deliver(sealed)))
+    return effects
+
+
+def remember(node: NodeState, job: Job, statement: VerifiedVisitor) -> None:
+    """Note through which gateway a visitor takes part in a job."""
+    body = statement.visitor
+    job.settlement.gateways[body.peer] = body.gateway
+    if body.gateway == node.me:
+        job.visitors = job.visitors or JobVisitors()
+        job.visitors.statements.append(statement.sealed)

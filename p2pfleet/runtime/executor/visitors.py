@@ -1,0 +1,166 @@
+"""Run units in the tabs of visitors, and store their outputs."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Final, NamedTuple
+
+import trio
+
+from p2pfleet.core.effects import Execute
+from p2pfleet.core.errors import Malformed, P2pfleetError
+from p2pfleet.core.events import FromVisitor, TabsAdmitted, UnitFaulted, UnitUnavailable
+from p2pfleet.core.model.ids import JobId, PeerId
+from p2pfleet.core.wire.batches import decode_inputs, encode_batch
+from p2pfleet.ports.bulk import BlobNotFound
+from p2pfleet.ports.sandbox import ExecutionFault, SandboxJob
+from p2pfleet.ports.tabs import Admit, Tab, TabWork, Unsuited
+from p2pfleet.runtime.executor.batches import CALL_ITEMS
+from p2pfleet.runtime.executor.output_writer import Finished
+from p2pfleet.runtime.executor.pipeline import JobPipeline, PipelineContext
+
+INPUT_BYTES_MAX: Final = 16 * 2**20
+INPUTS_BYTES: Final = 128 * 2**20
+"""The inputs of one job that may be in memory for all visitors together."""
+OUTPUT_BYTES_MAX: Final = 64 * 2**20
+
+
+class _Job(NamedTuple):
+    work: TabWork
+    inputs: trio.Semaphore
+    done: list[Finished]
+    storing: trio.Lock
+
+
+class _Visitor:
+    """A tab, which runs one unit at a time, and its child."""
+
+    def __init__(self, tab: Tab) -> None:
+        self.tab = tab
+        self.turn = trio.StrictFIFOLock()
+        self.job: JobId | None = None
+        self._child: SandboxJob | None = None
+
+    @asynccontextmanager
+    async def child(self, job: JobId, work: TabWork) -> AsyncIterator[SandboxJob]:
+        async with self.turn:
+            try:
+                if self._child is None or self.job != job:
+                    if not self.tab.ready:
+                        raise ExecutionFault("killed", "the tab is not ready")
+                    self.job, self._child = job, self.tab.start(work)
+                    await self._child.load()
+                yield self._child
+            except BaseException:
+                self.end()
+                raise
+
+    def end(self) -> None:
+        if self._child is not None:
+            self._child.kill()
+        self.job = self._child = None
+
+
+class VisitorRuns:
+    """Carries out ``AdmitToTabs`` and the visitors' ``Execute``, for the open ``pipelines``.
+
+    Attributes:
+        admission: Decides whether a job suits tabs. It is set when the node serves visitors.
+    """
+
+    def __init__(self, context: PipelineContext, pipelines: Mapping[JobId, JobPipeline]) -> None:
+        self.admission: Admit | None = None
+        self._context = context
+        self._pipelines = pipelines
+        self._jobs: dict[JobId, _Job] = {}
+        self._visitors: dict[PeerId, _Visitor] = {}
+
+    def attach(self, peer: PeerId, tab: Tab) -> None:
+        """Run the units of the visitor ``peer`` in ``tab`` from now on."""
+        self._visitors[peer] = _Visitor(tab)
+
+    def detach(self, peer: PeerId) -> None:
+        """Forget a visitor's tab, and end its unit."""
+        self._visitors.pop(peer).end()
+
+    def shut(self, job: JobId) -> None:
+        """End the job's children. The executor cancels its tasks."""
+        if self._jobs.pop(job, None) is not None:
+            for visitor in self._visitors.values():
+                if visitor.job == job:
+                    visitor.end()
+
+    def admit(self, job: JobId) -> None:
+        """Start checking whether a job suits visitors."""
+
+        async def work() -> None:
+            try:
+                await self._admit(job)
+                reason = ""
+            except Unsuited as error:
+                reason = str(error)
+            await self._context.submit(TabsAdmitted(job, reason))
+
+        self._context.start(job, work, lambda why: [TabsAdmitted(job, why)])
+
+    async def _admit(self, job: JobId) -> None:
+        pipeline = self._pipelines[job]
+        manifest, largest = pipeline.manifest, pipeline.inputs.largest
+        if pipeline.ciphers is not None:
+            raise Unsuited("it is private")
+        if largest > INPUT_BYTES_MAX:
+            raise Unsuited(f"a unit's input is over {INPUT_BYTES_MAX // 2**20} MiB")
+        assert self.admission is not None
+        read = partial(self._context.packs.read, manifest.model)
+        work = await self.admission(manifest, pipeline.options, pipeline.inputs.needs, read)
+        inputs = trio.Semaphore(INPUTS_BYTES // max(1, largest))
+        self._jobs[job] = _Job(work, inputs, [], trio.Lock())
+
+    def execute(self, peer: PeerId, act: Execute) -> None:
+        """Start running a unit in a visitor's tab. Exactly one event answers it."""
+
+        def unavailable(why: str) -> list[FromVisitor]:
+            return [FromVisitor(peer, UnitUnavailable(act.job, act.unit, why[:300]))]
+
+        async def work() -> None:
+            try:
+                await self._store(act.job, await self._run(peer, act))
+            except ExecutionFault as fault:
+                event = UnitFaulted(act.job, act.unit, fault.kind, fault.reason[:300])
+                await self._context.submit(FromVisitor(peer, event))
+            except (BlobNotFound, P2pfleetError, Malformed, KeyError) as error:
+                await self._context.submit(*unavailable(str(error)))
+
+        self._context.start(act.job, work, unavailable)
+
+    async def _run(self, peer: PeerId, act: Execute) -> Finished:
+        job, pipeline, visitor = self._jobs[act.job], self._pipelines[act.job], self._visitors[peer]
+        batched, count = pipeline.options.batch, len(pipeline.options.items_of(act.unit))
+        room = min(OUTPUT_BYTES_MAX, pipeline.manifest.limits.output_bytes)
+        outputs: list[bytes] = []
+        async with job.inputs:
+            data = await pipeline.input_of(act.unit, act.sources)
+            bundles = decode_inputs(data, count) if batched else [data]
+            async with visitor.child(act.job, job.work) as child:
+                began = trio.current_time()
+                while len(outputs) < len(bundles):
+                    done = await child.execute_some(bundles[len(outputs) :][:CALL_ITEMS])
+                    outputs += [one.outputs for one in done]
+                    if sum(map(len, outputs)) > room:
+                        break
+                wall_ms = round(1000 * (trio.current_time() - began))
+        output = encode_batch(outputs) if batched else outputs[0]
+        if len(output) > room:
+            raise ExecutionFault("unsuited", "its output is too large")
+        return Finished(act.unit, output, wall_ms, visitor=peer)
+
+    async def _store(self, job_id: JobId, finished: Finished) -> None:
+        """Store an output together with those that arrive during the previous write."""
+        job = self._jobs[job_id]
+        job.done.append(finished)
+        async with job.storing:
+            done, job.done[:] = job.done[:], []
+            if done:
+                await self._context.writer.put(job_id, done)

@@ -1,0 +1,107 @@
+"""Visitors' tabs in the simulator: alone, beside volunteers, lying, closing and in crowds."""
+
+from __future__ import annotations
+
+import pytest
+
+from p2pfleet.core.state.job import visitors
+from p2pfleet.sim import run
+from p2pfleet.sim.scenario import parse_scenario
+
+
+@pytest.fixture
+def simulate(monkeypatch):
+    """Run one job; return the outcome, the publisher's tally and records, and all machines."""
+    clusters, real = [], run.Cluster
+    monkeypatch.setattr(
+        run, "Cluster", lambda *given: clusters.append(real(*given)) or clusters[-1]
+    )
+
+    def simulated(tabs, at="paula", volunteers=0, faults=(), seed=0, **job):
+        machines = [{"name": name, "slots": 0} for name in ("paula", "gateway")]
+        machines[at == "gateway"]["tabs"] = tabs
+        machines += [{"name": "v", "count": volunteers}] * bool(volunteers)
+        table = {
+            "machines": machines,
+            "jobs": [{"publisher": "paula-0", "units": 100, **job}],
+            "faults": list(faults),
+            "expect": {"wrong_share_max": 1.0},
+        }
+        outcome = run.simulate(parse_scenario(table, "tabs"), seed)
+        assert (outcome.violations, outcome.settled) == ((), outcome.units)
+        cluster = clusters[-1]
+        (stored,) = cluster.machines[0].disk.jobs.values()
+        return outcome, stored, cluster
+
+    return simulated
+
+
+GATEWAYS = pytest.mark.parametrize("at", ["paula", "gateway"])
+
+
+@GATEWAYS
+def test_tabs_alone_complete_a_job_and_the_tally_names_the_one_gateway(simulate, at):
+    outcome, stored, cluster = simulate({"count": 4}, at)
+    assert (outcome.wrong, outcome.audits) == (0, stored.audits.executed)
+    assert stored.audits.one_gateway == 100 - stored.audits.executed > 80
+    assert {peer for _, peer in stored.earnings} == set(cluster.world.visitors)
+    assert len(stored.earnings) <= 205, "two executions of each unit"
+
+
+@GATEWAYS
+def test_a_tab_and_a_volunteer_with_other_last_digits_form_a_quorum(simulate, at):
+    outcome, stored, _ = simulate({"count": 1}, at, 1, tolerance=True, divergent=1.0)
+    assert (outcome.wrong, stored.audits.one_gateway) == (0, 0)
+    assert outcome.audits <= 20, "the publisher did not have to take units over"
+
+
+@GATEWAYS
+@pytest.mark.parametrize(("lying", "rate"), [(3, 1.0), (3, 0.05), (4, 0.05)])
+def test_the_bound_holds_against_lying_tabs_and_only_they_lose_their_records(
+    simulate, at, lying, rate
+):
+    tabs = {"count": 4, "lying": lying, "rate": rate, "unit_ms": [50, 100]}
+    outcome, stored, cluster = simulate(tabs, at, units=400)
+    assert not any(bound.missed for bound in outcome.bounds)
+    assert outcome.bounds or not outcome.wrong
+    assert {peer for _, peer in stored.moves} <= set(cluster.world.visitors)
+    if rate == 1.0:
+        assert outcome.wrong == 0
+        assert "failed audit" in stored.moves.values()
+
+
+@GATEWAYS
+def test_closing_tabs_and_a_restarting_gateway_lose_nothing(simulate, at):
+    restarts = {
+        "kind": "restart", "machines": at, "from_ms": 5_000, "until_ms": 30_000,
+        "every_ms": [7_000, 9_000], "for_ms": [500, 1_000],
+    }  # fmt: skip
+    outcome, stored, _ = simulate({"count": 6, "closes": 0.1}, at, faults=[restarts])
+    assert (outcome.wrong, outcome.crashes > 1) == (0, True)
+    assert stored.audits.one_gateway >= 100 - stored.audits.executed
+
+
+def test_a_unit_moves_on_from_a_slow_tab(simulate, monkeypatch):
+    slow = iter([600_000])
+    draw = run.Kernel.draw
+    span = (300, 301)
+    monkeypatch.setattr(
+        run.Kernel,
+        "draw",
+        lambda self, given: next(slow, 300) if given == span else draw(self, given),
+    )
+    outcome, *_ = simulate({"count": 3, "unit_ms": list(span)}, units=20)
+    assert outcome.ended_ms < visitors.FIRST_PATIENCE_MS + 5_000
+
+
+@pytest.mark.parametrize("job", [{"shards": 4, "units": 400}, {"confidence": 0.99}, {"quorum": 1}])
+def test_other_terms(simulate, job):
+    outcome, stored, _ = simulate({"count": 12}, volunteers=2, **job)
+    assert outcome.wrong == 0
+    assert len({peer for _, peer in stored.earnings}) > 8
+
+
+def test_five_hundred_tabs_share_a_job(simulate):
+    outcome, stored, _ = simulate({"count": 500, "unit_ms": [2_000, 4_000]}, units=1_000)
+    assert len({peer for _, peer in stored.earnings}) == 500
+    assert outcome.ended_ms < 60_000
