@@ -36,11 +36,13 @@ class ModelSignature(msgspec.Struct, frozen=True):
     ``needs`` names, in ascending order, what not every volunteer accepts: ``contrib_ops`` (any
     com.microsoft operator), ``all_contrib_ops`` (one outside the reviewed list) and
     ``many_tensors`` (more than the 64 inputs or outputs that release 0.1.0 admits).
+    ``quantised`` says that it rounds activations, so that results depend on the numeric class.
     """
 
     inputs: tuple[TensorSpec, ...]
     outputs: tuple[TensorSpec, ...]
     needs: tuple[str, ...] = ()
+    quantised: bool = False
 
 
 class Execution(msgspec.Struct, frozen=True):

@@ -48,11 +48,13 @@ class Ready(_Reply, frozen=True, tag="ready"):
     inputs: Specs
     outputs: Specs
     needs: Annotated[tuple[Need, ...], Meta(max_length=3)] = ()
+    quantised: bool = False
 
     def signature(self) -> ModelSignature:
         """Raises :class:`BadReply` if two tensors share a name."""
         needs = tuple(sorted(set(self.needs)))
-        return ModelSignature(_tensor_specs(self.inputs), _tensor_specs(self.outputs), needs)
+        inputs, outputs = _tensor_specs(self.inputs), _tensor_specs(self.outputs)
+        return ModelSignature(inputs, outputs, needs, self.quantised)
 
 
 class Done(_Reply, frozen=True, tag="done"):

@@ -158,6 +158,7 @@ class Model:
         self._unranked = admitted.unranked
         self._packed_bytes = len(weights) if weights and _packs(admitted, prepack) else 0
         self._names = [spec.name for spec in self.outputs]
+        self.quantised = admitted.quantised
         self.needs = _needs(admitted, max(len(self.inputs), len(self.outputs)))
 
     def run(self, bundle: memoryview, limit: int) -> Result:

@@ -72,7 +72,7 @@ def serve(
         model = load(channel.model, terms, weights)
         loaded()
         budget.stop()
-        _send(channel, ["ready", 0, model.inputs, model.outputs, model.needs])
+        _send(channel, ["ready", 0, model.inputs, model.outputs, model.needs, model.quantised])
     except ModelError as fault:
         _send_fault(channel, 0, fault)
         return

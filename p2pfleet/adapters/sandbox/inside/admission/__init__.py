@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from .onnx_graph import Reader
 from .protobuf import BadMessage, Buffer, Wire
+from .quantisation import quantises
 from .refusal import Refusal
 from .walk import Walk
 from .weights import bind_weights
@@ -32,6 +33,8 @@ class Admitted(NamedTuple):
 
     contrib_used: frozenset[str] = frozenset()
     """The com.microsoft operators that the model uses."""
+
+    quantised: bool = False
 
 
 def admit(model: Buffer, *, contrib_ops: bool | None, weights_bytes: int = 0) -> Admitted:
@@ -69,4 +72,5 @@ def admit(model: Buffer, *, contrib_ops: bool | None, weights_bytes: int = 0) ->
             if value.name not in constants and (value.kind is None or value.kind.shape is None)
         ),
         frozenset(walk.contrib_used),
+        quantises(onnx_model),
     )
