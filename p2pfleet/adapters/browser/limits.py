@@ -1,0 +1,82 @@
+"""Count connections, tabs, buffered bytes and traffic, in all and for each address."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections import Counter, OrderedDict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import trio
+
+from p2pfleet.adapters.browser.config import TabsConfig
+from p2pfleet.core.rules.token_bucket import TokenBucket
+
+REQUESTS_MAX, OWN_REQUESTS_MAX = 1024, 64
+BURST_S: Final = 120
+ADDRESSES_MAX: Final = 16_384
+
+
+def party_of(address: str) -> bytes:
+    """Return what an address is counted as: itself, its /64, or nothing if it is unknown."""
+    try:
+        parsed = ipaddress.ip_address(address)
+    except ValueError:
+        return b""
+    return (getattr(parsed, "ipv4_mapped", None) or parsed).packed[:8]
+
+
+class Quota:
+    """An amount that all share, and of which each known party may hold a part."""
+
+    def __init__(self, total: int, own: int) -> None:
+        self._left, self._own = total, own
+        self._held: Counter[bytes] = Counter()
+
+    @contextmanager
+    def hold(self, party: bytes, amount: int = 1) -> Iterator[bool]:
+        """Hold ``amount`` during the block; yield whether it was available."""
+        if amount > self._left or (party and self._held[party] + amount > self._own):
+            yield False
+            return
+        self._left -= amount
+        self._held[party] += amount
+        try:
+            yield True
+        finally:
+            self._left += amount
+            self._held[party] -= amount
+            if not self._held[party]:
+                del self._held[party]
+
+
+class Limits:
+    """The quotas and the traffic limits of one server."""
+
+    def __init__(self, config: TabsConfig) -> None:
+        self.requests = Quota(REQUESTS_MAX, OWN_REQUESTS_MAX)
+        self.tabs = Quota(config.tabs_max, config.own_tabs_max)
+        self.buffers = Quota(config.buffer_bytes, config.own_buffer_bytes)
+        self.message_bytes = config.message_bytes
+        self._config = config
+        self._traffic = _bucket(config.bytes_per_s)
+        self._own_traffic: OrderedDict[bytes, TokenBucket] = OrderedDict()
+
+    async def pace(self, party: bytes, size: int) -> None:
+        """Wait until ``size`` more bytes are within the limits. Reconnecting resets nothing."""
+        if not self._config.visitors:
+            return
+        if party:
+            own = self._own_traffic.pop(party, None) or _bucket(self._config.own_bytes_per_s)
+            self._own_traffic[party] = own
+            if len(self._own_traffic) > ADDRESSES_MAX:
+                self._own_traffic.popitem(last=False)
+            if delay_s := own.owe(size):
+                await trio.sleep(delay_s)
+        if delay_s := self._traffic.owe(size):
+            await trio.sleep(delay_s)
+
+
+def _bucket(per_s: int) -> TokenBucket:
+    return TokenBucket(per_s, per_s * BURST_S, trio.current_time)

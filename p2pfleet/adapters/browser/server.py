@@ -1,0 +1,201 @@
+"""Serve the tab's page, its script and engine, and its WebSocket."""
+
+from __future__ import annotations
+
+import logging
+import socket
+import ssl
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from http import HTTPStatus
+from typing import Final
+
+import h11
+import trio
+from wsproto import ConnectionType, events
+from wsproto.handshake import H11Handshake
+from wsproto.utilities import ProtocolError
+
+from p2pfleet.adapters.browser.config import ADDRESS_HEADER, ORIGIN_HEADER, TabsConfig
+from p2pfleet.adapters.browser.limits import Limits, party_of
+from p2pfleet.adapters.browser.link import CHUNK_BYTES, Link
+from p2pfleet.adapters.browser.messages import VERSION, Hello, Violation
+from p2pfleet.adapters.browser.models import Models
+from p2pfleet.adapters.browser.nurseries import background
+from p2pfleet.adapters.browser.request import Request, read_request
+from p2pfleet.adapters.browser.site import Response, Site, plain
+from p2pfleet.adapters.browser.tab import BrowserTab
+from p2pfleet.core.errors import usage_error
+from p2pfleet.ports.tabs import TabGone, TabHandler, TabRefused
+
+log = logging.getLogger(__name__)
+
+HEAD_S, CHUNK_S, CLOSE_S = 10.0, 30.0, 2.0
+_BROKEN: Final = (trio.BrokenResourceError, trio.ClosedResourceError, OSError)
+
+
+@asynccontextmanager
+async def serve_tabs(
+    handler: TabHandler, listener: socket.socket | trio.socket.SocketType, config: TabsConfig
+) -> AsyncIterator[None]:
+    """Run ``handler`` for each tab that connects while the block runs.
+
+    Args:
+        listener: A bound TCP or Unix socket. The caller closes it.
+
+    Raises:
+        P2pfleetError: The certificate cannot be used.
+    """
+    tls = _tls(config)
+    with trio.socket.fromfd(listener.fileno(), listener.family, socket.SOCK_STREAM) as own:
+        own.listen(1024)
+        async with background() as nursery:
+            server = _Server(handler, config, tls, Site(config, nursery))
+            nursery.start_soon(server.accept, trio.SocketListener(own), nursery)
+            yield
+
+
+def _tls(config: TabsConfig) -> ssl.SSLContext | None:
+    if config.certificate is None:
+        return None
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    try:
+        context.load_cert_chain(config.certificate, config.key, password="")
+    except (OSError, ValueError) as error:
+        raise usage_error(
+            f"The certificate {config.certificate} for tabs cannot be used: {error}.",
+            "Give readable PEM files, and a key without a password.",
+        ) from error
+    return context
+
+
+class _Server:
+    """Each connection carries one request."""
+
+    def __init__(
+        self, handler: TabHandler, config: TabsConfig, tls: ssl.SSLContext | None, site: Site
+    ) -> None:
+        self._handler, self._config, self._tls, self._site = handler, config, tls, site
+        self._limits, self._models = Limits(config), Models()
+
+    async def accept(self, listener: trio.SocketListener, nursery: trio.Nursery) -> None:
+        while True:
+            try:
+                nursery.start_soon(self._serve, await listener.accept())
+            except OSError:  # no descriptor is left
+                await trio.sleep(0.1)
+
+    async def _serve(self, raw: trio.SocketStream) -> None:
+        try:
+            with raw.socket, suppress(*_BROKEN):
+                await self._answer(raw)
+        except Exception:  # one tab must not end the node
+            log.exception("a tab's connection failed")
+
+    async def _answer(self, raw: trio.SocketStream) -> None:
+        local = raw.socket.family == socket.AF_UNIX
+        address = "" if local else raw.socket.getpeername()[0].removeprefix("::ffff:")
+        stream: trio.abc.Stream = raw
+        if self._tls is not None:
+            stream = trio.SSLStream(raw, self._tls, server_side=True, https_compatible=True)
+        request = None
+        with self._limits.requests.hold(party_of(address)) as allowed, trio.move_on_after(HEAD_S):
+            request = await read_request(stream) if allowed else None
+        if request is None:
+            return
+        origin = ""
+        if local and self._config.visitors:
+            address, origin = request.header(ADDRESS_HEADER), request.header(ORIGIN_HEADER)
+        party = party_of(address)
+        if request.method not in (b"GET", b"HEAD"):
+            response = plain(405, "Only GET and HEAD are allowed.")
+        elif request.path != "socket":
+            response = await self._site.get(request.path)
+        elif not request.same_origin(self._tls is not None, origin):
+            response = plain(403, "A page of another origin cannot connect.")
+        elif accepted := _handshake(request):
+            await stream.send_all(accepted)
+            await self._converse(Link(stream, request.early, self._limits, party), request, address)
+            return
+        else:
+            response = plain(400, "This is a WebSocket. A proxy must pass on the Upgrade header.")
+        with self._limits.requests.hold(party) as allowed, suppress(trio.TooSlowError):
+            if allowed:
+                await self._respond(stream, response, party, request.method == b"HEAD")
+
+    async def _respond(
+        self, stream: trio.abc.Stream, response: Response, party: bytes, head_only: bool
+    ) -> None:
+        length = {"Content-Length": str(len(response.body)), "Connection": "close"}
+        head = h11.Response(
+            status_code=response.status,
+            reason=HTTPStatus(response.status).phrase,
+            headers=list((response.headers | length).items()),
+        )
+        data = h11.Connection(h11.SERVER).send(head)
+        body = b"" if head_only else response.body
+        for start in range(0, max(1, len(body)), CHUNK_BYTES):
+            data += body[start : start + CHUNK_BYTES]
+            await self._limits.pace(party, len(data))
+            with trio.fail_after(CHUNK_S):
+                await stream.send_all(data)
+            data = b""
+
+    async def _converse(self, link: Link, request: Request, address: str) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_until_gone, link.write, nursery.cancel_scope)
+            with self._limits.tabs.hold(party_of(address)) as allowed:
+                try:
+                    if allowed:
+                        await self._use(link, request, address)
+                    else:
+                        link.send("full")
+                except* TabRefused as refusals:
+                    link.send("refused", text=_first(refusals))
+                except* Violation as violations:
+                    log.debug("a tab at %s sent %s", address or "?", _first(violations))
+                    link.send("refused", text=f"This tab sent {_first(violations)}.")
+                except* (TabGone, trio.TooSlowError):
+                    pass
+            link.close()
+            nursery.cancel_scope.deadline = trio.current_time() + CLOSE_S
+            await link.linger()
+
+    async def _use(self, link: Link, request: Request, address: str) -> None:
+        with trio.fail_after(HEAD_S):
+            hello = await link.receive()
+        if not isinstance(hello, Hello):
+            raise Violation("no greeting")
+        if hello.version != VERSION or hello.build not in ("", self._site.build):
+            raise TabRefused("The node was updated. Reload this page.")
+        tab = BrowserTab(link, hello, address, request.browser(), self._limits, self._models)
+        link.send("welcome")
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(tab.listen)
+                nursery.start_soon(tab.watch)
+                await self._handler(tab)
+                nursery.cancel_scope.cancel()
+        finally:
+            tab.closed()
+
+
+async def _until_gone(write: Callable[[], Awaitable[None]], scope: trio.CancelScope) -> None:
+    try:
+        await write()
+    except TabGone:
+        scope.cancel()
+
+
+def _handshake(request: Request) -> bytes:
+    """Return the response that opens the WebSocket; nothing if the request asks for none."""
+    handshake = H11Handshake(ConnectionType.SERVER)
+    try:
+        handshake.initiate_upgrade_connection(request.headers, request.target)
+        return handshake.send(events.AcceptConnection())
+    except (ProtocolError, h11.ProtocolError, ValueError):
+        return b""
+
+
+def _first(error: BaseException) -> str:
+    return _first(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else str(error)
