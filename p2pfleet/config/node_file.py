@@ -241,6 +241,9 @@ def load_config(
     elif asked == 0 and "volunteer" in chosen:
         mistakes.add("slots", "a volunteer needs at least 1; to run nothing, remove the role")
 
+    if values.get("visitors") and found is not None and found.parameters.closed:
+        mistakes.add("visitors", "a closed network admits no visitors; pair the devices instead")
+
     unit_mb = values.get("memory_mb", UNIT_MB)
     if unit_mb > values.get("total_memory_mb", unit_mb):
         mistakes.add(

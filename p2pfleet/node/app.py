@@ -56,6 +56,7 @@ from p2pfleet.node.projects import project_configs
 from p2pfleet.node.renewal import finish_renewal
 from p2pfleet.node.rpc import rpc_methods
 from p2pfleet.node.service import NodeService
+from p2pfleet.node.tabs.visitors import Visitors
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.runtime.clock import SystemClock, watch_clock
 from p2pfleet.runtime.crypto.jobs_records import JobsRecords
@@ -377,6 +378,7 @@ async def _running(
         await own_machines.load()
         finished_jobs = FinishedJobs(store, packs, config.data_dir / SUBMITTED)
         await trio.to_thread.run_sync(finished_jobs.tidy)
+        visitors = Visitors(config, driver, executor.visitors, executors.strangers)
         spare = SpareBench(nursery)
         prepare_job = partial(
             prepare,
@@ -401,6 +403,7 @@ async def _running(
                 read_signature, sandbox=executors.own, most=most, spare=spare, packs=packs
             ),
             run_unit=run_one,
+            visitors=visitors.view,
         )
         keeper = ProjectKeeper(config, driver, network, store, signer, clock)
         await keeper.names.load()
@@ -437,6 +440,8 @@ async def _running(
             await _restore(driver, store, packs, clock, network.told, config, keeper)
             nursery.start_soon(keeper.run)
             nursery.start_soon(notices.run)
+            if config.visitors:
+                await nursery.start(visitors.run)
             if members is not None:
                 network.reconsider()
                 nursery.start_soon(_forward_proofs, members, driver)

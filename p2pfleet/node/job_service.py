@@ -83,6 +83,7 @@ class JobService:
     finished: FinishedJobs
     read_signature: Callable[[str, Limits], Awaitable[ModelSignature]]
     run_unit: Callable[..., Awaitable[View]]
+    visitors: Callable[[], View | None] = lambda: None
 
     def __post_init__(self) -> None:
         secret_of = self.signer.job_secret
@@ -196,7 +197,8 @@ class JobService:
     async def public(self, publishers: tuple[str, ...]) -> View:
         """See :meth:`PublicFigures.view`."""
         peers = {self._node.me, *(self._manifest(job).publisher for job in self._known())}
-        return await self._public.view({peer for peer in peers if peer_text(peer) in publishers})
+        view = await self._public.view({peer for peer in peers if peer_text(peer) in publishers})
+        return view | {"visitors": self.visitors()}
 
     @rpc
     async def account(self, job: JobId) -> View | None:

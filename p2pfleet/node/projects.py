@@ -71,6 +71,7 @@ def project_configs(config: NodeConfig) -> list[NodeConfig]:
                 listen=tuple(listen),
                 announce=(),
                 bulk_port=0,
+                visitors=False,
                 roles=("volunteer",) if config.slots else ("publisher",),
             )
         )

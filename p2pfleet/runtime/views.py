@@ -46,12 +46,16 @@ def job_view(node: Node, job: Job, now: Millis, custody: dict[str, Any]) -> dict
     limits, weights = job.manifest.limits, job.options.weights_bytes
     waiting = None if found is None else waiting_view(found, limits, weights_bytes=weights)
     reason = _job_reason(node, job) if waiting is None else waiting["summary"]
+    not_for_tabs = "" if job.visitors is None else job.visitors.refusal
+    if waiting is not None and not_for_tabs:
+        reason += f"; browser tabs skip the job, because {not_for_tabs}"
     return {
         **ended_view(job.ended("active", None, now)),
         "running": job.settlement.running(now),
         "auditing": _auditing(job),
         "reason": job.reason or _stranded_reason(job) or reason,
         "waiting": waiting,
+        "not_for_tabs": not_for_tabs,
         "custody": custody,
         "key_delegate": delegate_view(job),
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import sys
 import time
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ from p2pfleet.cli.dev.local_publication import publish_here
 from p2pfleet.cli.jobs.waiting import outcome, succeeded
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes, table
-from p2pfleet.cli.ui import open_browser, wait_for_ctrl_c
+from p2pfleet.cli.ui import open_browser
 from p2pfleet.config.network_file import load_network
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.node.data_dir import join_network
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 
 UNIT_IMAGES = 50
 QUORUM = 2
+ROUND_S = 10.0
 WATCHED_UNIT_S = 1.0
 """With --ui each unit takes this much longer, so that there is something to watch."""
 NAMES = ("Ada's laptop", "Grace's car", "Physics lab, desk 4")
@@ -92,7 +94,7 @@ def demo(
         network.up(nodes, liars, interruptions, while_we_live=True, slow_s=slow_s, foreground=True)
         if ui:
             data_dir = network.folder(start_owner(network, interruptions))
-            output.note(f"project page: {page}")
+            output.note(f"project page: {page} (press Start there to join with your browser)")
             if not no_open:
                 open_browser(page)
             url = running.enter_context(_dashboard(output, network, no_open))
@@ -112,16 +114,43 @@ def demo(
             output.result(document, [*lines, f"{seconds} s in total"])
             sys.stdout.flush()
             with suppress(KeyboardInterrupt):
-                wait_for_ctrl_c(output)
+                output.note("serving the pages; press Ctrl-C to stop")
+                _keep_tabs_busy(data_dir)
     if not ui:
         output.result(document, [*lines, f"{seconds} s in total; all processes have stopped"])
     return ExitCode.OK if document["ok"] else ExitCode.FAILED
 
 
+def _keep_tabs_busy(data_dir: Path) -> None:
+    """Publish the digits again whenever a tab waits for work. Runs until it is interrupted."""
+    from p2pfleet.adapters.control.client import ControlClient
+
+    client, digits = ControlClient(data_dir), resource_path("testnet", "jobs", "digits")
+    for number in itertools.count(2):
+        while not _has_idle_tab(client):
+            time.sleep(1)  # a signal may reach another thread, which would not end a longer sleep
+        with suppress(P2pfleetError):
+            client.call(
+                "submit", model=str(digits / "digits.onnx"), inputs=[str(digits / "digits.npz")],
+                name=f"digits, round {number}", split=f"0:{UNIT_IMAGES}",
+            )  # fmt: skip
+        time.sleep(ROUND_S)
+
+
+def _has_idle_tab(client: ControlClient) -> bool:
+    with suppress(P2pfleetError):  # the user may have stopped the node on the dashboard
+        visitors = client.call("public", publishers=[])["visitors"]
+        busy = any(job["state"] == "active" for job in client.call("jobs"))
+        return bool(visitors and visitors["online"]) and not busy
+    return False
+
+
 @contextmanager
 def _project_page(network: LocalNetwork, nodes: int) -> Iterator[str]:
     """Make the network a project, and serve its page on the loopback device."""
+    from p2pfleet.config.node_file import NODE_FILE
     from p2pfleet.config.page import PageConfig
+    from p2pfleet.config.toml_file import write_file
     from p2pfleet.testnet.project import make_project
     from p2pfleet.ui.public.server import address_of, listener_for, serving
 
@@ -129,6 +158,7 @@ def _project_page(network: LocalNetwork, nodes: int) -> Iterator[str]:
     with listener_for(page) as listener:
         url, names = address_of(listener, page), [*NAMES, *[""] * nodes][:nodes]
         folder = make_project(network, names, name="Handwritten digits", purpose=ABOUT, page=url)
+        write_file(folder / NODE_FILE, "visitors = true\n")
         with serving(folder, listener, page):
             yield url
 

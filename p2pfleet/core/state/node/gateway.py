@@ -13,9 +13,12 @@ from p2pfleet.core.wire.messages import Deliver
 
 def gateway_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     """Claim and vote for the visitors in a job, once the runtime has admitted it to tabs."""
-    if not job.joined or job.private is not None or node.roster.closed:
+    if not job.joined or node.roster.closed:
         return []
     job.visitors = visitors = job.visitors or JobVisitors()
+    if job.private is not None:
+        visitors.refusal = "it is private"
+        return []
     effects = _introduce(node, job, visitors)
     if not visitors.suits:
         return effects + _ask(node, job, visitors)

@@ -91,7 +91,7 @@ def short_of_volunteers(node: NodeState, job: Job, now: Millis) -> bool:
     settlement = job.settlement
     if job.publisher is None or not (settlement.count("open") or settlement.count("contested")):
         return False
-    joined = sum(map(node.membership.here, job.participants.peers))
+    joined = sum(map(node.membership.here, job.participants.peers)) + len(settlement.gateways)
     return joined < settlement.at_first or not settlement.running(now)
 
 

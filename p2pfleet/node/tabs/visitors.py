@@ -1,0 +1,181 @@
+"""Serve the visitors of a project's page: give each tab a key, and offer it to the core."""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+import math
+import secrets
+import socket
+from collections import Counter
+from contextlib import closing
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import trio
+
+from p2pfleet.adapters.control.socket_path import socket_path
+from p2pfleet.config.node_file import NodeConfig
+from p2pfleet.core import events as ev
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.puzzle import PREFIX, fits
+from p2pfleet.durable_file import os_errors_explained
+from p2pfleet.ports.sandbox import Sandbox
+from p2pfleet.ports.tabs import Tab, TabRefused
+from p2pfleet.runtime.crypto.visitor_keys import VisitorKey
+from p2pfleet.runtime.driver import Driver
+from p2pfleet.runtime.executor.visitors import VisitorRuns
+
+log = logging.getLogger(__name__)
+
+RESUME_S: Final = 600.0
+"""How long after its last connection a tab gets the same key again."""
+OWN_KEYS_MAX: Final = 32
+KEYS_A_TAB: Final = 10
+"""Limits on the keys that can be resumed: of one address, and for each of ``visitors_max``."""
+PUZZLE_S: Final = 600.0
+DOWNLOAD_BYTES: Final = 100 * 2**20
+"""The page announces models of this size, unless an open job has a larger one."""
+
+
+@dataclass
+class _Session:
+    """A visitor's key. ``lock`` is held by the connection that uses it, which ``scope`` ends."""
+
+    key: VisitorKey
+    place: bytes
+    used_at: float = math.inf
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    lock: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
+
+
+class Visitors:
+    """The gateway of one node. It serves nobody unless ``config.visitors`` is set."""
+
+    def __init__(
+        self, config: NodeConfig, driver: Driver, runs: VisitorRuns, sandbox: Sandbox
+    ) -> None:
+        self._config, self._driver, self._runs, self._sandbox = config, driver, runs, sandbox
+        self._sessions: dict[str, _Session] = {}
+        self._places: Counter[bytes] = Counter()
+        self._pruned_at = -math.inf
+        self._serving = False
+
+    def view(self) -> dict[str, Any] | None:
+        """Describe the gateway for JSON; ``None`` unless it serves visitors."""
+        if not self._serving:
+            return None
+        return {"online": len(self._driver.node.visits), "download_bytes": self._largest_model()}
+
+    async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
+        """Serve tabs on the data folder's socket until cancelled. A failure is only logged."""
+        from p2pfleet.adapters import browser
+
+        config, description = self._config, self._driver.node.consent.description
+        settings = browser.TabsConfig(
+            visitors=True,
+            title=description.description.name if description else config.network.parameters.name,
+            download_bytes=self._largest_model,
+            tabs_max=config.visitors_max,
+        )
+        self._runs.admission = browser.admission(self._sandbox)
+        file = config.data_dir / browser.VISITORS_SOCKET
+        task_status.started()
+        try:
+            with closing(socket.socket(socket.AF_UNIX)) as listener:
+                with os_errors_explained(file), socket_path(file.parent, file.name) as short:
+                    file.unlink(missing_ok=True)
+                    listener.bind(short)
+                async with browser.serve_tabs(self.serve, listener, settings):
+                    self._serving = True
+                    await trio.sleep_forever()
+        except P2pfleetError as error:
+            log.warning("visitors cannot compute: %s", error)
+        finally:
+            self._serving = False
+            file.unlink(missing_ok=True)
+
+    async def serve(self, tab: Tab) -> None:
+        """Let a tab compute under its key, until it closes or another tab presents its token."""
+        self._prune()
+        session = self._sessions.get(tab.secret) or await self._new_session(tab)
+        session.scope.cancel()
+        session.scope, session.used_at = trio.CancelScope(), math.inf
+        scope = session.scope
+        try:
+            with scope:
+                async with session.lock:
+                    await self._offer(session.key, tab)
+        finally:
+            if session.scope is scope:
+                session.used_at = trio.current_time()
+        raise TabRefused("This tab continues in another window.")
+
+    async def _offer(self, key: VisitorKey, tab: Tab) -> None:
+        address = f"/ip{6 if ':' in tab.address else 4}/{tab.address}"
+        ready = ev.VisitorReady(key.peer, address, tab.memory_bytes, tab.download_bytes)
+        self._runs.attach(key.peer, tab)
+        try:
+            while True:
+                told = tab.ready
+                await self._driver.submit(ready if told else ev.VisitorGone(key.peer))
+                if tab.ready == told:
+                    await tab.changed()
+        finally:
+            self._runs.detach(key.peer)
+            with trio.move_on_after(1, shield=True):
+                await self._driver.submit(ev.VisitorGone(key.peer))
+
+    async def _new_session(self, tab: Tab) -> _Session:
+        place, terms, key = _place(tab.address), self._config.network.terms, VisitorKey()
+        self._check_room(place)
+        if not fits(terms, key.peer):
+            with trio.move_on_after(PUZZLE_S):
+                key = key.plus(await tab.solve(PREFIX + terms.id, key.peer, terms.puzzle_bits))
+            if not fits(terms, key.peer):
+                raise TabRefused("This browser did not solve the project's key puzzle.")
+            self._check_room(place)
+        token = secrets.token_urlsafe(24)
+        session = self._sessions[token] = _Session(key, place)
+        self._places[place] += 1
+        self._driver.visitor_keys[key.peer] = key
+        tab.remember(token)
+        return session
+
+    def _check_room(self, place: bytes) -> None:
+        most = KEYS_A_TAB * self._config.visitors_max
+        if self._places[place] >= OWN_KEYS_MAX or len(self._sessions) >= most:
+            raise TabRefused("Too many tabs have started lately. Try again in ten minutes.")
+
+    def _prune(self) -> None:
+        """Forget the tokens that have expired, and the keys that no open job can still need."""
+        now, node, keys = trio.current_time(), self._driver.node, self._driver.visitor_keys
+        if now < self._pruned_at + RESUME_S / 100:
+            return
+        self._pruned_at = now
+        self._sessions = {
+            k: one for k, one in self._sessions.items() if now < one.used_at + RESUME_S
+        }
+        self._places = Counter(one.place for one in self._sessions.values())
+        needed = {one.key.peer for one in self._sessions.values()}.union(node.visits)
+        needed.update(*(job.visitors.workers for job in node.jobs.values() if job.visitors))
+        for peer in keys.keys() - needed:
+            del keys[peer]
+
+    def _largest_model(self) -> int:
+        jobs = self._driver.node.jobs.values()
+        public = [
+            job.manifest.model_bytes
+            for job in jobs
+            if job.private is None and not (job.visitors and job.visitors.refusal)
+            if self._driver.node.consent.lists(job.manifest.publisher)
+        ]
+        return max([DOWNLOAD_BYTES, *public])
+
+
+def _place(address: str) -> bytes:
+    """Return an IPv4 address, or the /64 of an IPv6 address."""
+    try:
+        return ipaddress.ip_address(address).packed[:8]
+    except ValueError:
+        return b""

@@ -1,0 +1,106 @@
+"""Visitors of a real gateway: alone, beside a volunteer, lying, and kept from private jobs."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from p2pfleet.core.wire.tensors import decode_bundle, encode_bundle
+from tests.adapters.browser.scripted_tab import onnx_compute
+from tests.e2e import local
+from tests.e2e.local import wait_until
+from tests.e2e.tabs import gateway
+from tests.e2e.tabs.gateway import scripted_tabs, submit_digits, wrong_digits
+
+pytestmark = pytest.mark.e2e
+HONEST = onnx_compute()
+
+
+def altered(change):
+    """A tab that applies ``change`` to the array of each output."""
+
+    def compute(model, inputs):
+        (tensor,) = decode_bundle(HONEST(model, inputs), 2**30)
+        data = change(np.frombuffer(tensor.data, tensor.dtype)).astype(tensor.dtype).tobytes()
+        return encode_bundle((tensor.__replace__(data=data),))
+
+    return compute
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory):
+    with gateway.project(tmp_path_factory.mktemp("visitors")) as found:
+        yield found
+
+
+def records(node):
+    return {row["peer"]: row for row in node.client.call("reputation")}
+
+
+@pytest.mark.parametrize("publisher", ["gateway", "colleague"])
+def test_tabs_alone_complete_a_job_and_the_results_name_the_gateway(project, publisher, tmp_path):
+    node = getattr(project, publisher)
+    with scripted_tabs(project, [HONEST] * 3) as tabs:
+        wrong, basis = wrong_digits(node, submit_digits(node), tmp_path / "results")
+    assert (wrong, basis["settled"]) == (0, 36)
+    assert sum(tab.items for tab in tabs) >= 72
+    assert basis["one_gateway"] >= 30
+    assert f"for {basis['one_gateway']} units the whole quorum came through" in basis["sentence"]
+
+
+def test_three_of_four_tabs_lie_and_the_gateways_record_stays_as_it_was(project, tmp_path):
+    node, liar = project.colleague, altered(lambda labels: (labels + 1) % 10)
+    own = project.gateway.client.call("ping")["peer"]
+    with scripted_tabs(project, [liar, liar, liar, HONEST]):
+        wrong, basis = wrong_digits(node, submit_digits(node, 8), tmp_path / "results")
+    assert wrong <= basis["wrong_share_max"] * basis["settled"]
+    assert sum(row["contradicted"] > 0 for row in records(node).values()) == 3
+    assert own not in records(node)
+    assert not node.client.call("bans")
+
+
+@pytest.mark.parametrize("publisher", ["gateway", "colleague"])
+def test_a_tab_with_other_last_digits_and_a_volunteer_endorse_each_other(
+    project, publisher, tmp_path
+):
+    node, model = getattr(project, publisher), local.affine_model(tmp_path / "model.onnx")
+    inputs = list(map(str, local.inputs(tmp_path / "in", 12)))
+    project.network.ask(0, "resume")
+    try:
+        with scripted_tabs(project, [altered(lambda y: y * (1 + 2e-6))]):
+            job = node.client.call("submit", model=str(model), inputs=inputs, batch=1)["job"]
+            view = local.finished(node.client, job)
+    finally:
+        project.network.ask(0, "pause")
+    basis = view["basis"]
+    assert (view["settled"], basis["wrong"], basis["one_gateway"]) == (12, 0, 0)
+    assert basis["executed"] <= 2, "the publisher took no unit over"
+
+
+@pytest.mark.parametrize("terms", [{"private": True}, {"exact": True}])
+def test_a_private_job_and_exact_floats_never_reach_a_tab(project, terms, tmp_path):
+    node, model = project.gateway, local.affine_model(tmp_path / "model.onnx", width=8)
+    inputs = list(map(str, local.inputs(tmp_path / "in", 4, width=8)))
+    with scripted_tabs(project, [HONEST] * 2) as tabs:
+        kept = node.client.call("submit", model=str(model), inputs=inputs, **terms)["job"]
+        wait_until("it is judged", lambda: node.client.call("job", job=kept)["not_for_tabs"])
+        local.finished(node.client, submit_digits(node, 900))
+        assert [tab.downloads for tab in tabs] == [1, 1]
+    assert node.client.call("job", job=kept)["votes"] == 0
+    node.client.call("cancel", job=kept)
+
+
+def test_the_units_of_a_frozen_and_of_a_failing_tab_move_on(project, tmp_path):
+    def freezing(model, inputs):
+        tabs[0].frozen = True
+        return HONEST(model, inputs)
+
+    def failing(model, inputs):
+        raise MemoryError
+
+    node = project.gateway
+    before = sum(row["contradicted"] for row in records(node).values())
+    with scripted_tabs(project, [freezing, failing, HONEST, HONEST]) as tabs:
+        wrong, basis = wrong_digits(node, submit_digits(node), tmp_path / "results")
+    assert (wrong, basis["settled"], basis["executed"] <= 4) == (0, 36, True)
+    assert sum(row["contradicted"] for row in records(node).values()) == before

@@ -1,0 +1,113 @@
+"""A visitor's key: the puzzle, the token that resumes it, and the limits on new ones."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+import trio
+from trio.testing import MockClock, wait_all_tasks_blocked
+
+from p2pfleet.core import events as ev
+from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.core.model.puzzle import fits
+from p2pfleet.core.wire.messages import Visitor
+from p2pfleet.node.tabs import visitors
+from p2pfleet.ports.tabs import TabRefused
+from p2pfleet.runtime.crypto.signing import open_sealed
+from p2pfleet.runtime.crypto.visitor_keys import VisitorKey
+from tests.adapters.browser.scripted_tab import solve
+
+
+class FakeTab(SimpleNamespace):
+    ready, memory_bytes, download_bytes, secret, address, refused = True, 1, 1, "", "11.0.0.1", ""
+
+    def remember(self, secret):
+        self.secret = secret
+
+    async def solve(self, prefix, point, bits):
+        return solve(prefix, point, bits)
+
+    async def changed(self):
+        await trio.sleep_forever()
+
+
+class Gateway:
+    def __init__(self, bits):
+        self.network = NetworkFile(NetworkParameters("birds", puzzle_bits=bits))
+        self.node, self.visitor_keys, self.tabs = SimpleNamespace(visits={}, jobs={}), {}, {}
+        runs = SimpleNamespace(attach=self.tabs.__setitem__, detach=self.tabs.pop)
+        config = SimpleNamespace(network=self.network, visitors_max=5)
+        self.visitors = visitors.Visitors(config, self, runs, None)
+
+    async def submit(self, event):
+        if isinstance(event, ev.VisitorReady):
+            self.node.visits[event.peer] = event
+        else:
+            self.node.visits.pop(event.peer, None)
+
+    async def visit(self, tab, seconds=1.0):
+        with trio.move_on_after(seconds):
+            try:
+                await self.visitors.serve(tab)
+            except TabRefused as refusal:
+                tab.refused = str(refusal)
+        return tab
+
+
+def run(test, bits=0):
+    trio.run(test, Gateway(bits), clock=MockClock(autojump_threshold=0))
+
+
+def test_libsodium_accepts_what_a_key_without_a_seed_signs():
+    key = VisitorKey().plus(2**53 - 1)
+    body = Visitor(bytes(32), bytes(32), key.peer, bytes(32))
+    assert open_sealed(key.signed(body).sealed).visitor == body
+
+
+def test_the_tab_solves_the_puzzle_and_a_wrong_answer_gets_no_key():
+    class Lazy(FakeTab):
+        async def solve(self, prefix, point, bits):
+            return 0
+
+    async def test(gateway):
+        await gateway.visit(FakeTab())
+        (peer,) = gateway.visitor_keys
+        assert fits(gateway.network.terms, peer)
+        gateway.visitors._config.network = NetworkFile(NetworkParameters("b", puzzle_bits=40))
+        assert "puzzle" in (await gateway.visit(Lazy())).refused
+        assert list(gateway.visitor_keys) == [peer]
+
+    run(test, bits=8)
+
+
+def test_a_token_moves_its_key_to_the_newer_tab_and_expires():
+    async def test(gateway):
+        first = FakeTab()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(gateway.visit, first, 100)
+            await wait_all_tasks_blocked()
+            (peer,), second = gateway.node.visits, FakeTab(secret=first.secret)
+            nursery.start_soon(gateway.visit, second)
+            await wait_all_tasks_blocked()
+            assert (gateway.tabs[peer] is second, list(gateway.node.visits)) == (True, [peer])
+        assert ("another window" in first.refused, gateway.node.visits) == (True, {})
+
+        await trio.sleep(visitors.RESUME_S)
+        await gateway.visit(FakeTab(secret=first.secret))
+        assert len(gateway.visitor_keys) == 1
+        assert peer not in gateway.visitor_keys
+
+    run(test)
+
+
+@pytest.mark.parametrize(("address", "most"), [("2001:db8::{}", 32), ("11.0.{}.1", 50)])
+def test_new_keys_are_limited_for_an_address_and_in_all(address, most):
+    async def test(gateway):
+        tabs = [await gateway.visit(FakeTab(address=address.format(n))) for n in range(60)]
+        assert [bool(tab.refused) for tab in tabs] == [False] * most + [True] * (60 - most)
+        assert not (await gateway.visit(tabs[0])).refused
+        await trio.sleep(visitors.RESUME_S)
+        assert not (await gateway.visit(FakeTab(address=address.format(0)))).refused
+
+    run(test)
