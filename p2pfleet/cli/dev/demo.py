@@ -27,6 +27,7 @@ from p2pfleet.testnet.cluster import MAX_NODES, LocalNetwork
 from p2pfleet.testnet.temporary import temporary_network
 
 if TYPE_CHECKING:
+    from p2pfleet.adapters.control.client import ControlClient
     from p2pfleet.cli.dev.demo_answers import Comparison
     from p2pfleet.jobs.results.verify import Verification
 

@@ -97,7 +97,7 @@ def submit_digits(node, images: int = 50, **options) -> str:
 
 
 def wrong_digits(node, job: str, folder: Path) -> tuple[int, dict]:
-    """Fetch and verify the results; return the units that differ from onnxruntime's, and the basis."""
+    """Verify the results; return how many units differ from onnxruntime, and the basis."""
     assert local.finished(node.client, job, 300)["state"] == "completed"
     local.document("job", "results", job, "--output", folder, "--data-dir", node.data_dir)
     verified = local.document("verify", folder, "--publisher", node.client.call("ping")["peer"])

@@ -68,7 +68,9 @@ def test_a_tab_with_other_last_digits_and_a_volunteer_endorse_each_other(
     project.network.ask(0, "resume")
     try:
         with scripted_tabs(project, [altered(lambda y: y * (1 + 2e-6))]):
-            job = node.client.call("submit", model=str(model), inputs=inputs, batch=1)["job"]
+            job = node.client.call("submit", name="y", model=str(model), inputs=inputs, batch=1)[
+                "job"
+            ]
             view = local.finished(node.client, job)
     finally:
         project.network.ask(0, "pause")
@@ -82,7 +84,7 @@ def test_a_private_job_and_exact_floats_never_reach_a_tab(project, terms, tmp_pa
     node, model = project.gateway, local.affine_model(tmp_path / "model.onnx", width=8)
     inputs = list(map(str, local.inputs(tmp_path / "in", 4, width=8)))
     with scripted_tabs(project, [HONEST] * 2) as tabs:
-        kept = node.client.call("submit", model=str(model), inputs=inputs, **terms)["job"]
+        kept = node.client.call("submit", name="y", model=str(model), inputs=inputs, **terms)["job"]
         wait_until("it is judged", lambda: node.client.call("job", job=kept)["not_for_tabs"])
         local.finished(node.client, submit_digits(node, 900))
         assert [tab.downloads for tab in tabs] == [1, 1]
