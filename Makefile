@@ -29,7 +29,7 @@ help:
 	@echo 'make demo          run a job on a local network of real processes'
 	@echo 'make test          lint, types and the quick tests'
 	@echo 'make test-all      everything that CI runs (make test, then make test-rest)'
-	@echo 'make lint          ruff, mypy and import-linter only'
+	@echo 'make lint          ruff, mypy, import-linter and TypeScript only'
 	@echo 'make format        apply the fixes and the format of ruff'
 	@echo 'make long          tests that take over a minute each'
 	@echo 'make soak          8 nodes under load for half an hour'
@@ -108,6 +108,7 @@ ANALYSE := $(BIN)/mypy && $(BIN)/lint-imports
 lint: $(VENV)/.stamp
 	$(RUFF)
 	$(ANALYSE)
+	$(BIN)/python -m tests.adapters.browser.typecheck
 
 format: $(VENV)/.stamp
 	$(BIN)/ruff check --fix
@@ -265,6 +266,6 @@ release: $(VENV)/.stamp
 
 clean:
 	rm -rf $(VENV) dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache \
-	    .cache/interop-js .cache/debian .cache/peers .cache/hivemind .cache/turbo-seti .cache/torch .cache/p2pfleet \
+	    .cache/interop-* .cache/debian .cache/peers .cache/hivemind .cache/turbo-seti .cache/torch .cache/p2pfleet \
 	    .cache/aarch64 .cache/wheels .cache/bench .cache/generation .cache/embedders
 	find $(wildcard p2pfleet tests testnet protocol) -name __pycache__ -type d -prune -exec rm -rf {} +

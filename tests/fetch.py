@@ -9,12 +9,15 @@ import sys
 from functools import partial
 
 from tests import debian
+from tests.adapters.browser import real_tab, typecheck
 from tests.interop import guest
 from tests.packaging import wheels
 
 PROGRAMS = ("mosquitto", "nft", "miniupnpd", "nginx")
 FETCHERS = {name: partial(debian.fetch, name) for name in PROGRAMS} | {
     "js-libp2p": guest.fetch,
+    "typescript": partial(guest.fetch, typecheck.PROJECT),
+    "onnxruntime-web": real_tab.fetch,
     "wheels": wheels.fetch,
 }
 

@@ -20,17 +20,17 @@ from tests.debian import NoProgram
 
 SOURCES = Path(__file__).with_name("js")
 # Git-ignored, and reused by the next run: a clean checkout installs once.
-CACHE = Path(__file__).parents[2] / ".cache" / "interop-js"
+CACHE = Path(__file__).parents[2] / ".cache"
 INSTALL_S = 240.0
 NODE_MIN = 20
 LOCKED = ("package.json", "package-lock.json", ".npmrc")
 
 
-def missing() -> str | None:
-    """Say why the guest cannot run on this machine; None if it can."""
-    if node_modules().is_dir():
+def missing(project: Path = SOURCES) -> str | None:
+    """Say why the guest, or another npm project, cannot run on this machine; None if it can."""
+    if node_modules(project).is_dir():
         return _no_node()
-    return _no_node() or "the packages of js-libp2p are missing: run `make fetch`"
+    return _no_node() or f"the npm packages of {project} are missing: run `make fetch`"
 
 
 def _no_node() -> str | None:
@@ -43,28 +43,28 @@ def _no_node() -> str | None:
     return None
 
 
-def node_modules() -> Path:
-    """Return the folder for the guest's packages in the versions of its lock."""
-    stamp = hashlib.sha256(b"\0".join((SOURCES / name).read_bytes() for name in LOCKED)).hexdigest()
-    return CACHE / stamp[:16] / "node_modules"
+def node_modules(project: Path = SOURCES) -> Path:
+    """Return the folder for a project's packages in the versions of its lock."""
+    stamp = hashlib.sha256(b"\0".join((project / name).read_bytes() for name in LOCKED)).hexdigest()
+    return CACHE / f"interop-{project.name}" / stamp[:16] / "node_modules"
 
 
-def fetch() -> None:
-    """Install the guest's packages, unless they are there. Raises :class:`NoProgram`.
+def fetch(project: Path = SOURCES) -> None:
+    """Install a project's packages, unless they are there. Raises :class:`NoProgram`.
 
     They come from the registry that npm is configured for, and are checked against the hashes in
     the lock. No package's script is run.
     """
     if reason := _no_node():
         raise NoProgram(reason)
-    folder = node_modules().parent
+    folder = node_modules(project).parent
     if folder.is_dir():
         return
-    CACHE.mkdir(parents=True, exist_ok=True)
+    folder.parent.mkdir(parents=True, exist_ok=True)
     # Installed beside it and renamed: what has the final name is complete.
-    with tempfile.TemporaryDirectory(dir=CACHE, prefix="installing-") as place:
+    with tempfile.TemporaryDirectory(dir=folder.parent, prefix="installing-") as place:
         for name in LOCKED:
-            shutil.copy(SOURCES / name, place)
+            shutil.copy(project / name, place)
         log = Path(place, "npm.log")
         with log.open("wb") as output:
             npm = subprocess.Popen(
@@ -86,7 +86,7 @@ def fetch() -> None:
         with contextlib.suppress(OSError):  # another run was first; its folder is as good
             Path(place).rename(folder)
             Path(place).mkdir()  # which the block takes away
-    for other in CACHE.iterdir():  # of an earlier lock
+    for other in folder.parent.iterdir():  # of an earlier lock
         if other != folder and not other.name.startswith("installing-"):
             shutil.rmtree(other, ignore_errors=True)
 

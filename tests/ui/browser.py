@@ -18,13 +18,13 @@ def find_chromium() -> str | None:
 
 
 @contextmanager
-def chromium() -> Iterator[Browser]:
+def chromium(gpu_flag: str = "--disable-gpu") -> Iterator[Browser]:
     program = find_chromium()
     if program is None:
         raise SystemExit(MISSING)
     # The browser's own background requests must not leave the machine.
     rules = "MAP *.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
-    flags = ["--disable-gpu", f"--host-resolver-rules={rules}"]
+    flags = [gpu_flag, f"--host-resolver-rules={rules}"]
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=program, args=flags)
         try:

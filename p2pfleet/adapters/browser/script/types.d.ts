@@ -1,0 +1,49 @@
+// The messages of protocol/tab-connection.md, and browser interfaces that not every browser has.
+
+interface Load {
+  type: "load";
+  id: number;
+  name: string;
+  model: string;
+  size: number;
+  memory: number;
+  optimization: "all" | "extended";
+  outputs: string[];
+  tolerances: [number, number][] | null;
+}
+
+type Order =
+  | Load
+  | { type: "model"; id: number; sizes: number[] }
+  | { type: "run"; id: number; sizes: number[]; limit: number }
+  | { type: "solve"; id: number; prefix: string; point: string; bits: number }
+  | { type: "drop"; reason: string }
+  | { type: "remember"; secret: string }
+  | { type: "show" | "refused"; text: string }
+  | { type: "welcome" | "full" | "beat" };
+
+type Bytes = Uint8Array<ArrayBuffer>;
+
+interface Tensor {
+  name: string;
+  dtype: string;
+  shape: number[];
+  data: Bytes;
+}
+
+/** The output bundles of the first items of a call, and the microseconds that each took. */
+interface Results {
+  outputs: Bytes[];
+  us: number[];
+}
+
+type Device = "wasm" | "webgpu";
+
+interface Battery extends EventTarget {
+  charging: boolean;
+}
+
+interface Navigator {
+  deviceMemory?: number;
+  getBattery?(): Promise<Battery>;
+}

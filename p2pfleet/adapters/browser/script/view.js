@@ -1,0 +1,48 @@
+// What the page shows. Texts from the node are only ever set as text.
+
+export const part = (/** @type {string} */ id) => /** @type {HTMLElement} */ (document.getElementById(id));
+export const checkbox = (/** @type {string} */ id) => /** @type {HTMLInputElement} */ (part(id));
+
+let items = 0;
+let seconds = 0;
+
+/** Set a text unless it is there, since screen readers announce each change. */
+function write(/** @type {string} */ id, /** @type {string} */ text) {
+  const clean = text.replace(/[\p{Cc}\u202a-\u202e\u2066-\u2069]/gu, " ");
+  if (part(id).textContent !== clean) part(id).textContent = clean;
+  part(id).hidden = !text && id !== "detail";
+}
+
+/**
+ * @param {string} state
+ * @param {string} detail
+ */
+export function status(state, detail) {
+  document.body.dataset.state = state;
+  write("state", state);
+  write("detail", detail);
+}
+
+/** @param {boolean} on */
+export function running(on) {
+  part("start").hidden = part("notice").hidden = on;
+  part("stop").hidden = !on;
+  part("totals").hidden = !on && !items;
+}
+
+export const problem = (/** @type {string} */ text) => write("problem", text);
+export const gpuNote = (/** @type {string} */ text) => write("gpu-note", text);
+
+/**
+ * Add a call's items to the contribution.
+ * @param {number[]} us
+ * @param {boolean} gpu
+ */
+export function contributed(us, gpu) {
+  items += us.length;
+  seconds += us.reduce((sum, one) => sum + one) / 1e6;
+  const [amount, unit] = seconds < 120 ? [seconds, "s"] : seconds < 7200 ? [seconds / 60, "min"] : [seconds / 3600, "h"];
+  write("items", items.toLocaleString("en"));
+  write("time", `${amount.toFixed(amount < 10 ? 1 : 0)} ${unit}`);
+  write("device", gpu ? "GPU" : "CPU");
+}

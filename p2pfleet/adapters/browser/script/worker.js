@@ -1,0 +1,99 @@
+// A Worker that holds one model, or solves a puzzle. Its content policy lets it connect to nothing.
+import { readBundle, writeBundle } from "./bundle.js";
+import { hexDigest } from "./sha256.js";
+
+const CALL_MS = 1000;
+const PAGE_BYTES = 65536;
+/** @type {Record<string, new (buffer: ArrayBuffer) => any>} */
+const ARRAYS = {
+  bool: Uint8Array, int8: Int8Array, int16: Int16Array, int32: Int32Array, int64: BigInt64Array,
+  uint8: Uint8Array, uint16: Uint16Array, uint32: Uint32Array, uint64: BigUint64Array,
+  float16: Uint16Array, float32: Float32Array, float64: Float64Array,
+};
+
+/** @type {any} */ let ort;
+/** @type {any} */ let session;
+/** @type {string[]} */ let outputNames;
+
+/** Let no WebAssembly memory grow beyond `bytes`. The engine has no option for that. */
+function limitMemory(/** @type {number} */ bytes) {
+  WebAssembly.Memory = new Proxy(WebAssembly.Memory, {
+    construct(Memory, [wanted]) {
+      const pages = Math.min(wanted.maximum ?? Infinity, Math.floor(bytes / PAGE_BYTES));
+      return new Memory({ ...wanted, maximum: Math.max(wanted.initial, pages) });
+    },
+  });
+}
+
+const CALLS = {
+  /**
+   * Return false if the model does not have its hash.
+   * @param {{job: Load, model: Blob, script: string, binary: Blob, device: Device}} given
+   */
+  async load({ job, model, script, binary, device }) {
+    const bytes = new Uint8Array(await model.arrayBuffer().catch(() => new ArrayBuffer(0)));
+    if ((await hexDigest(bytes)) !== job.model) return false;
+    limitMemory(job.memory);
+    ort = await import(script);
+    ort.env.logLevel = "error";
+    Object.assign(ort.env.wasm, { numThreads: 1, wasmBinary: await binary.arrayBuffer() });
+    session = await ort.InferenceSession.create(bytes, {
+      executionProviders: [device],
+      graphOptimizationLevel: job.optimization,
+      logSeverityLevel: 3,
+      extra: {
+        session: { load_model_format: "ONNX" },
+        optimization: { constant_folding_max_output_size_in_bytes: "1048576" },
+      },
+    });
+    outputNames = job.outputs;
+    return true;
+  },
+
+  /**
+   * Compute the first item, and as many more as fit into the time and into `limit` bytes.
+   * @param {{inputs: Bytes[], limit: number}} given
+   * @returns {Promise<Results>}
+   */
+  async run({ inputs, limit }) {
+    const outputs = [], us = [], began = performance.now();
+    let now = began, room = limit;
+    for (const input of inputs) {
+      const feeds = readBundle(input).map(({ name, dtype, shape, data }) => [
+        name,
+        new ort.Tensor(dtype, new ARRAYS[dtype](data.buffer), shape),
+      ]);
+      const values = await session.run(Object.fromEntries(feeds));
+      const output = writeBundle(
+        outputNames.map((name) => {
+          const { type, dims, data } = values[name];
+          return { name, dtype: type, shape: dims, data: new Uint8Array(data.buffer, data.byteOffset, data.byteLength) };
+        }),
+      );
+      room -= output.length;
+      if (room < 0 && outputs.length) break;
+      if (room < 0) throw new Error(`an output has ${output.length} bytes; the limit is ${limit}`);
+      const before = now;
+      now = performance.now();
+      outputs.push(output);
+      us.push(Math.round(1000 * (now - before)));
+      if (now - began > CALL_MS) break;
+    }
+    return { outputs, us };
+  },
+
+  /** @param {{prefix: string, point: string, bits: number}} puzzle */
+  async solve(puzzle) {
+    return (await import("./puzzle.js")).solve(puzzle);
+  },
+};
+
+onmessage = async (/** @type {MessageEvent<[keyof typeof CALLS, any]>} */ { data: [name, given] }) => {
+  try {
+    postMessage({ result: await CALLS[name](given) });
+  } catch (error) {
+    const text = error instanceof Error ? error.message : String(error);
+    const memory = /bad_alloc|failed to allocate|out of memory|allocation failed|can't create a session\. failed/i.test(text);
+    postMessage({ error: memory ? "the model needs more memory than this tab gives it" : text });
+  }
+};
