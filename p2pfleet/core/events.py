@@ -518,6 +518,13 @@ class JobOpened(_Event, frozen=True, tag="JobOpened"):
     slots: int | None = None
 
 
+class SlotsChanged(_Event, frozen=True, tag="SlotsChanged"):
+    """The owner's tabs have come or gone: claim an open job's units for ``slots``, perhaps 0."""
+
+    job: JobId
+    slots: int
+
+
 class JobUnavailable(_Event, frozen=True, tag="JobUnavailable"):
     """The model or table is unavailable. ``final``: it is invalid, so retrying cannot help."""
 
@@ -751,6 +758,7 @@ Event = (
     | InputsKnown
     | ChallengeAnswered
     | JobOpened
+    | SlotsChanged
     | JobUnavailable
     | UnitExecuted
     | UnitFaulted

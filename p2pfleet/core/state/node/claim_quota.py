@@ -70,7 +70,7 @@ class ClaimQuota(msgspec.Struct):
 def _works(job: Job, wall_ms: int) -> bool:
     """Whether there is something to do for a job here."""
     volunteer, private = job.volunteer, job.private
-    if volunteer is None or not volunteer.open:
+    if volunteer is None or not volunteer.open or not volunteer.slots:
         return False
     if private is not None and private.keeper is None:  # nobody gives out its keys
         return False

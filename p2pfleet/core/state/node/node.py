@@ -337,6 +337,7 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.StopRequested: Node._stop,
     ev.Tick: Node._tick,
     ev.JobOpened: blobs.on_opened,
+    ev.SlotsChanged: blobs.on_slots,
     ev.JobUnavailable: blobs.on_unavailable,
     ev.InputsKnown: blobs.on_inputs_known,
     ev.PublisherLeaving: blobs.on_leaving,

@@ -26,7 +26,7 @@ def on_opened(node: NodeState, event: ev.JobOpened, now: Millis) -> list[Effect]
         node.openings.end(job.manifest.publisher, job_id)
     if job is None or job.volunteer is None:
         return []
-    job.volunteer.slots = event.slots or node.slots
+    job.volunteer.slots = node.slots if event.slots is None else event.slots
     effects = job.volunteer.opened_job(job.settlement, now, node.sources(job))
     effects.extend(models.make_room(node, job, now))
     if not job.joined:
@@ -41,6 +41,14 @@ def on_opened(node: NodeState, event: ev.JobOpened, now: Millis) -> list[Effect]
         if other.waits_to_open:
             effects.extend(advance(node, other, now))
     return effects
+
+
+def on_slots(node: NodeState, event: ev.SlotsChanged, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is None or job.volunteer is None or not job.volunteer.open:
+        return []
+    job.volunteer.slots = event.slots
+    return advance(node, job, now)
 
 
 def on_unavailable(node: NodeState, event: ev.JobUnavailable, now: Millis) -> list[Effect]:
