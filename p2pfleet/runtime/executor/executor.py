@@ -57,12 +57,13 @@ from p2pfleet.runtime.crypto.private_jobs import KeyBox
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, Batcher, fetch_together
 from p2pfleet.runtime.executor.batches import WITHHELD
+from p2pfleet.runtime.executor.context import Falsify, PipelineContext
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs, packs_known
 from p2pfleet.runtime.executor.item_checks import ItemChecker, check_items, judge_tie, unable
 from p2pfleet.runtime.executor.output_writer import OutputWriter, Submit, keep_together
 from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs, ReadOutputs, unchecked
-from p2pfleet.runtime.executor.pipeline import GONE, Falsify, JobPipeline, PipelineContext
+from p2pfleet.runtime.executor.pipeline import GONE, JobPipeline
 from p2pfleet.runtime.executor.storage_challenges import UNASKED, StorageChallenges
 from p2pfleet.runtime.executor.unit_keys import SecretOf, UnitCiphers, may_read, own_lock
 from p2pfleet.runtime.executor.visitors import VisitorRuns
@@ -424,6 +425,7 @@ class Executor:
         packs = await trio.to_thread.run_sync(packs_known, effect.job, manifest, units)
         await self._submit(packs)
         await self._submit(JobOpened(effect.job, pipeline.slots))
+        pipeline.use_tabs()
 
     async def _check_room(self, job: JobId, refs: Sequence[BlobRef], input_bytes: int) -> None:
         """Raise :class:`P2pfleetError` unless the blobs and one unit fit the disk and the day."""

@@ -5,7 +5,8 @@
 A stage costs about the same for one unit as for a hundred, so units are batched: inputs are
 prefetched, short units share a call, and outputs briefly wait for later ones. The core commits to
 each reported batch in one frame. In a generation job with drafts, a volunteer's call is a *group*:
-it keeps its child while finished units leave and ready ones join.
+it keeps its child while finished units leave and ready ones join. The owner's browser tabs take
+the ready units that native calls leave (``tab_runner``).
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -22,25 +22,25 @@ import trio
 from msgspec.structs import replace
 
 from p2pfleet.core.errors import Malformed, P2pfleetError
-from p2pfleet.core.events import Event, UnitFaulted, UnitUnavailable
+from p2pfleet.core.events import Event, JobUnavailable, SlotsChanged, UnitFaulted, UnitUnavailable
 from p2pfleet.core.model.decoding import GROUP_UNITS
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.wire.batches import Item, decode_batch, encode_batch
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.ports.bulk import BlobNotFound, Packs
+from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.ports.traffic import OverBudget
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
-from p2pfleet.runtime.executor.batcher import Start
 from p2pfleet.runtime.executor.batches import fault_reason, run_batch, run_items
+from p2pfleet.runtime.executor.context import PipelineContext
 from p2pfleet.runtime.executor.drafts import Drafts
-from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs
-from p2pfleet.runtime.executor.output_writer import Finished, OutputWriter, SetAside, Submit
+from p2pfleet.runtime.executor.output_writer import Finished
 from p2pfleet.runtime.executor.slots import Ramp
+from p2pfleet.runtime.executor.step import Step
+from p2pfleet.runtime.executor.tab_runner import TabRunner
 from p2pfleet.runtime.executor.unit_keys import UnitCiphers, sealed_within
-from p2pfleet.runtime.executor.worker_pool import WarmChildFault, WorkerPool
-from p2pfleet.runtime.power.metering import Metering
+from p2pfleet.runtime.executor.worker_pool import WarmChildFault
 
 log = logging.getLogger(__name__)
 
@@ -55,27 +55,6 @@ DONE_BYTES: Final = 8 * 2**20
 LINGER_MS: Final = 2_000
 GONE: Final = "a stored blob of the job is gone; it will be fetched again"
 
-Falsify = Callable[[bytes], bytes]
-"""How a testnet's liar alters an output bundle before voting for it."""
-
-
-@dataclass(frozen=True)
-class PipelineContext:
-    """What the pipelines of an executor share. ``falsify`` and ``slow_s`` are for testnets."""
-
-    start: Start
-    submit: Submit
-    packs: Packs
-    children: WorkerPool
-    governor: Governor
-    writer: OutputWriter
-    set_aside: SetAside
-    metering: Metering | None
-    falsify: Falsify | None
-    slow_s: float
-    project: bytes = b""
-    own: bool = False
-
 
 def _buffer_bytes(input_bytes: int, output_bytes: int) -> int:
     """Return the memory that a call with large data takes outside its child's limit.
@@ -84,20 +63,6 @@ def _buffer_bytes(input_bytes: int, output_bytes: int) -> int:
     prefetched.
     """
     return 3 * max(0, input_bytes - AHEAD_BYTES) + 2 * max(0, output_bytes - USUAL_OUTPUT_BYTES)
-
-
-class _Step:
-    """The units that one task fetches or runs; ``executing`` once a child has them.
-
-    ``units`` maps each to whether it is queued again if the child does not reach it. Units join
-    and leave a ``group`` while it runs.
-    """
-
-    def __init__(self, units: Iterable[int], group: bool) -> None:
-        self.units = dict.fromkeys(units, True)
-        self.group = group
-        self.scope = trio.CancelScope()
-        self.executing = False
 
 
 class JobPipeline:
@@ -124,7 +89,11 @@ class JobPipeline:
         self._limits = context.children.with_spare_memory(limits) if self._groups else limits
         buffers = 0 if context.own else _buffer_bytes(inputs.largest, limits.output_bytes)
         self._charged = replace(self._limits, memory_bytes=self._limits.memory_bytes + buffers)
-        self.slots = context.children.slots_for(self._charged)
+        tabs = context.children.tabs
+        self.slots = 0 if tabs and tabs.only else context.children.slots_for(self._charged)
+        """How many native calls run at once."""
+        self._tabs = None if tabs is None else TabRunner(job, self, tabs, context)
+        self._not_for_tabs: set[int] = set()
         self._ramp = Ramp(self.slots) if context.own else None
         self._job = job
         self._context = context
@@ -133,11 +102,11 @@ class JobPipeline:
         self._ahead_bytes = 0
         self._locked: set[int] = set()
         self._ready: dict[int, bool] = {}
-        self._steps: dict[int, _Step] = {}
+        self._steps: dict[int, Step] = {}
         self._suspects: set[int] = set()
         self._need_new_child: set[int] = set()
         self._calls = 0
-        self._unit_ms: float | None = None
+        self.unit_ms: float | None = None
         self._done: list[Finished] = []
         self._done_bytes = 0
         self._due: trio.Event | None = None
@@ -151,6 +120,20 @@ class JobPipeline:
     def unwritten(self) -> int:
         """The number of outputs that wait to be stored together with later ones."""
         return len(self._done)
+
+    def use_tabs(self) -> None:
+        """Let the owner's tabs help from now on. Call it once the core knows of ``slots``."""
+        if self._tabs is not None:
+            run = partial(self._tabs.run, self.inputs.needs, self.ciphers is not None)
+            self._context.start(
+                self._job,
+                run,
+                lambda why: (
+                    [SlotsChanged(self._job, self.slots)]
+                    if self.slots
+                    else [JobUnavailable(self._job, why, final=False)]
+                ),
+            )
 
     def add(self, unit: int, sources: tuple[PeerId, ...], draft: bytes = b"") -> None:
         """Queue a unit, unless it is already in the pipeline."""
@@ -202,6 +185,7 @@ class JobPipeline:
         self._ready.pop(unit, None)
         self._suspects.discard(unit)
         self._need_new_child.discard(unit)
+        self._not_for_tabs.discard(unit)
         if self.ciphers is not None:
             self.ciphers.drop(unit)
         if self.drafts is not None:
@@ -229,12 +213,15 @@ class JobPipeline:
             return
         # One call more than slots, because a publisher with no waiting call loses the next slot.
         calls = self.slots + 1
-        while self._wanted and (self._ahead_bytes <= AHEAD_BYTES // 2 or len(self._ahead) < calls):
+        ahead = calls + (0 if self._tabs is None else self._tabs.count)
+        while self._wanted and (self._ahead_bytes <= AHEAD_BYTES // 2 or len(self._ahead) < ahead):
             self._fetch_next()
         # A group that waited for a slot would hold its first unit until another group ends.
-        calls -= self._groups
+        calls -= self._groups or not self.slots
         while self._ready and self._calls < calls and self._done_bytes < DONE_BYTES:
             self._call_next()
+        if self._tabs is not None:
+            self._tabs.advance()
         if self._done and self._due is None:
             self._due = trio.Event()
             self._context.start(self._job, partial(self._flush, self._due), lambda why: [])
@@ -242,10 +229,10 @@ class JobPipeline:
             self._due.set()
 
     def _begin(
-        self, units: Iterable[int], work: Callable[[_Step], Awaitable[None]], group: bool = False
+        self, units: Iterable[int], work: Callable[[Step], Awaitable[None]], group: bool = False
     ) -> None:
         """Run ``work`` in a task. An exception fails the units that are still in its step."""
-        step = _Step(units, group)
+        step = Step(units, group)
         self._steps.update(dict.fromkeys(step.units, step))
 
         def ended(event: Callable[..., Event], *why: str) -> list[Event]:
@@ -280,7 +267,7 @@ class JobPipeline:
 
         self._context.start(self._job, run, partial(ended, UnitUnavailable))
 
-    def _put_back(self, step: _Step) -> None:
+    def _put_back(self, step: Step) -> None:
         """Return the units that a call did not reach to the front of the queue."""
         for unit in [unit for unit, wanted in step.units.items() if not wanted]:
             self._forget(unit)
@@ -304,7 +291,7 @@ class JobPipeline:
             self._ahead_bytes += length
         self._begin(units, partial(self._fetch, sources))
 
-    async def _fetch(self, sources: Sequence[PeerId], step: _Step) -> None:
+    async def _fetch(self, sources: Sequence[PeerId], step: Step) -> None:
         found = await self.inputs.fetch_cheap(list(step.units), sources)
         for unit in list(step.units):
             if unit in found:
@@ -313,7 +300,7 @@ class JobPipeline:
                 self._leave_step(unit)
                 self._begin([unit], partial(self._fetch_alone, unit, sources))
 
-    async def _fetch_alone(self, unit: int, sources: Sequence[PeerId], step: _Step) -> None:
+    async def _fetch_alone(self, unit: int, sources: Sequence[PeerId], step: Step) -> None:
         data = await self.inputs.fetch(unit, sources)
         if step.units:
             self._arrived(unit, data)
@@ -331,15 +318,15 @@ class JobPipeline:
     def _call_next(self) -> None:
         most = 1
         alone = self._suspects or self.ciphers is not None or self.options.batch or self._groups
-        if self._unit_ms is not None and not alone:
-            most = max(1, min(CALL_UNITS, int(CALL_MS / self._unit_ms)))
+        if self.unit_ms is not None and not alone:
+            most = max(1, min(CALL_UNITS, int(CALL_MS / self.unit_ms)))
         units = list(islice(self._ready, most))
         for unit in units:
             del self._ready[unit]
         self._calls += 1
         self._begin(units, self._call, self._groups and not self._suspects)
 
-    async def _call(self, step: _Step) -> None:
+    async def _call(self, step: Step) -> None:
         try:
             await trio.lowlevel.checkpoint_if_cancelled()
             await (self._execute_group(step) if step.group else self._execute(step))
@@ -353,7 +340,7 @@ class JobPipeline:
         finally:
             self._calls -= 1
 
-    async def _execute(self, step: _Step) -> None:
+    async def _execute(self, step: Step) -> None:
         context, first = self._context, next(iter(step.units))
         # A private unit has a call of its own.
         opened = [] if self.ciphers is None else [await self._plain_input(first)]
@@ -373,11 +360,11 @@ class JobPipeline:
                     await trio.sleep(context.slow_s * len(done))
         slow_ms = round(1000 * context.slow_s * len(self.options.items_of(first)))
         took_ms = done[0].wall_ms if len(done) == 1 else sum(e.cpu_us for e in done) / 1000
-        self._unit_ms = max(took_ms / len(done) + slow_ms, CALL_MS / CALL_UNITS)
+        self.unit_ms = max(took_ms / len(done) + slow_ms, CALL_MS / CALL_UNITS)
         for unit, execution in zip(units, done, strict=False):
-            await self._finish(step, unit, execution, slow_ms)
+            await self.finish(step, unit, execution, slow_ms)
 
-    async def _execute_group(self, step: _Step) -> None:
+    async def _execute_group(self, step: Step) -> None:
         """Decode units together in one child. Ready units join until others need the slot."""
         context, bundles = self._context, dict[int, bytes]()
         async with self.child() as child:
@@ -393,12 +380,12 @@ class JobPipeline:
                         continue
                     if context.slow_s:
                         await trio.sleep(context.slow_s)
-                    await self._finish(step, unit, execution, round(1000 * context.slow_s))
+                    await self.finish(step, unit, execution, round(1000 * context.slow_s))
                 if not self._suspects and not context.children.contended:
                     self._join(step)
                 self._advance()
 
-    async def _group_inputs(self, step: _Step, known: Mapping[int, bytes]) -> dict[int, bytes]:
+    async def _group_inputs(self, step: Step, known: Mapping[int, bytes]) -> dict[int, bytes]:
         bundles = {unit: known[unit] for unit in step.units if unit in known}
         for unit in [unit for unit in step.units if unit not in known]:
             try:
@@ -408,14 +395,14 @@ class JobPipeline:
                 self._set_aside(step, unit)
         return bundles
 
-    def _set_aside(self, step: _Step, unit: int) -> None:
+    def _set_aside(self, step: Step, unit: int) -> None:
         """Take a unit out of its group, to be executed alone."""
         if unit in step.units:
             self._leave_step(unit)
             self._suspects.add(unit)
             self._ready = {unit: True} | self._ready
 
-    def _join(self, step: _Step) -> None:
+    def _join(self, step: Step) -> None:
         """Move ready units into a group, up to an equal share for each slot."""
         share = min(GROUP_UNITS, -(-len(self._ahead) // self.slots))
         if self._done_bytes < DONE_BYTES:
@@ -435,7 +422,7 @@ class JobPipeline:
         assert self.drafts is not None
         return self.drafts.attach(unit, bundle, self._cipher(unit))
 
-    async def _finish(self, step: _Step, unit: int, execution: Execution, slow_ms: int) -> None:
+    async def finish(self, step: Step, unit: int, execution: Execution, slow_ms: int) -> None:
         """Queue a unit's output for storing, unless the unit was withdrawn."""
         cipher = self._cipher(unit)
         if unit not in step.units:
@@ -488,7 +475,7 @@ class JobPipeline:
             if metering is not None and run is not None:
                 metering.ended(run, cpu_us)
 
-    async def _run_batch(self, step: _Step, unit: int, batch: bytes) -> Execution:
+    async def _run_batch(self, step: Step, unit: int, batch: bytes) -> Execution:
         metering, count = self._context.metering, len(self.options.items_of(unit))
         own_slots = self.slots if self._context.own else 0
         run: int | None = None
@@ -554,6 +541,63 @@ class JobPipeline:
         for unit in [unit for unit, execution in ended.items() if execution is not None]:
             metering.ended(metering.began(self._job, unit), 0)
         return ended
+
+    # ---- tabs --------------------------------------------------------------------------------
+
+    @property
+    def idle(self) -> bool:
+        """Whether a native slot has nothing to do."""
+        return self._calls < self.slots and not self._context.children.contended
+
+    def offers(self) -> bool:
+        """Whether a tab can take a unit now."""
+        if self._shut or self._done_bytes >= DONE_BYTES:
+            return False
+        return any(unit not in self._not_for_tabs for unit in self._ready)
+
+    def take(self, most: int) -> tuple[Step, dict[int, bytes]]:
+        """Hand ready units and their inputs to a tab. A withdrawn one just leaves the step."""
+        suited = (unit for unit in self._ready if unit not in self._not_for_tabs)
+        step = Step(islice(suited, 1 if self._suspects else most), group=True)
+        step.executing = True
+        for unit in step.units:
+            del self._ready[unit]
+            self._steps[unit] = step
+        return step, {unit: self._ahead[unit] for unit in step.units}
+
+    def give_back(self, step: Step, blamed: bool = False) -> None:
+        """Queue a tab's unfinished units again. One that is ``blamed`` alone gets no other tab."""
+        if blamed and len(step.units) > 1:
+            self._suspects.update(step.units)
+        elif blamed and not self.slots:
+            # The core releases such a unit, and leaves it to others after a few tries.
+            self._report(step.units, lambda unit: UnitFaulted(self._job, unit, "wall", "in a tab"))
+        elif blamed:
+            self._not_for_tabs.update(step.units)
+        self._put_back(step)
+        self._advance()
+
+    def release(self, why: str) -> None:
+        """Give the ready units back to the core, without blame."""
+        self._report(self._ready, lambda unit: UnitUnavailable(self._job, unit, why))
+
+    def _report(self, units: Iterable[int], event: Callable[[int], Event]) -> None:
+        lost = list(units)
+        for unit in lost:
+            self._forget(unit)
+
+        async def submit() -> None:
+            for unit in lost:
+                await self._context.submit(event(unit))
+
+        if lost and not self._shut:
+            self._context.start(self._job, submit, lambda why: [])
+            self._schedule()
+
+    def room(self) -> AbstractAsyncContextManager[object]:
+        """Occupy a native slot and its memory without a child."""
+        publisher = PeerId(self._context.project + self.manifest.publisher)
+        return self._context.children.room(publisher, self._job, self._charged)
 
     # ---- outputs -----------------------------------------------------------------------------
 

@@ -18,8 +18,9 @@ from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.ports.sandbox import ExecutionFault, SandboxJob
 from p2pfleet.ports.tabs import Admit, Tab, TabWork, Unsuited
 from p2pfleet.runtime.executor.batches import CALL_ITEMS
+from p2pfleet.runtime.executor.context import PipelineContext
 from p2pfleet.runtime.executor.output_writer import Finished
-from p2pfleet.runtime.executor.pipeline import JobPipeline, PipelineContext
+from p2pfleet.runtime.executor.pipeline import JobPipeline
 
 INPUT_BYTES_MAX: Final = 16 * 2**20
 INPUTS_BYTES: Final = 128 * 2**20

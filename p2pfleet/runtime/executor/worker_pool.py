@@ -21,6 +21,7 @@ from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox, SandboxJob
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.slots import NOBODY, Ramp, Slot, Slots
+from p2pfleet.runtime.executor.tab_slots import TabSlots
 
 KEEP_WARM_S: Final = 60.0
 
@@ -72,7 +73,8 @@ class WorkerPool:
 
     With ``memory_bytes``, the memory limits of all children add up to no more, unless there is only
     one. The nodes of several projects can share a pool; each then passes its network's id as
-    ``project``, and ``fair_share`` is a ``ProjectShares``.
+    ``project``, and ``fair_share`` is a ``ProjectShares``. ``tabs`` are further slots, which pause
+    with the others.
     """
 
     def __init__(
@@ -82,7 +84,9 @@ class WorkerPool:
         governor: Governor,
         fair_share: FairShare | None = None,
         memory_bytes: int | None = None,
+        tabs: TabSlots | None = None,
     ) -> None:
+        self.tabs = tabs
         self._memory_bytes = memory_bytes
         self._lent_bytes = 0
         self._sandbox = sandbox
@@ -157,7 +161,7 @@ class WorkerPool:
         loaded = None if shared is None else Loaded.of(publisher, shared, limits, options)
         async with (
             nullcontext() if ramp is None else ramp.admit(),
-            self._room(PeerId(project + publisher), job, charged) as slot,
+            self.room(PeerId(project + publisher), job, charged) as slot,
         ):
             idle = self._take(job, loaded)
             if new and idle is not None:
@@ -224,7 +228,7 @@ class WorkerPool:
         self._evict()
 
     @asynccontextmanager
-    async def _room(self, publisher: PeerId, job: JobId, limits: Limits) -> AsyncIterator[Slot]:
+    async def room(self, publisher: PeerId, job: JobId, limits: Limits) -> AsyncIterator[Slot]:
         """Take a slot, and more than one for a child that needs the memory of several."""
         size = Fraction(self.slots, self.slots_for(limits))
         async with self._slots.slot(publisher, job, size) as slot:
@@ -266,6 +270,8 @@ class WorkerPool:
             return
         self.governor.set_paused(paused)
         self._slots.set_paused(paused)
+        if self.tabs is not None:
+            self.tabs.set_paused(paused)
         if paused:
             self._go = trio.Event()
             for job in list(self._ended):

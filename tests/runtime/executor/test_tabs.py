@@ -1,0 +1,343 @@
+"""The owner's tabs are further slots, and nothing that happens to one fails a unit."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+
+from p2pfleet.adapters.store import FilePacks
+from p2pfleet.core import events as ev
+from p2pfleet.core.effects import Execute, OpenJob, SetPaused, ShutJob
+from p2pfleet.core.model.comparison import Tolerance
+from p2pfleet.core.model.ids import JobId, sha256
+from p2pfleet.core.model.job import RunOptions
+from p2pfleet.core.state.volunteer.fair_share import FairShare
+from p2pfleet.core.wire.batches import encode_batch
+from p2pfleet.core.wire.tensors import Tensor, encode_bundle
+from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature
+from p2pfleet.ports.tabs import TabWork, Unsuited
+from p2pfleet.ports.traffic import OverBudget, TrafficLimit
+from p2pfleet.runtime.executor import inputs, pipeline, tab_runner
+from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.tab_slots import TabSlot, TabSlots
+from p2pfleet.runtime.executor.worker_pool import WorkerPool
+from tests.adapters.sandbox.guarded import guarded, until
+from tests.runtime.fake_sandbox import FOREVER, FakeChild, FakeSandbox
+from tests.runtime.workbench import JOB, Bench, bench, job_of
+
+INPUTS = tuple(encode_bundle((Tensor("x", "uint8", (1,), bytes([n])),)) for n in range(24))
+RIGHT = {unit: sha256(data) for unit, data in enumerate(INPUTS)}
+OTHER = JobId(b"\10" * 32)
+
+
+class FakeTab(FakeSandbox):
+    """A tab whose children echo their inputs."""
+
+    memory_bytes = download_bytes = 2**30
+    ready, gpu = True, False
+
+    def start(self, work: TabWork) -> FakeChild:
+        self.started.append(FakeChild(self, b""))
+        return self.started[-1]
+
+
+class Rig:
+    """An executor with one native slot, a stand-in for the core, and tabs."""
+
+    def __init__(self, there: Bench, native: FakeSandbox, pool: WorkerPool) -> None:
+        self.there, self.native, self.pool, self.tabs = there, native, pool, pool.tabs
+        self.events: list[Any] = []
+
+    def add(self, tab: FakeTab, **how: Any) -> TabSlot:
+        self.tabs.present.append(slot := TabSlot(tab, FairShare(), **how))
+        self.tabs.notify()
+        return slot
+
+    def of(self, *kinds: type) -> list[Any]:
+        return [event for event in self.events if isinstance(event, kinds)]
+
+    def slots(self) -> list[int]:
+        return [event.slots for event in self.of(ev.JobOpened, ev.SlotsChanged)]
+
+    def digests(self, job: JobId = JOB) -> dict[int, bytes]:
+        return {one.unit: one.digest for one in self.of(ev.UnitExecuted) if one.job == job}
+
+    async def open(self, *data: bytes, job: JobId = JOB, **terms: Any) -> None:
+        self.there.act(OpenJob(job, job_of(self.there.packs, *data or INPUTS, **terms), ()))
+        await until(lambda: any(one.job == job for one in self.of(ev.JobOpened)))
+
+    async def order(self, count: int = len(INPUTS), job: JobId = JOB) -> None:
+        for unit in range(count):
+            self.there.act(Execute(job, unit, ()))
+
+    async def completes(self) -> None:
+        await until(lambda: len(self.digests()) == len(INPUTS))
+        assert self.digests() == RIGHT
+        assert len(self.of(ev.UnitExecuted)) == len(INPUTS)
+        assert not self.of(ev.UnitFaulted, ev.UnitUnavailable)
+
+
+async def admit_all(manifest: Any, options: Any, needs: Any, read: Any) -> TabWork:
+    return TabWork(manifest, options, ModelSignature((), ()), read)
+
+
+@asynccontextmanager
+async def rig(packs: FilePacks, admit: Any = admit_all, only: bool = False, **more: Any) -> Any:
+    native = FakeSandbox(unit_s=0.01)
+    native.units_a_call = 1
+    pool = WorkerPool(native, 1, Governor(), tabs=TabSlots(admit, only))
+    async with bench(packs, workers=pool, **more) as there, trio.open_nursery() as nursery:
+        found = Rig(there, native, pool)
+
+        async def listen() -> None:
+            async for event in there.answers:
+                found.events.append(event)
+
+        nursery.start_soon(listen)
+        nursery.start_soon(pool.governor.run)
+        yield found
+        nursery.cancel_scope.cancel()
+
+
+@pytest.fixture(autouse=True)
+def _short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("LOOK_S", "IDLE_S", "TURN_S"):
+        monkeypatch.setattr(tab_runner, name, 0.01)
+    monkeypatch.setattr(pipeline, "LINGER_MS", 10)
+    monkeypatch.setattr(pipeline, "CALL_MS", 1)  # a native call takes one unit
+
+
+async def run_with(there: Rig, tab: FakeTab, **how: Any) -> TabSlot:
+    """Open the job with this tab, and order all units."""
+    slot = there.add(tab, **how)
+    await there.open(comparison=Tolerance())
+    await until(lambda: len(there.slots()) == 2)
+    await there.order()
+    return slot
+
+
+@guarded()
+async def test_a_tab_computes_beside_the_native_slot_and_the_core_learns_of_it(packs) -> None:
+    async with rig(packs) as there:
+        slot = await run_with(there, FakeTab())
+        await there.completes()
+        assert 0 < slot.executed < len(INPUTS)
+        there.tabs.present.clear()
+        there.tabs.notify()
+        await until(lambda: there.slots() == [1, 3, 1])
+
+
+@pytest.mark.parametrize("kind", ["killed", "wall", "unsuited"])
+@pytest.mark.parametrize("when", ["load_fault", "unit_fault"])
+@guarded()
+async def test_the_units_of_a_failing_tab_run_natively(packs, kind: str, when: str) -> None:
+    async with rig(packs) as there:
+        setattr(tab := FakeTab(), when, ExecutionFault(kind, "no"))
+        slot = await run_with(there, tab)
+        await there.completes()
+        assert tab.started
+        assert slot.executed == 0
+
+
+@guarded()
+async def test_a_tab_that_keeps_failing_gets_no_more_of_the_job(packs) -> None:
+    async with rig(packs) as there:
+        there.native.unit_s, tab = FOREVER, FakeTab()
+        tab.unit_fault = ExecutionFault("unsuited", "out of memory")
+        slot = await run_with(there, tab)
+        await until(lambda: there.slots() == [1, 3, 1])
+        assert "out of memory" in slot.declined[JOB]
+        assert len({call[0] for call in tab.calls}) == tab_runner.FAULTS_MAX
+        there.there.act(ShutJob(JOB, keep=False))
+        await until(lambda: not slot.declined and not there.tabs.watchers)
+
+
+@guarded()
+async def test_a_fault_in_a_tab_fails_no_item_of_a_batch(packs, monkeypatch) -> None:
+    monkeypatch.setattr(inputs, "options_of", lambda table: RunOptions(batch=3, items=24))
+    batches = [encode_batch(INPUTS[at : at + 3]) for at in range(0, 24, 3)]
+    async with rig(packs) as there:
+        there.add(tab := FakeTab())
+        execute = FakeChild.execute
+
+        async def fails_once(child: FakeChild, data: bytes) -> Execution:
+            if child.sandbox is tab and len(tab.started) == 1:
+                raise ExecutionFault("unsuited", "no")
+            return await execute(child, data)
+
+        monkeypatch.setattr(FakeChild, "execute", fails_once)
+        await there.open(*batches)
+        await until(lambda: len(there.slots()) == 2)
+        await there.order(8)
+        await until(lambda: len(there.digests()) == 8)
+        assert there.digests() == {unit: sha256(data) for unit, data in enumerate(batches)}
+        assert tab.calls
+
+
+@guarded()
+async def test_an_idle_slot_takes_over_from_a_slow_tab(packs, monkeypatch) -> None:
+    monkeypatch.setattr(tab_runner, "MOVE_ON_S", 0.01)
+    monkeypatch.setattr(tab_runner, "SLOW_S", FOREVER)
+    async with rig(packs) as there:
+        await run_with(there, tab := FakeTab(unit_s=FOREVER))
+        await there.completes()
+        assert tab.calls
+
+
+@guarded()
+async def test_a_tab_whose_result_differs_from_the_native_one_never_votes(packs, monkeypatch):
+    async with rig(packs) as there:
+        tab, execute = FakeTab(), FakeChild.execute
+
+        async def errs(child: FakeChild, data: bytes) -> Execution:
+            other = INPUTS[INPUTS.index(data) - 1]
+            return await execute(child, other if child.sandbox is tab else data)
+
+        monkeypatch.setattr(FakeChild, "execute", errs)
+        slot = await run_with(there, tab)
+        await there.completes()
+        assert "differs" in slot.declined[JOB]
+
+
+@guarded()
+async def test_a_pause_ends_a_tabs_unit_at_once_and_it_runs_again_later(packs) -> None:
+    async with rig(packs, only=True) as there:
+        await run_with(there, tab := FakeTab(unit_s=FOREVER))
+        await until(lambda: tab.calls)
+        there.there.act(SetPaused(True, kill=False))
+        assert tab.started[0].dead
+        tab.unit_s = 0
+        await trio.sleep(0.1)
+        assert len(tab.started) == 1
+        there.there.act(SetPaused(False, kill=False))
+        await there.completes()
+        assert not there.native.started
+
+
+@guarded()
+async def test_a_tab_rests_for_the_owners_processor_share(packs) -> None:
+    async with rig(packs, only=True) as there:
+        there.pool.governor.set_share(10)
+        tab, times = FakeTab(unit_s=0.02), []
+        tab.on_call = lambda: times.append(trio.current_time())
+        await run_with(there, tab)
+        await until(lambda: len(times) > 1)
+        assert times[1] - times[0] >= 0.2
+
+
+@guarded()
+async def test_without_its_last_tab_a_node_of_tabs_releases_its_units(packs) -> None:
+    async with rig(packs, only=True) as there:
+        await run_with(there, tab := FakeTab(unit_s=FOREVER))
+        await until(lambda: tab.calls)
+        there.tabs.present.clear()
+        there.tabs.notify()
+        await until(lambda: len(there.of(ev.UnitUnavailable)) == len(INPUTS))
+        assert there.slots() == [0, 2, 0]
+        assert not there.native.started
+
+
+@guarded()
+async def test_a_node_of_tabs_releases_a_unit_that_fails_and_does_the_others(packs) -> None:
+    async with rig(packs, only=True) as there:
+        (tab := FakeTab()).poison = INPUTS[5]
+        await run_with(there, tab)
+        await until(lambda: len(there.digests()) == len(INPUTS) - 1 and there.of(ev.UnitFaulted))
+        assert [(one.unit, one.kind) for one in there.of(ev.UnitFaulted)] == [(5, "wall")]
+
+
+async def admit_none(*job: Any) -> TabWork:
+    raise Unsuited("it is odd")
+
+
+@pytest.mark.parametrize(
+    ("admit", "terms", "limit", "why"),
+    [
+        (admit_none, {}, {}, "it is odd"),
+        (admit_all, {"chosen": ()}, {}, "it is private"),
+        (admit_all, {}, {"memory_bytes": 2**25}, "64 MiB of memory; the limit is 32 MiB"),
+        (admit_all, {}, {"download_bytes": 1}, "for its model"),
+    ],
+)
+@guarded()
+async def test_a_tab_never_gets_a_job_that_does_not_suit_it(packs, admit, terms, limit, why):
+    async with rig(packs, admit) as there:
+        vars(tab := FakeTab()).update(limit)
+        slot = there.add(tab)
+        await there.open(**terms)
+        await until(lambda: slot.declined)
+        assert why in slot.declined[JOB]
+        if not terms:
+            await there.order()
+            await there.completes()
+        assert (there.slots(), tab.started) == ([1], [])
+
+
+@guarded()
+async def test_a_node_of_tabs_refuses_a_job_that_suits_none(packs) -> None:
+    async with rig(packs, admit_none, only=True) as there:
+        await there.open()
+        await until(lambda: there.of(ev.JobUnavailable))
+        assert there.of(ev.JobUnavailable)[0].final
+
+
+@guarded()
+async def test_two_jobs_take_turns_in_one_tab(packs) -> None:
+    async with rig(packs, only=True) as there:
+        await run_with(there, tab := FakeTab(unit_s=0.001))
+        await there.open(job=OTHER)
+        await until(lambda: len(there.slots()) == 4)
+        await there.order(job=OTHER)
+        await until(lambda: there.digests() == there.digests(OTHER) == RIGHT)
+        assert sum(not child.dead for child in tab.started) == 1
+
+
+class Meter:
+    def __init__(self) -> None:
+        self.runs = 0
+
+    def began(self, job: JobId, unit: int) -> int:
+        self.runs += 1
+        return 0
+
+    def ended(self, run: int, cpu_us: int | None) -> None:
+        pass
+
+
+@pytest.mark.parametrize("local", [False, True])
+@guarded()
+async def test_only_a_browser_on_this_machine_is_metered(packs, local: bool) -> None:
+    async with rig(packs, only=True, metering=(meter := Meter())) as there:
+        await run_with(there, FakeTab(), memory_bytes=(lambda: 2**30) if local else None)
+        await there.completes()
+        assert bool(meter.runs) == local
+
+
+@pytest.mark.parametrize("gpu", [False, True])
+@guarded()
+async def test_this_machines_browser_is_a_further_slot_only_with_its_gpu(packs, gpu: bool):
+    async with rig(packs) as there:
+        tab, beside = FakeTab(unit_s=0.001), []
+        tab.gpu, tab.units_a_call, there.native.unit_s = gpu, 1, 0.02
+        tab.on_call = lambda: beside.append(bool(there.pool._busy))
+        slot = await run_with(there, tab, memory_bytes=lambda: 2**30)
+        await there.completes()
+        assert any(beside) == gpu
+        assert gpu or (len(beside), slot.declined) == (1, {JOB: tab_runner.NO_GPU})
+
+
+class Spent(TrafficLimit):
+    def check(self, length: int) -> None:
+        raise OverBudget("no traffic is left", length)
+
+
+@guarded()
+async def test_a_tab_that_counts_as_traffic_gets_nothing_beyond_the_daily_limit(packs) -> None:
+    async with rig(packs) as there:
+        slot = await run_with(there, tab := FakeTab(), traffic=Spent())
+        await there.completes()
+        assert (tab.started, slot.declined) == ([], {JOB: "no traffic is left"})
