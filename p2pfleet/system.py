@@ -1,4 +1,4 @@
-"""What the operating system offers a process: its kind, and the cores and memory it may use.
+"""What the operating system offers a process: its kind, cores, memory and listening sockets.
 
 In a container or a systemd service, the limits of the control group apply, not the host's totals.
 """
@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import math
 import os
+import socket
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 
 PROC = Path("/proc")
 CGROUPS = Path("/sys/fs/cgroup")
@@ -123,3 +124,19 @@ def _words(file: Path) -> list[str]:
 def _number(file: Path) -> int | None:
     text = _text(file).strip()
     return int(text) if text.isdecimal() else None
+
+
+def listen(server: str, host: str | None, port: int, advice: str) -> socket.socket:
+    """Listen on ``host``; with ``None`` or ``::``, on all IPv4 and IPv6 addresses.
+
+    Raises:
+        P2pfleetError: That is not possible. The error names ``server`` and gives ``advice``.
+    """
+    both = host in (None, "::") and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if both or ":" in (host or "") else socket.AF_INET
+    try:
+        return socket.create_server((host or "", port), family=family, dualstack_ipv6=both)
+    except (OSError, UnicodeError, TypeError) as error:
+        reason = os.strerror(code) if (code := getattr(error, "errno", 0) or 0) > 0 else error
+        place = f"port {port}" if host is None else f"{host[:80]}, port {port}"
+        raise usage_error(f"{server} cannot listen on {place}: {reason}.", advice) from error

@@ -100,6 +100,10 @@ _COMMANDS = {
         "Show what leaves this machine, to whom, why, and how to turn it off.",
     ),
     "machines": ("node.machines:machines", "Show the status of all your machines in one table."),
+    "devices": (
+        "node.devices:devices",
+        "Let a phone or a car's screen compute for this node, in its browser.",
+    ),
     "testnet": ("dev.testnet:testnet", "Run a test network of real nodes on this machine."),
     "demo": (
         "dev.demo:demo",

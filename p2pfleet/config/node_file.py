@@ -19,6 +19,7 @@ from p2pfleet.config.addresses import (
     check_listen,
     on_loopback,
 )
+from p2pfleet.config.devices import DEVICES_KEYS, DevicesConfig, browser_memory_mb, checked_devices
 from p2pfleet.config.energy import checked_energy
 from p2pfleet.config.machine_share import MAX_SLOTS, UNIT_MB, Megabytes, default_settings
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network
@@ -72,6 +73,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         bootstrap: The addresses from the network file, ``node.toml`` and the command line.
         slots: Units that run at once, one thread each; 0 unless the node is a volunteer.
         page: The ``page_*`` keys.
+        devices: The ``devices_*`` keys and ``gpu``.
         departures: The car's scheduled departures, from ``[[energy.departures]]``.
         sources: Telemetry sources, if parsed (see ``p2pfleet.node.telemetry_setup``).
         upnp_told: The owner has seen the notice about UPnP; not settable in a file.
@@ -121,6 +123,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     foreground: bool = False
     beside: Path | None = None
     file: Path | None = None
+    devices: DevicesConfig = DevicesConfig()
 
     @property
     def upnp_mode(self) -> Literal["auto", "on", "off"]:
@@ -130,10 +133,18 @@ class NodeConfig(msgspec.Struct, frozen=True):
         return "auto" if self.upnp_told and not self.network.parameters.testnet else "off"
 
     @property
+    def browser_mb(self) -> int:
+        """The memory that is set aside for the GPU's browser and its unit."""
+        used = self.devices.gpu and self.slots > 0
+        return browser_memory_mb(self.memory_mb, self.total_memory_mb) if used else 0
+
+    @property
     def units_memory_mb(self) -> int:
-        """The most that the memory limits of the running units add up to."""
+        """The most that the memory limits of the running units add up to, outside browsers."""
         each_full = self.slots * self.memory_mb
-        return min(each_full, self.total_memory_mb or each_full)
+        if self.total_memory_mb is None:
+            return each_full
+        return min(each_full, self.total_memory_mb - self.browser_mb)
 
     @property
     def unit_limits(self) -> Limits:
@@ -183,6 +194,7 @@ NODE_KEYS: dict[str, Any] = {
     "telemetry": Annotated[tuple[dict[str, Any], ...], Meta(max_length=MAX_SOURCES)],
     "home_assistant": dict[str, Any],
     **PAGE_KEYS,
+    **DEVICES_KEYS,
 }
 
 
@@ -264,6 +276,7 @@ def load_config(
     sources = () if read_sections is None else read_sections(sections, origin, mistakes)
     work = checked_work(values.get("work", {}), mistakes)
     page = checked_page(values, origin, mistakes)
+    devices = checked_devices(values, origin, mistakes)
     trusted = checked_peers(values.get("trusted_publishers", ()), "trusted_publishers", mistakes)
     section = values.get("energy", {})
     if donates:
@@ -295,6 +308,7 @@ def load_config(
         energy=energy,
         work=work,
         page=page,
+        devices=devices,
         departures=departures,
         sources=sources,
         meter=meter or MeterConfig(),

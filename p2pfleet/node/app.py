@@ -300,7 +300,7 @@ async def _running(
         work_filter = WorkFilter(config.work, config.data_dir, fair_share)
         choice = await work_filter.load()
         disk = machine.disk if store is machine.store else DiskWatch(packs.check_room)
-        report = executors.strangers.report
+        report = machine.report
         accepts = report.accepts(config.contrib_ops)
         executor = Executor(
             me=signer.peer,

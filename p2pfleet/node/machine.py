@@ -1,6 +1,7 @@
 """What exists once in a process, however many projects its nodes serve.
 
-That is the sandbox, the cores and the memory, the energy meter and policy, and the settings.
+That is the sandbox, the cores and the memory, the owner's tabs, the energy meter and policy, and
+the settings.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import Any
 import msgspec
 import trio
 
+from p2pfleet.adapters.browser import admission
 from p2pfleet.adapters.meter import open_meter
 from p2pfleet.adapters.network import OpenNetwork
 from p2pfleet.adapters.sandbox import SandboxConfig, open_executors
@@ -28,6 +30,10 @@ from p2pfleet.core.model.ids import Cid, PeerId
 from p2pfleet.core.state.volunteer.fair_share import ProjectShares
 from p2pfleet.node.projects import name_and_link, set_share, share_of
 from p2pfleet.node.settings import Settings
+from p2pfleet.node.tabs.backend import BROWSER, in_tabs_only
+from p2pfleet.node.tabs.devices import Devices
+from p2pfleet.node.tabs.gpu import GpuBrowser
+from p2pfleet.node.tabs.own_tabs import OwnTabs
 from p2pfleet.node.telemetry_setup import OpenSources, run_home_assistant
 from p2pfleet.node.timeline import Timeline
 from p2pfleet.node.work_filter import WorkFilter
@@ -37,6 +43,7 @@ from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.tab_slots import TabSlots
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
@@ -60,6 +67,7 @@ class Machine:
     Attributes:
         config: The data folder's configuration, with the owner's later changes.
         store: The first project's store, which also holds the machine's energy ledger.
+        report: What the node states of its back end.
         working: Cancelled to stop all nodes in good order.
         restarts: Whether the program opens the nodes again after ``restart``.
     """
@@ -81,8 +89,11 @@ class Machine:
         self.restarts = self.restarting = False
         self._nursery = nursery
         self.shares = ProjectShares()
+        tabs = TabSlots(admission(executors.strangers), config.devices.only)
+        native = executors.strangers.report
+        self.report = in_tabs_only(native) if tabs.only and config.slots else native
         self.workers = WorkerPool(
-            executors.strangers, config.slots, Governor(config.cpu_percent), self.shares
+            executors.strangers, config.slots, Governor(config.cpu_percent), self.shares, tabs=tabs
         )
         self._size_workers()
         self.disk = DiskWatch(packs[0].check_room)
@@ -119,6 +130,12 @@ class Machine:
         )
         self.timeline = Timeline(config, self, self.controller, sources.clock, self.disk)
         self.settings = Settings(self)
+        self.tabs = OwnTabs(tabs, self.controller)
+        counted = traffic.for_node(lambda: False)
+        self.devices = Devices(config, self.tabs, self.shares, counted, clock)
+        self.gpu: GpuBrowser | None = None
+        if config.devices.gpu and config.slots:
+            self.gpu = GpuBrowser(lambda: self.config, self.tabs, self.shares)
 
     @property
     def slots(self) -> int:
@@ -146,6 +163,8 @@ class Machine:
             return
         await self._nursery.start(self.controller.run)
         self._nursery.start_soon(self.timeline.run)
+        if self.gpu is not None:
+            self._nursery.start_soon(self.gpu.run)
         if self.sources.discovery is not None:
             self._nursery.start_soon(
                 run_home_assistant,
@@ -210,6 +229,11 @@ class Machine:
             )
         return found
 
+    def tabs_view(self) -> dict[str, Any]:
+        """Describe the paired devices, the GPU's browser and their back end for JSON."""
+        gpu = None if self.gpu is None else self.gpu.view()
+        return {**self.devices.view(), "gpu": gpu, "backend": BROWSER.describe()}
+
     def _size_workers(self) -> None:
         config = self.config
         total = config.units_memory_mb * 2**20 if config.total_memory_mb else None
@@ -250,9 +274,12 @@ async def open_machine(
             await trio.to_thread.run_sync(forget_days, config.data_dir / FOLDER)
         machine = Machine(config, clock, store, packs, executors, meter, nursery)
         await machine.controller.load()
+        await machine.devices.load()
         await nursery.start(machine.traffic.run)
         await nursery.start(machine.metering.run)
         nursery.start_soon(machine.workers.governor.run)
+        nursery.start_soon(machine.tabs.run)
+        nursery.start_soon(machine.devices.run)
         try:
             yield machine
         finally:

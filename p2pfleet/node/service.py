@@ -133,7 +133,7 @@ class NodeService:
             "roles": list(node.roles),
             "slots": node.slots,
             "paused": node.still or bool(self.disk.reason),
-            "reason": f"paused: {self.disk.reason}" if self.disk.reason else idle_reason(node),
+            "reason": self._idle_reason(),
             "resumes_ms": None if resume_ms is None else max(0, resume_ms - self.clock.wall_ms()),
             "energy": energy_view(self.machine.controller),
             "heard_s": self.machine.controller.heard_s(),
@@ -160,6 +160,7 @@ class NodeService:
                 "disk_used_mb": round(used_bytes / 2**20, 1),
             },
             "projects": self.machine.projects(),
+            "devices": self.machine.tabs_view(),
             "uptime_s": round(time.monotonic() - self.started, 1),
             "memory_mb": round(process.memory_info().rss / 2**20, 1),
             "open_files": process.num_fds(),
@@ -167,6 +168,13 @@ class NodeService:
             "data_dir": str(self.config.data_dir),
             "pid": os.getpid(),
         }
+
+    def _idle_reason(self) -> str:
+        node = self.driver.node
+        if self.disk.reason:
+            return f"paused: {self.disk.reason}"
+        waits = node.slots and not node.still and self.machine.tabs.lacking
+        return "this node computes only in tabs, and none is ready" if waits else idle_reason(node)
 
     @rpc
     async def stop(self) -> None:
@@ -354,6 +362,26 @@ class NodeService:
     async def machine_remove(self, name: str) -> None:
         """Stop exchanging status reports with a machine."""
         await self.own_machines.remove(name)
+
+    @rpc
+    async def devices(self) -> View:
+        """List the paired devices."""
+        return self.machine.tabs_view()
+
+    @rpc
+    async def device_pair(self, name: str = "") -> View:
+        """See :meth:`Devices.pair`."""
+        return await self.machine.devices.pair(name)
+
+    @rpc
+    async def device_pair_cancel(self) -> None:
+        """Withdraw the open pairing code."""
+        self.machine.devices.close_code()
+
+    @rpc
+    async def device_remove(self, device: str) -> dict[str, str]:
+        """See :meth:`Devices.remove`."""
+        return await self.machine.devices.remove(device)
 
 
 def _peer(text: str) -> PeerId:

@@ -92,6 +92,7 @@ class Backend(msgspec.Struct, frozen=True, kw_only=True):
         exact: Whether it takes jobs whose outputs are compared byte for byte.
         available: Whether it can be opened on this system.
         open: Opens it, given a ``SandboxConfig`` and a function that reads blobs of weights.
+            ``None`` if its slots connect by themselves, as browser tabs do.
     """
 
     name: str
@@ -102,7 +103,7 @@ class Backend(msgspec.Struct, frozen=True, kw_only=True):
     since: Mapping[str, str] = {}
     exact: bool = True
     available: bool = True
-    open: Callable[..., AbstractAsyncContextManager[Sandbox]]
+    open: Callable[..., AbstractAsyncContextManager[Sandbox]] | None = None
 
     def describe(self) -> dict[str, Any]:
         """Return what it states, for ``status`` and ``doctor``."""

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
+import segno
 import trio
 from prometheus_client import CONTENT_TYPE_LATEST
 from starlette.applications import Starlette
@@ -28,7 +29,10 @@ MEDIA_TYPES: Final = {
     ".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml",
 }  # fmt: skip
 BODY_MAX_BYTES: Final = 256 * 1024
-NODE_METHODS: Final = ("pause", "finish", "resume", "configure", "share", "cancel", "retry")
+NODE_METHODS: Final = (
+    "pause", "finish", "resume", "configure", "share", "cancel", "retry", "device_pair_cancel",
+    "device_remove",
+)  # fmt: skip
 CHANGED_BY_ACTIONS: Final = (
     "status", "jobs", "settings", "work", "timeline", "members", "invitations", "names",
 )  # fmt: skip
@@ -112,6 +116,10 @@ class Dashboard:
                 reader.forget("doctor")
             if name in NODE_METHODS:
                 return reader.call(name, **params)
+            if name == "device_pair":
+                made = reader.call(name, **params)
+                rows = segno.make_qr(made["url"], error="m").matrix
+                return {**made, "qr": ["".join(map(str, row)) for row in rows]}
             if name == "invite":
                 return members.invite(reader.folder, _parsed(params, members.Invite))
             if name == "remove":

@@ -19,10 +19,10 @@ from hypercorn.trio import serve
 
 from p2pfleet.api.background import Background
 from p2pfleet.core.errors import usage_error
+from p2pfleet.system import listen
 from p2pfleet.ui.access import Access, Guard, PublicUrl
 from p2pfleet.ui.app import Dashboard
 from p2pfleet.ui.fleet import Fleet
-from p2pfleet.ui.listening import listen
 
 LOOPBACK: Final = "127.0.0.1"
 TOKEN_VARIABLE: Final = "P2PFLEET_UI_TOKEN"  # noqa: S105

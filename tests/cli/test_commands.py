@@ -53,6 +53,7 @@ def test_the_commands_are_those_that_scripts_rely_on() -> None:
         "job results", "job report", "job retry", "job cancel", "job remove", "unit run", "verify",
         "generate", "peers", "reputation", "credit",
         "energy", "policy preview", "privacy", "machines list", "machines add", "machines remove",
+        "devices list", "devices pair", "devices remove",
         "project new", "project update", "project show", "project serve", "project export",
         "project list", "project share", "join", "leave", "identity renew", "testnet up",
         "testnet run", "testnet status", "testnet down", "testnet node", "demo", "sim",

@@ -72,5 +72,6 @@ async def open_executors(
         elif native:
             strangers = await enter(aclosing(first.sibling(config)))
         if not native:
+            assert chosen.open is not None
             strangers = await enter(chosen.open(config, read))
         yield SandboxSelector(strangers, own)

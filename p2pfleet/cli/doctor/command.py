@@ -91,7 +91,7 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[dict[str, Any],
     """Everything, in the order in which it is told; whatever waits, waits at the same time."""
     import trio
 
-    from p2pfleet.cli.doctor import installation, machine, membership, network, sensors
+    from p2pfleet.cli.doctor import installation, machine, membership, network, sensors, tabs
 
     sandbox: dict[str, Any] = {}
     answering: list[Finding] = []
@@ -122,6 +122,7 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[dict[str, Any],
         _sandbox(sandbox, context),
         # A running node of an older release does not name its back end.
         *([_backend(sandbox["backend"], context)] if "backend" in sandbox else ()),
+        *(tabs.tabs(context) if context.volunteers else ()),
         folder,
         *obstacles,
         *installation.agreement(context),

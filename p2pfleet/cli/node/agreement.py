@@ -67,12 +67,14 @@ class Agreement(msgspec.Struct, frozen=True):
 def agreement_text(config: NodeConfig) -> list[str]:
     """Return the agreement's lines, with this machine's figures."""
     folder, where = shlex.quote(str(config.data_dir)), folder_option(config.data_dir)
+    memory_mb = config.units_memory_mb + config.browser_mb
     rows = {
         "What runs": "ONNX models and data from people you do not know. They run in a kernel "
         "sandbox with no access to files, the network or other programs. No sandbox is perfect.",
+        "Browsers": _browser_text(config),
         "Cores": f"Up to {config.slots} of the {usable_cores()} available run models, at the "
         "lowest priority. The node transfers and checks data at normal priority.",
-        "Memory": f"Up to {config.units_memory_mb:,} of {usable_memory().total // 2**20:,} MiB for "
+        "Memory": f"Up to {memory_mb:,} of {usable_memory().total // 2**20:,} MiB for "
         "running models. The node itself, and its copies of the models, inputs and outputs in "
         "use, come on top.",
         "Heat": _heat_text(config),
@@ -96,6 +98,16 @@ def agreement_text(config: NodeConfig) -> list[str]:
         wrapped = textwrap.wrap(text, 84, break_long_words=False, break_on_hyphens=False)
         lines += [f"{label if not row else '':<14}{part}" for row, part in enumerate(wrapped)]
     return lines
+
+
+def _browser_text(config: NodeConfig) -> str:
+    text = "On devices that you pair, models run in the browser's sandbox instead."
+    if config.devices.gpu:
+        text += (
+            " So they do here, in Chromium or Chrome, from where they reach the GPU's driver. The "
+            "GPU's memory and power, and a core that feeds it, come on top of the figures below."
+        )
+    return text
 
 
 def _heat_text(config: NodeConfig) -> str:

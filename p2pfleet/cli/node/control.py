@@ -68,6 +68,13 @@ def status(output: Output, place: DataDir) -> None:
         most = "" if traffic["limit_mb"] is None else f" of {traffic['limit_mb']:,.10g}"
         offline = "; offline until midnight" * traffic["offline"]
         lines.append(f"{'traffic':<10}{traffic['used_mb']:,.1f}{most} MB today{offline}")
+    if tabs := found.get("devices"):
+        named = [(one["name"], one) for one in tabs["paired"]]
+        lines += [
+            f"{'device':<10}{name}: {device_text(one)}; {one['units']} units"
+            for name, one in [*([("GPU", tabs["gpu"])] if tabs["gpu"] else []), *named]
+        ]
+        lines += [f"{'device':<10}{tabs['problem']}"] if tabs["problem"] else []
     helped = found.get("projects", ())  # a running node of an older release has none
     lines += [
         f"{'project':<10}{one['name']}: share {one['share']}, {one['peers']} peers, "
@@ -98,6 +105,18 @@ def works_on_text(jobs: list[dict[str, Any]]) -> str:
     ]
     more = len(jobs) - len(named)
     return ", ".join([*named, *([f"{more} more"] if more else [])]) or "nothing"
+
+
+def device_text(device: dict[str, Any]) -> str:
+    """Say what a paired device or the GPU's browser does."""
+    if device.get("problem"):
+        return f"not used: {device['problem']}"
+    if device["state"] == "computing":
+        return f"computing {device['job']}{' on its GPU' * device['gpu']}"
+    if device["state"] == "away" and "seen_ms" in device:
+        return f"last seen {duration(time.time() - device['seen_ms'] / 1000)} ago"
+    state = "starting" if device["state"] == "away" else device["state"]
+    return f"{state}, skips a job: {device['skips']}" if device["skips"] else str(state)
 
 
 def limits_text(limits: dict[str, Any]) -> str:

@@ -18,6 +18,12 @@ from p2pfleet.core.wire.disclosures import AUDIENCES, DISCLOSURES, NEVER, Disclo
 from p2pfleet.node.data_dir import DataDir
 
 _WIDTH = 100
+_TABS = (
+    "To each paired device: your display name, the names, models and inputs of jobs that are not "
+    "private, and why the node pauses, which may quote telemetry. Without HTTPS, others on its "
+    "network can read that. Off: p2pfleet devices remove.",
+    "To the npm registry: your IP address, when the browser's engine is downloaded once.",
+)
 
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
@@ -33,6 +39,7 @@ def privacy(output: Output, place: DataDir, publisher: bool) -> None:
     values = _values(place)
     entries = [one for one in DISCLOSURES if one.publishing is publisher]
     services = [] if publisher else _services(place)
+    tabs = [] if publisher else list(_TABS)
     document = {
         "running": bool(values),
         "tells": [
@@ -48,9 +55,10 @@ def privacy(output: Output, place: DataDir, publisher: bool) -> None:
             for one in entries
         ],
         "services": services,
+        "tabs": tabs,
         "never": list(NEVER),
     }
-    output.result(document, _lines(entries, values, services))
+    output.result(document, _lines(entries, values, services, tabs))
 
 
 def _values(place: DataDir) -> dict[str, Any]:
@@ -96,7 +104,10 @@ def _services(place: DataDir) -> list[dict[str, str]]:
 
 
 def _lines(
-    entries: Iterable[Disclosure], values: Mapping[str, Any], services: list[dict[str, str]]
+    entries: Iterable[Disclosure],
+    values: Mapping[str, Any],
+    services: list[dict[str, str]],
+    tabs: list[str],
 ) -> list[str]:
     lines: list[str] = []
     told = list(entries)
@@ -116,8 +127,11 @@ def _lines(
         for service in services:
             lines += _wrapped("  - ", f"{service['to']}: {service['what']}")
         lines.append("")
+    if tabs:
+        lines += ["Only if browser tabs compute for this node:", ""]
+        lines += [*(line for what in tabs for line in _wrapped("  - ", what)), ""]
     lines.append(
-        "Never leaves this machine, except to services and own machines that you configured:"
+        "Never leaves this machine, except to services, machines and devices that you configured:"
     )
     lines.append("")
     for what in NEVER:

@@ -10,6 +10,7 @@ import sys
 from typing import TYPE_CHECKING
 
 import click
+from msgspec.structs import replace
 
 from p2pfleet.cli.node.agreement import settle_agreement, with_upnp_consent
 from p2pfleet.cli.node.identity_setup import make_identity
@@ -47,6 +48,10 @@ if TYPE_CHECKING:
     help="An additional bootstrap address; may be repeated.",
 )  # fmt: skip
 @click.option("--slots", type=click.IntRange(0, 1024), help="Number of units to run at once.")
+@click.option(
+    "--gpu", is_flag=True,
+    help="Also compute on the GPU, through an installed Chromium or Chrome (in node.toml: gpu).",
+)  # fmt: skip
 @agree_option
 @located
 @common
@@ -59,6 +64,7 @@ def run(
     bootstrap: tuple[str, ...],
     slots: int | None,
     agree: bool,
+    gpu: bool = False,
 ) -> None:
     """Run a node until SIGINT or SIGTERM.
 
@@ -82,6 +88,8 @@ def run(
             read_sections=read_sources,
             sized=is_volunteer_profile(file),
         )
+        if gpu:
+            config = _with_gpu(config)
         if place.network is not None or not (home / NETWORK_FILE).exists():
             join_network(home, config.network)
         if config.network == DEFAULT_NETWORK and not config.bootstrap:
@@ -95,6 +103,14 @@ def run(
             output.note("stopped: this machine has left its last project")
             return
         place = DataDir(home, None)  # the network of --network may have been left
+
+
+def _with_gpu(config: NodeConfig) -> NodeConfig:
+    from p2pfleet.node.tabs.gpu import gpu_obstacle
+
+    if obstacle := gpu_obstacle(config):
+        raise obstacle
+    return replace(config, devices=replace(config.devices, gpu=True))
 
 
 def run_node(

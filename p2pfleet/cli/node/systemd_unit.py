@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import grp
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -46,8 +48,13 @@ def unit_text(config: NodeConfig, python: Path, *, system: bool, user: str | Non
         "ExecStart": f"{_quoted(str(python))} -P -m p2pfleet.cli.main run",
     }
     if config.slots:
-        changes["MemoryMax"] = f"{config.units_memory_mb + _NODE_MB}M"
-        changes["TasksMax"] = str(448 + 64 * config.slots)
+        changes["MemoryMax"] = f"{config.units_memory_mb + config.browser_mb + _NODE_MB}M"
+        changes["TasksMax"] = str(448 + 64 * config.slots + 512 * config.devices.gpu)
+    if config.devices.gpu:  # the browser compiles at run time, and opens /dev/dri
+        changes["MemoryDenyWriteExecute"] = None
+        changes["PrivateDevices"] = "no"
+        with suppress(KeyError):
+            changes["PrivateDevices"] = f"no\nSupplementaryGroups={grp.getgrnam('render').gr_name}"
     if not system:
         changes["WantedBy"] = "default.target"
     elif user is not None:

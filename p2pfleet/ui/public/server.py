@@ -17,7 +17,7 @@ from typing import Final
 
 from p2pfleet.config.page import PageConfig
 from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.ui.listening import listen
+from p2pfleet.system import listen
 from p2pfleet.ui.public.app import PublicApp, Site
 from p2pfleet.ui.public.connection import Connection
 from p2pfleet.ui.public.limits import Rate, RateLimit, Visitors

@@ -1,6 +1,7 @@
 // The volunteer's page: what is my machine doing, and why?
 
 import { legend } from "./charts.js";
+import { devicesCard } from "./devices.js";
 import { h } from "./dom.js";
 import { clock, duration, energy, number, sentence } from "./format.js";
 import { limitsCard } from "./limits.js";
@@ -29,6 +30,7 @@ export function machinePage(data) {
     data.timeline && timelineCard(data.timeline),
     energyCard(data.energy),
     workCard(data.energy, data.credit),
+    data.status.devices && devicesCard(data),
     data.settings && preferencesCard(data),
     doctorCard(data),
     machinesCard(data),

@@ -1,0 +1,99 @@
+"""The ``devices`` commands: pair a phone or a car's screen, list and remove them."""
+
+from __future__ import annotations
+
+import io
+import sys
+import time
+from typing import Any
+
+import click
+
+from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.cli.node.control import device_text
+from p2pfleet.cli.node.machines import Listing
+from p2pfleet.cli.options import common, located
+from p2pfleet.cli.output import Output, duration, exit_codes, table
+from p2pfleet.core.errors import ExitCode
+from p2pfleet.node.data_dir import DataDir
+from p2pfleet.node.projects import home_of
+
+
+@click.group(cls=Listing)
+def devices() -> None:
+    """Let a phone or a car's screen compute for this node, in its browser.
+
+    The default command is 'list'.
+    """
+
+
+@devices.command("list", epilog=exit_codes(ExitCode.DAMAGED))
+@located
+@common
+@click.pass_obj
+def list_(output: Output, place: DataDir) -> None:
+    """List the paired devices, with their state and the units that they have computed."""
+    client = ControlClient(place.folder)
+    running = client.alive()
+    if running:
+        found: dict[str, Any] = client.call("devices")
+    else:
+        from p2pfleet.node.tabs.pairing import devices_file
+
+        stored = devices_file(home_of(place.folder)).load().devices
+        found = {"paired": [one.view() for one in stored], "url": None, "problem": None}
+        output.note("No node is running here, so no device computes.")
+    rows = [(one["id"], one["name"], one["units"], device_text(one)) for one in found["paired"]]
+    lines = table(("id", "device", "units", "state"), rows)
+    if not rows:
+        lines = ["No device is paired. Pair one with: p2pfleet devices pair"]
+    elif found["problem"] or found["url"]:
+        lines += ["", found["problem"] or f"Their page: {found['url']}"]
+    output.result({"running": running, **found}, lines)
+
+
+@devices.command(epilog=exit_codes(ExitCode.NO_NODE))
+@click.option("--name", default="", help="What to call the device (default: its browser's name).")
+@located
+@common
+@click.pass_obj
+def pair(output: Output, place: DataDir, name: str) -> None:
+    """Show an address and its QR code; the first device that opens it and starts is paired.
+
+    The code in the address works once, for ten minutes, and replaces any earlier one.
+    """
+    made: dict[str, Any] = ControlClient(place.folder).call("device_pair", name=name)
+    if made["warning"]:
+        output.note(made["warning"])
+    if not output.as_json and sys.stdout.isatty():
+        import segno
+
+        picture = io.StringIO()
+        segno.make_qr(made["url"], error="m").terminal(picture, compact=True)
+        click.echo(picture.getvalue())
+    left = duration(round(made["expires_ms"] / 1000 - time.time(), -1))
+    lines = [f"Open this on the device within {left}, and press Start:", f"  {made['url']}"]
+    output.result(made, lines)
+
+
+@devices.command(epilog=exit_codes(ExitCode.DAMAGED))
+@click.argument("device")
+@located
+@common
+@click.pass_obj
+def remove(output: Output, place: DataDir, device: str) -> None:
+    """Remove DEVICE, an id or a name. It stops at once, and needs a new code to come back."""
+    client = ControlClient(place.folder)
+    if client.alive():
+        removed = client.call("device_remove", device=device)
+    else:
+        from p2pfleet.adapters.store import lock_data_dir
+        from p2pfleet.node.tabs.pairing import devices_file
+
+        file = devices_file(home_of(place.folder))
+        file.load().without(device)  # locking would create a missing folder
+        with lock_data_dir(home_of(place.folder)):
+            rest, one = file.load().without(device)
+            file.save(rest)
+        removed = {"id": one.id, "name": one.name}
+    output.result({"removed": removed}, [f"{removed['name']} ({removed['id']}) was removed"])

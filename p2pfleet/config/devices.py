@@ -1,0 +1,88 @@
+"""The ``devices_*`` keys and ``gpu`` of ``node.toml``: the owner's browser tabs."""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import Meta
+
+from p2pfleet.config.toml_file import Mistakes
+
+DEFAULT_DEVICES_PORT: Final = 8743
+BROWSER_MB: Final = 512
+"""What a browser on this machine takes before it has a job."""
+_URL: Final = re.compile(
+    r"https?://([\w.-]+|\[[0-9a-fA-F:.]+\])(:\d{1,5})?(/[\w./~%-]*)?", re.ASCII
+)
+_File = Annotated[str, Meta(min_length=1, max_length=4096)]
+
+DEVICES_KEYS: Final[dict[str, Any]] = {
+    "devices_port": Annotated[int, Meta(ge=1, le=65535)],
+    "devices_listen": Annotated[str, Meta(max_length=80)],
+    "devices_url": Annotated[str, Meta(max_length=300)],
+    "devices_certificate": _File,
+    "devices_key": _File,
+    "devices_only": bool,
+    "gpu": bool,
+}
+
+
+class DevicesConfig(msgspec.Struct, frozen=True):
+    """How paired devices reach the node, and which tabs compute.
+
+    Attributes:
+        port: ``None`` for the port of the first pairing, which is the default if that was free.
+        listen: An IP address of this machine. ``None`` for all, or for loopback if the node's
+            peers can reach it only there.
+        url: The address that devices open, ending in a slash, if it is not this machine's own.
+        certificate: A PEM file with the certificate chain, for HTTPS.
+        key: A PEM file with the private key, unless ``certificate`` holds it too.
+        only: Other publishers' units run only in tabs.
+        gpu: A browser on this machine is one more tab, for the sake of its GPU.
+    """
+
+    port: int | None = None
+    listen: str | None = None
+    url: str | None = None
+    certificate: str | None = None
+    key: str | None = None
+    only: bool = False
+    gpu: bool = False
+
+
+def browser_memory_mb(unit_mb: int, total_mb: int | None) -> int:
+    """Return the memory for the GPU's browser and its unit. One native unit still fits beside."""
+    wanted_mb = BROWSER_MB + unit_mb
+    return wanted_mb if total_mb is None else min(wanted_mb, total_mb - unit_mb)
+
+
+def checked_devices(values: Mapping[str, Any], origin: Path, mistakes: Mistakes) -> DevicesConfig:
+    """Collect the keys of ``DEVICES_KEYS``. Files are relative to the folder ``origin``."""
+    found = {key.removeprefix("devices_"): values[key] for key in DEVICES_KEYS if key in values}
+    try:
+        ipaddress.ip_address(found.get("listen", "::"))
+    except ValueError:
+        mistakes.add(
+            "devices_listen", f'{found["listen"]!r} is not an IP address, such as "192.168.1.5"'
+        )
+    if "url" in found and not _URL.fullmatch(found["url"]):
+        mistakes.add(
+            "devices_url",
+            f'{found["url"]!r} is not a URL like "https://node.example.org/", without ? or #',
+        )
+    elif "url" in found:
+        found["url"] = found["url"].rstrip("/") + "/"
+    if "key" in found and "certificate" not in found:
+        mistakes.add(
+            "devices_key", "it needs devices_certificate; set both, or neither for plain HTTP"
+        )
+    for name in ("certificate", "key"):
+        if name in found:
+            found[name] = str(origin / os.path.expanduser(found[name]))
+    return DevicesConfig(**found)
