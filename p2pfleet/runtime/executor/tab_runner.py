@@ -47,6 +47,8 @@ SLOW_S: Final = 10.0
 SLOW_TIMES: Final = 20
 FAULTS_MAX: Final = 3
 CHECK_EVERY: Final = 64
+TRIAL_S: Final = 20.0
+TRIAL_GAP_S: Final = 2.0
 PRIVATE: Final = "it is private"
 NO_GPU: Final = "the GPU is not used for it: the browser found none that is right and fast"
 
@@ -97,6 +99,7 @@ class _Use:
     waiting: bool = False
     calls: int = 0
     faults: int = 0
+    trial_s: float = 0.0
     unit_s: float = math.inf
     woken: trio.Event = field(default_factory=trio.Event)
 
@@ -244,13 +247,26 @@ class TabRunner:
             if not await self._offered(use):
                 return
             busy_s = await self._call(use, child)
-            if busy_s and slot.local and self._units.slots and slot.tab.ready and not slot.tab.gpu:
-                raise _Declined(NO_GPU)
+            if busy_s and slot.local and self._units.slots:
+                await self._await_gpu(use, busy_s)
             await trio.sleep(busy_s * (100 / self._context.governor.percent - 1))
+
+    async def _await_gpu(self, use: _Use, busy_s: float) -> None:
+        """Leave the slot mostly to native calls while a browser on this machine tries its GPU.
+
+        The browser tells only with the result of a later call.
+        """
+        if use.slot.tab.gpu:
+            use.trial_s = 0.0
+            return
+        if use.trial_s >= TRIAL_S:
+            raise _Declined(NO_GPU)
+        use.trial_s += busy_s + TRIAL_GAP_S
+        await trio.sleep(TRIAL_GAP_S)
 
     def _core(self, use: _Use) -> AbstractAsyncContextManager[object]:
         """Make a browser on this machine occupy a native slot, unless its GPU does the work."""
-        on_core = use.slot.local and not (use.calls and use.slot.tab.gpu)
+        on_core = use.slot.local and not use.slot.tab.gpu
         return self._units.room() if on_core else nullcontext()
 
     async def _offered(self, use: _Use) -> bool:

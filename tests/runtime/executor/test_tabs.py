@@ -105,7 +105,7 @@ async def rig(packs: FilePacks, admit: Any = admit_all, only: bool = False, **mo
 
 @pytest.fixture(autouse=True)
 def _short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("LOOK_S", "IDLE_S", "TURN_S"):
+    for name in ("LOOK_S", "IDLE_S", "TURN_S", "TRIAL_S", "TRIAL_GAP_S"):
         monkeypatch.setattr(tab_runner, name, 0.01)
     monkeypatch.setattr(pipeline, "LINGER_MS", 10)
     monkeypatch.setattr(pipeline, "CALL_MS", 1)  # a native call takes one unit
@@ -322,12 +322,20 @@ async def test_only_a_browser_on_this_machine_is_metered(packs, local: bool) -> 
 async def test_this_machines_browser_is_a_further_slot_only_with_its_gpu(packs, gpu: bool):
     async with rig(packs) as there:
         tab, beside = FakeTab(unit_s=0.001), []
-        tab.gpu, tab.units_a_call, there.native.unit_s = gpu, 1, 0.02
-        tab.on_call = lambda: beside.append(bool(there.pool._busy))
+        tab.units_a_call = 1
+
+        def called() -> None:
+            tab.gpu = gpu and bool(beside)  # its trial outlasts the first call
+            beside.append(bool(there.pool._busy))
+
+        tab.on_call = called
         slot = await run_with(there, tab, memory_bytes=lambda: 2**30)
-        await there.completes()
+        while not (any(beside) or slot.declined):
+            await there.order()
+            await trio.sleep(0.01)
         assert any(beside) == gpu
-        assert gpu or (len(beside), slot.declined) == (1, {JOB: tab_runner.NO_GPU})
+        assert not any(beside[:2])
+        assert slot.declined == ({} if gpu else {JOB: tab_runner.NO_GPU})
 
 
 class Spent(TrafficLimit):
