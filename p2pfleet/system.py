@@ -10,6 +10,7 @@ import os
 import socket
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -140,3 +141,14 @@ def listen(server: str, host: str | None, port: int, advice: str) -> socket.sock
         reason = os.strerror(code) if (code := getattr(error, "errno", 0) or 0) > 0 else error
         place = f"port {port}" if host is None else f"{host[:80]}, port {port}"
         raise usage_error(f"{server} cannot listen on {place}: {reason}.", advice) from error
+
+
+def allow_open_files(count: int) -> None:
+    """Raise this process's limit on open files to ``count``, as far as the system allows."""
+    import resource
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = count if hard == resource.RLIM_INFINITY else min(count, hard)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        with suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

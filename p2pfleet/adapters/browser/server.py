@@ -17,7 +17,7 @@ from wsproto.handshake import H11Handshake
 from wsproto.utilities import ProtocolError
 
 from p2pfleet.adapters.browser.config import ADDRESS_HEADER, ORIGIN_HEADER, TabsConfig
-from p2pfleet.adapters.browser.limits import Limits, party_of
+from p2pfleet.adapters.browser.limits import REQUESTS_MAX, Limits, party_of
 from p2pfleet.adapters.browser.link import CHUNK_BYTES, Link
 from p2pfleet.adapters.browser.messages import VERSION, Hello, Violation
 from p2pfleet.adapters.browser.models import Models
@@ -27,6 +27,7 @@ from p2pfleet.adapters.browser.site import Response, Site, plain
 from p2pfleet.adapters.browser.tab import BrowserTab
 from p2pfleet.core.errors import usage_error
 from p2pfleet.ports.tabs import TabGone, TabHandler, TabRefused
+from p2pfleet.system import allow_open_files
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +48,7 @@ async def serve_tabs(
         P2pfleetError: The certificate cannot be used.
     """
     tls = _tls(config)
+    allow_open_files(config.tabs_max + 2 * REQUESTS_MAX)
     with trio.socket.fromfd(listener.fileno(), listener.family, socket.SOCK_STREAM) as own:
         own.listen(1024)
         async with background() as nursery:

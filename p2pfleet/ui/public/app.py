@@ -17,9 +17,11 @@ from starlette.types import Receive, Scope, Send
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.project import PROJECT_FILE
+from p2pfleet.ui.public.connection import FORWARD
 from p2pfleet.ui.public.content import Published, ask_node, read_published
 from p2pfleet.ui.public.limits import Rate, RateLimit, Visitors
 from p2pfleet.ui.public.render import POLICY, render
+from p2pfleet.ui.public.tabs import forwarded_head
 
 log = logging.getLogger(__name__)
 
@@ -57,6 +59,11 @@ class Site:
         self._refreshing: asyncio.Task[None] | None = None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if (path := self._tab_path(scope["path"])) is not None:
+            page, visitor = self._published.project.description.page, scope["visitor"]
+            head = forwarded_head(scope["method"], path, scope["headers"], visitor, page)
+            await send({"type": FORWARD, "head": head, "visitor": visitor})
+            return
         age_s = time.monotonic() - self._prepared_s
         if age_s >= REFRESH_S:
             self._refreshing = self._refreshing or asyncio.create_task(self._refresh())
@@ -65,6 +72,14 @@ class Site:
         plain, packed = self._responses.get(scope["path"], (_NOT_FOUND, _NOT_FOUND))
         accepted = b",".join(_header(scope, b"accept-encoding"))
         await (packed if b"gzip" in accepted else plain)(scope, receive, send)
+
+    def _tab_path(self, path: str) -> str | None:
+        """Return what follows ``tab/``; ``None`` for a path of the page's own."""
+        prefix = unquote(urlsplit(self._published.project.description.page).path)
+        for base in (f"{prefix}/tab/", "/tab/"):
+            if path.startswith(base) and path not in self._responses:
+                return path.removeprefix(base)
+        return None
 
     async def _refresh(self) -> None:
         try:
@@ -112,7 +127,7 @@ class PublicApp:
         forwarded = _header(scope, b"x-forwarded-for")
         visitor = self._visitors.of_request(scope["client"][0], forwarded)
         allowed = self._limit.allows(visitor, time.monotonic())
-        await (self._router if allowed else _TOO_MANY)(scope, receive, send)
+        await (self._router if allowed else _TOO_MANY)({**scope, "visitor": visitor}, receive, send)
 
 
 def _header(scope: Scope, name: bytes) -> list[bytes]:

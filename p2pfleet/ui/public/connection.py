@@ -7,6 +7,7 @@ which a job on the same machine loses.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from email.utils import formatdate
 from http import HTTPStatus
 from typing import Final, cast
@@ -17,7 +18,14 @@ from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message
 
 REQUEST_MAX_BYTES: Final = 16 * 1024
+CLOSE_S: Final = 2.0
 _BAD_REQUEST: Final = PlainTextResponse("That is no HTTP request.\n", 400)
+_NO_NODE: Final = PlainTextResponse(
+    "This project takes no more tabs at the moment.\n", 503, {"Retry-After": "30"}
+)
+FORWARD: Final = "p2pfleet.forward"
+"""The type of the message with which the application hands the connection to the node."""
+Forward = Callable[[Message, asyncio.Transport], Awaitable[None]]
 
 
 class Connection(asyncio.Protocol):
@@ -55,7 +63,7 @@ class Connection(asyncio.Protocol):
         self._heard.set()
         self._closed.set()
 
-    async def serve(self, app: ASGIApp, client: tuple[str, int]) -> None:
+    async def serve(self, app: ASGIApp, client: tuple[str, int], forward: Forward) -> None:
         """Wait for the request, answer it, and return when the connection has closed."""
         await self._heard.wait()
         if self._transport.is_closing():
@@ -81,6 +89,13 @@ class Connection(asyncio.Protocol):
                 "client": client,
             }
             await app(scope, receive, send)
+            if sent[0]["type"] == FORWARD:
+                try:
+                    await forward(sent.pop(), self._transport)
+                    return
+                except OSError:
+                    await _NO_NODE(scope, receive, send)
+                    asyncio.get_running_loop().call_later(CLOSE_S, self._transport.abort)
         self._transport.write(self._response(sent))
         self._transport.close()
         await self._closed.wait()

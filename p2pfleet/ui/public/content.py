@@ -39,6 +39,13 @@ class Progress(msgspec.Struct, frozen=True):
     exact: bool
 
 
+class Tabs(msgspec.Struct, frozen=True):
+    """The visitors' tabs that are connected, and the largest model that a new one would get."""
+
+    online: int
+    download_bytes: int
+
+
 @dataclass(frozen=True)
 class Figures:
     """What the node knows.
@@ -48,6 +55,7 @@ class Figures:
         work: The operations on its receipts; ``None`` if it is no publisher of the project.
         contributors: The machines that those receipts name.
         leaders: The name and the operations of those with a name, the most first.
+        visitors: ``None`` unless the node takes visitors.
     """
 
     online: int
@@ -55,12 +63,14 @@ class Figures:
     work: int | None
     contributors: int
     leaders: tuple[tuple[str, int], ...]
+    visitors: Tabs | None = None
 
 
 class _Reply(msgspec.Struct, frozen=True):
     online: int
     jobs: tuple[Progress, ...]
     work: dict[str, int] | None
+    visitors: Tabs | None = None
 
 
 def read_published(folder: Path, known: Published | None = None) -> Published:
@@ -103,4 +113,4 @@ def ask_node(folder: Path, project: Project) -> Figures | None:
     named = [(names[peer], done) for peer, done in work.items() if names.get(peer)]
     leaders = sorted(named, key=lambda row: (-row[1], row[0]))[:LEADERS_MAX]
     total = None if reply.work is None else sum(work.values())
-    return Figures(reply.online, reply.jobs, total, len(work), tuple(leaders))
+    return Figures(reply.online, reply.jobs, total, len(work), tuple(leaders), reply.visitors)

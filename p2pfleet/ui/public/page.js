@@ -1,4 +1,4 @@
-// The page is complete without this. It adds a copy button, and updates the figures.
+// The page is complete without this. It adds a copy button, passes on Start, and updates the figures.
 const copy = document.getElementById("copy");
 if (copy) {
   copy.hidden = false;
@@ -11,6 +11,11 @@ if (copy) {
     copy.textContent = "Copied";
   };
 }
+
+// The tab's page begins at once if it finds this note of what the visitor has agreed to.
+document.addEventListener("click", ({ target }) => {
+  if (target.id === "start") sessionStorage.setItem(`p2pfleet start ${target.pathname}`, target.dataset.download);
+});
 
 const EVERY_MS = 5000;
 async function update(waited) {

@@ -14,6 +14,7 @@ from typing import Final
 import jinja2
 import segno
 
+from p2pfleet.adapters.browser.site import download_notice
 from p2pfleet.node.project import Project
 from p2pfleet.ui.public.content import Figures
 from p2pfleet.ui.public.markdown import LINK_REL, to_html
@@ -102,4 +103,5 @@ def _template() -> jinja2.Template:
         autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
     )
     environment.filters |= {"amount": amount, "size": _size, "digits": "{:,}".format}
+    environment.filters["notice"] = download_notice
     return environment.from_string((_HERE / "page.html").read_text("utf-8"))

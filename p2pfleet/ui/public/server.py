@@ -15,16 +15,21 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from starlette.types import Message
+
 from p2pfleet.config.page import PageConfig
 from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.system import listen
+from p2pfleet.system import allow_open_files, listen
 from p2pfleet.ui.public.app import PublicApp, Site
 from p2pfleet.ui.public.connection import Connection
 from p2pfleet.ui.public.limits import Rate, RateLimit, Visitors
+from p2pfleet.ui.public.tabs import tunnel
 
 log = logging.getLogger(__name__)
 
 CONNECTIONS_MAX, OWN_CONNECTIONS_MAX = 512, 64
+TUNNELS_MAX, OWN_TUNNELS_MAX = 4096, 64
+"""Connections that are forwarded to the node. They last, and count apart from the others."""
 CONNECTION_S: Final = 15.0
 # Twice the limits on requests, so that a visitor who exceeds those is told so.
 ALL_CONNECTIONS: Final = Rate(per_s=1000, burst=2000)
@@ -61,7 +66,8 @@ def serving(folder: Path, listener: socket.socket, page: PageConfig) -> Iterator
     """
     visitors = Visitors(page.proxies)
     certificate = Certificate(page.certificate, page.key) if page.certificate else None
-    server = _Server(PublicApp(Site(folder), visitors), visitors, certificate)
+    server = _Server(folder, visitors, certificate)
+    allow_open_files(2 * (CONNECTIONS_MAX + TUNNELS_MAX))
     stopped = threading.Event()
     thread = threading.Thread(
         target=lambda: asyncio.run(server.run(listener, stopped)), name="page", daemon=True
@@ -120,8 +126,10 @@ class Certificate:
 class _Server:
     """Each connection carries one request, which is a whole page view."""
 
-    def __init__(self, app: PublicApp, visitors: Visitors, certificate: Certificate | None) -> None:
-        self._app = app
+    def __init__(self, folder: Path, visitors: Visitors, certificate: Certificate | None) -> None:
+        self._folder = folder
+        self._app = PublicApp(Site(folder), visitors)
+        self._tunnels: Counter[bytes | None] = Counter()
         self._visitors = visitors
         self._certificate = certificate
         self._limit = RateLimit(ALL_CONNECTIONS, OWN_CONNECTIONS)
@@ -159,6 +167,21 @@ class _Server:
     async def _serve(self, connection: socket.socket, address: tuple[str, int]) -> None:
         loop = asyncio.get_running_loop()
         deadline = loop.call_later(CONNECTION_S, self._end, connection)
+
+        async def forward(order: Message, transport: asyncio.Transport) -> None:
+            visitor = order["visitor"]
+            crowded = visitor is not None and self._tunnels[visitor] >= OWN_TUNNELS_MAX
+            if crowded or self._tunnels.total() >= TUNNELS_MAX:
+                raise ConnectionRefusedError
+            self._forget(connection)
+            self._tunnels[visitor] += 1
+            try:
+                await tunnel(self._folder, order["head"], transport)
+            finally:
+                self._tunnels[visitor] -= 1
+                if not self._tunnels[visitor]:
+                    del self._tunnels[visitor]
+
         try:
             transport, protocol = await loop.connect_accepted_socket(
                 Connection,
@@ -166,7 +189,7 @@ class _Server:
                 ssl=None if self._certificate is None else self._certificate.context(),
             )
             try:
-                await protocol.serve(self._app, address)
+                await protocol.serve(self._app, address, forward)
             finally:
                 transport.abort()
         except Exception as error:  # what a visitor sends must not fill the log
@@ -177,11 +200,15 @@ class _Server:
 
     def _end(self, connection: socket.socket) -> None:
         if connection in self._open:
+            self._forget(connection)
+            _cut(connection)
+
+    def _forget(self, connection: socket.socket) -> None:
+        if connection in self._open:
             visitor = self._open.pop(connection)
             self._counts[visitor] -= 1
             if not self._counts[visitor]:
                 del self._counts[visitor]
-            _cut(connection)
 
 
 def _cut(connection: socket.socket) -> None:

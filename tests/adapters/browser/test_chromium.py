@@ -26,7 +26,7 @@ ONE = bundle(x=np.ones(1, np.float32))
 BATTERY = """
 window.battery = Object.assign(new EventTarget(), { charging: true });
 navigator.getBattery = async () => battery;
-window.plug = (on) => { battery.charging = on; battery.dispatchEvent(new Event("chargingchange")); };
+window.plug = (on) => (battery.charging = on, battery.dispatchEvent(new Event("chargingchange")));
 window.locks = 0;
 navigator.wakeLock.request = async () => (locks++, { release: () => locks-- });
 """

@@ -1,0 +1,59 @@
+"""Which jobs suit tabs, with the node's real sandbox."""
+
+from __future__ import annotations
+
+import msgspec
+import numpy as np
+import pytest
+from onnx import TensorProto, helper
+
+from p2pfleet.adapters.browser import admission
+from p2pfleet.adapters.sandbox import SandboxConfig
+from p2pfleet.adapters.sandbox.selector import BACKENDS
+from p2pfleet.core.model.ids import cid_of
+from p2pfleet.core.model.job import PLAIN, Exact, RunOptions, WeightBlob
+from p2pfleet.core.model.needs import class_need
+from p2pfleet.ports.tabs import Unsuited
+from tests.adapters.sandbox import models
+from tests.adapters.sandbox.guarded import guarded
+
+from .gateway import work_of
+
+QUANTISED = models.model(
+    [helper.make_node("QuantizeLinear", ["x", "scale"], ["y"])],
+    [("x", TensorProto.FLOAT, [1])],
+    [("y", TensorProto.UINT8, [1])],
+    {"scale": np.float32(1)},
+)
+
+
+@guarded()
+async def test_tabs_get_only_what_suits_them_and_each_model_is_loaded_once() -> None:
+    floats, reads = models.doubling(), []
+    template = work_of(floats).manifest
+    backend = next(one for one in BACKENDS if one.available)
+    async with backend.open(SandboxConfig(), None) as sandbox:
+        admit = admission(sandbox)
+
+        async def check(model, options=PLAIN, needs=(), **changes):
+            manifest = msgspec.structs.replace(template, model=cid_of(model), **changes)
+            return await admit(manifest, options, needs, lambda: reads.append(model) or model)
+
+        work = await check(floats, RunOptions(batch=4, items=8), ("batches", "contrib_ops"))
+        assert work.signature == work_of(floats).signature
+        await check(models.doubling("int64"), comparison=Exact())
+        for word, model, terms in (
+            ("exactly", floats, {"comparison": Exact()}),
+            ("numeric class", floats, {"needs": (class_need(bytes(32)),)}),
+            ("generates", floats, {"needs": ("drafts", "generation")}),
+            ("weights", floats, {"options": RunOptions(weights=(WeightBlob(bytes(32), 1),))}),
+            ("teleport", floats, {"needs": ("teleport",)}),
+            ("1,024 MiB", floats, {"model_bytes": 2**30 + 1}),
+            ("quantised", QUANTISED, {}),
+            ("refused", models.external_data("weights.bin"), {}),
+            ("refused", b"junk", {}),
+            ("refused", b"junk", {}),
+        ):
+            with pytest.raises(Unsuited, match=word):
+                await check(model, **terms)
+    assert len(reads) == len(set(reads)) == 5

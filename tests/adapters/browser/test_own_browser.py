@@ -1,0 +1,82 @@
+"""The browser that a node starts for its GPU."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import psutil
+import pytest
+import trio
+
+from p2pfleet.adapters.browser import chromium, find_chromium, run_chromium
+from p2pfleet.core.errors import P2pfleetError
+from tests.adapters.sandbox import models
+from tests.adapters.sandbox.guarded import ended, guarded, until
+
+from .gateway import gateway, loaded, work_of
+from .real_tab import ENGINE
+
+installed = pytest.mark.skipif(find_chromium() is None, reason="no Chromium")
+PARENT = """
+import sys, trio, pathlib
+from p2pfleet.adapters.browser import run_chromium
+async def main():
+    async with run_chromium(sys.argv[1], pathlib.Path(sys.argv[2])):
+        await trio.sleep_forever()
+trio.run(main)
+"""
+
+
+@pytest.mark.parametrize(("program", "said"), [("nothing", "was found"), ("false", "not start")])
+@guarded()
+async def test_a_browser_that_does_not_start_is_an_error(program, said, tmp_path, monkeypatch):
+    monkeypatch.setenv("CHROMIUM", program)
+    with pytest.raises(P2pfleetError, match=said):
+        async with run_chromium("http://127.0.0.1/", tmp_path):
+            pass
+
+
+@installed
+@pytest.mark.long
+@guarded(400)
+async def test_it_is_sandboxed_is_restarted_and_ends_with_the_block(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(chromium, "RESTART_S", 0)
+    async with gateway(engine_folder=ENGINE) as there:
+        async with run_chromium(f"{there.url}#code=hush&start&gpu=force", tmp_path):
+            tab = await there.tabs.receive()
+            assert tab.secret == "hush"
+            child = await loaded(tab, work_of(models.matmul()))
+            await child.execute(models.bundle(x=np.ones((1, 16), np.float32)))
+            assert tab.gpu
+            family = psutil.Process().children(recursive=True)
+            lines = {one: " ".join(one.cmdline()) for one in family}
+            assert not any("hush" in line or "--no-sandbox" in line for line in lines.values())
+            renderers = [one for one in family if "--type=renderer" in lines[one]]
+            assert renderers
+            for renderer in renderers:
+                status = await trio.Path(f"/proc/{renderer.pid}/status").read_text()
+                assert "Seccomp:\t2" in status
+                assert renderer.uids().effective != 0
+                renderer.kill()
+            await there.tabs.receive()
+            family += psutil.Process().children(recursive=True)
+        await until(lambda: all(map(ended, family)))
+
+
+@installed
+@pytest.mark.long
+@guarded(400)
+async def test_it_ends_when_its_parent_is_killed(tmp_path: Path) -> None:
+    async with gateway(engine_folder=ENGINE) as there:
+        command = [sys.executable, "-c", PARENT, f"{there.url}#start", str(tmp_path)]
+        parent = await trio.lowlevel.open_process(command, stdin=subprocess.DEVNULL)
+        try:
+            await there.tabs.receive()
+            family = psutil.Process(parent.pid).children(recursive=True)
+        finally:
+            parent.kill()
+            await parent.wait()
+        await until(lambda: all(map(ended, family)))

@@ -1,0 +1,131 @@
+"""Tabs through the project page's process, directly and behind nginx."""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import httpx
+import numpy as np
+import pytest
+
+from p2pfleet.adapters.browser import VISITORS_SOCKET
+from p2pfleet.config.page import PageConfig
+from p2pfleet.ui.public import server
+from p2pfleet.ui.public.content import Figures, Tabs
+from p2pfleet.ui.public.render import render
+from tests.adapters.sandbox import models
+from tests.adapters.sandbox.guarded import guarded, until
+from tests.cli import fake_node
+from tests.ui.proxy import nginx_from
+from tests.ui.test_public import describe
+
+from .gateway import gateway, loaded, work_of
+from .real_tab import ENGINE, threaded_browser
+from .scripted_tab import ScriptedTab, Socket, onnx_compute
+
+MANUAL = Path(__file__).parents[3] / "docs" / "project-page.md"
+WIDE = models.matmul(1024)
+ROWS = models.bundle(x=np.ones((300, 1024), np.float32))
+
+
+@contextmanager
+def page_of(folder: Path, **settings) -> Iterator[tuple[str, int]]:
+    page = PageConfig(listen="127.0.0.1", **settings)
+    with server.listener_for(page) as listener, server.serving(folder, listener, page):
+        yield listener.getsockname()
+
+
+def test_start_is_offered_only_where_it_works(tmp_path: Path) -> None:
+    project = describe(tmp_path)
+    for visitors, live in ((Tabs(1, 90_400_000), True), (Tabs(1, 1), False), (None, True)):
+        html = render(project, Figures(0, (), None, 0, (), visitors), 0, live=live).decode()
+        assert ('href="tab/"' in html) == ("up to 91 MB" in html) == bool(visitors and live)
+
+
+@guarded()
+async def test_the_page_forwards_tabs_and_states_who_they_are(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(server, "CONNECTIONS_MAX", 2)
+    describe(tmp_path)
+    with page_of(tmp_path) as place:
+        async with httpx.AsyncClient(
+            base_url=f"http://127.0.0.1:{place[1]}", trust_env=False
+        ) as web:
+            assert (await web.get("/tab/")).status_code == 503
+            async with gateway(tmp_path / VISITORS_SOCKET, visitors=True, title="Birds") as there:
+                for path in ("/tab/", "/birds/tab/"):
+                    assert ">Birds</h1>" in (await web.get(path)).text
+                assert (await web.get("/tab/%0d%0ax:%20y")).status_code == 404
+
+                tabs = []
+                for _ in range(3):  # more than the page's own connections
+                    script = ScriptedTab(place, onnx_compute(), path="/tab/socket")
+                    there.nursery.start_soon(script.run)
+                    tabs.append(await there.tabs.receive())
+                done = await (await loaded(tabs[0], work_of(WIDE))).execute(ROWS)
+                assert done.outputs == onnx_compute()(WIDE, ROWS)
+                script.close()
+                await until(lambda: len(there.connected) == 2)
+
+                evil = "https://evil.test"
+                assert (
+                    await Socket.open(place, "/tab/socket", evil, x_tab_origin=evil)
+                ).status == 403
+                there.place = place
+                for stated, address in (("9.9.9.9", "9.9.9.9"), ("2001:db8::7", "2001:db8::")):
+                    _, tab = await there.raw(
+                        path="/tab/socket", origin="https://example.org",
+                        x_forwarded_for=stated, x_tab_address="1.1.1.1",
+                    )  # fmt: skip
+                    assert tab.address == address
+
+
+@guarded()
+async def test_forwarded_connections_are_limited_for_each_address(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(server, "OWN_TUNNELS_MAX", 1)
+    monkeypatch.setattr(server, "TUNNELS_MAX", 2)
+    describe(tmp_path)
+    with page_of(tmp_path) as place:
+        async with gateway(tmp_path / VISITORS_SOCKET, visitors=True):
+            opened = [
+                await Socket.open(place, "/tab/socket", x_forwarded_for=address)
+                for address in ("1.1.1.1", "1.1.1.1", "2.2.2.2", "3.3.3.3")
+            ]
+            assert [one.status for one in opened] == [101, 503, 101, 503]
+
+
+@pytest.mark.long
+@guarded(300)
+async def test_one_press_of_start_behind_nginx_as_the_manual_configures_it(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    url = f"https://home.test:{port}/birds"
+    describe(tmp_path, page=url)
+    figures = {"online": 0, "jobs": [], "work": None}
+    (example,) = re.findall(r"```nginx\n(.*?)```", MANUAL.read_text(), re.DOTALL)
+    settings = {"visitors": True, "download_bytes": 10**7, "engine_folder": ENGINE}
+    with fake_node.serving(tmp_path) as node, page_of(tmp_path) as place:
+        node.answers["public"] = lambda _: (
+            figures | {"visitors": {"online": 0, "download_bytes": 10**7}}
+        )
+        changes = {
+            "listen 443": f"listen 127.0.0.1:{port}",
+            "/etc/ssl/example.org/fullchain.pem": str(tmp_path / "home.pem"),
+            "/etc/ssl/example.org/privkey.pem": str(tmp_path / "home.key"),
+            "8742": str(place[1]),
+        }
+        with nginx_from(tmp_path, example, changes):
+            async with (
+                gateway(tmp_path / VISITORS_SOCKET, **settings) as there,
+                threaded_browser() as browser,
+            ):
+                page = await browser.start_tab(f"{url}/", ignore_https_errors=True)
+                tab = await there.tabs.receive()
+                done = await (await loaded(tab, work_of(WIDE))).execute(ROWS)
+                expected = models.arrays(onnx_compute()(WIDE, ROWS))["y"]
+                np.testing.assert_allclose(models.arrays(done.outputs)["y"], expected, atol=1e-4)
+                await browser.call(page.reload, wait_until="networkidle")
+                await browser.shows(page, "state", "Not started")
