@@ -33,9 +33,8 @@ _FLAGS: Final = (
     "--disable-component-update", "--disable-sync", "--disable-extensions", "--disable-breakpad",
     "--disable-default-apps", "--disable-features=MediaRouter", "--password-store=basic",
 )  # fmt: skip
-_GPU_FLAGS: Final = (
-    "--enable-unsafe-webgpu", "--enable-gpu", "--enable-features=Vulkan", "--use-angle=vulkan",
-    "--disable-vulkan-surface",
+_VULKAN_FLAGS: Final = (
+    "--enable-gpu", "--enable-features=Vulkan", "--use-angle=vulkan", "--disable-vulkan-surface",
 )  # fmt: skip
 # Chromium reads commands from descriptor 3 and answers on 4. It ends when they close, so it ends
 # with this process, however that ends.
@@ -66,7 +65,7 @@ async def run_chromium(url: str, profile_folder: Path, gpu: bool = True) -> Asyn
         )
     with _profile(profile_folder) as (folder, user):
         command = [
-            *_THROUGH_PIPES, program, *_FLAGS, *(_GPU_FLAGS if gpu else ["--disable-gpu"]),
+            *_THROUGH_PIPES, program, *_FLAGS, *_gpu_flags(gpu),
             f"--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE {urlsplit(url).hostname}",
             f"--user-data-dir={folder}", "about:blank",
         ]  # fmt: skip
@@ -86,6 +85,17 @@ async def run_chromium(url: str, profile_folder: Path, gpu: bool = True) -> Asyn
             yield
 
 
+def _gpu_flags(gpu: bool) -> list[str]:
+    """Without a device, the flags for Vulkan would leave WebGPU without even a software adapter."""
+    if not gpu:
+        return ["--disable-gpu"]
+    return ["--enable-unsafe-webgpu", *(_VULKAN_FLAGS if _devices() else ())]
+
+
+def _devices() -> list[Path]:
+    return [*Path("/dev/dri").glob("renderD*"), *Path("/dev").glob("nvidiactl")]
+
+
 @contextmanager
 def _profile(wanted: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
     """Yield the profile's folder, and the arguments of ``Popen`` that choose its user."""
@@ -101,8 +111,7 @@ def _profile(wanted: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
                 folder = Path(stack.enter_context(temporary))
                 os.chown(folder, NOBODY, NOBODY)
                 names = {"PATH": os.environ.get("PATH", os.defpath), "HOME": str(folder)}
-                devices = Path("/dev/dri").glob("renderD*")
-                groups = sorted({device.stat().st_gid for device in devices} - {0})
+                groups = sorted({device.stat().st_gid for device in _devices()} - {0})
                 user = {"user": NOBODY, "group": NOBODY, "extra_groups": groups, "env": names}
         yield folder, user
 
