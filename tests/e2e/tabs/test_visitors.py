@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import time
+
 import numpy as np
+import psutil
 import pytest
+import trio
 
 from p2pfleet.core.wire.tensors import decode_bundle, encode_bundle
 from tests.adapters.browser.scripted_tab import onnx_compute
 from tests.e2e import local
 from tests.e2e.local import wait_until
+from tests.e2e.small_network import cpu_s
 from tests.e2e.tabs import gateway
 from tests.e2e.tabs.gateway import scripted_tabs, submit_digits, wrong_digits
 
@@ -79,7 +84,7 @@ def test_a_tab_with_other_last_digits_and_a_volunteer_endorse_each_other(
     assert basis["executed"] <= 2, "the publisher took no unit over"
 
 
-@pytest.mark.parametrize("terms", [{"private": True}, {"exact": True}])
+@pytest.mark.parametrize("terms", [{"private": True}, {"tolerance": False}])
 def test_a_private_job_and_exact_floats_never_reach_a_tab(project, terms, tmp_path):
     node, model = project.gateway, local.affine_model(tmp_path / "model.onnx", width=8)
     inputs = list(map(str, local.inputs(tmp_path / "in", 4, width=8)))
@@ -106,3 +111,31 @@ def test_the_units_of_a_frozen_and_of_a_failing_tab_move_on(project, tmp_path):
         wrong, basis = wrong_digits(node, submit_digits(node), tmp_path / "results")
     assert (wrong, basis["settled"], basis["executed"] <= 4) == (0, 36, True)
     assert sum(row["contradicted"] for row in records(node).values()) == before
+
+
+@pytest.mark.long
+def test_five_hundred_tabs_on_one_gateway_complete_a_job(project, tmp_path, capsys):
+    async def slow(model, inputs):
+        await trio.sleep(2)
+        return HONEST(model, inputs)
+
+    node, process = project.colleague, psutil.Process(project.gateway.process.pid)
+    before_mb = process.memory_info().rss / 2**20
+    with scripted_tabs(project, [slow] * 500) as tabs:
+        began, cpu = time.monotonic(), cpu_s(process)
+        job = submit_digits(node, 1, batch=1)
+        local.finished(node.client, job, 300)
+        took, cpu, mb = (
+            time.monotonic() - began,
+            cpu_s(process) - cpu,
+            process.memory_info().rss / 2**20,
+        )
+    wrong, basis = wrong_digits(node, job, tmp_path / "results")
+    items = sum(tab.items for tab in tabs)
+    with capsys.disabled():
+        print(
+            f"\n500 tabs: {items} executions in {took:.0f} s; the gateway took {cpu:.1f} s of "
+            f"processor time, and grew from {before_mb:.0f} to {mb:.0f} MiB"
+        )
+    assert (wrong, basis["settled"]) == (0, 1797)
+    assert all(tab.items for tab in tabs)
