@@ -119,6 +119,7 @@ class JobVisitors(msgspec.Struct):
         changed: By visitor, its units that changed since its last step.
         active: The visitors that hold a unit or have something to do later.
         unflushed: Those with entries to sign at ``flush_at``.
+        exhausted: Whether the scan from ``cursor`` has found no new unit since the last sweep.
         usual_ms: The moving average of all visitors' time for a unit.
     """
 
@@ -135,6 +136,7 @@ class JobVisitors(msgspec.Struct):
     active: dict[PeerId, bool] = {}
     unflushed: dict[PeerId, bool] = {}
     cursor: int = 0
+    exhausted: bool = False
     usual_ms: float | None = None
     sweep_at: Millis | None = None
     flush_at: Millis | None = None
@@ -212,6 +214,7 @@ class JobVisitors(msgspec.Struct):
         self.changed = {}
         sweeps = self.sweep_at is None or self.sweep_at <= now
         if sweeps:
+            self.exhausted = False
             changed = {**{peer: [] for peer in self.active}, **changed}
         effects: list[Effect] = []
         for peer, numbers in changed.items():
@@ -311,18 +314,17 @@ class JobVisitors(msgspec.Struct):
     ) -> list[Effect]:
         """Give these visitors units in turn, so that each gets one before any gets two."""
         effects: list[Effect] = []
-        exhausted = False
         while peers:
             fed = []
             for peer in peers:
-                if exhausted and not self.wanted:
+                if self.exhausted and not self.wanted:
                     return effects
                 if not self._has_room(settlement, peer, context):
                     continue
                 number = self._started_unit(settlement, peer, context)
-                if number is None and not exhausted:
+                if number is None and not self.exhausted:
                     number = self._new_unit(settlement, peer, context)
-                    exhausted = number is None
+                    self.exhausted = number is None
                 if number is not None:
                     effects += self._claim(settlement, peer, number, context)
                     fed.append(peer)
