@@ -145,6 +145,20 @@ async def test_pairing_says_what_prevents_it(tmp_path: Path) -> None:
             assert (await node.call("device_pair"))["url"].startswith(f"{wanted.url}#code=")
 
 
+@pytest.mark.parametrize("url", [None, "https://node.example.org/"])
+@guarded()
+async def test_only_a_device_beyond_the_lan_counts_as_traffic(tmp_path: Path, url) -> None:
+    settings = config(tmp_path, devices=DevicesConfig(url=url))
+    async with open_node(settings) as node, trio.open_nursery() as nursery:
+        code = (await node.call("device_pair"))["code"]
+        place = ("127.0.0.1", node.machine.devices._port)
+        nursery.start_soon(ScriptedTab(place, onnx_compute(), secret=code).run)
+        await until(lambda: node.machine.workers.tabs.present)
+        node.machine.workers.tabs.present[0].transfer(10**6)
+        assert (node.machine.traffic.total_bytes >= 10**6) == bool(url)
+        nursery.cancel_scope.cancel()
+
+
 @asynccontextmanager
 async def two_nodes(folder: Path, **settings: Any) -> AsyncIterator[tuple[Any, Any, trio.Nursery]]:
     async with (

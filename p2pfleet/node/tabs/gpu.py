@@ -106,7 +106,7 @@ class GpuBrowser:
                 run_chromium(url, config.data_dir / PROFILE),
             ):
                 self._problem = None
-                log.info("started a browser, which takes the jobs that its GPU computes faster")
+                log.info("started a browser, in whose sandbox jobs may reach the GPU's driver")
                 await trio.sleep_forever()
 
     async def _serve(self, tab: Tab) -> None:

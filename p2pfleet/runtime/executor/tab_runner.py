@@ -301,7 +301,7 @@ class TabRunner:
                 await self._check(inputs, done)
             use.calls += 1
             for unit, execution in zip(inputs, done, strict=False):
-                slot.executed += unit in step.units
+                slot.executed += len(units.options.items_of(unit)) * (unit in step.units)
                 await units.finish(step, unit, execution, 0)
         except ExecutionFault as fault:
             blamed = fault.kind != "killed"

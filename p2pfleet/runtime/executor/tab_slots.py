@@ -27,7 +27,7 @@ class TabSlot:
         memory_bytes: For a browser on this machine, what the owner's memory limit leaves to a job
             there; ``None`` on another device.
         traffic: The budget that its transfers count against.
-        executed: The units whose output it has supplied.
+        executed: The units whose output it has supplied; of a batch, each item.
         working_on: The name of the job whose turn it is.
         declined: Why it gets no more units of an open job.
         models: The models that it has been sent.

@@ -161,7 +161,7 @@ async def test_a_fault_in_a_tab_fails_no_item_of_a_batch(packs, monkeypatch) -> 
     monkeypatch.setattr(inputs, "options_of", lambda table: RunOptions(batch=3, items=24))
     batches = [encode_batch(INPUTS[at : at + 3]) for at in range(0, 24, 3)]
     async with rig(packs) as there:
-        there.add(tab := FakeTab())
+        slot = there.add(tab := FakeTab())
         execute = FakeChild.execute
 
         async def fails_once(child: FakeChild, data: bytes) -> Execution:
@@ -176,6 +176,7 @@ async def test_a_fault_in_a_tab_fails_no_item_of_a_batch(packs, monkeypatch) -> 
         await until(lambda: len(there.digests()) == 8)
         assert there.digests() == {unit: sha256(data) for unit, data in enumerate(batches)}
         assert tab.calls
+        assert slot.executed % 3 == 0
 
 
 @guarded()

@@ -202,6 +202,19 @@ def test_claims_for_a_publisher_who_is_denied_are_given_back_at_once_and_nothing
     assert [effect.job for effect in only(ef.OpenJob, told)] == [job.job]
 
 
+def test_tabs_that_come_and_go_change_the_claims_and_hand_nothing_back() -> None:
+    bench, job = working(units=64)
+    held = set(bench.volunteer().held)
+    told = bench.tell(ev.SlotsChanged(job.job, 0))
+    assert (entries(told), set(bench.volunteer().held)) == ([], held)
+    for unit in held:
+        bench.tell(ev.UnitUnavailable(job.job, unit, "no tab can run it"))
+    bench.wait(5_000)
+    assert not bench.volunteer().held
+    bench.tell(ev.SlotsChanged(job.job, 4))
+    assert len(bench.volunteer().held) > len(held)
+
+
 def test_new_limits_hand_running_units_back_and_a_new_share_does_not() -> None:
     bench, job = working(units=8)
     node, held = bench.node, tuple(sorted(bench.volunteer().held))
