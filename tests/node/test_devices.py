@@ -292,3 +292,20 @@ def test_run_gpu_refuses_with_the_remedy(tmp_path, monkeypatch, root, browser, t
     loaded(tmp_path, text)
     done = CliRunner().invoke(cli, ["run", "--gpu", "--data-dir", str(tmp_path)])
     assert (done.exit_code, why in done.stderr) == (2, True)
+
+
+@guarded()
+async def test_only_its_own_browser_reaches_the_server_for_the_gpu(tmp_path, monkeypatch) -> None:
+    urls: list[str] = []
+
+    @asynccontextmanager
+    async def browser(url: str, profile: Path) -> AsyncIterator[None]:
+        urls.append(url)
+        yield
+
+    monkeypatch.setattr(gpu, "gpu_obstacle", lambda config: None)
+    monkeypatch.setattr(gpu, "run_chromium", browser)
+    async with open_node(config(tmp_path, devices=DevicesConfig(gpu=True))):
+        await until(lambda: urls)
+        assert place_of(urls[0])[0] == "127.0.0.1"
+        assert "own browser" in await refusal(place_of(urls[0]), "")
