@@ -156,8 +156,10 @@ async def test_a_tab_that_keeps_failing_gets_no_more_of_the_job(packs) -> None:
         await until(lambda: not slot.declined and not there.tabs.watchers)
 
 
+@pytest.mark.parametrize("large", [False, True])
 @guarded()
-async def test_a_fault_in_a_tab_fails_no_item_of_a_batch(packs, monkeypatch) -> None:
+async def test_a_fault_in_a_tab_fails_no_item_of_a_batch(packs, monkeypatch, large: bool) -> None:
+    monkeypatch.setattr(tab_runner.TabRunner, "_check", lambda *call: trio.lowlevel.checkpoint())
     monkeypatch.setattr(inputs, "options_of", lambda table: RunOptions(batch=3, items=24))
     batches = [encode_batch(INPUTS[at : at + 3]) for at in range(0, 24, 3)]
     async with rig(packs) as there:
@@ -166,6 +168,8 @@ async def test_a_fault_in_a_tab_fails_no_item_of_a_batch(packs, monkeypatch) -> 
 
         async def fails_once(child: FakeChild, data: bytes) -> Execution:
             if child.sandbox is tab and len(tab.started) == 1:
+                if large:
+                    return Execution(bytes(2**21), 1, 1)
                 raise ExecutionFault("unsuited", "no")
             return await execute(child, data)
 
