@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -159,7 +160,7 @@ async def test_a_tab_that_keeps_failing_gets_no_more_of_the_job(packs) -> None:
 @pytest.mark.parametrize("large", [False, True])
 @guarded()
 async def test_a_fault_in_a_tab_fails_no_item_of_a_batch(packs, monkeypatch, large: bool) -> None:
-    monkeypatch.setattr(tab_runner.TabRunner, "_check", lambda *call: trio.lowlevel.checkpoint())
+    monkeypatch.setattr(tab_runner.TabRunner, "_check", AsyncMock())
     monkeypatch.setattr(inputs, "options_of", lambda table: RunOptions(batch=3, items=24))
     batches = [encode_batch(INPUTS[at : at + 3]) for at in range(0, 24, 3)]
     async with rig(packs) as there:
