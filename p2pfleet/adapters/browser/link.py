@@ -32,14 +32,10 @@ _CLOSE_FRAME: Final = 0x88
 
 
 class Link:
-    """The node's end of an open WebSocket. One task receives, and one runs :meth:`write`.
-
-    Attributes:
-        heard: Set whenever bytes arrive.
-    """
+    """The node's end of an open WebSocket. One task receives, and one runs :meth:`write`."""
 
     def __init__(self, stream: trio.abc.Stream, early: bytes, limits: Limits, party: bytes) -> None:
-        self.heard = True
+        self._heard, self._pacing = True, False
         self._stream, self._limits, self._party = stream, limits, party
         self._socket = Connection(ConnectionType.SERVER, trailing_data=early)
         self._events: Iterator[events.Event] = self._socket.events()
@@ -55,6 +51,11 @@ class Link:
         if payload is not None:
             self._payload = memoryview(payload or b"")
         self._put(events.TextMessage(msgspec.json.encode({"type": kind, **fields}).decode()))
+
+    def heard(self) -> bool:
+        """Whether bytes have arrived since the last call, or are held back by a traffic limit."""
+        heard, self._heard = self._heard, self._pacing
+        return heard
 
     def expect_reply(self) -> None:
         """Exempt a reply's text and the end of its payload from the limit on frames."""
@@ -144,8 +145,9 @@ class Link:
                 data = b""
             if not data:
                 raise TabGone("it has closed")
-            self.heard = True
+            self._heard = self._pacing = True
             await self._limits.pace(self._party, max(len(data), READ_COST_BYTES))
+            self._pacing = False
             self._socket.receive_data(bytes(data))
             self._events = self._socket.events()
 

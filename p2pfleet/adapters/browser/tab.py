@@ -133,7 +133,7 @@ class BrowserTab:
         silent = 0
         for tick in itertools.count(1):
             await trio.sleep(TICK_S)
-            silent, self.link.heard = 0 if self.link.heard else silent + 1, False
+            silent = 0 if self.link.heard() else silent + 1
             if silent == FROZEN_TICKS:
                 self._silent = True
                 self._update("the tab is frozen or unreachable")

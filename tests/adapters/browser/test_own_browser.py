@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
+import json
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -16,7 +19,7 @@ from p2pfleet.core.errors import P2pfleetError
 from tests.adapters.sandbox import models
 from tests.adapters.sandbox.guarded import ended, guarded, until
 
-from .gateway import gateway, loaded, work_of
+from .gateway import fault_of, gateway, loaded, work_of
 from .real_tab import ENGINE
 
 installed = pytest.mark.skipif(find_chromium() is None, reason="no Chromium")
@@ -76,7 +79,51 @@ async def test_it_ends_when_its_parent_is_killed(tmp_path: Path) -> None:
         try:
             await there.tabs.receive()
             family = psutil.Process(parent.pid).children(recursive=True)
+            words = " ".join(family[0].cmdline()).split()
         finally:
             parent.kill()
             await parent.wait()
         await until(lambda: all(map(ended, family)))
+    (profile,) = (word.partition("=")[2] for word in words if word.startswith("--user-data-dir="))
+    shutil.rmtree(profile)  # root's is temporary, and a killed parent cannot remove it
+
+
+@installed
+@pytest.mark.long
+@guarded(400)
+async def test_a_hidden_tab_goes_on_and_a_frozen_one_is_noticed(tmp_path: Path) -> None:
+    """Without Playwright, whose pages are never hidden and so cannot be frozen."""
+    numbers, rules = itertools.count(1), "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
+
+    async def call(method: str, session: str = "", **params) -> dict:
+        order = {"id": next(numbers), "method": method, "params": params}
+        order |= {"sessionId": session} if session else {}
+        await process.stdin.send_all(json.dumps(order).encode() + b"\0")
+        text = b""
+        while not text.endswith(b"\0") or b'{"id":%d,' % order["id"] not in text:
+            text += await process.stdout.receive_some()
+        return next(m for m in map(json.loads, text.split(b"\0")[:-1]) if "id" in m)["result"]
+
+    with chromium._profile(tmp_path) as (folder, user):
+        command = [*chromium._THROUGH_PIPES, find_chromium(), *chromium._FLAGS, rules]
+        process = await trio.lowlevel.open_process(
+            [*command, f"--user-data-dir={folder}"],
+            stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd="/", start_new_session=True, **user,
+        )  # fmt: skip
+        try:
+            async with gateway(engine_folder=ENGINE) as there:
+                target = await call("Target.createTarget", url=f"{there.url}#start")
+                page = (await call("Target.attachToTarget", flatten=True, **target))["sessionId"]
+                tab, work = await there.tabs.receive(), work_of(models.doubling())
+                item = models.bundle(x=np.ones(1, np.float32))
+                child = await loaded(tab, work)
+                await call("Page.setWebLifecycleState", page, state="frozen")
+                assert "frozen" in (await fault_of(child.execute(item))).reason
+                await call("Page.setWebLifecycleState", page, state="active")
+                hidden = await call("Runtime.evaluate", page, expression="document.hidden")
+                assert hidden["result"]["value"]
+                # Some versions close a frozen page's WebSocket, and the tab then reconnects.
+                await until(lambda: any(one.ready for one in there.connected))
+                await (await loaded(there.connected[-1], work)).execute(item)
+        finally:
+            await chromium._stop(process)

@@ -79,7 +79,7 @@ export class Gpu {
    */
   async #try(sample, limit) {
     const adapter = await navigator.gpu.requestAdapter();
-    if (!adapter || (adapter.info?.isFallbackAdapter && !FORCED)) return this.#drop("the browser offers none");
+    if (!adapter || (adapter.info?.isFallbackAdapter && !FORCED)) return this.#drop("the browser offers no real one");
     if (this.#state !== "trying") return;
     const engine = (this.#engine = new Engine());
     if (!(await engine.load("webgpu", this.#job, this.#model))) return this.#drop("the model cannot be read");
