@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import threading
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import numpy as np
 import onnxruntime
@@ -16,6 +18,7 @@ from p2pfleet.node.owner.records import folder_key
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.project import make_project
+from tests.adapters.browser.real_tab import CACHE
 from tests.adapters.browser.scripted_tab import ScriptedTab
 from tests.e2e import local
 
@@ -47,9 +50,10 @@ def project(folder: Path, volunteers: int = 1):
         for number in range(volunteers):
             network.ask(number, "pause")
         file = network.network_file
-        gateway = stack.enter_context(
-            local.node(owner, "run", "--data-dir", owner, "--network", file)
-        )
+        with patch.dict(os.environ, XDG_CACHE_HOME=str(CACHE)):  # it has the engine
+            gateway = stack.enter_context(
+                local.node(owner, "run", "--data-dir", owner, "--network", file)
+            )
         colleague = stack.enter_context(local.publisher(homes[0], file))
         local.wait_until("the page", lambda: "project page: listening" in gateway.log())
         local.wait_until("all meet", lambda: colleague.client.call("status")["peers"] > volunteers)

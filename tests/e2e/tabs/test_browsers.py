@@ -1,0 +1,210 @@
+"""Real browsers that press Start on a project's page."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import numpy as np
+import onnxruntime
+import psutil
+import pyarrow.parquet as pq
+import pytest
+from tokenizers import Tokenizer
+
+from tests.adapters.browser.real_tab import start_tab, tab_browser
+from tests.bench.resnet import fetch_from_hub
+from tests.e2e import local
+from tests.e2e.local import wait_until
+from tests.e2e.small_network import cpu_s
+from tests.e2e.tabs import gateway
+from tests.e2e.tabs.gateway import online, submit_digits, wrong_digits
+
+pytestmark = pytest.mark.e2e
+long = pytest.mark.long
+
+MINILM = "Xenova/all-MiniLM-L6-v2"
+LOOP = "for (const { name, dtype, shape, data } of tensors) {"
+LIE = {"bundle.js": (LOOP, f"{LOOP} data[0] ^= 1;")}
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory):
+    with gateway.project(tmp_path_factory.mktemp("browsers")) as found:
+        yield found
+
+
+@contextmanager
+def tabs(project, scripts, path="", webgpu=False):
+    """One started tab for each change to the script."""
+    with tab_browser(webgpu) as browser:
+        pages = [start_tab(browser, project.url + path, changes) for changes in scripts]
+        wait_until(
+            "the tabs", lambda: pages[0].wait_for_timeout(100) or online(project) == len(pages)
+        )
+        yield pages
+    wait_until("they have gone", lambda: not online(project))
+
+
+@contextmanager
+def volunteer(project, works):
+    project.network.ask(0, "resume" if works else "pause")
+    before = project.network.ask(0, "status")["executed"]
+    try:
+        yield
+    finally:
+        project.network.ask(0, "pause")
+    assert (project.network.ask(0, "status")["executed"] > before) == works
+
+
+def meanwhile(page, work, *arguments):
+    """Call ``work`` while Playwright goes on serving the changed scripts."""
+    with ThreadPoolExecutor(1) as thread:
+        result = thread.submit(work, *arguments)
+        while not result.done():
+            page.wait_for_timeout(200)
+        return result.result()
+
+
+def items(page) -> int:
+    return int(page.inner_text("#items").replace(",", ""))
+
+
+def embed(project, folder, count, *options) -> float:
+    """Embed texts and verify the results; return the share of the tolerance that they use."""
+    words = [
+        "the",
+        "quick",
+        "brown",
+        "fox",
+        "jumps",
+        "over",
+        "a",
+        "lazy",
+        "dog",
+        "near",
+        "every",
+        "old",
+        "river",
+        "bank",
+    ]
+    rng, node = np.random.default_rng(0), project.colleague
+    texts = [" ".join(rng.choice(words, rng.integers(8, 40))) for _ in range(count)]
+    (folder / "texts.csv").write_text("\n".join(["text", *texts]))
+    where, file = ("--data-dir", node.data_dir), folder / "vectors.parquet"
+    source = (f"hf:{MINILM}", folder / "texts.csv", "--column", "text")
+    done = subprocess.run(
+        [*local.COMMAND, "embed", *source, "--output", file, *where, *options],
+        capture_output=True, text=True, timeout=900, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stderr
+    job = node.client.call("jobs")[-1]["id"]
+    local.document("job", "results", job, "--output", folder / "results", *where)
+    local.document("verify", folder / "results", "--publisher", node.client.call("ping")["peer"])
+
+    tokenizer = Tokenizer.from_file(str(fetch_from_hub(MINILM, "tokenizer.json")))
+    tokenizer.no_padding()
+    session = onnxruntime.InferenceSession(fetch_from_hub(MINILM, "onnx/model.onnx"))
+    used = 0.0
+    for text, found in zip(texts, pq.read_table(file)["embedding"].to_pylist(), strict=True):
+        ids = np.array([tokenizer.encode(text).ids])
+        feed = {"input_ids": ids, "attention_mask": ids * 0 + 1, "token_type_ids": ids * 0}
+        right = session.run(None, feed)[0][0].mean(0)
+        right *= np.linalg.norm(found) / np.linalg.norm(right) if _is_unit(found) else 1
+        used = max(used, np.abs(right - found).max() / (1e-5 + 1e-4 * np.abs(right).max()))
+    return float(used)
+
+
+def _is_unit(vector) -> bool:
+    return abs(np.linalg.norm(vector) - 1) < 1e-4
+
+
+@pytest.mark.parametrize("mixed", [False, pytest.param(True, marks=long)])
+def test_tabs_read_the_digits(project, tmp_path, mixed):
+    node = project.gateway
+    with tabs(project, [None, None]) as pages, volunteer(project, mixed):
+        wrong, basis = wrong_digits(node, submit_digits(node, 10 if mixed else 50), tmp_path / "r")
+        assert all(map(items, pages))
+    assert (wrong, basis["one_gateway"] > 0 or mixed) == (0, True)
+
+
+@long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("mixed", [False, True])
+def test_tabs_embed_with_minilm(project, tmp_path, mixed, capsys):
+    process = psutil.Process(project.gateway.process.pid)
+    page = next(one for one in process.children() if "--beside-node" in one.cmdline())
+    with tabs(project, [None] * (2 - mixed)) as pages, volunteer(project, mixed):
+        before = cpu_s(process) + cpu_s(page)
+        used = embed(project, tmp_path, 600)
+        spent, counts = cpu_s(process) + cpu_s(page) - before, list(map(items, pages))
+        times = [one.inner_text("#time") for one in pages]
+    with capsys.disabled():
+        print(f"\n{used:.3f} of the tolerance; tabs: {counts} in {times}; gateway: {spent:.2f} s")
+    assert (used <= 1, all(counts)) == (True, True)
+
+
+@long
+@pytest.mark.timeout(900)
+def test_a_tab_embeds_on_webgpu(project, tmp_path, capsys):
+    with tabs(project, [None], "/tab/#gpu=force", webgpu=True) as (page,):
+        used = embed(project, tmp_path, 12, "--quorum", "1")
+        device = page.inner_text("#device")
+    with capsys.disabled():
+        print(f"\n{used:.3f} of the tolerance on {device}")
+    assert (used <= 1, device) == (True, "GPU")
+
+
+@long
+def test_three_of_four_tabs_run_a_script_that_lies(project, tmp_path, capsys):
+    node = project.colleague
+    with tabs(project, [LIE, LIE, LIE, None]) as pages:
+        job = submit_digits(node, 8)
+        wrong, basis = meanwhile(pages[0], wrong_digits, node, job, tmp_path / "r")
+    records = {row["peer"]: row["contradicted"] for row in node.client.call("reputation")}
+    with capsys.disabled():
+        print(f"\n{wrong} wrong; {basis['sentence']}")
+    assert wrong <= basis["wrong_share_max"] * basis["settled"]
+    assert sum(map(bool, records.values())) == 3
+    assert project.gateway.client.call("ping")["peer"] not in records
+
+
+@long
+def test_closing_freezing_and_reloading_lose_nothing(project, tmp_path):
+    node = project.gateway
+    with tabs(project, [None] * 4) as (closed, frozen, reloaded, _):
+        job = submit_digits(node, 1, batch=1)
+        wait_until("all work", lambda: all(map(items, (closed, frozen, reloaded))))
+        closed.close()
+        debugger = frozen.context.new_cdp_session(frozen)
+        debugger.send("Debugger.enable")
+        debugger.send("Debugger.pause")
+        reloaded.reload()
+        reloaded.click("#start")
+        assert node.client.call("job", job=job)["state"] == "active"
+        wrong, basis = wrong_digits(node, job, tmp_path / "r")
+        assert items(reloaded)
+    assert (wrong, basis["settled"], basis["wrong"]) == (0, 1797, 0)
+    assert node.client.call("job", job=job)["volunteers"] <= 5, "the reloaded tab kept its key"
+    assert not any(row["contradicted"] for row in node.client.call("reputation"))
+
+
+@long
+@pytest.mark.skipif(shutil.which("firefox-esr") is None, reason="Firefox is not installed")
+@pytest.mark.skipif(
+    len(socket.if_nameindex()) > 1, reason="Firefox calls home: run this inside `unshare -n`"
+)
+def test_firefox_reads_the_digits(project, tmp_path):
+    address = f"{project.url}/tab/#start"
+    command = ["firefox-esr", "--headless", "--no-remote", "--profile", tmp_path, address]
+    with subprocess.Popen(command, env={"HOME": str(tmp_path), "PATH": "/usr/bin:/bin"}) as firefox:
+        try:
+            wait_until("its tab", lambda: online(project))
+            job = submit_digits(project.gateway, quorum=1)
+            wrong, basis = wrong_digits(project.gateway, job, tmp_path / "r")
+        finally:
+            firefox.terminate()
+    assert (wrong, basis["settled"], basis["executed"] <= 4) == (0, 36, True)
