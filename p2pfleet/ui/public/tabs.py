@@ -9,7 +9,7 @@ import asyncio
 import ipaddress
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Final, cast
+from typing import Final
 from urllib.parse import quote, urlsplit
 
 from p2pfleet.adapters.browser.config import ADDRESS_HEADER, ORIGIN_HEADER, VISITORS_SOCKET
@@ -56,7 +56,7 @@ async def tunnel(folder: Path, head: bytes, visitor: asyncio.Transport) -> None:
     try:
         if visitor.is_closing():
             return
-        to_node.other = cast("asyncio.Transport", node)
+        to_node.other = node
         visitor.set_protocol(to_node)
         to_node.other.write(head)
         visitor.resume_reading()
@@ -64,7 +64,7 @@ async def tunnel(folder: Path, head: bytes, visitor: asyncio.Transport) -> None:
         visitor.close()
         await asyncio.wait([to_node.lost], timeout=DRAIN_S)
     finally:
-        cast("asyncio.Transport", node).abort()
+        node.abort()
 
 
 class _Pipe(asyncio.Protocol):

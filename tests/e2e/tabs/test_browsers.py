@@ -27,6 +27,7 @@ pytestmark = pytest.mark.e2e
 long = pytest.mark.long
 
 MINILM = "Xenova/all-MiniLM-L6-v2"
+SENTENCE = "the quick brown fox jumps over a lazy dog near every old river bank"
 LOOP = "for (const { name, dtype, shape, data } of tensors) {"
 LIE = {"bundle.js": (LOOP, f"{LOOP} data[0] ^= 1;")}
 
@@ -75,22 +76,7 @@ def items(page) -> int:
 
 def embed(project, folder, count, *options) -> float:
     """Embed texts and verify the results; return the share of the tolerance that they use."""
-    words = [
-        "the",
-        "quick",
-        "brown",
-        "fox",
-        "jumps",
-        "over",
-        "a",
-        "lazy",
-        "dog",
-        "near",
-        "every",
-        "old",
-        "river",
-        "bank",
-    ]
+    words = SENTENCE.split()
     rng, node = np.random.default_rng(0), project.colleague
     texts = [" ".join(rng.choice(words, rng.integers(8, 40))) for _ in range(count)]
     (folder / "texts.csv").write_text("\n".join(["text", *texts]))
