@@ -135,7 +135,9 @@ def records(case: dict[str, Any]) -> Iterator[Any]:
 def visitors(case: dict[str, Any]) -> Iterator[Any]:
     _, visitor = rules.verified(case["visitor"])
     network, bits = rules.network_id(**case["network"]), case["network"]["puzzle_bits"]
-    yield rules.judge_visitor(visitor, network, bits, case["sender"]), case["verdict"]
+    yield network, case["network_id"]
+    sender = visitor["gateway"] if case["from_gateway"] else "00" * 32
+    yield rules.judge_visitor(visitor, network, bits, sender), case["verdict"]
 
 
 def requirements(case: dict[str, Any]) -> Iterator[Any]:

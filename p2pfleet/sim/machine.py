@@ -68,6 +68,10 @@ class World:
         self.dropped = 0
         self.detached = False
 
+    def right_in_tabs(self, job: JobId, unit: int) -> Digest:
+        """Return what an honest tab gets."""
+        return right_digest(self.salts[job], unit, TABS_CLASS, self.divergent.get(job, 0.0))
+
     def party(self, peer: PeerId) -> Machine | SimulatedTab:
         """Return the machine or tab that has, or had, this key."""
         return self.visitors.get(peer) or self.by_peer[peer]
@@ -86,7 +90,7 @@ class Machine:
         self.disk = Disk()
         self.compute = Compute(world.kernel, self, world.batches)
         self.behaviour: Behaviour = Behaviour(self)
-        self.tabs = Tabs(self)
+        self.tabs = Tabs(name, self.compute, world.right_in_tabs, world.visitors)
         self.clock = Clock(0, skew, drift)
         self.node: Node | None = None
         self.life = 0

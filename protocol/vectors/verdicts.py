@@ -108,7 +108,7 @@ def records() -> Iterable[Case]:
 
 
 def visitors() -> Iterable[Case]:
-    """``sender`` is the peer that delivers the statement."""
+    """``from_gateway`` says whether the peer that delivers the statement is its ``gateway``."""
     for about, check, signer, gateway, sender, named in (
         ("from its gateway", "", ALICE, OWNER, OWNER, PUZZLE_NETWORK),
         ("of another network", "network", ALICE, OWNER, OWNER, NETWORK),
@@ -122,7 +122,8 @@ def visitors() -> Iterable[Case]:
             "about": about,
             "visitor": encode(signer.seal(body)).hex(),
             "network": _network(PUZZLE_NETWORK),
-            "sender": sender.peer.hex(),
+            "from_gateway": sender is gateway,
+            "network_id": network_id(PUZZLE_NETWORK).hex(),
             "verdict": verdict_text(verdict, check),
         }
 

@@ -309,7 +309,8 @@ def test_what_somebody_asks_of_a_network_is_judged(case: Case) -> None:
 @pytest.mark.parametrize("case", cases("visitors"))
 def test_a_visitors_statement_is_judged(case: Case) -> None:
     told, terms = open_bytes(bytes.fromhex(case["visitor"])), parameters(case["network"])
-    verdict = judge_visitor(told.visitor, bytes.fromhex(case["sender"]), network_terms(terms))
+    sender = told.visitor.gateway if case["from_gateway"] else bytes(32)
+    verdict = judge_visitor(told.visitor, sender, network_terms(terms))
     assert kind_of(verdict) == case["verdict"].split()[0]
 
 

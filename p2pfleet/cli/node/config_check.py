@@ -69,6 +69,7 @@ def config_document(found: NodeConfig) -> dict[str, object]:
         del document[internal]
     document["meter"] = msgspec.structs.asdict(found.meter)
     document["page"] = msgspec.structs.asdict(found.page)
+    document["devices"] = msgspec.structs.asdict(found.devices)
     document["work"] = work_document(found.work)
     document["trusted_publishers"] = tuple(map(peer_text, found.trusted_publishers))
     from p2pfleet.runtime.crypto.membership import check_signatures

@@ -125,6 +125,7 @@ ADDED: dict[int, list[Row]] = {
     14: [("INSERT INTO delegations VALUES (1, ?, 0)", (bytes(112),))],
     15: [],
     16: [("UPDATE jobs SET audits = ? WHERE number = 1", (encode(AuditTally(executed=3)),))],
+    17: [("INSERT INTO visitors VALUES (1, ?, ?)", (ALICE, encode(SNAPSHOT)))],
 }  # fmt: skip
 
 
@@ -166,6 +167,7 @@ def test_everything_that_an_older_version_wrote_is_found_again(
     )  # fmt: skip
     assert (ended.job, ended.state, ended.closure) == (ENDED, "completed", closure(ENDED, True))
     assert (active.audits.executed, ended.audits) == (3 * (version >= 16), AuditTally())
+    assert store.visitors(JOB) == [SNAPSHOT] * (version >= 17)
     numbers = range(4 if version >= 9 else 3)
     assert store.frames() == [(JOB, frame(number)) for number in numbers]
     assert store.frame_range(JOB, BOB, 7, 0, 9) == [frame(number) for number in range(3)]

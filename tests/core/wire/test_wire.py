@@ -253,7 +253,7 @@ def test_an_unknown_tag_is_refused() -> None:
 
 def test_a_body_of_one_type_is_not_taken_for_another() -> None:
     bodies = [value for value in SAMPLES if isinstance(value, ms._Body)]
-    assert len(bodies) == 13
+    assert len(bodies) == 14
     for body in bodies:
         for other in bodies:
             if other is not body:
