@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import socket
 import subprocess
@@ -15,9 +16,10 @@ import pyarrow.parquet as pq
 import pytest
 from tokenizers import Tokenizer
 
-from tests.adapters.browser.real_tab import start_tab, tab_browser
+from tests.adapters.browser.real_tab import CACHE, shows, start_tab, tab_browser
 from tests.bench.resnet import fetch_from_hub
 from tests.e2e import local
+from tests.e2e.dashboard.test_testnet import started
 from tests.e2e.local import wait_until
 from tests.e2e.small_network import cpu_s
 from tests.e2e.tabs import gateway
@@ -194,3 +196,16 @@ def test_firefox_reads_the_digits(project, tmp_path):
         finally:
             firefox.terminate()
     assert (wrong, basis["settled"], basis["executed"] <= 4) == (0, 36, True)
+
+
+@long
+def test_a_tab_joins_the_demo(monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(CACHE))  # it has the engine
+    with started("demo", "--ui", "--no-open", "--nodes", "3", "--json") as demo:
+        lines = []
+        while lines[-1:] not in (["}\n"], [""]):
+            lines.append(demo.stdout.readline())
+        with tab_browser() as browser:
+            page = start_tab(browser, json.loads("".join(lines))["page"])
+            wait_until("it computes", lambda: page.is_visible("#items") and items(page))
+            shows(page, "job", "digits, round")

@@ -1,0 +1,152 @@
+"""A gateway's rules: which jobs and units its visitors get, and who may have their outputs."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from p2pfleet.core import effects as ef
+from p2pfleet.core import events as ev
+from p2pfleet.core.errors import Reject
+from p2pfleet.core.model.job import Effort
+from p2pfleet.core.state.job import visitors
+from p2pfleet.core.state.node import gateway
+from p2pfleet.core.wire import messages as ms
+from tests.core.bench import Bench, entries, only
+from tests.core.samples import (
+    ALICE,
+    BOB,
+    CAROL,
+    GOOD,
+    NETWORK,
+    OUTPUT_BYTES,
+    PAULA,
+    SAMPLE,
+    Poll,
+    manifest,
+    peer,
+    received,
+    seal,
+)
+from tests.core.state.node.test_project import meet
+
+TABS = [peer(f"tab {number}") for number in range(4)]
+ROOMY = {"address": "", "memory_bytes": 2**30, "download_bytes": 2**30}
+
+
+def serving(me=ALICE, tabs=1, minor=4, cap=0, limits=None, **terms):
+    """A gateway without slots, whose tabs were admitted to Paula's job two seconds ago."""
+    bench = Bench(me, slots=0)
+    bench.node.membership.terms = replace(bench.node.membership.terms, votes_a_subnet=cap)
+    meet(bench, *sorted({PAULA, BOB, CAROL} - {me}), minor=minor)
+    for number, tab in enumerate(TABS[:tabs]):
+        bench.tell(ev.VisitorReady(tab, **ROOMY | (limits(number) if limits else {})))
+    sealed = seal(manifest(**terms))
+    job = ms.job_id(sealed)
+    bench.tell(received(PAULA, sealed))
+    bench.tell(ev.JobOpened(job))
+    bench.wait(200)
+    assert only(ef.AdmitToTabs, bench.effects) == [ef.AdmitToTabs(job)]
+    bench.tell(ev.TabsAdmitted(job, ""))
+    bench.wait(2_000)
+    return bench, job
+
+
+def handed(bench):
+    """(tab, unit) for each unit that a tab got."""
+    acts = [one for one in only(ef.ForVisitor, bench.effects) if isinstance(one.act, ef.Execute)]
+    return [(one.peer, one.act.unit) for one in acts]
+
+
+def answer(bench, job, tab, unit):
+    told = bench.tell(ev.FromVisitor(tab, ev.UnitExecuted(job, unit, GOOD, OUTPUT_BYTES, 100)))
+    for effect in only(ef.ForVisitor, told + bench.wait(1_000)):
+        if isinstance(effect.act, ef.MakeCommitments):
+            bench.tell(ev.FromVisitor(tab, bench.committed(effect.act)))
+
+
+def test_a_gateway_claims_under_its_visitors_keys_only():
+    bench, _ = serving(tabs=2)
+    frames = [one.body for one in only(ef.Sign, bench.effects) if isinstance(one.body, ms.Frame)]
+    claiming = {f.author for f in frames if any(isinstance(e, ms.Claim) for e in f.entries)}
+    assert claiming == set(TABS[:2])
+    assert not only(ef.Execute, bench.effects)
+
+
+@pytest.mark.parametrize(
+    "how",
+    [
+        {"minor": 3},
+        {"effort": Effort(budget=100)},
+        {"limits": lambda _: {"memory_bytes": 2**28 - 1}},
+        {"limits": lambda _: {"download_bytes": 999}},
+    ],
+    ids=["older publisher", "budget", "memory", "download"],
+)
+def test_a_tab_gets_no_unit_of_a_job_that_does_not_suit_it(how):
+    assert handed(serving(**how)[0]) == []
+
+
+def test_a_job_that_the_runtime_refuses_is_not_handed_out():
+    bench, job = serving(tabs=1, limits=lambda _: {"memory_bytes": 1})
+    bench.tell(ev.TabsAdmitted(job, "it is quantised"))
+    bench.tell(ev.VisitorReady(TABS[1], **ROOMY))
+    bench.wait(2_000)
+    assert handed(bench) == []
+
+
+@pytest.mark.parametrize(("address", "replicas"), [("11.0.0.{}", 1), ("11.0.{}.1", 2)])
+def test_the_cap_for_a_subnet_applies_to_the_visitors_addresses(address, replicas):
+    def limits(number):
+        return {"address": f"/ip4/{address.format(number)}/tcp/1"}
+
+    bench, _ = serving(tabs=3, cap=1, limits=limits, units=1)
+    assert len(handed(bench)) == replicas
+
+
+def test_no_further_visitor_starts_in_a_shard_that_has_too_many_authors(monkeypatch):
+    bench, _ = serving(units=100)
+    monkeypatch.setattr(gateway, "AUTHORS_MAX", 1)
+    bench.tell(ev.VisitorReady(TABS[1], **ROOMY))
+    bench.wait(2_000)
+    assert {tab for tab, _ in handed(bench)} == {TABS[0]}
+
+
+def test_an_overdue_claim_is_released_and_no_fault_becomes_a_failure():
+    bench, job = serving()
+    (_, slow), (_, broken) = handed(bench)
+    bench.tell(ev.FromVisitor(TABS[0], ev.UnitFaulted(job, broken, "unsuited", "out of memory")))
+    bench.wait(visitors.FIRST_PATIENCE_MS)
+    said = [one for one in entries(bench.effects) if not isinstance(one, ms.Claim)]
+    assert said == [ms.Release((broken,)), ms.Release((slow,))]
+
+
+@pytest.mark.parametrize("me", [ALICE, PAULA], ids=["volunteer", "publisher"])
+def test_a_visitors_output_goes_only_to_a_peer_that_has_revealed(me):
+    bench, job = serving(me, units=1, quorum=3)
+    answer(bench, job, TABS[0], 0)
+    state, bob = bench.node.jobs[job], Poll(job)[BOB]
+    commit = bob.commits({0: GOOD})
+    bench.hear(commit)
+    assert state.holds_back(BOB, GOOD)
+    bench.hear(bob.reveals(commit))
+    assert (state.holds_back(BOB, GOOD), state.holds_back(CAROL, GOOD)) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("source", "change", "known"),
+    [
+        (BOB, {}, True),
+        (CAROL, {}, False),
+        (BOB, {"peer": BOB}, False),
+        (BOB, {"network": bytes(32)}, False),
+    ],
+)
+def test_only_its_gateway_can_introduce_a_visitor(source, change, known):
+    bench = Bench()
+    meet(bench, PAULA, BOB, CAROL)
+    bench.tell(ev.ManifestReceived(PAULA, SAMPLE))
+    statement = replace(ms.Visitor(NETWORK, SAMPLE.job, TABS[0], BOB), **change)
+    told = bench.tell(received(source, seal(statement)))
+    assert bench.settlement().gateways == ({TABS[0]: BOB} if known else {})
+    assert [type(one.verdict) for one in only(ef.Report, told)] == [Reject] * (not known)
