@@ -1,19 +1,22 @@
-"""Take the screenshots of the dashboard and the project page from real testnets.
+"""Take the screenshots of the dashboard, the project page and a tab from real testnets.
 
-    python -m tests.docs.screenshots [--only dashboard|project] [FOLDER]
+    python -m tests.docs.screenshots [--only dashboard|project|tab] [FOLDER]
 
-Writes docs/dashboard.png and docs/project-page.png. With FOLDER, it also writes every page there,
-at desktop and phone width, light and dark. The dashboard's node is a car that replays
-testnet/days/commuter.jsonl.
+Writes docs/dashboard.png, docs/project-page.png and docs/tab.png. With FOLDER, it also writes the
+first two's pages there, at desktop and phone width, light and dark. The dashboard's node is a car
+that replays testnet/days/commuter.jsonl.
 """
 
 from __future__ import annotations
 
 import argparse
+import io
 import itertools
 import tempfile
 from functools import partial
 from pathlib import Path
+
+from PIL import Image
 
 from p2pfleet.config.page import PageConfig
 from p2pfleet.node.signals import Interruptions
@@ -23,8 +26,11 @@ from p2pfleet.testnet.project import make_project, start_owner
 from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.public import server as public
 from p2pfleet.ui.server import serving
-from tests.e2e.local import wait_until
+from tests.adapters.browser.real_tab import start_tab, tab_browser
+from tests.e2e.local import STARTER, wait_until
 from tests.e2e.node.test_replayed_day import MINUTE, T0, part
+from tests.e2e.tabs import gateway
+from tests.e2e.tabs.test_browsers import items
 from tests.ui.browser import chromium
 
 PICTURE = Path(__file__).parents[2] / "docs" / "dashboard.png"
@@ -156,11 +162,32 @@ def project(folder: Path | None) -> None:
             network.down(interruptions)
 
 
+def tab(_: Path | None) -> None:
+    phone, car, gap, height = 390, 1180, 16, 760
+    picture = Image.new("RGB", (phone + gap + car, height), "white")
+    with (
+        tempfile.TemporaryDirectory() as scratch,
+        gateway.project(Path(scratch)) as served,
+        tab_browser() as browser,
+    ):
+        pages = [
+            start_tab(browser, served.url, viewport={"width": width, "height": height}, **more)
+            for width, more in ((phone, {}), (car, {"color_scheme": "dark", "has_touch": True}))
+        ]
+        wait_until("both are there", lambda: gateway.online(served) == 2)
+        gateway.submit_digits(served.gateway, 1, batch=1)
+        wait_until("both compute", lambda: min(map(items, pages)) > 100)
+        for left, page in zip((0, phone + gap), pages, strict=True):
+            picture.paste(Image.open(io.BytesIO(page.screenshot())), (left, 0))
+    STARTER.end()
+    picture.quantize(128).save(PICTURE.with_stem("tab"), optimize=True)
+
+
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("folder", nargs="?", type=Path)
-    parser.add_argument("--only", choices=("dashboard", "project"))
+    parser.add_argument("--only", choices=("dashboard", "project", "tab"))
     options = parser.parse_args()
-    for take in (dashboard, project):
+    for take in (dashboard, project, tab):
         if options.only in (None, take.__name__):
             take(options.folder)

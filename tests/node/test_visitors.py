@@ -101,7 +101,9 @@ def test_a_token_moves_its_key_to_the_newer_tab_and_expires():
     run(test)
 
 
-@pytest.mark.parametrize(("address", "most"), [("2001:db8::{}", 32), ("11.0.{}.1", 50)])
+@pytest.mark.parametrize(
+    ("address", "most"), [("2001:db8::{}", 32), ("11.0.{}.1", 50), ("::ffff:11.0.{}.1", 50)]
+)
 def test_new_keys_are_limited_for_an_address_and_in_all(address, most):
     async def test(gateway):
         tabs = [await gateway.visit(FakeTab(address=address.format(n))) for n in range(60)]

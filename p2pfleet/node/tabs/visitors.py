@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import logging
 import math
 import secrets
@@ -127,7 +126,9 @@ class Visitors:
                 await self._driver.submit(ev.VisitorGone(key.peer))
 
     async def _new_session(self, tab: Tab) -> _Session:
-        place, terms, key = _place(tab.address), self._config.network.terms, VisitorKey()
+        from p2pfleet.adapters.browser.limits import party_of
+
+        place, terms, key = party_of(tab.address), self._config.network.terms, VisitorKey()
         self._check_room(place)
         if not fits(terms, key.peer):
             with trio.move_on_after(PUZZLE_S):
@@ -171,11 +172,3 @@ class Visitors:
             if self._driver.node.consent.lists(job.manifest.publisher)
         ]
         return max([DOWNLOAD_BYTES, *public])
-
-
-def _place(address: str) -> bytes:
-    """Return an IPv4 address, or the /64 of an IPv6 address."""
-    try:
-        return ipaddress.ip_address(address).packed[:8]
-    except ValueError:
-        return b""

@@ -16,7 +16,7 @@ import pyarrow.parquet as pq
 import pytest
 from tokenizers import Tokenizer
 
-from tests.adapters.browser.real_tab import CACHE, shows, start_tab, tab_browser
+from tests.adapters.browser.real_tab import CACHE, start_tab, tab_browser
 from tests.bench.resnet import fetch_from_hub
 from tests.e2e import local
 from tests.e2e.dashboard.test_testnet import started
@@ -79,7 +79,7 @@ def items(page) -> int:
 def embed(project, folder, count, *options) -> float:
     """Embed texts and verify the results; return the share of the tolerance that they use."""
     words = SENTENCE.split()
-    rng, node = np.random.default_rng(0), project.colleague
+    rng, node = np.random.default_rng(count), project.colleague
     texts = [" ".join(rng.choice(words, rng.integers(8, 40))) for _ in range(count)]
     (folder / "texts.csv").write_text("\n".join(["text", *texts]))
     where, file = ("--data-dir", node.data_dir), folder / "vectors.parquet"
@@ -126,13 +126,16 @@ def test_tabs_embed_with_minilm(project, tmp_path, mixed, capsys):
     process = psutil.Process(project.gateway.process.pid)
     page = next(one for one in process.children() if "--beside-node" in one.cmdline())
     with tabs(project, [None] * (2 - mixed)) as pages, volunteer(project, mixed):
-        before = cpu_s(process) + cpu_s(page)
-        used = embed(project, tmp_path, 600)
-        spent, counts = cpu_s(process) + cpu_s(page) - before, list(map(items, pages))
-        times = [one.inner_text("#time") for one in pages]
-    with capsys.disabled():
-        print(f"\n{used:.3f} of the tolerance; tabs: {counts} in {times}; gateway: {spent:.2f} s")
-    assert (used <= 1, all(counts)) == (True, True)
+        for count in (60, 600):  # the first job brings the model to the gateway and the tabs
+            before, folder = cpu_s(process) + cpu_s(page), tmp_path / str(count)
+            folder.mkdir()
+            used = embed(project, folder, count)
+            spent, counts = cpu_s(process) + cpu_s(page) - before, list(map(items, pages))
+            times = [one.inner_text("#time") for one in pages]
+            with capsys.disabled():
+                print(f"\n{used:.3f} of the tolerance; gateway: {spent:.2f} s;", counts, times)
+            assert used <= 1
+    assert all(counts)
 
 
 @long
@@ -208,4 +211,4 @@ def test_a_tab_joins_the_demo(monkeypatch):
         with tab_browser() as browser:
             page = start_tab(browser, json.loads("".join(lines))["page"])
             wait_until("it computes", lambda: page.is_visible("#items") and items(page))
-            shows(page, "job", "digits, round")
+            wait_until("it names its job", lambda: "digits, round" in page.inner_text("body"))
