@@ -169,6 +169,8 @@ class Guard:
             if message["type"] == "http.response.start":
                 headers = MutableHeaders(scope=message)
                 headers.update(HEADERS)
+                if request.method != "GET" and message["status"] >= 400:
+                    headers["Connection"] = "close"  # the server ends it if the body is unread
                 if login:
                     headers.append("Set-Cookie", access.set_cookie(request))
             await send(message)

@@ -137,6 +137,7 @@ def test_a_public_url_allows_its_host_and_only_its_origin(tmp_path):
             for origin in (f"http://{host}", "https://home.example.org", "null"):
                 assert pause(host, origin) == 403
         assert pause("other.example.org", public) == 403
+        assert client.post("/api/actions/pause", content=b"1").headers["connection"] == "close"
         login = client.get("/fleet", params={"token": token}, follow_redirects=True)
         assert login.url.path == "/fleet/"
         assert "Secure" in login.headers["set-cookie"]

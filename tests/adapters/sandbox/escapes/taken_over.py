@@ -34,6 +34,7 @@ def taken_over(fault: type[Exception]) -> type:
         inputs: tuple[Any, ...] = ()
         outputs: tuple[Any, ...] = ()
         needs = ()
+        quantised = False
 
         def __init__(self, model: memoryview, *_: Any) -> None:
             namespace: dict[str, Any] = dict(_means)
