@@ -56,7 +56,8 @@ log = logging.getLogger(__name__)
 
 EVENTS_MAX = 256
 UNWRITTEN_MS = 1_000
-OUTBOX_MAX = 1024
+OUTBOX_MAX = 16_384
+"""Messages that wait for one peer. A gateway signs a frame for each visitor at once."""
 OUTBOX_MAX_BYTES = 4 * 2**20
 DRAIN_S = 0.02
 DRAIN_STEPS = 50

@@ -23,7 +23,8 @@ BODIES_A_SECOND = 500
 BODIES_AT_ONCE = 5_000
 """Rate and burst of one peer's signed bodies, including duplicates.
 
-Per second, a node writes at most 100 frames and forwards 256 that the receiver lacks.
+Per second, a node writes at most 100 frames and forwards 256 that the receiver lacks. A gateway
+adds about one for each busy visitor.
 """
 TALKERS_MAX = 1_024
 

@@ -47,6 +47,8 @@ def job_view(node: Node, job: Job, now: Millis, custody: dict[str, Any]) -> dict
     waiting = None if found is None else waiting_view(found, limits, weights_bytes=weights)
     reason = _job_reason(node, job) if waiting is None else waiting["summary"]
     not_for_tabs = "" if job.visitors is None else job.visitors.refusal
+    if waiting is not None and job.settlement.gateways:
+        reason += f"; browser tabs that have taken part: {len(job.settlement.gateways):,}"
     if waiting is not None and not_for_tabs:
         reason += f"; browser tabs skip the job, because {not_for_tabs}"
     return {

@@ -139,3 +139,4 @@ def test_five_hundred_tabs_on_one_gateway_complete_a_job(project, tmp_path, caps
         )
     assert (wrong, basis["settled"]) == (0, 1797)
     assert all(tab.items for tab in tabs)
+    assert items < 1.1 * 2 * 1797, "lost frames cause further executions"
