@@ -12,6 +12,7 @@ from tests import debian
 from tests.adapters.browser import real_tab, typecheck
 from tests.interop import guest
 from tests.packaging import wheels
+from tests.windows import wine
 
 PROGRAMS = ("mosquitto", "nft", "miniupnpd", "nginx")
 FETCHERS = {name: partial(debian.fetch, name) for name in PROGRAMS} | {
@@ -19,6 +20,7 @@ FETCHERS = {name: partial(debian.fetch, name) for name in PROGRAMS} | {
     "typescript": partial(guest.fetch, typecheck.PROJECT),
     "onnxruntime-web": real_tab.fetch,
     "wheels": wheels.fetch,
+    "wine": wine.fetch,
 }
 
 if __name__ == "__main__":

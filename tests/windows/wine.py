@@ -1,0 +1,291 @@
+"""Run a Windows Python on this checkout, under Wine.
+
+From a shell, with the output and the exit code passed through::
+
+    python -m tests.windows.wine -m p2pfleet.cli.main doctor
+    python -m tests.windows.wine -m pytest -q tests/config
+
+From a test on Linux (the fixture ``windows`` of ``tests/windows`` skips if Wine is missing)::
+
+    done = wine.run("-m", "p2pfleet.cli.main", "verify", wine.path(folder), "--json")
+    with wine.start("-m", "p2pfleet.cli.main", "run", "--config", wine.path(file)) as node:
+        node.kill()
+
+The first use installs Debian's Wine (as root), conda-forge's Python and the pinned wheels into
+``.cache/wine``. Windows processes share a prefix and a wineserver if they belong to the same
+checkout and network namespace. The wineserver opens their sockets, so a shared one would let them
+out of ``unshare -n``. It exits by itself soon after the last of them.
+
+Every workaround for Wine is in this file; the package has none.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from importlib import metadata
+from pathlib import Path
+from typing import IO, Any
+
+from tests.debian import NoProgram
+
+CHECKOUT = Path(__file__).resolve().parents[2]
+CACHE = (CHECKOUT / ".cache" / "wine").resolve()
+WINE, SERVER = Path("/usr/lib/wine/wine64"), Path("/usr/lib/wine/wineserver64")
+DEBIAN = ("wine", "wine64", "binutils")
+PYTHON = "3.12.14"
+# Development tools that no test needs on Windows.
+LEFT_OUT = ("ast-serialize", "grimp", "import-linter", "mypy", "playwright", "ruff", "uv")
+# Raise this when a change here must rebuild the cached Python and prefix.
+RECIPE = 2
+LINGER_S = 20
+
+
+def path(file: os.PathLike[str] | str) -> str:
+    """Return the name under which Windows programs see a Linux file."""
+    return "Z:" + str(Path(file).absolute()).replace("/", "\\")
+
+
+def python() -> Path:
+    """Return the Windows interpreter, which has the pinned packages and imports this checkout."""
+    return CACHE / f"python-{_digest(PYTHON, _pins())}" / "python.exe"
+
+
+def prefix() -> Path:
+    """Return the Wine prefix of this checkout and network namespace."""
+    return CACHE / f"prefix-{_digest(CHECKOUT, os.readlink('/proc/self/ns/net'))}"
+
+
+def fetch() -> None:
+    """Set up Wine and the Windows Python, unless they are there. Raises :class:`NoProgram`."""
+    with _locked():
+        if not (WINE.exists() and SERVER.exists() and shutil.which("ld")):
+            _install_wine()
+        _once(python().parent, _make_python)
+        _once(_template(), _make_template)
+
+
+def ready() -> bool:
+    """Return whether :func:`fetch` has nothing to do."""
+    return WINE.exists() and python().exists() and _template().exists()
+
+
+def start(
+    *arguments: object,
+    program: os.PathLike[str] | str | None = None,
+    env: Mapping[str, str] | None = None,
+    **options: Any,
+) -> subprocess.Popen[Any]:
+    """Start the Windows Python, or another Windows program.
+
+    Args:
+        arguments: Its arguments. Convert file names with :func:`path`.
+        program: The program, if not :func:`python`.
+        env: Variables besides those of this process.
+        options: For ``Popen``. The output must go to pipes or to ``DEVNULL``: under Wine, Python
+            does not start with a file as its output.
+
+    Returns:
+        The process. ``kill()`` ends it as ``TerminateProcess`` does, and SIGINT is Ctrl-C.
+    """
+    with _locked():
+        _once(prefix(), _make_prefix)
+    variables = _environment(prefix())
+    # Wine's services inherit the output of the first program, and would hold its pipes open.
+    _quietly([SERVER, f"-p{LINGER_S}"], variables)
+    _quietly([WINE, "cmd", "/c", "exit"], variables)
+    command = [str(part) for part in (WINE, program or python(), *arguments)]
+    pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    return subprocess.Popen(command, env=variables | dict(env or {}), **pipes | options)
+
+
+def run(
+    *arguments: object, encoding: str = "utf-8", **options: Any
+) -> subprocess.CompletedProcess[str]:
+    """Run a program as :func:`start` does, and return its exit code and decoded output."""
+    with start(*arguments, encoding=encoding, errors="replace", **options) as process:
+        try:
+            output, errors = process.communicate()
+        finally:
+            process.kill()
+    return subprocess.CompletedProcess(process.args, process.returncode, output, errors)
+
+
+def patch_trio(site_packages: Path) -> None:
+    """Let trio start: it checks for socket providers with an ioctl that Wine lacks."""
+    file = site_packages / "trio" / "_core" / "_io_windows.py"
+    source = file.read_bytes()
+    file.unlink()  # it may be a hard link into uv's cache
+    file.write_bytes(
+        source.replace(b"which=WSAIoctls.SIO_BSP_HANDLE_SELECT", b"which=WSAIoctls.SIO_BASE_HANDLE")
+    )
+
+
+def _environment(place: Path) -> dict[str, str]:
+    # These hold Linux paths, or would hide what a Windows user gets.
+    foreign = ("PYTHON", "XDG_", "LC_", "WINE", "VIRTUAL_ENV", "TMPDIR", "DISPLAY", "WAYLAND")
+    return {name: value for name, value in os.environ.items() if not name.startswith(foreign)} | {
+        "WINEPREFIX": str(place),
+        "WINEDEBUG": os.environ.get("WINEDEBUG", "-all"),
+        # Microsoft's C library from conda-forge; no debugger, menu entries or installer dialogs.
+        "WINEDLLOVERRIDES": "ucrtbase=n,b;winedbg.exe,winemenubuilder.exe=d;mscoree,mshtml=",
+        "WINEPATH": f"{path(python().parent)};{path(python().parent / 'Library' / 'bin')}",
+        "LC_ALL": "C.UTF-8",  # for file names; Windows programs get code page 1252
+        "ORT_DISABLE_TELEMETRY": "1",
+    }
+
+
+def _install_wine() -> None:
+    if os.geteuid() != 0 or not shutil.which("apt-get"):
+        raise NoProgram(
+            f"no {WINE} or no ld. On Debian or Ubuntu for x86-64, run: "
+            f"sudo apt-get install --no-install-recommends {' '.join(DEBIAN)}"
+        )
+    _check(["apt-get", "update", "-qq"])
+    _check(
+        ["apt-get", "install", "-qq", "-y", "--no-install-recommends", *DEBIAN],
+        os.environ | {"DEBIAN_FRONTEND": "noninteractive"},
+    )
+
+
+def _pins() -> str:
+    entries = re.split(r"(?m)^(?=\w)", (CHECKOUT / "requirements" / "dev.txt").read_text())
+    kept = "".join(entry for entry in entries if entry.partition("==")[0] not in LEFT_OUT)
+    return re.sub(r"(?m)^ *#.*\n", "", kept)
+
+
+def _make_python(place: Path) -> None:
+    if not shutil.which("micromamba"):
+        raise NoProgram(
+            "no micromamba, which downloads the Windows Python. Install it: "
+            "https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html"
+        )
+    create = "micromamba create -q -y --always-copy --platform win-64 --override-channels"
+    _check([*create.split(), "-c", "conda-forge", "-p", place, f"python={PYTHON}"])
+    # Its query never returns under Wine. Without it, `platform` asks the registry.
+    (place / "DLLs" / "_wmi.pyd").unlink()
+    # micromamba puts pure packages into a Linux layout, whose name differs from Lib only by case.
+    shutil.rmtree(place / "lib", ignore_errors=True)
+    packages = place / "Lib" / "site-packages"
+    (place / "pins.txt").write_text(_pins())
+    install = "uv pip install -q --no-deps --require-hashes --no-build-isolation"
+    target = f"--python-platform x86_64-pc-windows-msvc --python-version {PYTHON}"
+    files = ["--python", sys.executable, "--target", packages, "-r", place / "pins.txt"]
+    _check([sys.executable, "-m", *install.split(), *target.split(), *files])
+    patch_trio(packages)
+    # The interpreter is shared; the prefix says which checkout it imports.
+    (packages / "checkout.pth").write_text(
+        "import sys, io; f = io.open('C:/checkout.txt', encoding='utf-8'); "
+        "sys.path += [f.read(), 'C:/metadata']; f.close()\n"
+    )
+
+
+def _template() -> Path:
+    return CACHE / f"template-{_digest(WINE.stat().st_mtime_ns)}"
+
+
+def _make_template(place: Path) -> None:
+    variables = _environment(place)
+    interfaces = r"HKLM\SYSTEM\CurrentControlSet\Services\Tcpip\Parameters\Interfaces"
+    for command in (
+        ["wineboot", "-i"],
+        ["winecfg", "-v", "win10"],
+        ["reg", "add", interfaces, "/f"],  # dnspython reads it
+    ):
+        if _quietly([WINE, *command], variables) != 0:
+            raise NoProgram(f"`wine {' '.join(command)}` failed in {place}")
+    _quietly([SERVER, "-w"], variables)  # it saves the registry when it exits
+    # Rust's standard library imports this DLL, which Wine 8 lacks.
+    library = place / "drive_c" / "windows" / "system32" / "bcryptprimitives.dll"
+    if not library.exists():
+        exports = place / "bcryptprimitives.def"
+        exports.write_text("EXPORTS\nProcessPrng = advapi32.SystemFunction036\n")
+        _check(["ld", "-m", "i386pep", "--shared", "-e", "0", "-o", library, exports])
+    # Wine links Documents and the like to the Linux home, and notes its server's folder.
+    for link in [*place.glob("drive_c/users/*/*"), *place.glob("drive_c/users/*/*/*/*/*/*")]:
+        if link.is_symlink():
+            link.unlink()
+            link.mkdir()
+    (place / "wineserver").unlink(missing_ok=True)
+
+
+def _make_prefix(place: Path) -> None:
+    def copy(source: str, target: str) -> None:
+        (os.link if "/drive_c/" in source else shutil.copy2)(source, target)
+
+    shutil.copytree(_template(), place, symlinks=True, copy_function=copy)
+    (place / "drive_c" / "checkout.txt").write_text(path(CHECKOUT), encoding="utf-8")
+    installed = metadata.distribution("p2pfleet")
+    record = place / "drive_c" / "metadata" / f"p2pfleet-{installed.version}.dist-info"
+    record.mkdir(parents=True)
+    (record / "METADATA").write_text(installed.read_text("METADATA"))
+
+
+def _digest(*parts: object) -> str:
+    return hashlib.sha256(" ".join(map(str, (RECIPE, *parts))).encode()).hexdigest()[:12]
+
+
+@contextmanager
+def _locked() -> Iterator[None]:
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with (CACHE / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def _once(place: Path, make: Callable[[Path], None]) -> None:
+    """Make a folder under another name, so that an interrupted attempt does not count."""
+    if not place.exists():
+        partial = CACHE / "partial"
+        shutil.rmtree(partial, ignore_errors=True)
+        make(partial)
+        partial.rename(place)
+
+
+def _check(command: list[Any], env: Mapping[str, str] | None = None) -> None:
+    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        raise NoProgram(f"`{' '.join(map(str, command))}` failed:\n{done.stderr[-2000:]}")
+
+
+def _quietly(command: list[Any], env: Mapping[str, str]) -> int:
+    nothing = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
+    return subprocess.call(command, env=env, start_new_session=True, **nothing)
+
+
+def _relay(source: IO[bytes], target: IO[bytes]) -> None:
+    with source:
+        while chunk := source.read(65536):
+            target.write(chunk)
+            target.flush()
+
+
+def main() -> int:
+    try:
+        fetch()
+    except NoProgram as error:
+        sys.exit(f"Cannot run Windows programs: {error}")
+    process = start(*sys.argv[1:], stdin=None, bufsize=0)
+    relays = [
+        threading.Thread(target=_relay, args=(source, target.buffer))
+        for source, target in ((process.stdout, sys.stdout), (process.stderr, sys.stderr))
+    ]
+    for relay in relays:
+        relay.start()
+    while True:
+        try:
+            return process.wait()
+        except KeyboardInterrupt:  # the terminal sent it to the Windows process too
+            continue
+
+
+if __name__ == "__main__":
+    sys.exit(main())
